@@ -145,6 +145,11 @@ test-monitoring: ## Test the web console with Chromium, and the dashboard and th
 	@$(WITH) cargo build --workspace --bins $(LOCK)
 	@$(WITH) cargo test --workspace --test console --test monitoring $(LOCK) -- --ignored
 
+.PHONY: test-archive
+test-archive: ## Test the archive with a real S3 server and injected faults (installs MinIO)
+	@$(WITH) cargo build --workspace --bins $(LOCK)
+	@tests/with-s3 $(WITH) cargo test --workspace --test archive $(LOCK) -- --ignored --nocapture
+
 .PHONY: test-plan
 test-plan: plan ## Compare the planner with an independent simulator, and test its report with Chromium (installs both)
 	@tests/plan/run
@@ -169,6 +174,7 @@ bench: build ## Compare KVKeep with gRPC and other stores, and measure single cr
 	@$(BIN)/kvkeep-bench lookup
 	@$(BIN)/kvkeep-bench peers
 	@$(BIN)/kvkeep-bench codec
+	@$(BIN)/kvkeep-bench encryption
 	@$(WITH) cargo build --release $(LOCK) $(foreach example,$(EXAMPLES),-p $(subst /, --example ,$(example)))
 	@for example in $(EXAMPLES); do \
 	  printf '\nkvkeep: %s\n' "$$example" >&2; \

@@ -6,8 +6,8 @@ use clap::{Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    background, cluster, codec, device, grpc, load, lookup, main_job, overload, peers, plan, policy, replay, sessions,
-    stalls, tenants, tiers, trace,
+    archive, background, cluster, codec, device, encryption, grpc, load, lookup, main_job, overload, peers, plan,
+    policy, replay, sessions, stalls, tenants, tiers, trace,
 };
 
 /// Plan and measure KVKeep: capacity, load, replay of traces, and comparisons.
@@ -43,6 +43,10 @@ enum Command {
     Codec(codec::CodecCommand),
     /// Measure gets from NVMe into registered memory, compared with fio
     Device(device::DeviceCommand),
+    /// Measure gets from NVMe and puts to it, with and without encryption
+    Encryption(encryption::EncryptionCommand),
+    /// Measure reads from the archive, its requests, and the effect of its uploads on puts and gets
+    Archive(archive::ArchiveCommand),
     /// Compare the transports of KVKeep with other stores
     Peers(peers::PeersCommand),
     /// Measure the token hits of eviction policies for a trace, without a node
@@ -80,6 +84,8 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Lookup(c) => lookup::command(c).await,
         Command::Codec(c) => codec::command(&c),
         Command::Device(c) => device::command(c).await,
+        Command::Encryption(c) => encryption::command(c).await,
+        Command::Archive(c) => archive::command(c).await,
         Command::Peers(c) => peers::command(c).await,
         Command::Policy(c) => policy::command(c).await,
         Command::Tiers(c) => tiers::command(c).await,

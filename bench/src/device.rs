@@ -50,16 +50,31 @@ pub struct DeviceCommand {
     #[command(flatten)]
     rounds: RoundArgs,
     #[command(flatten)]
+    #[serde(flatten)]
+    parts: PartsOnNvme,
+    /// Value of `nvme.codec` for the node that compresses
+    #[arg(long, default_value = "auto")]
+    codec: String,
+}
+
+/// Flags for nodes whose parts are only on NVMe.
+#[derive(Args, Clone, Debug, Serialize)]
+pub struct PartsOnNvme {
+    #[command(flatten)]
     node: NodeArgs,
     /// MiB to read from NVMe. The node stores more, so that these parts are not in DRAM
     #[arg(long, default_value_t = 2048)]
     mib: u64,
     /// Size of a part: whole pages, at most 8MiB
     #[arg(long, default_value = "1MiB")]
-    part_bytes: ByteSize,
-    /// Value of `nvme.codec` for the node that compresses
-    #[arg(long, default_value = "auto")]
-    codec: String,
+    pub part_bytes: ByteSize,
+}
+
+/// A node whose parts are only on NVMe, and its callers.
+pub(crate) struct FilledNode {
+    pub node: Node,
+    pub namespace: Namespace,
+    lanes: Arc<[Mutex<Lane>; CALLS]>,
 }
 
 /// One caller with its memory.
@@ -79,35 +94,15 @@ struct Lane {
 /// Runs `kvkeep-bench device`.
 pub async fn command(command: DeviceCommand) -> anyhow::Result<bool> {
     command.rounds.check(5)?;
-    let part_bytes = command.part_bytes.0;
-    ensure!((64..=1 << 20).contains(&command.mib), "--mib must be 64 to 1048576");
-    ensure!(
-        (1..=8 << 20).contains(&part_bytes) && part_bytes.is_multiple_of(4096),
-        "--part-bytes must be whole pages, at most 8MiB"
-    );
     let mut report = Report::new("device", &command)?;
     report.versions.insert("fio".to_owned(), fio::version().context("fio is needed to compare with: install it")?);
-    let nodes = [start(&command, "raw", "raw").await?, start(&command, "compressed", &command.codec).await?];
+    let nodes =
+        [command.parts.start("raw", "raw", "").await?, command.parts.start("compressed", &command.codec, "").await?];
 
     let mut cases = [Case::new("raw", Some(0)), Case::new("compressed", Some(1)), Case::new("fio", None)];
-    let measure = async |which: &mut Option<usize>, window| {
-        let Some((node, lanes)) = which.map(|which| &nodes[which]) else {
-            return read_with_fio(&nodes[0].0.program.folder, part_bytes, window);
-        };
-        let reading = Arc::clone(lanes);
-        let call = move |n: usize| {
-            let lanes = Arc::clone(&reading);
-            async move { lanes[n].lock().await.get().await }
-        };
-        let mut sample = calls(window, CALLS, &[node.pid], call).await?;
-        for lane in lanes.iter() {
-            let lane = lane.lock().await;
-            *sample.entry(CHECKSUM_CPU).or_default() += lane.checksum_cpu_s_per_gb() / CALLS as f64;
-            lane.verify()?;
-            *sample.entry(ELSEWHERE).or_default() += lane.elsewhere;
-        }
-        sample.insert(OTHER_CPU, sample["cpu_s_per_gb"] - sample[CHECKSUM_CPU]);
-        Ok(sample)
+    let measure = async |which: &mut Option<usize>, window| match which {
+        Some(which) => nodes[*which].measure_gets(window).await,
+        None => read_with_fio(&nodes[0].node.program.folder, command.parts.part_bytes.0, window),
     };
     report.measure(&command.rounds, &mut cases, measure).await;
     report.ratio("raw", "fio", "gb_per_s");
@@ -115,38 +110,66 @@ pub async fn command(command: DeviceCommand) -> anyhow::Result<bool> {
     report.ratio("compressed", "raw", "gb_per_s");
     let from_nvme = ["raw", "compressed"].iter().all(|case| report.median(case, ELSEWHERE) == Some(0.0));
     report.finish(command.rounds.json.as_deref())?;
-    for (node, _) in nodes {
+    for FilledNode { node, .. } in nodes {
         node.stop().await?;
     }
     Ok(from_nvme)
 }
 
-/// Starts a node, and stores the blocks.
-async fn start(command: &DeviceCommand, name: &str, codec: &str) -> anyhow::Result<(Node, Arc<[Mutex<Lane>; CALLS]>)> {
-    // Parts are never loaded into DRAM, so every get reads the device.
-    let nvme = format!("bytes = \"{}MiB\"\npromote_at_use = 0\ncodec = {codec:?}", 2 * (command.mib + ARENA_MIB));
-    let node = command.node.start(name, &format!("[dram]\nbytes = \"{ARENA_MIB}MiB\"\n[nvme]\n{nvme}\n")).await?;
-    let config = ClientConfig { transport: TransportPreference::Only(Transport::Socket), ..node.client_config() };
-    let part_bytes = command.part_bytes.0;
-    let namespace = namespace(config, "device", part_bytes).await?;
-    let (blocks, newer) = ((command.mib << 20) / part_bytes, ((2 * ARENA_MIB) << 20) / part_bytes);
-    eprintln!("{name}: storing {} blocks of {}, durable", blocks + newer, command.part_bytes);
-    put_prefix(&namespace, 0..blocks + newer, part_bytes, Durability::Durable).await?;
-    let lane = || -> anyhow::Result<_> {
-        let part_bytes = part_bytes as usize;
-        let (namespace, region) =
-            (namespace.clone(), Region::new((CALL_BYTES / part_bytes).min(CALL_PARTS) * part_bytes)?);
-        Ok(Mutex::new(Lane {
-            namespace,
-            region,
-            part_bytes,
-            blocks,
-            order: Vec::new(),
-            holds: Vec::new(),
-            elsewhere: 0.0,
-        }))
-    };
-    Ok((node, Arc::new([lane()?, lane()?])))
+impl FilledNode {
+    /// Gets parts in random order for this long, and compares the last ones.
+    pub async fn measure_gets(&self, window: Duration) -> anyhow::Result<Sample> {
+        let reading = Arc::clone(&self.lanes);
+        let call = move |n: usize| {
+            let lanes = Arc::clone(&reading);
+            async move { lanes[n].lock().await.get().await }
+        };
+        let mut sample = calls(window, CALLS, &[self.node.pid], call).await?;
+        for lane in self.lanes.iter() {
+            let lane = lane.lock().await;
+            *sample.entry(CHECKSUM_CPU).or_default() += lane.checksum_cpu_s_per_gb() / CALLS as f64;
+            lane.verify()?;
+            *sample.entry(ELSEWHERE).or_default() += lane.elsewhere;
+        }
+        sample.insert(OTHER_CPU, sample["cpu_s_per_gb"] - sample[CHECKSUM_CPU]);
+        Ok(sample)
+    }
+}
+
+impl PartsOnNvme {
+    /// Starts a node with a codec and further sections of settings, and stores the blocks.
+    pub(crate) async fn start(&self, name: &str, codec: &str, sections: &str) -> anyhow::Result<FilledNode> {
+        let part_bytes = self.part_bytes.0;
+        ensure!((64..=1 << 20).contains(&self.mib), "--mib must be 64 to 1048576");
+        ensure!(
+            (1..=8 << 20).contains(&part_bytes) && part_bytes.is_multiple_of(4096),
+            "--part-bytes must be whole pages, at most 8MiB"
+        );
+        // Parts are never loaded into DRAM, so every get reads the device.
+        let nvme = format!("bytes = \"{}MiB\"\npromote_at_use = 0\ncodec = {codec:?}", 2 * (self.mib + ARENA_MIB));
+        let node =
+            self.node.start(name, &format!("[dram]\nbytes = \"{ARENA_MIB}MiB\"\n[nvme]\n{nvme}\n{sections}")).await?;
+        let config = ClientConfig { transport: TransportPreference::Only(Transport::Socket), ..node.client_config() };
+        let namespace = namespace(config, "device", part_bytes).await?;
+        let (blocks, newer) = ((self.mib << 20) / part_bytes, ((2 * ARENA_MIB) << 20) / part_bytes);
+        eprintln!("{name}: storing {} blocks of {}, durable", blocks + newer, self.part_bytes);
+        put_prefix(&namespace, 0..blocks + newer, part_bytes, Durability::Durable).await?;
+        let lane = || -> anyhow::Result<_> {
+            let part_bytes = part_bytes as usize;
+            let (namespace, region) =
+                (namespace.clone(), Region::new((CALL_BYTES / part_bytes).min(CALL_PARTS) * part_bytes)?);
+            Ok(Mutex::new(Lane {
+                namespace,
+                region,
+                part_bytes,
+                blocks,
+                order: Vec::new(),
+                holds: Vec::new(),
+                elsewhere: 0.0,
+            }))
+        };
+        Ok(FilledNode { node, lanes: Arc::new([lane()?, lane()?]), namespace })
+    }
 }
 
 impl Lane {

@@ -3,6 +3,7 @@
 //! - [`replay`] replays a workload and compares all bytes. [`main_job`] does this with a node that is killed half-way (`make
 //!   run`), and [`cluster`] with three nodes of which one is killed (`make cluster`).
 //! - [`load`], [`lookup`], [`sessions`], [`device`] and [`background`] measure single operations.
+//! - [`archive`] and [`encryption`] measure what these cost.
 //! - [`grpc`] and [`peers`] compare KVKeep with other programs.
 //! - [`policy`] and [`tiers`] measure the hits of eviction policies.
 //! - [`plan`] predicts what KVKeep does for a workload and what it costs, and compares this with real nodes.
@@ -15,6 +16,7 @@
 //!
 //! Each JSON report has the name and version of its schema. Measured times are reported, and no test depends on them.
 
+pub mod archive;
 pub mod background;
 pub mod blocks;
 pub mod cli;
@@ -22,6 +24,7 @@ pub mod cluster;
 pub mod codec;
 pub mod compare;
 pub mod device;
+pub mod encryption;
 mod fio;
 pub mod grpc;
 pub mod load;

@@ -200,6 +200,12 @@ impl Node {
         cpu_seconds(self.pid).unwrap_or_default()
     }
 
+    /// Sends it a signal.
+    pub fn signal(&self, signal: rustix::process::Signal) -> anyhow::Result<()> {
+        let pid = i32::try_from(self.pid).ok().and_then(rustix::process::Pid::from_raw).context("its process id")?;
+        rustix::process::kill_process(pid, signal).with_context(|| format!("{signal:?}"))
+    }
+
     /// Kills it with SIGKILL and waits for its end.
     pub async fn kill(mut self) -> anyhow::Result<()> {
         self.child.kill().await.context("SIGKILL")
@@ -214,8 +220,7 @@ impl Node {
 
     /// Stops it with SIGTERM and waits for its end.
     pub async fn stop(mut self) -> anyhow::Result<()> {
-        let pid = i32::try_from(self.pid).ok().and_then(rustix::process::Pid::from_raw).context("its process id")?;
-        rustix::process::kill_process(pid, rustix::process::Signal::TERM).context("SIGTERM")?;
+        self.signal(rustix::process::Signal::TERM)?;
         match tokio::time::timeout(DRAIN_WAIT, self.child.wait()).await {
             Ok(status) => {
                 let status = status.context("wait for its end")?;

@@ -96,3 +96,10 @@ groups:
         annotations:
           summary: "{{ $value }} durable sessions have too few copies"
           description: The loss of one more disk can lose them. `kvkeepctl cluster status` has the reason.
+      - alert: KvkeepArchiveFailing
+        expr: kvkeep_archive_problems > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its archive"
+          description: New changes of sessions would not survive the loss of the cluster. `kvkeepctl archive status` has the reason.

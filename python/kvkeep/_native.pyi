@@ -88,7 +88,7 @@ BufferLike: TypeAlias = Buffer | tuple[int, int] | MemorySlice
 """An object with a contiguous buffer (a writable one for a get), a raw `(address, length)`, or a `MemorySlice`."""
 Buffers: TypeAlias = Sequence[BufferLike] | Geometry
 BlockIds: TypeAlias = Sequence[int] | Buffer
-Tier: TypeAlias = Literal["gpu", "dram", "nvme", "remote"]
+Tier: TypeAlias = Literal["gpu", "dram", "nvme", "remote", "archive"]
 Durability: TypeAlias = Literal["cached", "durable"]
 
 def _after_fork() -> None: ...
@@ -965,6 +965,18 @@ class Sessions:
     ) -> tuple[SessionInfo, bool]:
         """Opens a session, and creates it if it is new. Returns it and whether it was created. `parent`: (session id, number
         of its first blocks with which the new session begins)."""
+    def open_private(
+        self,
+        id: str,
+        *,
+        durability: Durability | None = None,
+        ttl: float | None = None,
+        priority: int = 0,
+        attributes: Mapping[str, str] | None = None,
+        call: Call | None = None,
+    ) -> tuple[str, SessionInfo, bool]:
+        """Opens a session that has a data key of its own and shares no block. Deleting it destroys the key. The first result is the
+        name of its namespace: connect to it for all puts, lookups, gets and further calls of the session. The server needs encryption."""
     def append(
         self,
         id: str,

@@ -45,6 +45,28 @@ impl Sessions {
         Ok((info.into(), made))
     }
 
+    #[pyo3(signature = (id, *, durability = None, ttl = None, priority = 0, attributes = None, call = None))]
+    fn open_private(
+        &self,
+        id: String,
+        durability: Option<&str>,
+        ttl: Option<f64>,
+        priority: i32,
+        attributes: Option<BTreeMap<String, String>>,
+        call: Option<&Call>,
+    ) -> PyResult<(String, SessionInfo, bool)> {
+        let (durability, ttl, attributes) =
+            (args::durability(durability)?, opt_seconds(ttl)?, attributes.unwrap_or_default());
+        let open = OpenSession { durability, ttl, priority, attributes, parent: None };
+        let (name, info, made) = self.0.get().run(call, async move |ns, call| {
+            let (own, info, made) = ns.sessions().open_private(&id, &open, &call).await?;
+            let all = own.client().admin().namespaces(&call).await?;
+            Ok((all.into_iter().find(|n| n.namespace_id == own.handle.namespace.0).map(|n| n.name), info, made))
+        })?;
+        let deleted = || pyo3::exceptions::PyRuntimeError::new_err("another client has deleted the private session");
+        Ok((name.ok_or_else(deleted)?, info.into(), made))
+    }
+
     #[pyo3(signature = (
         id, keys = None, *, key_len = None, from_block, token_ids = None, from_token = 0, content = Vec::new(), call = None,
     ))]

@@ -6,7 +6,7 @@
 //! is a random client that verifies every byte, [`sessions`] does the same for sessions, and [`shared_blocks`] has clients
 //! that store and remove the same blocks. [`leaks`] checks that a server without clients has released everything.
 //! [`powercut`] simulates power cuts. [`collector`] receives traces. [`http`] sends HTTP requests, and installs programs that
-//! tests need.
+//! tests need. [`s3`] is an S3 server with faults.
 //!
 //! Tests with random numbers take their seed from [`seed`] and print it. With the same seed they can be repeated.
 
@@ -23,6 +23,7 @@ pub mod payload;
 pub mod powercut;
 pub mod raw;
 pub mod raw_block;
+pub mod s3;
 pub mod sessions;
 pub mod shared_blocks;
 pub mod workload;
@@ -46,7 +47,13 @@ pub const ROUNDS_VARIABLE: &str = "KVKEEP_ROUNDS";
 /// If the variable is no number.
 pub fn seed(test: &str) -> u64 {
     let seed = number(SEED_VARIABLE).unwrap_or_else(rand::random);
-    println!("seed {seed}; again: {SEED_VARIABLE}={seed} cargo test -p kvkeep-tests --test node -- {test}");
+    // The name of a test program is that of its target, a dash and a hash.
+    let program =
+        std::env::current_exe().unwrap_or_default().file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let target = program.split('-').next().unwrap_or_default();
+    println!(
+        "seed {seed}; again: {SEED_VARIABLE}={seed} cargo test --workspace --test {target} -- --include-ignored {test}"
+    );
     seed
 }
 

@@ -10,7 +10,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kvkeep-codec", &[]),
     ("kvkeep-proto", &[]),
     ("kvkeep-rocks", &[]),
-    ("kvkeep-tiers", &["kvkeep-codec", "kvkeep-core", "kvkeep-rocks"]),
+    ("kvkeep-crypto", &["kvkeep-core"]),
+    ("kvkeep-archive", &["kvkeep-codec", "kvkeep-core", "kvkeep-crypto"]),
+    ("kvkeep-tiers", &["kvkeep-codec", "kvkeep-core", "kvkeep-crypto", "kvkeep-rocks"]),
     ("kvkeep-raft", &["kvkeep-proto", "kvkeep-rocks"]),
     ("kvkeep-wire", &["kvkeep-core", "kvkeep-proto"]),
     ("kvkeep-client", &["kvkeep-wire", "kvkeep-core", "kvkeep-proto"]),
@@ -19,7 +21,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "kvkeep-node",
         &[
+            "kvkeep-archive",
             "kvkeep-codec",
+            "kvkeep-crypto",
             "kvkeep-store",
             "kvkeep-cluster",
             "kvkeep-tiers",
@@ -32,7 +36,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kvkeep-agent", &["kvkeep-client", "kvkeep-wire", "kvkeep-core", "kvkeep-proto"]),
     ("kvkeep-bench", &["kvkeep-client", "kvkeep-codec", "kvkeep-core", "kvkeep-tiers"]),
     // The interface of the client has types of core.
-    ("kvkeep-ctl", &["kvkeep-client", "kvkeep-codec", "kvkeep-core"]),
+    ("kvkeep-ctl", &["kvkeep-client", "kvkeep-codec", "kvkeep-core", "kvkeep-crypto"]),
     ("kvkeep-python", &["kvkeep-agent", "kvkeep-client", "kvkeep-core"]),
     ("kvkeep-sim", &["kvkeep-cluster", "kvkeep-raft", "kvkeep-core"]),
     // A CUDA driver for tests.
@@ -46,6 +50,8 @@ const TESTS: &str = "kvkeep-tests";
 const FORBIDDEN: &[(&str, &[&str])] = &[
     ("kvkeep-core", &["tokio", "rocksdb", "librocksdb-sys", "tonic", "prost", "io-uring", "cudarc", "hyper"]),
     ("kvkeep-codec", &["tokio", "rocksdb", "librocksdb-sys", "tonic"]),
+    ("kvkeep-crypto", &["tokio", "rocksdb", "librocksdb-sys", "tonic"]),
+    ("kvkeep-archive", &["rocksdb", "librocksdb-sys", "tonic", "aws-lc-rs"]),
     ("kvkeep-proto", &["rocksdb", "librocksdb-sys"]),
     ("kvkeep-rocks", &["tokio", "tonic", "prost"]),
     ("kvkeep-raft", &["kvkeep-core", "tonic", "hyper", "io-uring"]),

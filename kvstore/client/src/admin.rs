@@ -86,6 +86,67 @@ impl Admin {
         self.client.shared.unary(call, |_| report.clone()).await.map(|_| ())
     }
 
+    /// Returns the state of the archive.
+    pub async fn archive(&self, call: &Call) -> Result<v1::ArchiveStatusReply> {
+        self.client.shared.unary(call, |_| v1::ArchiveStatusRequest {}).await
+    }
+
+    /// Returns all archived sessions.
+    pub async fn archived_sessions(&self, call: &Call) -> Result<Vec<v1::ArchivedSessionInfo>> {
+        let (mut all, mut page_token) = (Vec::new(), String::new());
+        loop {
+            let request = |ctx| v1::ListArchiveRequest { page_token: page_token.clone(), wait_ms: wait_ms(&ctx) };
+            let page = self.client.shared.unary(call, request).await?;
+            all.extend(page.sessions);
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Restores an archived session, under another id if one is given. Repeat the call until the reply says `done`.
+    pub async fn restore_archived(
+        &self,
+        copy_id: &str,
+        id: Option<&str>,
+        call: &Call,
+    ) -> Result<v1::RestoreArchivedReply> {
+        let session_id = id.unwrap_or_default();
+        let request = |ctx| v1::RestoreArchivedRequest {
+            copy_id: copy_id.into(),
+            session_id: session_id.into(),
+            wait_ms: wait_ms(&ctx),
+        };
+        self.client.shared.unary(call, request).await
+    }
+
+    /// Deletes the objects that nobody needs, and these archived sessions, which the cluster must not have.
+    pub async fn prune_archive(&self, copy_ids: &[String], call: &Call) -> Result<v1::PruneArchiveReply> {
+        self.client
+            .shared
+            .unary(call, |ctx| v1::PruneArchiveRequest { copy_ids: copy_ids.to_vec(), wait_ms: wait_ms(&ctx) })
+            .await
+    }
+
+    /// Checks the archive. `verify` also reads all bytes. `page_token` is empty at first, and then that of the last reply, until that
+    /// is empty.
+    pub async fn check_archive(&self, verify: bool, page_token: &str, call: &Call) -> Result<v1::CheckArchiveReply> {
+        let request = |ctx| v1::CheckArchiveRequest { verify, page_token: page_token.into(), wait_ms: wait_ms(&ctx) };
+        self.client.shared.unary(call, request).await
+    }
+
+    /// Returns the master keys of the node. `rotate` first reads them again, and wraps all data keys with the current one.
+    pub async fn master_keys(&self, rotate: bool, call: &Call) -> Result<Vec<v1::MasterKeyUse>> {
+        Ok(self.client.shared.unary(call, |ctx| v1::MasterKeysRequest { rotate, wait_ms: wait_ms(&ctx) }).await?.keys)
+    }
+
+    /// Destroys the data keys of a tenant, and so all its blocks and sessions. Returns the number of its namespaces.
+    pub async fn delete_keys(&self, tenant: &str, call: &Call) -> Result<u64> {
+        let request = |ctx| v1::DeleteKeysRequest { tenant: tenant.into(), wait_ms: wait_ms(&ctx) };
+        Ok(self.client.shared.unary(call, request).await?.namespaces)
+    }
+
     /// Removes a node from the cluster.
     pub async fn remove_node(&self, node: u64, call: &Call) -> Result<()> {
         self.client.shared.unary(call, |_| v1::RemoveNodeRequest { node }).await?;
@@ -96,4 +157,9 @@ impl Admin {
     pub async fn drain_node(&self, node: u64, cancel: bool, call: &Call) -> Result<u64> {
         Ok(self.client.shared.unary(call, |_| v1::DrainNodeRequest { node, cancel }).await?.sessions)
     }
+}
+
+/// The time for which the server may work on a call, so that its reply arrives before the deadline.
+fn wait_ms(context: &v1::CallContext) -> u32 {
+    context.deadline_ms / 4 * 3
 }

@@ -89,6 +89,8 @@ pub struct Hello {
     pub may_map: bool,
     /// Whether this connection can register regions.
     pub may_register: bool,
+    /// Optional features of the server, such as `archive` and `encryption`.
+    pub features: Vec<String>,
     /// Whether the server accepts a put in one frame.
     pub whole_put: bool,
 }
@@ -146,6 +148,7 @@ impl Hello {
             may_map: reply.may_map,
             may_register: reply.may_register,
             whole_put: reply.features.iter().any(|feature| feature == "whole_put"),
+            features: reply.features,
         })
     }
 

@@ -78,7 +78,29 @@ impl Sessions {
     /// Opens a session, and creates it if it is new. Returns it and whether it was created. Reopens a closed session.
     /// Fails with `conflict` if it exists with other options.
     pub async fn open(&self, id: &str, open: &OpenSession, call: &Call) -> Result<(SessionInfo, bool)> {
+        self.open_as(id, open, false, call).await
+    }
+
+    /// Opens a session that has a data key of its own, and shares no block with others. Deleting it destroys the key. Also returns the
+    /// namespace of this session: use it for its puts, lookups and gets, and for all further calls. The server needs encryption.
+    pub async fn open_private(
+        &self,
+        id: &str,
+        open: &OpenSession,
+        call: &Call,
+    ) -> Result<(Namespace, SessionInfo, bool)> {
+        // An older server would ignore the field, and open a session that is not private.
+        if !self.ns.client.hello().features.iter().any(|feature| feature == "encryption") {
+            let message = "private sessions need a server with encryption (--key-file)";
+            return Err(kvkeep_core::Error::new(kvkeep_core::ErrorKind::Config, message).into());
+        }
+        let (session, created) = self.open_as(id, open, true, call).await?;
+        Ok((self.ns.client.attach(session.handle), session, created))
+    }
+
+    async fn open_as(&self, id: &str, open: &OpenSession, private: bool, call: &Call) -> Result<(SessionInfo, bool)> {
         let request = |ctx| v1::OpenSessionRequest {
+            private,
             ctx: Some(ctx),
             name: self.name(id),
             durability: open.durability.map_or(0, convert::durability_to_proto),

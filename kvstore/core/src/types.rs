@@ -53,6 +53,8 @@ codes!(
         Nvme = 3 => "nvme",
         /// Another storage node.
         Remote = 4 => "remote",
+        /// Object storage.
+        Archive = 5 => "archive",
     }
 );
 

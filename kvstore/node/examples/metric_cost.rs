@@ -31,7 +31,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         if !traffic.is_repeated(&request, &digests[..=n as usize % 1024]) {
             let [dram, nvme] = split(1600, 1 << 20, 1 << 18);
             let missed = [(MissReason::Evicted, 160), (MissReason::NeverStored, 16)];
-            traffic.of(&namespace).looked_up([dram, nvme, 0], missed);
+            traffic.of(&namespace).looked_up([dram, nvme, 0, 0], missed);
         }
         log.log(LoggedCall {
             tenant: namespace.tenant,

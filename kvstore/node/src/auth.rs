@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use kvkeep_core::access::{TokenHash, TokenLine, parse_tokens};
 use kvkeep_core::{Error, ErrorKind, Result, Role};
+use kvkeep_crypto::read_secret_file;
 use parking_lot::RwLock;
 use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::audit::RefusalLog;
 use crate::connection::{TokenUse, Via, is_own_user};
-use crate::secret_files::read_secret_file;
 
 /// Number of lines with plain tokens that a warning names.
 const NAMED_LINES: usize = 10;

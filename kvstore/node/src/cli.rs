@@ -137,6 +137,13 @@ struct Flags {
     /// Compare each day with this file of `kvkeep-bench plan --json` [default: no comparison].
     #[arg(long, env = "KVKEEP_PLAN", global = true)]
     plan: Option<PathBuf>,
+    /// Archive sessions in object storage: s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH, or the absolute path of a folder
+    /// [default: no archive].
+    #[arg(long, env = "KVKEEP_ARCHIVE", global = true, value_name = "URL")]
+    archive: Option<String>,
+    /// Encrypt NVMe and the archive. The file has the master key, mode 0600. `openssl rand -hex 32` makes one [default: no encryption].
+    #[arg(long, env = "KVKEEP_KEY_FILE", global = true)]
+    key_file: Option<PathBuf>,
     /// Name of this node in replies, logs and metrics [default: node-0].
     #[arg(long, env = "KVKEEP_NODE_NAME", global = true)]
     node_name: Option<String>,
@@ -217,6 +224,8 @@ impl Flags {
         c.listen.metrics = self.metrics_listen.or(c.listen.metrics);
         c.traces.otlp_endpoint = self.otlp_endpoint.or(c.traces.otlp_endpoint);
         c.record.dir = self.record_dir.or(c.record.dir);
+        c.archive.url = self.archive.or(c.archive.url);
+        c.encryption.key_file = self.key_file.or(c.encryption.key_file);
         c.plan.file = self.plan.or(c.plan.file);
         c.listen.nodes = self.nodes_listen.or(c.listen.nodes);
         c.cluster.secret_file = self.node_secret.or(c.cluster.secret_file);
@@ -299,6 +308,7 @@ fn look(flags: Flags, what: ConfigCommand) -> anyhow::Result<()> {
             );
             Authenticator::open(config.auth.tokens_file.as_deref())?;
             ServerCertificate::open(&config.listen)?;
+            kvkeep_crypto::MasterKeys::open(&config.encryption)?;
             println!("the configuration is valid");
         }
     }
@@ -380,6 +390,8 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         keep_free = %config.nvme.keep_free_bytes,
         tls = config.listen.tls_cert.is_some(),
         tokens = config.auth.tokens_file.is_some(),
+        archive = config.archive.url.is_some(),
+        encryption = config.encryption != Default::default(),
         "starting"
     );
     shortages(&config)?.iter().for_each(|shortage| tracing::warn!("{shortage}"));

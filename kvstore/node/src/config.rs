@@ -6,9 +6,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use kvkeep_archive::ArchiveSection;
 use kvkeep_codec::Lossless;
 use kvkeep_core::layout::MAX_PART_BYTES;
 use kvkeep_core::{DirectoryLimits, Error, ErrorKind, LeaseLimits, PolicyKind, Result};
+use kvkeep_crypto::EncryptionSection;
 use kvkeep_store::config::{DramSection, NvmeSection, StoreConfig, StoreLimits};
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +59,10 @@ pub struct Config {
     pub sessions: SessionsSection,
     /// The other nodes of the cluster.
     pub cluster: ClusterSection,
+    /// The archive in object storage. All nodes of a cluster need the same settings. See docs/archive.md.
+    pub archive: ArchiveSection,
+    /// Encryption at rest. It is on if one of these settings is set. See docs/encryption.md.
+    pub encryption: EncryptionSection,
     /// How the server stops.
     pub shutdown: ShutdownSection,
     /// Limits of requests and clients.
@@ -178,6 +184,8 @@ impl Default for Config {
             nvme: NvmeSection::default(),
             sessions: SessionsSection::default(),
             cluster: ClusterSection::default(),
+            archive: ArchiveSection::default(),
+            encryption: EncryptionSection::default(),
             shutdown: ShutdownSection::default(),
             limits: LimitsSection::default(),
             log: LogSection::default(),
@@ -427,13 +435,18 @@ impl Config {
             "listen.exit_when_idle_ms must be 0 (never), or 100 ms to 30 days",
             listen.exit_when_idle_ms
         );
+        require!(
+            self.archive.write_bytes_per_s.0 >= 64 << 10,
+            "archive.write_bytes_per_s must be at least 64KiB",
+            archive.write_bytes_per_s
+        );
         self.traces.check()?;
         self.record.check()?;
         self.check_listeners()
     }
 
     /// Returns name, value, minimum and maximum of each number that has both.
-    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 23] {
+    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 28] {
         let Self { listen, cluster, limits, .. } = self;
         [
             ("limits.max_chunk_bytes", limits.max_chunk_bytes, 4 << 10, 4 << 20),
@@ -459,6 +472,11 @@ impl Config {
             ("cluster.lookup_timeout_ms", cluster.lookup_timeout_ms, 1, 10_000),
             ("cluster.max_advertisements", cluster.max_advertisements, 1, 1 << 26),
             ("cluster.copies", cluster.copies, 1, 3),
+            ("archive.requests_per_s", self.archive.requests_per_s, 10, 1_000_000),
+            ("archive.list_interval_ms", self.archive.list_interval_ms, 100, 3_600_000),
+            ("archive.get_timeout_ms", self.archive.get_timeout_ms, 10, 120_000),
+            ("archive.max_reads", self.archive.max_reads, 1, 256),
+            ("archive.max_objects", self.archive.max_objects, 1, 1 << 26),
         ]
     }
 

@@ -30,6 +30,20 @@ kvkeep_store::counters! {
     loaded_nvme_tokens => "kvkeep_loaded_nvme_tokens_total",
     /// Tokens whose KV cache clients loaded from other nodes.
     loaded_remote_tokens => "kvkeep_loaded_remote_tokens_total",
+    /// Tokens whose KV cache clients loaded from the archive.
+    loaded_archive_tokens => "kvkeep_loaded_archive_tokens_total",
+    /// Requests to the archive, without their repetitions.
+    archive_requests => "kvkeep_archive_requests_total",
+    /// Requests to the archive that have failed in all their attempts.
+    archive_failed_requests => "kvkeep_archive_failed_requests_total",
+    /// Bytes that this node has written to the archive.
+    archive_written_bytes => "kvkeep_archive_written_bytes_total",
+    /// Bytes that this node has read from the archive.
+    archive_read_bytes => "kvkeep_archive_read_bytes_total",
+    /// Objects in the archive in which this node has found damage. Their blocks are misses.
+    archive_damaged_objects => "kvkeep_archive_damaged_objects_total",
+    /// Prefixes that this node has archived before their eviction.
+    archived_prefixes => "kvkeep_archive_prefixes_total",
     /// Lookups for which another node was asked, because it has more of the prefix.
     remote_lookups => "kvkeep_remote_lookups_total",
     /// Lookups that found more of their prefix on another node.

@@ -10,26 +10,32 @@
 //! In a cluster, all nodes must agree on the `catalogue` and on `sessions`. Their changes go through `consensus`. `cluster` has
 //! the connections to the other nodes. `recover` continues a cluster after most of its voting nodes were lost.
 //!
+//! `archive` copies sessions and `cold_prefixes` to object storage, and back. `encryption` has the keys.
+//!
 //! The public modules are for tests and examples.
 
 mod address;
 mod admission;
 mod api;
+mod archive;
 mod audit;
 mod auth;
 mod block_protocol;
 mod catalogue;
 pub mod cli;
 mod cluster;
+mod cold_prefixes;
 pub mod config;
 pub mod connection;
 mod consensus;
 mod counters;
 mod detach;
 pub mod durations;
+mod encryption;
 mod gpu_tiers;
 mod grpc;
 mod idle;
+mod key_destruction;
 pub mod limits;
 mod listener;
 mod loads;
@@ -48,7 +54,6 @@ mod regions;
 mod reload;
 pub mod request_log;
 mod scrape;
-mod secret_files;
 mod server;
 mod session_prompts;
 pub mod sessions;

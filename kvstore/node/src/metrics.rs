@@ -130,7 +130,7 @@ impl Node {
     }
 
     /// Returns name, description and value of each gauge of the whole node. `Stats` returns them, too.
-    pub(crate) fn gauges(&self, usage: &StoreUsage) -> [(&'static str, &'static str, u64); 38] {
+    pub(crate) fn gauges(&self, usage: &StoreUsage) -> [(&'static str, &'static str, u64); 43] {
         let (sessions, session_blocks) = self.sessions.group.usage();
         let (regions, region_bytes) = self.regions.usage();
         let [advertised, dropped, known] = self.cluster.as_ref().map_or([0; 3], |cluster| cluster.prefixes());
@@ -139,7 +139,21 @@ impl Node {
             self.cluster.as_ref().map_or(0, |cluster| cluster.peers().iter().filter(|p| p.is_usable).count());
         let [repair_rate, short_sessions] = self.cluster.as_ref().map_or([0; 2], |cluster| cluster.repair());
         let has_leader = self.sessions.group.consensus().leader().is_some();
+        let archive = self.archive.as_ref().map(|tier| tier.gauges()).unwrap_or_default();
         [
+            ("kvkeep_archive_bytes", "Size of all objects in the archive.", archive.bytes),
+            ("kvkeep_archive_objects", "Objects in the archive (archive.max_objects).", archive.objects),
+            ("kvkeep_archive_blocks", "Archived blocks that lookups can find (archive.max_blocks).", archive.blocks),
+            (
+                "kvkeep_archive_pending_sessions",
+                "Sessions of the cluster with changes that this node has not seen in the archive.",
+                archive.pending_sessions,
+            ),
+            (
+                "kvkeep_archive_problems",
+                "Problems of the archive. `kvkeepctl archive status` describes them.",
+                archive.problems,
+            ),
             ("kvkeep_blocks", "Blocks that are stored in any tier.", usage.stored.blocks),
             (
                 "kvkeep_cold_blocks",

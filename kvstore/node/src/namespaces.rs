@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! check      fail if the namespace has durable blocks or sessions, unless the client forces the removal
-//! catalogue  remove the namespace from raft group 0: its handles are unknown from now on, and its name is free
-//! cleanup    remove its blocks like those of an older weights version (`sweep_stale`), and its sessions (`delete_orphans`)
+//! catalogue  record that the archive must delete it; remove the namespace from raft group 0: its handles are unknown from now on, and its name is free
+//! cleanup    destroy its data key; remove its blocks like those of an older weights version (`sweep_stale`), and its sessions (`delete_orphans`)
 //! ```
 //! The cleanup compares blocks and sessions with the catalogue and needs no other state. So it continues after a crash: the
 //! next start does not load the blocks, and finds the sessions. The number of a namespace is never used again, so no other
@@ -93,8 +93,11 @@ impl Node {
         let namespace = self.blocks.views.of_client(tenant, id)?;
         if !force {
             self.refuse_durable(&namespace).await?;
+            self.refuse_only_archived(&namespace)?;
         }
+        self.delete_archived_namespace(&namespace).await?;
         self.catalogue.apply(CatalogueCommand::RemoveNamespace { tenant, namespace: id }).await?;
+        self.destroy_keys_of_removed().await?;
         tracing::info!(namespace = ?namespace.name, %id, force, "removed a namespace; its blocks and sessions follow");
         Ok(())
     }

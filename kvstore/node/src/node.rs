@@ -21,6 +21,7 @@ use rustix::fs::{FlockOperation, flock};
 use tokio::sync::Semaphore;
 
 use crate::admission::Admission;
+use crate::archive::ArchiveTier;
 use crate::auth::Authenticator;
 use crate::catalogue::{Registry, refuse_orphans, stored_cluster_id};
 use crate::cluster::{Cluster, joined, recovered_cluster};
@@ -29,6 +30,7 @@ use crate::connection::Instances;
 use crate::consensus::Consensus;
 use crate::counters::NodeCounters;
 use crate::durations::RequestDurations;
+use crate::encryption::NodeKeys;
 use crate::gpu_tiers::GpuTiers;
 use crate::loads::TopLabels;
 use crate::plan_check::PlanCheck;
@@ -98,6 +100,10 @@ pub struct Node {
     pub(crate) admission: Arc<Admission>,
     /// The other nodes. `None`: this node has no cluster.
     pub(crate) cluster: Option<Arc<Cluster>>,
+    /// The tier `archive`. `None`: the configuration has none.
+    pub(crate) archive: Option<Arc<ArchiveTier>>,
+    /// The keys. `None`: encryption is off.
+    pub(crate) keys: Option<NodeKeys>,
     /// Authenticates clients.
     pub(crate) auth: Arc<Authenticator>,
     /// Changed files that cannot be used.
@@ -146,6 +152,8 @@ impl Node {
         let auth = Arc::new(Authenticator::open(config.auth.tokens_file.as_deref())?);
         let traces = Traces::open(&config.traces, &config.node_name)?;
         let (recorder, plan_check) = (Recorder::open(&config.record)?, PlanCheck::open(&config.plan)?);
+        let keys = NodeKeys::open(&config)?;
+        let bucket = ArchiveTier::open_bucket(&config.archive)?;
         refuse_orphans(data_dir)?;
         let clock = Arc::new(Clock::new(config.policy_clock == PolicyClock::Request));
         let stamps = Arc::clone(&clock);
@@ -167,6 +175,7 @@ impl Node {
         // Without other nodes, nobody has newer namespaces.
         let has_others = cluster.is_some() && !catalogue.group().is_alone()?;
         let known = recovery::KnownNamespaces {
+            keys: keys.as_ref().map(|keys| keys.for_parts(&views)),
             views,
             quotas: catalogue.quotas().borrow().clone(),
             secret: catalogue.digest_key(),
@@ -174,7 +183,10 @@ impl Node {
             update: has_others.then_some(&update as &dyn Fn() -> bool),
         };
         let (blocks, background) = BlockStore::open(config.store(), clock, known)?;
+        let masters = keys.as_ref().map(|keys| Arc::clone(&keys.masters));
         let node = Arc::new(Self {
+            archive: bucket.map(|bucket| ArchiveTier::new(&config.archive, bucket, masters, &blocks)),
+            keys,
             epoch: rand::random(),
             blocks,
             counters: NodeCounters::default(),
@@ -226,6 +238,8 @@ impl Node {
         self.blocks.spawn(Arc::clone(self).maintain_sessions());
         self.blocks.spawn(Arc::clone(self).apply_quotas());
         self.blocks.spawn(Arc::clone(self).write_trace());
+        self.blocks.spawn(Arc::clone(self).maintain_keys());
+        self.start_archive();
         if let Some(cluster) = &self.cluster {
             self.blocks.spawn(Arc::clone(self).maintain_members(Arc::clone(cluster)));
             self.blocks.spawn(Arc::clone(self).advertise(Arc::clone(cluster)));

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_crypto::read_secret_file;
 use parking_lot::RwLock;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
@@ -18,7 +19,6 @@ use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{CertificateError, Error as TlsError, RootCertStore, ServerConfig};
 
 use crate::config::Listen;
-use crate::secret_files::read_secret_file;
 
 /// The protocol of gRPC in a TLS handshake. Clients of gRPC need it.
 const HTTP2: &[u8] = b"h2";

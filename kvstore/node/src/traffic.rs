@@ -16,7 +16,7 @@ pub const MAX_MODELS: usize = 128;
 /// Number of recent lookups whose repetition is recognized, 8 bytes each.
 const RECENT_LOOKUPS: usize = 4096;
 /// The tiers in which lookups find tokens. Engines read from the tier `gpu` without the server.
-const TIERS: [Tier; 3] = [Tier::Dram, Tier::Nvme, Tier::Remote];
+const TIERS: [Tier; 4] = [Tier::Dram, Tier::Nvme, Tier::Remote, Tier::Archive];
 
 /// A tenant and the name of one of its models.
 pub type TenantModel = (TenantId, String);
@@ -93,7 +93,7 @@ pub fn split(tokens: u64, dram_bytes: u64, nvme_bytes: u64) -> [u64; 2] {
 }
 
 impl ModelCounters {
-    /// Counts a lookup: the tokens that it has found in DRAM, on NVMe and on another node, and those that it has missed.
+    /// Counts a lookup: the tokens that it has found in each tier, and those that it has missed.
     pub fn looked_up(&self, found: [u64; TIERS.len()], missed: [(MissReason, u64); 2]) {
         self.lookups.one();
         self.found.iter().zip(found).for_each(|(count, tokens)| count.add(tokens));
@@ -110,9 +110,9 @@ impl ModelCounters {
         self.lookups.get()
     }
 
-    /// Returns the tokens that were found in each tier.
+    /// Returns the tokens that were found in each tier. The archive is left out until it has had some.
     pub fn found(&self) -> impl Iterator<Item = (Tier, u64)> {
-        TIERS.into_iter().zip(self.found.iter().map(Count::get))
+        TIERS.into_iter().zip(self.found.iter().map(Count::get)).filter(|found| *found != (Tier::Archive, 0))
     }
 
     /// Returns the tokens that were missed for each reason.
@@ -164,7 +164,9 @@ pub(crate) mod tests {
     fn the_number_of_models_is_bounded_and_the_rest_shares_counters() {
         let traffic = Traffic::default();
         for n in 0..MAX_MODELS + 10 {
-            traffic.of(&namespace(n as u32 % 3, &format!("m{n}"))).looked_up([1, 0, 0], [(MissReason::Evicted, 1); 2]);
+            traffic
+                .of(&namespace(n as u32 % 3, &format!("m{n}")))
+                .looked_up([1, 0, 0, 0], [(MissReason::Evicted, 1); 2]);
         }
         let models = traffic.models();
         assert_eq!(models.len(), MAX_MODELS + 1);

@@ -73,6 +73,24 @@ pub enum Fetched {
     Bad(Error),
 }
 
+/// The verified bytes of a whole part.
+#[derive(Debug)]
+pub enum PartBytes {
+    /// Its slot in DRAM.
+    Slot(Pinned),
+    /// A buffer with the part from NVMe, and the size of the part.
+    Buffer(IoBuf, usize),
+}
+
+impl AsRef<[u8]> for PartBytes {
+    fn as_ref(&self) -> &[u8] {
+        match self {
+            Self::Slot(part) => part,
+            Self::Buffer(buffer, len) => &buffer.as_slice()[..*len],
+        }
+    }
+}
+
 /// A DRAM copy that is the requested part: its metadata, the requested range, and the end of the verified bytes.
 type CheckedCopy = (Box<PartMeta>, std::ops::Range<usize>, usize);
 
@@ -94,6 +112,26 @@ impl BlockStore {
         let fetched = self.obtain(caller, handle, read, compare).await.unwrap_or_else(|no| no);
         self.count(&fetched);
         fetched
+    }
+
+    /// Reads a part for background work: it is not promoted, and no get is counted. `None`: it is not stored.
+    ///
+    /// # Errors
+    /// `Io` if it is stored, but cannot be read now.
+    pub async fn read_unnoticed(&self, id: PartId) -> Result<Option<(PartMeta, PartBytes)>, Error> {
+        for _ in 0..MAX_TURNS {
+            let Some(found) = self.directory.lock().locate(&id.digest, id.group, id.rank) else { return Ok(None) };
+            if let Some(part) = found.slot.and_then(|slot| self.arena.pin(slot)) {
+                let whole = PartRead { id, key: None, offset: 0, length: 0, version: None };
+                if let Ok(Some((meta, ..))) = self.check_dram(&whole, &found, &part, Compare::All) {
+                    return Ok(Some((*meta, PartBytes::Slot(part))));
+                }
+                self.drop_bad_copy(&id, part.slot());
+            } else if let Ok((meta, buffer)) = self.read_nvme(&found, None, IoBuf::alloc(padded(found.len))).await {
+                return Ok(Some((*meta, PartBytes::Buffer(buffer, found.len as usize))));
+            }
+        }
+        Err(Error::new(ErrorKind::Io, "a part cannot be read from NVMe"))
     }
 
     /// Finds a part that the device can read straight into memory of a client, without a slot in DRAM. It is only on NVMe, rarely
@@ -135,7 +173,7 @@ impl BlockStore {
         let parts = match tier {
             Tier::Dram => &self.counters.get_dram_parts,
             Tier::Remote => &self.counters.get_remote_parts,
-            Tier::Gpu | Tier::Nvme => &self.counters.get_nvme_parts,
+            Tier::Gpu | Tier::Nvme | Tier::Archive => &self.counters.get_nvme_parts,
         };
         parts.one();
         self.counters.get_bytes.add(bytes);

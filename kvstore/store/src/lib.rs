@@ -52,7 +52,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvkeep_core::directory::{BlockView, Directory, Located};
-use kvkeep_core::{Digest, DigestKey, Handle, InstanceId, PartId, Version};
+use kvkeep_core::{Digest, DigestKey, Handle, InstanceId, PartId};
 use kvkeep_tiers::dram::Arena;
 use kvkeep_tiers::nvme::{IndexEntry, NvmeStore, PartCopy};
 use parking_lot::{Mutex, MutexGuard};
@@ -151,10 +151,6 @@ impl BlockStore {
             let ms = u64::try_from(self.clock.uptime().as_millis()).unwrap_or(u64::MAX).max(1);
             let _ = self.first_hit_ms.compare_exchange(0, ms, Ordering::Relaxed, Ordering::Relaxed);
         }
-    }
-
-    fn new_version(&self) -> Version {
-        Version(rand::random::<u64>().max(1))
     }
 
     fn reservation_term(&self) -> Duration {

@@ -19,7 +19,7 @@ use kvkeep_core::{
 use kvkeep_tiers::dram::{Arena, ArenaConfig, MemoryReserves};
 use kvkeep_tiers::io::{Disk, DiskOptions, FlushCoordinator, probe};
 use kvkeep_tiers::nvme::{
-    DeviceId, EntryDecision, NvmeConfig, NvmeStore, PartCopy, index_dir, make_dirs, open_index, segments_dir,
+    DeviceId, EntryDecision, NvmeConfig, NvmeStore, PartCopy, PartKeys, index_dir, make_dirs, open_index, segments_dir,
 };
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
@@ -61,6 +61,8 @@ pub struct KnownNamespaces<'a> {
     pub quotas: Vec<TenantQuota>,
     /// Secret key of all digests.
     pub secret: DigestKey,
+    /// The keys that encrypt the parts on NVMe. `None`: encryption is off.
+    pub keys: Option<PartKeys>,
     /// Compares the weights of a block with those in the catalogue.
     pub weights_age: &'a dyn Fn(Handle) -> WeightsAge,
     /// Waits until the catalogue has everything that other nodes have changed. Returns false if this is not possible now.
@@ -207,6 +209,7 @@ fn open_nvme(
         segment_bytes: config.nvme.segment_bytes.0,
         write_budget_bytes_per_day: Some(config.nvme.write_budget_bytes_per_day.0).filter(|n| *n != 0),
         forget_lost_blocks: forget,
+        keys: catalogue.keys.clone(),
         ..NvmeConfig::new(Some(folder), config.nvme.bytes.0)
     };
     let mut loader = Loader::new(directory, config.data_dir.join("nvme"));
@@ -262,6 +265,12 @@ fn open_nvme(
     }
     report.index_entries = opened.entries;
     report.index_open_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+    if opened.entries > 0 && catalogue.keys.as_ref().is_some_and(|keys| keys.folder.list().is_empty()) {
+        report.warnings.push(format!(
+            "nvme: there is no data key for {} parts. If encryption was off until now, they stay unencrypted: see docs/encryption.md",
+            opened.entries
+        ));
+    }
     let lost = opened.dropped_out_of_range + opened.dropped_overlapping + opened.dropped_damaged;
     if lost > 0 {
         report.warnings.push(format!(

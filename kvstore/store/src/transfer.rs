@@ -19,7 +19,26 @@ use super::{BlockStore, Caller};
 /// Stands for "the version that the other node has" among the running reads. No stored part has this version.
 const ANY_VERSION: Version = Version(0);
 
+/// Why a part comes to this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TransferReason {
+    /// A client or a replica needs it now.
+    Get,
+    /// A session is restored, which can be larger than DRAM. So the part waits for its place in the queue for NVMe.
+    Restore,
+    /// Another node evicts it, and nobody needs it here.
+    Spill {
+        /// Time since its last use.
+        idle: Duration,
+    },
+}
+
 impl BlockStore {
+    /// Returns a new version for a part whose source has none.
+    pub fn new_version(&self) -> Version {
+        Version(rand::random::<u64>().max(1))
+    }
+
     /// Whether this node has a part.
     pub fn has_part(&self, id: &PartId) -> bool {
         self.directory.lock().locate(&id.digest, id.group, id.rank).is_some()
@@ -46,8 +65,8 @@ impl BlockStore {
     }
 
     /// Stores a part from another node. `slot` has its bytes, and `meta.sums` their checksums, which the caller has compared with
-    /// those of the other node. `idle`: nobody needs the part here. It was last used this long ago, on a node that evicts it.
-    pub async fn receive(self: &Arc<Self>, slot: Reserved, meta: PartMeta, idle: Option<Duration>) -> ReadOutcome {
+    /// those of the other node, or of the archive.
+    pub async fn receive(self: &Arc<Self>, slot: Reserved, meta: PartMeta, why: TransferReason) -> ReadOutcome {
         let miss = |reason| ReadOutcome::No(PartStatus::Miss, reason);
         // The other node may have a different block under the same digest, because its catalogue is older or it is damaged.
         let digests = self.digests(Caller::node(meta.tenant), meta.handle, [meta.key.as_bytes()]);
@@ -71,9 +90,13 @@ impl BlockStore {
         let (inserted, pending) = {
             let (info, now) = (RequestInfo::NONE, self.clock.policy());
             let mut directory = self.directory.lock();
-            let inserted = match idle {
-                None => directory.insert(&meta, &namespace.layout, Placed::Upper(at), &info, now),
-                Some(idle) => directory.insert_unused(&meta, &namespace.layout, Placed::Upper(at), now.before(idle)),
+            let inserted = match why {
+                TransferReason::Get | TransferReason::Restore => {
+                    directory.insert(&meta, &namespace.layout, Placed::Upper(at), &info, now)
+                }
+                TransferReason::Spill { idle } => {
+                    directory.insert_unused(&meta, &namespace.layout, Placed::Upper(at), now.before(idle))
+                }
             };
             let stored = matches!(inserted, Ok(Inserted::Stored));
             let event = HistoryEvent::Stored;
@@ -86,7 +109,7 @@ impl BlockStore {
                 self.counters.received_parts.one();
                 self.counters.received_bytes.add(u64::from(meta.len));
                 if let Some(dirty) = dirty {
-                    self.write_behind(&meta, at, false, dirty).await;
+                    self.write_behind(&meta, at, why == TransferReason::Restore, dirty).await;
                 }
             }
             // Another caller has stored the part in the meantime, or it does not fit the layout. The pin keeps the bytes for those

@@ -71,6 +71,8 @@ pub enum Corruption {
     Frame(FrameError),
     /// The checksum of this chunk of 64 KiB is wrong.
     Chunk(usize),
+    /// An encrypted record was changed.
+    Seal,
 }
 
 impl fmt::Display for Corruption {
@@ -79,6 +81,7 @@ impl fmt::Display for Corruption {
             Self::Header(e) => fmt::Display::fmt(e, f),
             Self::Frame(e) => fmt::Display::fmt(e, f),
             Self::Chunk(n) => write!(f, "payload checksum of chunk {n}"),
+            Self::Seal => f.write_str("authentication tag"),
         }
     }
 }

@@ -8,6 +8,8 @@ use clap::{Args as ClapArgs, CommandFactory as _, Parser, Subcommand};
 use kvkeep_core::Tier;
 use kvkeep_core::size::ByteSize;
 
+use crate::archive::ArchiveCommand;
+use crate::encryption::EncryptionCommand;
 use crate::failure::{Failure, Outcome};
 use crate::key::KeyArg;
 use crate::sessions::args::SessionSubcommand;
@@ -112,6 +114,12 @@ pub enum Command {
     /// Show how much the blocks on NVMe are compressed, or try the codecs on a file or a block
     #[command(subcommand)]
     Codec(CodecCommand),
+    /// Show, restore, prune or check the sessions in object storage
+    #[command(subcommand)]
+    Archive(ArchiveCommand),
+    /// Show or rotate the master keys, or destroy the data keys of a tenant
+    #[command(subcommand)]
+    Encryption(EncryptionCommand),
     /// List tenants, and set their quotas
     #[command(subcommand)]
     Tenant(TenantCommand),

@@ -1,11 +1,13 @@
 //! `kvkeepctl`: the command line tool for operators of KVKeep.
 //!
 //! `args` defines the command line. `server` connects to the server, and `discovery` finds it if the command line names none.
-//! The commands are in `status`, `node`, `cluster`, `namespaces`, `tenants`, `codecs`, `blocks` and `sessions`; `demo`, `doctor` (with
+//! The commands are in `status`, `node`, `cluster`, `namespaces`, `tenants`, `codecs`, `archive`,
+//! `encryption`, `blocks` and `sessions`; `demo`, `doctor` (with
 //! `checks`) and `tokens` need no running server. `live` has the live views `top` and `console`. `show` converts messages of the server to
 //! JSON, and `output` prints it. `confirm` asks before a deletion, `failure` has the exit codes, `probe` explains failed
 //! connections, and `key` reads and writes keys.
 
+mod archive;
 mod args;
 mod blocks;
 mod checks;
@@ -15,6 +17,7 @@ mod confirm;
 mod demo;
 mod discovery;
 mod doctor;
+mod encryption;
 mod failure;
 mod key;
 mod kvkeepd;
@@ -39,6 +42,7 @@ use crate::args::{
     Args, BlockCommand, ClusterCommand, CodecCommand, Command, LeaseCommand, NamespaceCommand, NodeCommand,
     TenantCommand, TierCommand,
 };
+use crate::encryption::EncryptionCommand;
 use crate::failure::{Failure, Outcome};
 use crate::output::Output;
 use crate::server::Server;
@@ -62,6 +66,9 @@ async fn run(args: &Args, out: Output) -> Outcome {
         Command::Token(token) => return tokens::run(token, out),
         Command::Codec(CodecCommand::Probe { input, near_row_values, .. }) if codecs::is_file(input) => {
             return codecs::probe_file(input, *near_row_values, out);
+        }
+        Command::Encryption(EncryptionCommand::RotateFile { file, keys }) => {
+            return sessions::rotate_file(file, keys, out);
         }
         _ => {}
     }
@@ -87,6 +94,8 @@ async fn run(args: &Args, out: Output) -> Outcome {
         Command::Codec(CodecCommand::Probe { namespace, input, near_row_values }) => {
             codecs::probe_block(server, namespace.name(), input, *near_row_values).await
         }
+        Command::Archive(command) => archive::run(server, command).await,
+        Command::Encryption(command) => encryption::run(server, command).await,
         Command::Tenant(TenantCommand::List) => tenants::list(server).await,
         Command::Tenant(TenantCommand::Show { name }) => tenants::show(server, name).await,
         Command::Tenant(TenantCommand::SetQuota { name, dram, nvme }) => {

@@ -17,6 +17,9 @@ use crate::output::{Output, printable};
 /// Time without a sign of life after which a server counts as unreachable.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Time for a call that lists the whole archive.
+const LONG_CALL: Duration = Duration::from_secs(120);
+
 /// A connected server, and the output for its results.
 #[derive(Clone)]
 pub struct Server {
@@ -50,6 +53,16 @@ impl Server {
                 Err(failure)
             }
         }
+    }
+
+    /// Returns whether the server has a feature, such as `archive`.
+    pub fn has(&self, feature: &str) -> bool {
+        self.client.hello().features.iter().any(|own| own == feature)
+    }
+
+    /// Returns a call for work with the archive, which can take long.
+    pub fn long_call(&self) -> Call {
+        self.call.clone().within(self.client.config().deadline.max(LONG_CALL))
     }
 
     /// Returns all namespaces: for an administrator those of all tenants, otherwise those of the own tenant.
@@ -96,10 +109,14 @@ pub fn label(namespace: &proto::NamespaceInfo) -> String {
 
 /// Prefix of the names of internal namespaces. Clients cannot use these.
 const SYSTEM_PREFIX: &str = "system/";
+/// Prefix of the names of the namespaces of private sessions.
+const PRIVATE_PREFIX: &str = "private/";
 
 /// Returns the namespace with a name, `TENANT/NAME` or id. Those of `tenant` are preferred.
 pub fn pick(mut all: Vec<proto::NamespaceInfo>, name: Option<&str>, tenant: &str) -> Outcome<proto::NamespaceInfo> {
     all.retain(|n| !n.name.starts_with(SYSTEM_PREFIX));
+    // Each private session has a namespace. It must be named.
+    all.retain(|n| name.is_some() || !n.name.starts_with(PRIVATE_PREFIX));
     let names: Vec<_> = all.iter().map(|n| format!("{} ({})", label(n), n.namespace_id)).collect();
     let names = names.join(", ");
     if let Some(name) = name {

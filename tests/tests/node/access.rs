@@ -87,6 +87,13 @@ const ROLES: [(Role, &[&str]); 3] = [
             "Admin/ClusterStatus",
             "Admin/ListTenants",
             "Admin/SetTenantQuota",
+            "Admin/ArchiveStatus",
+            "Admin/ListArchive",
+            "Admin/RestoreArchived",
+            "Admin/PruneArchive",
+            "Admin/CheckArchive",
+            "Admin/MasterKeys",
+            "Admin/DeleteKeys",
         ],
     ),
 ];

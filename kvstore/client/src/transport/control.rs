@@ -74,4 +74,11 @@ calls! {
     "show_node", Repeatable: admin.show_node(ShowNodeRequest) -> ShowNodeReply;
     "cluster_status", Repeatable: admin.cluster_status(ClusterStatusRequest) -> ClusterStatusReply;
     "report_gpu", Repeatable: admin.report_gpu(ReportGpuRequest) -> ReportGpuReply;
+    "archive_status", Repeatable: admin.archive_status(ArchiveStatusRequest) -> ArchiveStatusReply;
+    "list_archive", Repeatable: admin.list_archive(ListArchiveRequest) -> ListArchiveReply;
+    "restore_archived", Repeatable: admin.restore_archived(RestoreArchivedRequest) -> RestoreArchivedReply;
+    "prune_archive", Repeatable: admin.prune_archive(PruneArchiveRequest) -> PruneArchiveReply;
+    "check_archive", Repeatable: admin.check_archive(CheckArchiveRequest) -> CheckArchiveReply;
+    "master_keys", Repeatable: admin.master_keys(MasterKeysRequest) -> MasterKeysReply;
+    "delete_keys", Repeatable: admin.delete_keys(DeleteKeysRequest) -> DeleteKeysReply;
 }

@@ -60,6 +60,9 @@ impl SessionTable {
                 self.remove_replica(&name, uid, Replica { node, incomplete_since }, &complete, writes);
                 Ok(SessionOutcome::Changed)
             }
+            SessionCommand::Rename { name, id, uid, properties } => {
+                self.rename(&name, id, Session { uid, ..*properties }, writes)
+            }
             SessionCommand::BeginGc { node } => {
                 let epoch = self.gc_epochs.entry(node).or_default();
                 *epoch += 1;
@@ -137,17 +140,7 @@ impl SessionTable {
             }
             return Ok(SessionOutcome::Opened { created: false });
         }
-        if self.all.len() >= MAX_SESSIONS {
-            return Err(Error::new(
-                ErrorKind::Full,
-                "the store has the maximum number of sessions; delete some, or set a ttl",
-            )
-            .with("max_sessions", MAX_SESSIONS));
-        }
-        if uid == 0 || self.uids.contains(&uid) {
-            return Err(Error::new(ErrorKind::Conflict, "the number of the new session is in use; try again")
-                .retry_after(std::time::Duration::ZERO));
-        }
+        self.check_new(&name, uid)?;
         let mut session = Session {
             uid,
             tenant,
@@ -205,6 +198,47 @@ impl SessionTable {
         self.uids.insert(uid);
         self.enter(&name, Arc::new(session));
         Ok(SessionOutcome::Opened { created: true })
+    }
+
+    /// Checks that one more session can be created.
+    fn check_new(&self, name: &SessionName, uid: u64) -> Result<()> {
+        // Internal sessions have their own limit, because the deletion of a session can need one.
+        let sessions = if name.id.as_internal().is_some() { self.internal } else { self.len() };
+        if sessions >= MAX_SESSIONS {
+            return Err(Error::new(
+                ErrorKind::Full,
+                "the store has the maximum number of sessions; delete some, or set a ttl",
+            )
+            .with("max_sessions", MAX_SESSIONS));
+        }
+        if uid == 0 || self.uids.contains(&uid) {
+            return Err(Error::new(ErrorKind::Conflict, "the number of the new session is in use; try again")
+                .retry_after(std::time::Duration::ZERO));
+        }
+        Ok(())
+    }
+
+    fn rename(
+        &mut self,
+        from: &SessionName,
+        id: SessionId,
+        new: Session,
+        writes: &mut Vec<Write>,
+    ) -> Result<SessionOutcome> {
+        let name = SessionName { namespace: from.namespace, id };
+        let Session { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, .. } =
+            self.known(from)?.clone();
+        if self.all.contains_key(&name) {
+            return Err(Error::new(ErrorKind::Conflict, "another session has this id").with("session", &name.id));
+        }
+        self.check_new(&name, new.uid)?;
+        let session =
+            Session { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, ..new };
+        self.delete(from, writes);
+        store(&name, &session, 0, 0, writes);
+        self.uids.insert(session.uid);
+        self.enter(&name, Arc::new(session));
+        Ok(SessionOutcome::Changed)
     }
 
     /// Stores other replicas of a session, and nothing else.

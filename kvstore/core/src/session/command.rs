@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Declared, SessionId, SessionName, TokenBlock};
+use super::{Declared, Session, SessionId, SessionName, TokenBlock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, MemberId, TenantId, WeightsVersion};
 use crate::types::Tier;
@@ -109,6 +109,18 @@ pub enum SessionCommand {
         /// Nothing is changed unless these other replicas are complete.
         complete: Vec<MemberId>,
     },
+    /// Gives a session another name and other properties. A session from the archive is built under an internal name, and appears
+    /// with this command. So clients never see only a part of it.
+    Rename {
+        /// The session.
+        name: SessionName,
+        /// Its new id in the same namespace. No session may have it.
+        id: SessionId,
+        /// Its new unique number, never 0.
+        uid: u64,
+        /// Its new properties. Tenant, weights version, durability and pin stay.
+        properties: Box<Session>,
+    },
 }
 
 /// The acknowledgement of a node that it has blocks durably. It is valid until the node begins its next garbage collection.
@@ -174,7 +186,7 @@ pub enum SessionOutcome {
     /// The other reply to [`SessionCommand::Append`]: nothing was changed, because every node that acknowledged the blocks has
     /// begun another garbage collection since. The proposer asks for new acknowledgements and proposes it again.
     StaleAcks,
-    /// The reply to [`SessionCommand::Truncate`], [`SessionCommand::Set`] and the changes of replicas.
+    /// The reply to [`SessionCommand::Truncate`], [`SessionCommand::Set`], [`SessionCommand::Rename`] and the changes of replicas.
     Changed,
     /// The reply to [`SessionCommand::Delete`]: whether the session existed.
     Deleted(bool),

@@ -57,6 +57,9 @@ pub const MAX_MANIFESTS_BLOCKS: u64 = 1 << 28;
 /// Number of slots. The name of a session determines its slot. Each slot belongs to one group.
 pub const SLOTS: u16 = 1024;
 
+/// The first character of internal ids. They are ordered before all others.
+const INTERNAL: char = '\u{1}';
+
 /// The client's id of a session: 1 to [`MAX_SESSION_ID_BYTES`] bytes of text without control characters.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
@@ -76,6 +79,16 @@ impl SessionId {
             .with("session_id_bytes", id.len()));
         }
         Ok(Self(id.into()))
+    }
+
+    /// Makes an id for the server's own use. Clients cannot name or list such a session, because its id begins with a control character.
+    pub fn internal(text: &str) -> Self {
+        Self(format!("{INTERNAL}{text}").into())
+    }
+
+    /// Returns the text of an id that [`Self::internal`] has made.
+    pub fn as_internal(&self) -> Option<&str> {
+        self.0.strip_prefix(INTERNAL)
     }
 
     /// The id as text.

@@ -87,7 +87,7 @@ pub(super) fn read_head(uid: u64, value: &[u8]) -> Result<(SessionId, Session, L
         None => (decode(value)?, None),
     };
     let (id, session, blocks, token_blocks, tokens) = rest;
-    let id = SessionId::new(id.as_str()).map_err(|_| corrupt("the id of a session is not valid"))?;
+    SessionId::new(id.as_internal().unwrap_or(id.as_str())).map_err(|_| corrupt("the id of a session is not valid"))?;
     // Before there were clusters, the only node had all durable blocks.
     let has_durable_blocks = token_blocks > 0 || session.durability == Durability::Durable && blocks > 0;
     let only = || has_durable_blocks.then_some(Replica { node: MemberId::FIRST, incomplete_since: 0 });

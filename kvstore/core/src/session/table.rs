@@ -25,6 +25,8 @@ pub struct SessionTable {
     pub(super) uids: HashSet<u64>,
     /// Times at which sessions with a time to live expire.
     pub(super) ends: BTreeSet<(u64, SessionName)>,
+    /// Number of sessions with an internal id.
+    pub(super) internal: usize,
     /// Number of blocks in all manifests.
     pub(super) blocks: u64,
     /// Number of blocks in pinned sessions, by tenant.
@@ -53,14 +55,19 @@ impl SessionTable {
         self.all.iter()
     }
 
-    /// Number of sessions.
+    /// Number of sessions, without internal ones.
     pub fn len(&self) -> usize {
-        self.all.len()
+        self.all.len() - self.internal
+    }
+
+    /// Whether a session has this unique number.
+    pub fn has_uid(&self, uid: u64) -> bool {
+        self.uids.contains(&uid)
     }
 
     /// Whether there are no sessions.
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.len() == 0
     }
 
     /// Returns the sessions whose durable blocks this node stores. The list is a snapshot: later changes of the sessions do not
@@ -173,10 +180,13 @@ impl SessionTable {
         let blocks = session.blocks();
         let pinned = if session.pinned.is_some() { blocks } else { 0 };
         let of_tenant = self.pinned.entry(session.tenant).or_default();
+        let internal = usize::from(name.id.as_internal().is_some());
         if comes {
+            self.internal += internal;
             self.blocks += blocks;
             *of_tenant += pinned;
         } else {
+            self.internal -= internal;
             self.blocks -= blocks;
             *of_tenant -= pinned;
         }

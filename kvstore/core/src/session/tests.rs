@@ -127,6 +127,31 @@ fn an_append_is_a_compare_and_set_that_may_be_repeated() {
 }
 
 #[test]
+fn an_internal_session_is_stored_but_not_counted_and_a_rename_keeps_its_blocks_and_takes_no_id_or_number_that_is_in_use()
+ {
+    let (mut m, internal) = (Machine::default(), SessionId::internal("restore"));
+    for n in 0..2 {
+        m.open(n).unwrap();
+    }
+    m.append(0, 0, 40, Some(text(0, 640))).unwrap();
+    let expected = Session { uid: 9, appends: 5, created_ms: 77, ..m.get(0).clone() };
+    let properties = Box::new(Session { durability: Durability::Durable, ..expected.clone() });
+    let rename = |from: &SessionId, id: &SessionId, uid| {
+        let name = SessionName { id: from.clone(), ..name(0) };
+        SessionCommand::Rename { name, id: id.clone(), uid, properties: properties.clone() }
+    };
+    m.apply(rename(&name(0).id, &internal, 8)).unwrap();
+    assert_eq!((m.sessions.len(), m.reloaded().len(), m.reloaded().iter().len()), (1, 1, 2));
+    assert!(SessionId::new(internal.as_str()).is_err(), "no client can name it");
+    for (id, uid) in [(name(1).id, 9), (name(2).id, m.uid(1))] {
+        assert_eq!(m.apply(rename(&internal, &id, uid)).unwrap_err().kind(), ErrorKind::Conflict);
+    }
+    m.apply(rename(&internal, &name(2).id, 9)).unwrap();
+    assert_eq!((m.get(2), &**m.reloaded().get(&name(2)).unwrap()), (&expected, &expected));
+    assert_eq!((m.sessions.iter().len(), m.sessions.blocks(), m.sessions.has_uid(8)), (2, 40, false));
+}
+
+#[test]
 fn opening_again_finds_it_and_another_class_is_a_conflict() {
     let mut m = Machine::default();
     assert_eq!(m.open(0).unwrap(), SessionOutcome::Opened { created: true });

@@ -26,6 +26,7 @@ use tokio_util::sync::CancellationToken;
 use super::load_meter::LoadMeter;
 use super::{Api, ApiCall, narrow};
 use crate::admission::RunningTransfer;
+use crate::archive::ArchiveReads;
 use crate::cluster::RemoteNode;
 use crate::node::Node;
 use crate::read_budget::{Charge, ReadBudget};
@@ -60,6 +61,8 @@ pub struct Get {
     pub encoding: Encoding,
     /// The node that has the parts which this node does not have. Set when the first one is needed.
     pub holder: OnceLock<Option<Arc<RemoteNode>>>,
+    /// The blocks that only the archive has. Set at the start, if there are any.
+    archived: OnceLock<ArchiveReads>,
 }
 
 impl Api {
@@ -107,7 +110,19 @@ impl Api {
         // Frames are a part of the envelope, which is limited.
         let chunk_bytes =
             if encoding == Encoding::RAW { chunk_bytes } else { chunk_bytes.min(kvkeep_codec::FRAME_BYTES) };
-        Ok(Get { call, handle, namespace, current, lease, reads, chunk_bytes, client_verifies, encoding, holder })
+        Ok(Get {
+            call,
+            handle,
+            namespace,
+            current,
+            lease,
+            reads,
+            chunk_bytes,
+            client_verifies,
+            encoding,
+            holder,
+            archived: OnceLock::new(),
+        })
     }
 }
 
@@ -121,6 +136,37 @@ impl Get {
     fn compare(&self, read: &PartRead) -> Compare {
         let has_whole_chunks = (read.offset | read.length).is_multiple_of(SUM_CHUNK_BYTES as u64);
         if self.client_verifies && has_whole_chunks { Compare::None } else { Compare::First(self.chunk_bytes) }
+    }
+
+    /// The size of each part in bytes, and whether all of them are in DRAM. A part that can only come from another node or from the archive
+    /// has the largest size of its group.
+    pub fn part_sizes(&self, node: &Node) -> (Vec<u32>, bool) {
+        let (mut sizes, mut in_dram) = node.blocks.sizes(&self.reads);
+        if self.call.is_node {
+            return (sizes, in_dram);
+        }
+        let missing = self.reads.iter().zip(&sizes).filter(|(_, size)| **size == 0).map(|(read, _)| read.id.digest);
+        let archived = node.archive.as_ref().and_then(|tier| tier.plan_reads(self.handle, missing));
+        if archived.is_some_and(|reads| self.archived.set(reads).is_ok()) || node.cluster.is_some() {
+            for (size, read) in sizes.iter_mut().zip(&*self.reads).filter(|(size, _)| **size == 0) {
+                let group = self.namespace.layout.groups.get(usize::from(read.id.group.0));
+                *size = group.map_or(0, |group| group.size.max() as u32); // at most 128 MiB
+                in_dram = false;
+            }
+        }
+        (sizes, in_dram)
+    }
+
+    /// Reads a part from the fastest tier that has it.
+    pub async fn fetch(&self, node: &Arc<Node>, read: PartRead, compare: Compare) -> Fetched {
+        let archived = self.archived.get().filter(|reads| reads.has(&read.id.digest));
+        match (node.fetch_from_cluster(self, &read).await, archived) {
+            (Some(Fetched::No(..)) | None, Some(reads)) => {
+                node.fetch_from_archive(reads, self.call.caller, read, compare).await
+            }
+            (Some(fetched), _) => fetched,
+            (None, None) => node.blocks.fetch(self.call.caller, self.handle, read, compare).await,
+        }
     }
 
     /// Counts an access to each block.
@@ -229,16 +275,11 @@ impl Source {
     /// Reads a part, or the rest of it.
     async fn fetch(&self, item: usize, rest: Option<PartRead>, charge: Charge) -> FetchedPart {
         let read = rest.unwrap_or_else(|| self.get.reads[item].clone());
-        let (node, call, handle) = (&self.node, &self.get.call, self.get.handle);
+        let node = &self.node;
         let fetched = if self.get.current {
-            match node.fetch_from_cluster(&self.get, &read).await {
-                Some(fetched) => fetched,
-                // If the server verifies the part, this verifies the first chunk. Each further one is verified before it is sent.
-                None => {
-                    let compare = self.get.compare(&read);
-                    node.blocks.fetch(call.caller, handle, read, compare).await
-                }
-            }
+            // If the server verifies the part, this verifies the first chunk. Each further one is verified before it is sent.
+            let compare = self.get.compare(&read);
+            self.get.fetch(node, read, compare).await
         } else {
             node.blocks.counters.missed(MissReason::Weights);
             Fetched::No(PartStatus::Miss, MissReason::Weights)
@@ -261,8 +302,8 @@ struct PartSender {
     began: std::time::Instant,
     /// How long the get has waited for its client.
     client_wait: Duration,
-    /// Sent bytes from DRAM, from NVMe and from another node.
-    moved: [u64; 3],
+    /// Sent bytes of each tier.
+    moved: [u64; 4],
 }
 
 impl PartSender {
@@ -271,12 +312,12 @@ impl PartSender {
         if get.current {
             get.count(node);
         }
-        let (sizes, _) = node.part_sizes(&get);
+        let (sizes, _) = get.part_sizes(node);
         let budget = node.read_budgets.of(get.call.caller.instance, get.call.caller.tenant);
         let source = Arc::new(Source { node: Arc::clone(node), budget, get, sizes });
         let transfer = Some(node.admission.begin(source.get.call.caller.tenant));
         let (began, client_wait) = (std::time::Instant::now(), Duration::ZERO);
-        Self { source, next: 0, rest: None, transfer, ahead: None, began, client_wait, moved: [0; 3] }
+        Self { source, next: 0, rest: None, transfer, ahead: None, began, client_wait, moved: [0; 4] }
     }
 
     fn total(&self) -> usize {
@@ -390,9 +431,9 @@ impl PartSender {
     fn finish(self) {
         let rates = &self.source.node.blocks.rates;
         match self.moved {
-            [dram, 0, 0] => rates.dram_moved(dram, self.began.elapsed()),
-            [0, nvme, 0] => rates.nvme_moved(nvme, self.began.elapsed()),
-            [0, 0, remote] => rates.remote_moved(remote, self.began.elapsed()),
+            [dram, 0, 0, 0] => rates.dram_moved(dram, self.began.elapsed()),
+            [0, nvme, 0, 0] => rates.nvme_moved(nvme, self.began.elapsed()),
+            [0, 0, remote, 0] => rates.remote_moved(remote, self.began.elapsed()),
             _ => {}
         }
     }
@@ -409,12 +450,13 @@ fn compressed(encoding: Encoding, chunk: &[u8]) -> Vec<u8> {
     frames
 }
 
-/// Index of the sums for a tier: DRAM, NVMe, another node.
+/// Index of the sums for a tier: DRAM, NVMe, another node, the archive.
 pub(super) fn tier_index(tier: Tier) -> usize {
     match tier {
         Tier::Gpu | Tier::Dram => 0,
         Tier::Nvme => 1,
         Tier::Remote => 2,
+        Tier::Archive => 3,
     }
 }
 

@@ -49,7 +49,16 @@ impl Api {
         Ok(v1::HelloReply {
             major: PROTOCOL_MAJOR,
             minor: PROTOCOL_MINOR,
-            features: vec!["blocks".into(), "whole_put".into()],
+            features: [
+                ("blocks", true),
+                ("whole_put", true),
+                ("archive", self.node.archive.is_some()),
+                ("encryption", self.node.keys.is_some()),
+            ]
+            .into_iter()
+            .filter(|(_, is_on)| *is_on)
+            .map(|(feature, _)| feature.into())
+            .collect(),
             server: concat!("kvkeepd ", env!("CARGO_PKG_VERSION")).into(),
             server_epoch: self.node.epoch,
             limits: Some(self.limits()),

@@ -132,6 +132,8 @@ impl Api {
         }
         warnings.extend(node.reload_failures.warnings());
         warnings.extend(node.planning_warnings());
+        warnings
+            .extend(node.archive.iter().flat_map(|tier| tier.problems()).map(|problem| format!("archive: {problem}")));
         let refusals = node.cluster.as_ref().map(|cluster| cluster.refusals()).unwrap_or_default();
         let refused = refusals.iter().map(|r| format!("cluster: no connection to node {}: {}", r.node, r.reason));
         warnings.extend(refused);

@@ -29,7 +29,7 @@ pub struct LoadMeter {
     /// Key and reason of the first miss.
     miss: Option<(Key, MissReason)>,
     /// Tokens from DRAM, from NVMe and from other nodes.
-    tokens: [u64; 3],
+    tokens: [u64; 4],
     bytes: u64,
     began: Instant,
     client_wait: Duration,
@@ -66,7 +66,7 @@ impl LoadMeter {
             reads: Arc::clone(reads),
             hits: 0,
             miss: None,
-            tokens: [0; 3],
+            tokens: [0; 4],
             bytes: 0,
             began: Instant::now(),
             client_wait: Duration::ZERO,
@@ -118,7 +118,7 @@ impl Drop for LoadMeter {
             // While parts are in DRAM, a get waits for the client only.
             Tier::Gpu | Tier::Dram => {}
             Tier::Nvme => meter.waits.disk = read,
-            Tier::Remote => meter.waits.nodes = read,
+            Tier::Remote | Tier::Archive => meter.waits.nodes = read,
         }
         meter.found = Some(FoundKeys {
             hits: self.hits as usize,
@@ -129,12 +129,13 @@ impl Drop for LoadMeter {
             // The node of the client counts the load.
             return;
         }
-        let [dram, nvme, remote] = self.tokens;
-        let tokens = dram + nvme + remote;
+        let [dram, nvme, remote, archive] = self.tokens;
+        let tokens = dram + nvme + remote + archive;
         let counters = &node.counters;
         counters.loaded_dram_tokens.add(dram);
         counters.loaded_nvme_tokens.add(nvme);
         counters.loaded_remote_tokens.add(remote);
+        counters.loaded_archive_tokens.add(archive);
         let compute_us = match context.compute_us_per_token {
             0 => self.namespace.layout.prefill_us(tokens),
             measured => tokens.saturating_mul(u64::from(measured)),

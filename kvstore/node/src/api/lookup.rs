@@ -34,6 +34,31 @@ struct LocalLookup {
     holder: Holder,
 }
 
+/// Blocks from another node or from the archive that continue a prefix.
+#[derive(Clone, Copy, Default)]
+struct FurtherBlocks {
+    blocks: u32,
+    bytes: u64,
+    /// Estimated time to load them.
+    load_us: u64,
+    /// Why the prefix ends after them.
+    reason: Option<MissReason>,
+}
+
+impl FurtherBlocks {
+    fn extend(self, found: &mut LookupResult) {
+        if self.blocks == 0 {
+            return;
+        }
+        let (outcome, layout) = (&mut found.outcome, &found.namespace.layout);
+        (outcome.prefix_blocks, outcome.reason) = (outcome.prefix_blocks + self.blocks, self.reason);
+        let end = (outcome.prefix_blocks as usize).min(outcome.statuses.len());
+        outcome.statuses[..end].fill(PartStatus::Hit.code());
+        found.prefix_tokens = u64::from(outcome.prefix_blocks) * u64::from(layout.tokens_per_block);
+        (found.load_us, found.recompute_us) = (found.load_us + self.load_us, layout.prefill_us(found.prefix_tokens));
+    }
+}
+
 impl Api {
     /// Finds the longest cached prefix of each query. `may_map`: the client may learn where parts are in the shared memory.
     pub async fn lookup(&self, call: ApiCall, queries: Vec<v1::LookupQuery>, may_map: bool) -> Result<v1::LookupReply> {
@@ -129,7 +154,7 @@ impl Api {
         if let Some(holder) = self.node.holder(call, &lookup, &found) {
             return Ok(Err(Box::new(LocalLookup { query, lookup, found, holder })));
         }
-        self.local_result(call, &query, &lookup, found).map(Ok)
+        self.result(call, &query, &lookup, found, None).map(Ok)
     }
 
     /// Checks whether the node accepts new work. If not, the tokens of the lookup count as missed. Lookups of other nodes pass,
@@ -143,24 +168,36 @@ impl Api {
             let (namespace, _) = self.node.blocks.namespace_of(call.caller, handle)?;
             let tokens = blocks as u64 * u64::from(namespace.layout.tokens_per_block);
             let missed = [(MissReason::Throttled, tokens), (MissReason::Throttled, 0)];
-            self.node.traffic.of(&namespace).looked_up([0; 3], missed);
+            self.node.traffic.of(&namespace).looked_up([0; 4], missed);
             self.node.counters.throttled_lookups.one();
         }
         admitted
     }
 
-    /// Makes the result from the blocks of this node.
-    fn local_result(
+    /// Makes the result from the blocks of this node, those of another node, and those of the archive.
+    fn result(
         &self,
         call: &ApiCall,
         query: &v1::LookupQuery,
         lookup: &Lookup,
-        found: LookupResult,
+        mut found: LookupResult,
+        remote: Option<FurtherBlocks>,
     ) -> Result<v1::LookupResult> {
         let prefix = found.outcome.prefix_blocks as usize;
-        self.count_tokens(call, lookup, &found, 0);
+        let remote = remote.unwrap_or_default();
+        remote.extend(&mut found);
+        let tier = self.node.archive.as_ref().filter(|_| !call.is_node);
+        let archived = tier.and_then(|tier| tier.lookup(lookup, &found));
+        let archived = archived.map_or_else(FurtherBlocks::default, |(blocks, bytes, load_us)| {
+            let next = lookup.digests.get((found.outcome.prefix_blocks + blocks) as usize);
+            let reason = next.map(|next| self.node.blocks.journal.why_absent(next).unwrap_or(MissReason::NeverStored));
+            FurtherBlocks { blocks, bytes, load_us, reason }
+        });
+        archived.extend(&mut found);
+        self.count_tokens(call, lookup, &found, [remote.blocks, archived.blocks]);
         self.log_lookup(call, query, lookup, &found)?;
-        let mapped = match found.lease.filter(|_| query.map) {
+        // Blocks from elsewhere are not in this node's memory yet, so the client then reads all parts with a get.
+        let mapped = match found.lease.filter(|_| query.map && remote.blocks + archived.blocks == 0) {
             None => None,
             Some((lease, _)) => {
                 let digests = &lookup.digests[..prefix];
@@ -173,7 +210,7 @@ impl Api {
                 Some(mapped_to_proto(parts))
             }
         };
-        Ok(v1::LookupResult { mapped, ..lookup_to_proto(found) })
+        Ok(v1::LookupResult { mapped, ..lookup_to_proto(found, remote, archived) })
     }
 
     /// Looks up a prefix on the node that has more of it. If that node does not answer in time, the result has only the blocks of
@@ -181,48 +218,31 @@ impl Api {
     async fn lookup_elsewhere(&self, call: &ApiCall, local: LocalLookup) -> Result<v1::LookupResult> {
         let LocalLookup { query, lookup, mut found, holder } = local;
         let (node, own) = (&self.node, found.outcome.prefix_blocks);
-        let Some(cluster) = &node.cluster else { return self.local_result(call, &query, &lookup, found) };
+        let Some(cluster) = &node.cluster else { return self.result(call, &query, &lookup, found, None) };
         node.counters.remote_lookups.one();
         let asking = cluster.lookup(holder, call.caller, &call.context, &lookup, own);
         let Some(RemotePrefix { result, lease }) = asking.await else {
-            return self.local_result(call, &query, &lookup, found);
+            return self.result(call, &query, &lookup, found, None);
         };
         let ttl = lease.ends.saturating_duration_since(Instant::now());
         if lookup.lease.is_some() {
             let Some(id) = cluster.add_lease(found.lease.map(|(id, _)| id), lease) else {
-                return self.local_result(call, &query, &lookup, found);
+                return self.result(call, &query, &lookup, found, None);
             };
             found.lease = Some((id, found.lease.map_or(ttl, |(_, left)| left.min(ttl))));
             found.outcome.leased_blocks = result.prefix_blocks;
         }
         node.counters.remote_lookup_hits.one();
         let total = result.estimate.as_ref().map_or(0, |estimate| estimate.bytes);
-        let remote_bytes = total.saturating_sub(found.outcome.upper_bytes + found.outcome.lower_bytes);
-        found.load_us += node.blocks.rates.remote_us(remote_bytes);
-        found.recompute_us = found.namespace.layout.prefill_us(result.prefix_tokens);
-        (found.outcome.prefix_blocks, found.prefix_tokens) = (result.prefix_blocks, result.prefix_tokens);
-        found.outcome.reason = convert::reason_opt_from_proto(result.reason);
-        let end = (result.prefix_blocks as usize).min(found.outcome.statuses.len());
-        found.outcome.statuses[..end].fill(PartStatus::Hit.code());
-        self.count_tokens(call, &lookup, &found, result.prefix_blocks - own);
-        self.log_lookup(call, &query, &lookup, &found)?;
-        let mut merged = lookup_to_proto(found);
-        if end > 0 {
-            let mut tiers = merged.tiers.to_vec();
-            tiers[own as usize..end].fill(Tier::Remote.code());
-            merged.tiers = tiers.into();
-        }
-        if let Some(estimate) = &mut merged.estimate {
-            estimate.remote_bytes = remote_bytes;
-            estimate.bytes += remote_bytes;
-        }
-        // The client reads all parts with a get, because those of the other node are not in this node's memory yet.
-        Ok(merged)
+        let bytes = total.saturating_sub(found.outcome.upper_bytes + found.outcome.lower_bytes);
+        let (blocks, reason) = (result.prefix_blocks - own, convert::reason_opt_from_proto(result.reason));
+        let remote = FurtherBlocks { blocks, bytes, load_us: node.blocks.rates.remote_us(bytes), reason };
+        self.result(call, &query, &lookup, found, Some(remote))
     }
 
-    /// Counts each token of a lookup once: in the tier that has it, or with the reason of its miss. `remote`: number of blocks
-    /// that only another node has.
-    fn count_tokens(&self, call: &ApiCall, lookup: &Lookup, found: &LookupResult, remote: u32) {
+    /// Counts each token of a lookup once: in the tier that has it, or with the reason of its miss. `further`: the numbers of blocks
+    /// that only another node has, and that only the archive has.
+    fn count_tokens(&self, call: &ApiCall, lookup: &Lookup, found: &LookupResult, further: [u32; 2]) {
         // The node of the client counts the lookups of other nodes.
         if call.is_node || self.node.traffic.is_repeated(&lookup.request_id, &lookup.digests) {
             return;
@@ -231,7 +251,7 @@ impl Api {
         let tokens = |blocks: usize| blocks as u64 * u64::from(found.namespace.layout.tokens_per_block);
         if tokio::time::Instant::now() >= call.deadline {
             // The engine does not wait any more, and computes the whole prompt.
-            return model.looked_up([0; 3], [(MissReason::Late, tokens(lookup.digests.len())), (MissReason::Late, 0)]);
+            return model.looked_up([0; 4], [(MissReason::Late, tokens(lookup.digests.len())), (MissReason::Late, 0)]);
         }
         let (prefix, missing) = lookup.digests.split_at(lookup.digests.len().min(outcome.prefix_blocks as usize));
         // The first missing block ends the prefix. It is also the reason for all later blocks that are or were stored.
@@ -240,10 +260,11 @@ impl Api {
             (MissReason::Weights, _) => (MissReason::Weights, missing.len()),
             (reason, [_, later @ ..]) => (reason, 1 + self.node.blocks.known_blocks(later)),
         };
-        let remote = prefix.len().min(remote as usize);
-        let [dram, nvme] = split(tokens(prefix.len() - remote), outcome.upper_bytes, outcome.lower_bytes);
+        let [remote, archive] = further.map(|blocks| tokens(blocks as usize));
+        let [dram, nvme] =
+            split(tokens(prefix.len()).saturating_sub(remote + archive), outcome.upper_bytes, outcome.lower_bytes);
         let unknown = tokens(missing.len() - known);
-        model.looked_up([dram, nvme, tokens(remote)], [(reason, tokens(known)), (MissReason::NeverStored, unknown)]);
+        model.looked_up([dram, nvme, remote, archive], [(reason, tokens(known)), (MissReason::NeverStored, unknown)]);
     }
 
     fn log_lookup(&self, call: &ApiCall, query: &v1::LookupQuery, lookup: &Lookup, found: &LookupResult) -> Result<()> {
@@ -351,6 +372,7 @@ fn found_keys(results: &[v1::LookupResult]) -> (FoundKeys, u64) {
     for v1::LookupResult { prefix_blocks, estimate, reason, .. } in results {
         let estimate = estimate.unwrap_or_default();
         let tiers = [
+            (Tier::Archive, estimate.archive_bytes),
             (Tier::Remote, estimate.remote_bytes),
             (Tier::Nvme, estimate.nvme_bytes),
             (Tier::Dram, estimate.dram_bytes),
@@ -399,8 +421,15 @@ fn tier_code(level: Option<Level>) -> u8 {
     }
 }
 
-fn lookup_to_proto(found: LookupResult) -> v1::LookupResult {
+fn lookup_to_proto(found: LookupResult, remote: FurtherBlocks, archived: FurtherBlocks) -> v1::LookupResult {
     let outcome = found.outcome;
+    let mut tiers: Vec<u8> = outcome.levels.into_iter().map(tier_code).collect();
+    let mut end = outcome.prefix_blocks as usize;
+    for (tier, further) in [(Tier::Archive, archived), (Tier::Remote, remote)] {
+        let start = end - further.blocks as usize;
+        tiers.get_mut(start..end).unwrap_or_default().fill(tier.code());
+        end = start;
+    }
     let verdict = match (found.recompute_us, outcome.prefix_blocks) {
         (_, 0) | (0, _) => v1::load_estimate::Verdict::Unspecified,
         (recompute, _) if found.load_us <= recompute => v1::load_estimate::Verdict::Load,
@@ -411,17 +440,18 @@ fn lookup_to_proto(found: LookupResult) -> v1::LookupResult {
         prefix_tokens: found.prefix_tokens,
         lease: found.lease.map(|lease| lease_to_proto(lease, outcome.leased_blocks)),
         estimate: Some(v1::LoadEstimate {
-            bytes: outcome.upper_bytes + outcome.lower_bytes,
+            bytes: outcome.upper_bytes + outcome.lower_bytes + remote.bytes + archived.bytes,
             dram_bytes: outcome.upper_bytes,
             nvme_bytes: outcome.lower_bytes,
-            remote_bytes: 0,
+            remote_bytes: remote.bytes,
+            archive_bytes: archived.bytes,
             load_us: found.load_us,
             recompute_us: found.recompute_us,
             verdict: verdict as i32,
         }),
         reason: convert::reason_opt_to_proto(outcome.reason),
         statuses: Bytes::from(outcome.statuses),
-        tiers: outcome.levels.into_iter().map(tier_code).collect::<Vec<u8>>().into(),
+        tiers: tiers.into(),
         error: None,
         mapped: None,
     }

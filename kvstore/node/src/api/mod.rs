@@ -4,12 +4,14 @@
 //!
 //! This file has what the requests share: caller, deadline and limits. Then read [`hello`] -> [`roles`] (who can call what) ->
 //! [`namespaces`] -> [`lookup`] (with leases and prefetch) -> [`get`] (measured by `load_meter`) -> [`put`] (reserve and
-//! commit) -> [`sessions`] -> `inspect`, `tenants` and `nodes` (for operators).
+//! commit) -> [`sessions`] -> `inspect`, `tenants`, `nodes`, `archive` and `keys` (for operators).
 
+mod archive;
 pub mod call_meter;
 pub mod get;
 pub mod hello;
 mod inspect;
+mod keys;
 mod load_meter;
 pub mod lookup;
 pub mod namespaces;
@@ -123,6 +125,12 @@ impl Api {
         Ok(KeyBatch { handle, current, digests })
     }
 
+    /// Returns the end of the time that a call for operators names. 0: the default deadline.
+    fn end_of_wait(&self, call: &ApiCall, wait_ms: u32) -> Instant {
+        let wait = Duration::from_millis(wait_ms.min(self.node.config.limits.max_deadline_ms).into());
+        if wait_ms == 0 { call.deadline } else { Instant::now() + wait }
+    }
+
     pub(crate) fn lease_term(&self, ttl_ms: u32) -> Duration {
         let limits = &self.node.config.limits;
         let ms = if ttl_ms == 0 { limits.default_lease_ttl_ms } else { ttl_ms.min(limits.max_lease_ttl_ms) };
@@ -143,6 +151,14 @@ async fn finish<T: Send + 'static>(
     }
     let changing = tokio::time::timeout_at(call.deadline, tokio::spawn(change));
     changing.await.map_err(|_| Error::new(ErrorKind::Late, late))?.map_err(|_| cut_short())
+}
+
+/// Does work with the archive that a repeated call continues.
+async fn continued<T>(until: Instant, work: impl Future<Output = Result<T>>) -> Result<T> {
+    let late = |_| {
+        Error::new(ErrorKind::Late, "the archive is large, slow or unreachable: repeat the call, or allow it more time")
+    };
+    tokio::time::timeout_at(until, work).await.map_err(late)?
 }
 
 /// The reply if a task of the server ended before its work was done.

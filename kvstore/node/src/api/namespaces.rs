@@ -10,6 +10,7 @@ use kvkeep_store::namespaces::SYSTEM_PREFIX;
 use kvkeep_wire::convert;
 
 use super::{Api, ApiCall, check_printable};
+use crate::sessions::is_private;
 
 impl Api {
     /// Opens a namespace. If it does not exist, it is created, which needs the role `write`.
@@ -29,6 +30,10 @@ impl Api {
         if !call.role.includes(Role::Write) && !self.node.blocks.views.all().iter().any(is_known) {
             let message = "the namespace does not exist, and creating it needs a token with the role write";
             return Err(Error::new(ErrorKind::Denied, message).with("name", request.name).with("role", call.role));
+        }
+        if is_private(&request.name) && !self.node.blocks.views.all().iter().any(is_known) {
+            let message = "names of this form belong to private sessions: choose another name";
+            return Err(Error::new(ErrorKind::InvalidArgument, message).with("name", request.name));
         }
         let registered = self.node.register_namespace(call.caller, request.name, layout, request.weights_id).await?;
         let n = &registered.namespace;
@@ -69,6 +74,7 @@ impl Api {
     /// Deletes blocks.
     pub async fn remove(&self, call: &ApiCall, request: v1::RemoveRequest) -> Result<v1::RemoveReply> {
         let batch = self.batch(call, request.handle, &request.keys)?;
+        self.node.remove_archived_prefixes(batch.handle, &batch.digests);
         let (removed, absent) = self.node.blocks.remove(&batch.digests).await;
         let unreachable_nodes = match &self.node.cluster {
             Some(cluster) => cluster.remove_everywhere(call.caller.tenant, &batch.digests).await,

@@ -50,6 +50,20 @@ impl Api {
             return Err(Error::new(ErrorKind::InvalidArgument, "a node restores sessions to dram and nowhere else"));
         }
         let (node, caller, info) = (Arc::clone(&self.node), call.caller, call.context.info);
+        if let Some(restore) = node.restore_if_archived(caller, &name).await? {
+            let report = || v1::RestoreProgress {
+                blocks: restore.blocks(),
+                total_blocks: restore.total_blocks,
+                ..Default::default()
+            };
+            while !restore.wait(call.deadline.min(tokio::time::Instant::now() + PROGRESS_EVERY)).await? {
+                if tokio::time::Instant::now() >= call.deadline {
+                    return Ok(v1::RestoreProgress { weights_current: true, late: true, done: true, ..report() });
+                }
+                // If the client is slow, it gets a later report.
+                let _ = progress.try_send(Ok(report()));
+            }
+        }
         let (namespace, session) = node.session(caller, &name).await?;
         if session.priority != 0 {
             node.apply_priority(&name, &session, 0).await;
@@ -77,6 +91,9 @@ impl Api {
         if !node.load_from_replicas(call, &namespace, &session, &lookup.digests).await {
             node.load_from_cluster(call, &namespace, &lookup).await?;
         }
+        let loading =
+            tokio::time::timeout_at(call.deadline, node.load_from_archive(caller.tenant, handle, &lookup.digests));
+        let is_late = loading.await.is_err();
         // A session can have a million blocks, so the lookup needs a thread that can block.
         let looking = tokio::task::spawn_blocking(move || {
             let found = node.blocks.lookup(caller, &info, &lookup)?;
@@ -95,6 +112,7 @@ impl Api {
         reply.missing = missing;
         reply.total_bytes = found.outcome.upper_bytes + found.outcome.lower_bytes;
         self.node.load(call, &digests[..found.outcome.prefix_blocks as usize], progress, &mut reply).await;
+        reply.late |= is_late;
         self.node.counters.session_restores.one();
         Ok(reply)
     }

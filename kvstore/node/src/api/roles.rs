@@ -101,6 +101,13 @@ roles! {
         ClusterStatus: ClusterStatusRequest,
         ListTenants: ListTenantsRequest,
         SetTenantQuota: SetTenantQuotaRequest => |m, _| Some(format!("tenant {}", m.tenant)),
+        ArchiveStatus: ArchiveStatusRequest,
+        ListArchive: ListArchiveRequest,
+        RestoreArchived: RestoreArchivedRequest => |m, _| Some(format!("archive {}", m.copy_id)),
+        PruneArchive: PruneArchiveRequest => |m, _| Some(format!("archive orphans {}", m.copy_ids.join(" "))),
+        CheckArchive: CheckArchiveRequest,
+        MasterKeys: MasterKeysRequest => |m, _| m.rotate.then(|| "rotation".to_owned()),
+        DeleteKeys: DeleteKeysRequest => |m, _| Some(format!("tenant {}", m.tenant)),
     }
 }
 

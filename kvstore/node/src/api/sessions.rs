@@ -38,7 +38,7 @@ pub(super) fn named(name: Option<v1::SessionName>) -> Result<(Handle, SessionNam
 impl Api {
     /// Opens a session. If it does not exist, it is created.
     pub async fn open_session(&self, call: &ApiCall, request: v1::OpenSessionRequest) -> Result<v1::OpenSessionReply> {
-        let (handle, name) = named(request.name)?;
+        let (mut handle, mut name) = named(request.name)?;
         let declared = Declared {
             durability: convert::durability_opt_from_proto(request.durability)?,
             ttl_ms: request.ttl_ms,
@@ -49,6 +49,18 @@ impl Api {
             "" => None,
             parent => Some((SessionId::new(parent)?, Some(request.parent_blocks))),
         };
+        if request.private {
+            declared.check()?;
+            if from.is_some() {
+                return Err(Error::new(
+                    ErrorKind::InvalidArgument,
+                    "a private session shares no blocks, so it cannot have a parent",
+                ));
+            }
+            handle = self.node.private_handle(call.caller, handle, &name.id).await?;
+            name.namespace = handle.namespace;
+        }
+        self.restore_before_open(call, &name, from.as_ref()).await?;
         let mut opens = 1;
         loop {
             let (declared, from) = (declared.clone(), from.clone());
@@ -59,6 +71,27 @@ impl Api {
                 session => return Ok(v1::OpenSessionReply { session: session?, created }),
             }
         }
+    }
+
+    /// Restores a session and its parent if only the archive has them. Otherwise an empty session would take its place.
+    async fn restore_before_open(
+        &self,
+        call: &ApiCall,
+        name: &SessionName,
+        from: Option<&(SessionId, Option<u64>)>,
+    ) -> Result<()> {
+        for id in std::iter::once(&name.id).chain(from.map(|(parent, _)| parent)) {
+            let name = SessionName { namespace: name.namespace, id: id.clone() };
+            if let Some(restore) = self.node.restore_if_archived(call.caller, &name).await?
+                && !restore.wait(call.deadline).await?
+            {
+                let message = "the session is being restored from the archive; try again";
+                return Err(Error::new(ErrorKind::Throttled, message)
+                    .with("session", id)
+                    .with("restored_blocks", restore.blocks()));
+            }
+        }
+        Ok(())
     }
 
     /// Appends stored blocks and token ids to a session.
@@ -129,7 +162,9 @@ impl Api {
         for slice in digests.chunks(SLICE_KEYS) {
             let keys = self.node.blocks.keys_of(slice).await;
             let is_current = handle == namespace.handle();
-            blocks.extend(slice.iter().zip(keys).map(|((d, _), key)| self.node.manifest_block(d, key, is_current)));
+            blocks.extend(
+                slice.iter().zip(keys).map(|((d, _), key)| self.node.manifest_block(d, handle, key, is_current)),
+            );
         }
         Ok(v1::ManifestReply { blocks, total: session.blocks() })
     }
@@ -147,6 +182,7 @@ impl Api {
         let (handle, parent) = named(request.from)?;
         let name = SessionName { namespace: handle.namespace, id: SessionId::new(&request.session_id)? };
         let from = Some((parent.id, (!request.whole).then_some(request.at_block)));
+        self.restore_before_open(call, &name, from.as_ref()).await?;
         let created = self.node.open_session(call.caller, handle, name.id.clone(), Declared::default(), from).await?;
         Ok(v1::ForkSessionReply { session: self.session_info(call, &name).await?, created })
     }

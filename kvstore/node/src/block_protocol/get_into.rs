@@ -55,7 +55,7 @@ impl GetInto {
             VerifyDram::Sampled => Compare::One,
             VerifyDram::Always => Compare::All,
         };
-        let (sizes, all_in_dram) = node.part_sizes(&get);
+        let (sizes, all_in_dram) = get.part_sizes(&node);
         Ok(Self {
             into: Scatter::open_all(&node, hello.instance, request.into)?,
             cancel_flag: cancel_flag(&node, hello.instance, request.cancel_flag)?,
@@ -127,11 +127,7 @@ impl GetInto {
             };
             _charge = Some(charge);
         }
-        if let Some(fetched) = self.node.fetch_from_cluster(&self.get, read).await {
-            return self.copy(item, fetched).await;
-        }
-        let (caller, handle) = (self.get.call.caller, self.get.handle);
-        let fetched = self.node.blocks.fetch(caller, handle, read.clone(), self.compare).await;
+        let fetched = self.get.fetch(&self.node, read.clone(), self.compare).await;
         self.copy(item, fetched).await
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use kvkeep_core::catalogue::CatalogueCommand;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
+use kvkeep_crypto::read_secret_file;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::node_hello::Purpose;
 use kvkeep_proto::{PROTOCOL_MAJOR, v1};
@@ -19,7 +20,6 @@ use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, rustls};
 
 use crate::config::Config;
-use crate::secret_files::read_secret_file;
 
 /// Shortest secret, in bytes.
 const MIN_SECRET_BYTES: usize = 16;

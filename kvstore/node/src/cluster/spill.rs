@@ -15,14 +15,11 @@ use std::time::Duration;
 
 use kvkeep_cluster::sessions::PartList;
 use kvkeep_cluster::spill::{MAX_TRANSFERS, Transfers};
-use kvkeep_cluster::{
-    AcceptedPrefixes, ColdPrefix, LastTier, OfferResult, PrefixHash, Spill, is_advertised, worth_offering,
-};
-use kvkeep_core::directory::{ColdEnd, Level};
-use kvkeep_core::{Digest, Handle, LeaseId, LeaseRequest, MemberId, RequestId, Result, TenantId};
+use kvkeep_cluster::{AcceptedPrefixes, ColdPrefix, LastTier, OfferResult, Spill};
+use kvkeep_core::{LeaseId, MemberId, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
-use kvkeep_store::{Caller, SLICE_KEYS, StoreUsage};
+use kvkeep_store::Caller;
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use tokio::task::JoinSet;
@@ -31,18 +28,13 @@ use tokio::time::Instant;
 use super::replicas::{parts_from_proto, parts_to_proto};
 use super::transfer::{MAX_PARTS, OfferedPrefix, SILENCE_TIMEOUT, copy_parts};
 use super::{Cluster, RemoteNode};
+use crate::cold_prefixes::{LeasedPrefix, MAX_TRANSFER};
 use crate::node::Node;
 
 /// Time between two searches for prefixes that will be evicted.
 const SEARCH_EVERY: Duration = Duration::from_millis(200);
 /// The same after another node has copied a prefix: there are probably more.
 const SEARCH_AGAIN_AFTER: Duration = Duration::from_millis(20);
-/// Maximum number of prefixes that one search looks at.
-const MAX_PREFIXES: usize = 256;
-/// Longest time for a transfer. The node then has the first blocks of the prefix.
-const MAX_TRANSFER: Duration = Duration::from_secs(60);
-/// Maximum number of parts in an offer, at 20 bytes each. The other node copies only these of a longer prefix.
-const MAX_OFFERED_PARTS: usize = 131_072;
 /// About this many bytes are copied in one call.
 const CALL_BYTES: u64 = 8 << 20;
 /// Time between two looks at a write-behind queue that is too long.
@@ -53,13 +45,6 @@ const QUEUE_POLL: Duration = Duration::from_millis(10);
 pub(super) struct SpillState {
     decisions: Mutex<Spill>,
     next_copy: Mutex<Option<Instant>>,
-}
-
-/// A prefix that is leased for its transfer.
-struct LeasedPrefix {
-    lease: LeaseId,
-    parts: PartList,
-    bytes: u64,
 }
 
 impl Cluster {
@@ -123,55 +108,12 @@ impl Node {
         }
     }
 
-    /// The tier from which this node evicts blocks for good.
-    fn last_tier(&self, usage: &StoreUsage) -> (Level, LastTier) {
-        match &usage.nvme {
-            Some(nvme) => {
-                let free_bytes = nvme.free_bytes + nvme.growable_bytes;
-                (Level::Lower, LastTier { capacity_bytes: nvme.segment_bytes + nvme.growable_bytes, free_bytes })
-            }
-            None => {
-                // Eviction keeps this memory free.
-                let kept_free = usage.arena.capacity_bytes / 100 * u64::from(self.config.dram.high_watermark_percent);
-                let free_bytes = usage.arena.free_bytes.saturating_sub(kept_free);
-                (Level::Upper, LastTier { capacity_bytes: usage.arena.capacity_bytes - kept_free, free_bytes })
-            }
-        }
-    }
-
     /// The next prefixes that this node will evict, as far as they are worth a transfer.
     fn prefixes_to_offer(&self, cluster: &Cluster) -> VecDeque<ColdPrefix> {
-        let (level, tier) = self.last_tier(&self.blocks.usage());
-        if !tier.is_full() || cluster.accepting_nodes().is_empty() {
+        if cluster.accepting_nodes().is_empty() {
             return VecDeque::new();
         }
-        let ends = self.blocks.directory().coldest(level, self.blocks.clock.policy(), MAX_PREFIXES);
-        let is_elsewhere = |prefix| cluster.longest(std::iter::once((0, prefix))).is_some();
-        worth_offering(tier, ends.iter().filter_map(|end| self.cold_prefix(end)), is_elsewhere).into()
-    }
-
-    /// `None`: the prefix is too short, or has old weights.
-    fn cold_prefix(&self, end: &ColdEnd) -> Option<ColdPrefix> {
-        let namespace = self.blocks.views.any(end.handle.namespace).filter(|n| n.handle() == end.handle)?;
-        let tokens = namespace.layout.tokens_per_block;
-        // One of these blocks is advertised.
-        let blocks = (kvkeep_cluster::positions::ADVERTISE_EVERY_TOKENS as usize / tokens as usize + 1).min(SLICE_KEYS);
-        let slice = self.blocks.directory().prefix_slice(&end.digest, blocks);
-        let last = slice.blocks.iter().find(|block| is_advertised(block.index, tokens))?;
-        let length = slice.blocks.first()?.index + 1;
-        let own = slice.blocks.iter().take_while(|block| !block.is_fork).map(|block| block.bytes);
-        let (count, bytes) = own.fold((0, 0), |(count, bytes), block| (count + 1, bytes + block));
-        // If no other prefix shares these blocks, the blocks before them are assumed to be alike.
-        let is_alone = count == slice.blocks.len();
-        Some(ColdPrefix {
-            end: end.digest,
-            last: PrefixHash::from(&last.digest),
-            tokens: u64::from(length) * u64::from(tokens),
-            bytes: if is_alone { bytes / count as u64 * u64::from(length) } else { bytes },
-            idle: end.idle,
-            uses_per_s: end.value,
-            is_used: end.accesses > 0,
-        })
+        self.valuable_victims(|prefix| cluster.longest(std::iter::once((0, prefix))).is_some()).into()
     }
 
     /// Offers a prefix to another node, and waits until that node has copied it. `false`: no node has.
@@ -218,37 +160,6 @@ impl Node {
                 OfferResult::Failed
             }
         }
-    }
-
-    /// Leases all blocks of a prefix. `None`: one is missing, so that no lookup finds the blocks after it.
-    fn lease_prefix(&self, caller: Caller, end: &Digest, handle: Handle) -> Option<LeasedPrefix> {
-        let lease = LeaseId(rand::random::<u64>().max(1));
-        let request = LeaseRequest {
-            instance: caller.instance,
-            request: RequestId::default(),
-            fresh: lease,
-            handle,
-            ttl: MAX_TRANSFER,
-            counted: None,
-        };
-        let (mut ids, mut bytes, mut next) = (Vec::new(), 0, Some(*end));
-        while let Some(last) = next {
-            let mut directory = self.blocks.directory();
-            let slice = directory.prefix_slice(&last, SLICE_KEYS);
-            let digests: Vec<Digest> = slice.blocks.iter().map(|block| block.digest).collect();
-            let leased = directory.lease_for_copy(&request, &digests, self.blocks.clock.monotonic());
-            drop(directory);
-            if slice.has_gap || slice.blocks.is_empty() || leased.is_err() {
-                self.blocks.release(caller, &[lease], &[]);
-                return None;
-            }
-            bytes += slice.blocks.iter().map(|block| block.bytes).sum::<u64>();
-            ids.extend(slice.blocks.iter().flat_map(|block| block.parts.iter().rev().copied()));
-            next = slice.before;
-        }
-        ids.reverse();
-        ids.truncate(MAX_OFFERED_PARTS);
-        Some(LeasedPrefix { lease, parts: PartList { handle, ids }, bytes })
     }
 
     /// Whether this node is about to leave the cluster.

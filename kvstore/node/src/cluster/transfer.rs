@@ -27,6 +27,7 @@ use kvkeep_proto::v1::envelope::Message;
 use kvkeep_store::get::{Compare, Fetched, PartRead};
 use kvkeep_store::lookup::{Lookup, LookupResult};
 use kvkeep_store::read_coalescing::ReadOutcome;
+use kvkeep_store::transfer::TransferReason;
 use kvkeep_store::{BlockStore, Caller};
 use kvkeep_tiers::dram::Reserved;
 use kvkeep_wire::calls::{CallConnection, CallError};
@@ -250,20 +251,6 @@ impl Node {
         None
     }
 
-    /// The size of each part of a get in bytes, and whether all of them are in DRAM. A part that only another node can have has the
-    /// largest size of its group.
-    pub(crate) fn part_sizes(&self, get: &Get) -> (Vec<u32>, bool) {
-        let (mut sizes, mut in_dram) = self.blocks.sizes(&get.reads);
-        if self.cluster.is_some() && !get.call.is_node {
-            for (size, read) in sizes.iter_mut().zip(&*get.reads).filter(|(size, _)| **size == 0) {
-                let group = get.namespace.layout.groups.get(usize::from(read.id.group.0));
-                *size = group.map_or(0, |group| group.size.max() as u32); // at most 128 MiB
-                in_dram = false;
-            }
-        }
-        (sizes, in_dram)
-    }
-
     /// The properties of a part that another node needs to store it.
     pub(crate) fn stored_part(&self, meta: &PartMeta) -> v1::StoredPart {
         let promised = self.blocks.directory().promised(&meta.id);
@@ -426,7 +413,8 @@ async fn read_part(
             tracing::error!(part = ?meta.id, "a part of another node has arrived damaged");
             return Ok(ReadOutcome::No(PartStatus::Miss, MissReason::Quarantined));
         }
-        return Ok(blocks.receive(slot, meta, idle).await);
+        let why = idle.map_or(TransferReason::Get, |idle| TransferReason::Spill { idle });
+        return Ok(blocks.receive(slot, meta, why).await);
     }
 }
 

@@ -216,5 +216,12 @@ service! {
     cluster_status(ClusterStatusRequest) -> ClusterStatusReply = cluster_status;
     scrub(ScrubRequest) -> ScrubReply = scrub;
     report_gpu(ReportGpuRequest) -> ReportGpuReply = report_gpu;
+    archive_status(ArchiveStatusRequest) -> ArchiveStatusReply = archive_status;
+    list_archive(ListArchiveRequest) -> ListArchiveReply = list_archive;
+    restore_archived(RestoreArchivedRequest) -> RestoreArchivedReply = restore_archived;
+    prune_archive(PruneArchiveRequest) -> PruneArchiveReply = prune_archive;
+    check_archive(CheckArchiveRequest) -> CheckArchiveReply = check_archive;
+    master_keys(MasterKeysRequest) -> MasterKeysReply = master_keys;
+    delete_keys(DeleteKeysRequest) -> DeleteKeysReply = delete_keys;
     {}
 }

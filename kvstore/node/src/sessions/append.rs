@@ -47,7 +47,7 @@ impl Node {
             self.pins_allow(&session, digests.len()).await?;
         }
         let text = match tokens.as_ref().filter(|t| !t.ids.is_empty()) {
-            Some(tokens) => Some(self.text_block(caller, session.uid, tokens).await?),
+            Some(tokens) => Some(self.text_block(caller, name.namespace, session.uid, tokens).await?),
             None => None,
         };
         let store_text = || async {

@@ -62,7 +62,7 @@ impl Node {
     }
 
     fn check_session(&self, name: &SessionName, session: &Session, check: &mut Check) {
-        check.reply.sessions += 1;
+        check.reply.sessions += u64::from(name.id.as_internal().is_none());
         for (_, run) in session.manifest.unseen(&mut check.seen) {
             check.absent += self.blocks.directory().mark(&mut check.named, run) as u64;
         }

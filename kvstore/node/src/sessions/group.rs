@@ -152,7 +152,8 @@ impl SessionGroup {
             let from = match &filter.after {
                 Some(after) if after.namespace > namespace => return None,
                 Some(after) if after.namespace == namespace => Bound::Excluded(after.clone()),
-                _ => SessionTable::first_name(namespace, &filter.id_prefix),
+                // Internal ids come before the space, which is the first character that clients can use.
+                _ => SessionTable::first_name(namespace, filter.id_prefix.as_str().max(" ")),
             };
             let here = move |name: &SessionName| {
                 name.namespace == namespace && name.id.as_str().starts_with(&filter.id_prefix)
@@ -170,6 +171,11 @@ impl SessionGroup {
             }
         }
         Ok((sessions, None))
+    }
+
+    /// Returns the state of this node. It can lack the newest changes.
+    pub(crate) fn stored(&self) -> RwLockReadGuard<'_, SessionTable> {
+        self.state.read()
     }
 
     /// Returns the state if this node leads the group. Some background work is done only by the leader.

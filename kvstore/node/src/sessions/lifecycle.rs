@@ -9,6 +9,7 @@ use kvkeep_core::session::{
 use kvkeep_core::{Durability, Error, ErrorKind, Handle, Result};
 use kvkeep_store::Caller;
 
+use super::private::{is_owner, is_private};
 use super::unexpected_outcome;
 use crate::api::cut_short;
 use crate::node::Node;
@@ -73,6 +74,10 @@ impl Node {
             let message = "durable sessions need an NVMe tier, and this node has none";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
+        if is_private(&namespace.name) && !is_owner(&namespace.name, &id) && id.as_internal().is_none() {
+            let message = "the namespace of a private session has no other session, so it cannot be forked or renamed";
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
         let tokens_per_block = u64::from(namespace.layout.tokens_per_block);
         let from = from.map(|(id, blocks)| {
             let tokens = blocks.map_or(u64::MAX, |blocks| blocks.saturating_mul(tokens_per_block));
@@ -108,12 +113,31 @@ impl Node {
     /// # Errors
     /// `UnknownNamespace`.
     pub async fn delete_session(self: &Arc<Self>, caller: Caller, name: &SessionName) -> Result<bool> {
-        self.blocks.views.get(caller.tenant, name.namespace)?;
-        self.drop_session(name).await
+        let namespace = self.blocks.views.get(caller.tenant, name.namespace)?;
+        if self.archive.is_none() && !is_private(&namespace.name) {
+            return self.drop_session(name).await;
+        }
+        let exists = self.sessions.group.get(name).await?.is_some();
+        // This comes first, so that no crash leaves a copy of a deleted session.
+        let had_copies = self.delete_copies(&namespace, &name.id, exists).await?;
+        Ok(self.drop_session(name).await? || exists || had_copies)
     }
 
-    /// As [`Self::delete_session`], for the session of any tenant.
-    pub(super) async fn drop_session(self: &Arc<Self>, name: &SessionName) -> Result<bool> {
+    /// Deletes the archived copy of a session, and the namespace of a private one. Returns whether the archive had a copy.
+    pub(crate) async fn delete_copies(
+        &self,
+        namespace: &NamespaceRecord,
+        id: &SessionId,
+        existed: bool,
+    ) -> Result<bool> {
+        if is_owner(&namespace.name, id) {
+            return self.remove_namespace(namespace.tenant, namespace.id, true).await.map(|()| false);
+        }
+        self.delete_archived_session(namespace, id, existed).await
+    }
+
+    /// Deletes a session of any tenant from the cluster, and not from the archive.
+    pub(crate) async fn drop_session(self: &Arc<Self>, name: &SessionName) -> Result<bool> {
         let before = self.sessions.group.get(name).await?;
         let outcome = self.change_with_pins(name, SessionCommand::Delete { name: name.clone() }).await?;
         let SessionOutcome::Deleted(deleted) = outcome else { return Err(unexpected_outcome()) };

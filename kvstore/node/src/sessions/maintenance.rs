@@ -84,6 +84,11 @@ impl Node {
             for name in &names {
                 self.settle_pins(name).await;
             }
+            let deletions = names.iter().filter(|name| name.id.as_internal().is_none()).filter_map(|name| {
+                let namespace = self.blocks.views.any(name.namespace)?;
+                Some(async move { self.delete_copies(&namespace, &name.id, true).await })
+            });
+            futures_util::future::try_join_all(deletions).await?;
         }
         Ok(())
     }

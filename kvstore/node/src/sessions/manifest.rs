@@ -1,7 +1,7 @@
 //! The tiers of each block of a session, and why a block is missing.
 
 use bytes::Bytes;
-use kvkeep_core::{Digest, Key, MissReason, PartStatus, Tier};
+use kvkeep_core::{Digest, Handle, Key, MissReason, PartStatus, Tier};
 use kvkeep_proto::v1;
 use kvkeep_wire::convert;
 
@@ -9,7 +9,13 @@ use crate::node::Node;
 
 impl Node {
     /// Describes a block of a session. `is_current`: the session has the current weights version of its namespace.
-    pub(crate) fn manifest_block(&self, digest: &Digest, key: Option<Key>, is_current: bool) -> v1::ManifestBlock {
+    pub(crate) fn manifest_block(
+        &self,
+        digest: &Digest,
+        handle: Handle,
+        key: Option<Key>,
+        is_current: bool,
+    ) -> v1::ManifestBlock {
         let parts = self.blocks.located(digest);
         let is_complete = self.blocks.directory().durability(digest).is_some();
         let reason = match is_current {
@@ -23,7 +29,9 @@ impl Node {
             ..Default::default()
         };
         if let Some(reason) = reason {
-            let (status, why) = (convert::status_to_proto(PartStatus::Miss), sentence(reason).to_owned());
+            let is_archived = self.archive.as_ref().is_some_and(|tier| tier.has_block(handle, digest));
+            let why = if is_archived { "only the archive has it: a restore loads it" } else { sentence(reason) };
+            let (status, why) = (convert::status_to_proto(PartStatus::Miss), why.to_owned());
             return v1::ManifestBlock { status, reason: convert::reason_to_proto(reason), why, ..block };
         }
         let slowest = parts.iter().map(|p| if p.slot.is_some() { Tier::Dram } else { Tier::Nvme }).max();

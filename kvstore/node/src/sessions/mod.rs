@@ -8,7 +8,7 @@
 //! ```
 //! Read in this order: `machine` (the state machine) -> `group` (requests to it) -> `lifecycle` (open, change, delete) ->
 //! `append` -> `token_blocks` -> `replicate` -> `manifest` -> `api/restore.rs` -> `pins` -> `priority` -> `due` ->
-//! `gc` -> `fsck` -> `orphans` (sessions of removed namespaces) -> `maintenance` (the background work).
+//! `gc` -> `fsck` -> `orphans` (sessions of removed namespaces) -> `private` -> `maintenance` (the background work).
 //!
 //! `kvkeep_cluster::sessions` has the steps of an append, a garbage collection and a repair, which involve several nodes.
 //!
@@ -26,6 +26,7 @@ pub(crate) mod manifest;
 mod orphans;
 mod pins;
 mod priority;
+mod private;
 mod replicate;
 mod token_blocks;
 
@@ -35,6 +36,7 @@ use kvkeep_core::{Error, ErrorKind, Result};
 use crate::consensus::Consensus;
 
 pub use append::AppendRequest;
+pub(crate) use private::is_private;
 
 /// The sessions of a node.
 pub(crate) struct SessionStore {

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use kvkeep_cluster::sessions::PartList;
 use kvkeep_core::layout::{Group, Rule, SizeRule, Topology};
-use kvkeep_core::session::text::{AppendedTokens, MAX_TEXT_BYTES};
+use kvkeep_core::session::text::{AppendedTokens, MAX_CONTENT, MAX_TEXT_BYTES, MAX_TOKENS};
 use kvkeep_core::session::{Session, TokenBlock};
 use kvkeep_core::{
-    Digest, Durability, Error, ErrorKind, GroupId, Handle, Key, KeyDomain, KvLayout, PartId, RankId, RequestId,
-    RequestInfo, Result, RetainedBy,
+    Digest, Durability, Error, ErrorKind, GroupId, Handle, Key, KeyDomain, KvLayout, NamespaceId, PartId, RankId,
+    RequestId, RequestInfo, Result, RetainedBy,
 };
 use kvkeep_proto::v1;
 use kvkeep_store::Caller;
@@ -76,7 +76,13 @@ impl Node {
     }
 
     /// Makes the block for the token ids of an append.
-    pub(super) async fn text_block(&self, caller: Caller, uid: u64, tokens: &AppendedTokens) -> Result<TextBlock> {
+    pub(super) async fn text_block(
+        &self,
+        caller: Caller,
+        owner: NamespaceId,
+        uid: u64,
+        tokens: &AppendedTokens,
+    ) -> Result<TextBlock> {
         if !self.blocks.has_nvme() {
             return Err(Error::new(
                 ErrorKind::InvalidArgument,
@@ -89,6 +95,10 @@ impl Node {
         // The digest depends on a secret of the node, so no client can guess the key of another tenant.
         let mut key = uid.to_le_bytes().to_vec();
         key.extend(self.catalogue.digest_key().digest(KeyDomain(uid), handle, &bytes).as_bytes());
+        // The data key of this namespace encrypts the block.
+        if self.keys.is_some() {
+            key.extend(owner.0.to_le_bytes());
+        }
         let key = Key::new(&key)?;
         let digests = self.blocks.digests(caller, handle, [key.as_bytes()]);
         Ok(TextBlock { text: TokenBlock { digest: digests[0], first, in_block: count, count }, handle, key, bytes })
@@ -183,6 +193,42 @@ impl Node {
             }));
         }
         Ok(reply)
+    }
+
+    /// Returns all token ids of a session, in as few pieces as appends allow.
+    ///
+    /// # Errors
+    /// `Unavailable` if some cannot be read.
+    pub(crate) async fn all_tokens(self: &Arc<Self>, session: &Session) -> Result<Vec<AppendedTokens>> {
+        let (caller, mut all) = (Caller::node(session.tenant), Vec::<AppendedTokens>::new());
+        if session.token_blocks.is_empty() {
+            return Ok(all);
+        }
+        let handle = self.text_handle(caller).await?;
+        for text in &session.token_blocks {
+            let lost =
+                || Error::new(ErrorKind::Unavailable, "token ids of the session cannot be read: see `kvkeepctl fsck`");
+            let mut block = self.read_text(caller, handle, text).await?.ok_or_else(lost)?;
+            // The session may have been cut within the block.
+            let end = text.first + u64::from(text.count);
+            block.ids.truncate(text.count as usize);
+            block.content.retain(|content| content.first < end);
+            block
+                .content
+                .iter_mut()
+                .for_each(|content| content.tokens = content.tokens.min((end - content.first) as u32));
+            match all.last_mut() {
+                Some(last)
+                    if last.ids.len() + block.ids.len() <= MAX_TOKENS
+                        && last.content.len() + block.content.len() <= MAX_CONTENT =>
+                {
+                    last.ids.append(&mut block.ids);
+                    last.content.append(&mut block.content);
+                }
+                _ => all.push(block),
+            }
+        }
+        Ok(all)
     }
 
     /// Reads a block of token ids. `None`: it is lost, or has other token ids than the session expects.

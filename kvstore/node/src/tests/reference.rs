@@ -20,7 +20,11 @@ use crate::size::ByteSize;
 /// Length of the lines in docs/kvkeep.toml.
 const LINE_BYTES: usize = 110;
 /// Values in docs/kvkeep.toml for settings that are not set by default.
-const EXAMPLES: [(&str, &str); 11] = [
+const EXAMPLES: [(&str, &str); 15] = [
+    ("url", "s3://bucket/kvkeep"),
+    ("key_file", "/etc/kvkeep/master-key"),
+    ("key_env", "MASTER_KEY"),
+    ("key_command", "vault kv get -field=key secret/kvkeep"),
     ("dir", "/var/lib/kvkeep/trace"),
     ("file", "/etc/kvkeep/plan.json"),
     ("nodes", "127.0.0.1:7073"),
@@ -70,6 +74,8 @@ struct Setting {
 fn structs() -> HashMap<String, Vec<Setting>> {
     let mut found = HashMap::new();
     for file in [
+        "archive/src/config.rs",
+        "crypto/src/master_keys.rs",
         "node/src/config.rs",
         "node/src/limits.rs",
         "node/src/plan_check.rs",
@@ -83,6 +89,7 @@ fn structs() -> HashMap<String, Vec<Setting>> {
         for item in code.items {
             if let Item::Struct(item) = item
                 && matches!(item.vis, syn::Visibility::Public(_))
+                && ["Config", "Listen", "Section"].iter().any(|end| item.ident.to_string().ends_with(end))
                 && let Fields::Named(fields) = item.fields
             {
                 found.insert(item.ident.to_string(), fields.named.iter().filter_map(setting).collect());
@@ -247,6 +254,7 @@ fn the_sample_configuration_has_all_settings_with_their_defaults() {
     assert!(config.listen.nodes.take().is_some() && config.cluster.address.take().is_some());
     assert!(config.cluster.secret_file.take().is_some() && config.cluster.ca_file.take().is_some());
     assert!(config.traces.otlp_endpoint.take().is_some() && config.traces.ca_file.take().is_some());
+    assert!(config.archive.url.take().is_some() && std::mem::take(&mut config.encryption).key_command.is_some());
     assert_eq!(config, Config::default());
     check_page("kvkeep.toml", |_| sample);
 }

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use kvkeep_core::error::{Error, ErrorKind, Result};
 
+use super::encryption::PartKeys;
 use super::place::{DeviceId, MAX_SEGMENT_UNITS, MAX_SEGMENTS, PAGE_BYTES, SegmentNo, UNIT_BYTES};
 
 /// Size of a segment file in bytes, on a device that is large enough for eight of them.
@@ -49,6 +50,8 @@ pub struct NvmeConfig {
     pub forget_lost_blocks: bool,
     /// How long a small part that is not durable waits for others with which it can share pages.
     pub pack_delay: Duration,
+    /// The keys that encrypt new parts. `None`: they are not encrypted.
+    pub keys: Option<PartKeys>,
     /// The clock of the write budget.
     pub clock: StoreClock,
     /// A sync to leave out, to show that a test detects this. Only for tests.
@@ -71,6 +74,7 @@ impl NvmeConfig {
             write_budget_bytes_per_day: None,
             forget_lost_blocks: false,
             pack_delay: Duration::from_millis(2),
+            keys: None,
             clock: system_clock(),
             skipped_sync: None,
         }

@@ -3,7 +3,7 @@
 //! Read in this order: [`place`](mod@place) (segments, units, extents) -> [`record`] and [`header`] (the two forms of a stored part)
 //! -> [`entry`] and `device_entries` (the contents of the index) -> [`index`] -> `extents` (free space) -> `shared` -> [`config`] -> `writer`
 //! (the only thread that changes the index) -> [`store`] (put and free; `grow` creates segments, `budget` limits the bytes written)
-//! -> `write` (compression and packs; `pack_queue`, `buffers`) -> [`read`](mod@read) -> [`open`] -> [`scrub`].
+//! -> `write` (compression and packs; `pack_queue`, `buffers`, `encryption`) -> [`read`](mod@read) -> [`open`] -> [`scrub`].
 //!
 //! [`NvmeStore`] describes the order of the steps. After a power cut, every acknowledged durable part is there, and no part
 //! whose removal was acknowledged. Any other part can be missing, but none has wrong bytes.
@@ -12,6 +12,7 @@ mod budget;
 mod buffers;
 pub mod config;
 mod device_entries;
+mod encryption;
 pub mod entry;
 mod extents;
 mod grow;
@@ -31,6 +32,7 @@ mod write;
 mod writer;
 
 pub use config::{NvmeConfig, StoreClock, index_dir, make_dir, make_dirs, segments_dir};
+pub use encryption::PartKeys;
 pub use entry::{IndexEntry, PartCopy};
 pub use index::{IndexChange, IndexFamily, MemIndex, PartIndex, RocksIndex, open_index};
 pub use open::{EntryDecision, OpenReport};

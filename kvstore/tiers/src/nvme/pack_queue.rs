@@ -1,10 +1,14 @@
 //! Small records that wait for each other. They are written together as a *pack*, so that they share pages and one write.
 
+use std::sync::Arc;
+
 use kvkeep_codec::Codec;
 use kvkeep_core::error::Result;
+use kvkeep_crypto::DataKey;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use super::encryption::SEAL_HEADER_BYTES;
 use super::entry::IndexEntry;
 use super::place::UNIT_BYTES;
 use super::record::RecordHeader;
@@ -18,13 +22,25 @@ pub(crate) struct NewRecord {
     /// Its header, without a sequence.
     pub header: RecordHeader,
     pub codec: Codec,
-    /// Space for the header, and then the payload.
+    /// The key that will encrypt it.
+    pub key: Option<Arc<DataKey>>,
+    /// Space for the headers, and then the payload.
     pub bytes: IoBuf,
 }
 
 impl NewRecord {
+    /// The offset of the header in `bytes`.
+    pub fn start(&self) -> usize {
+        if self.key.is_some() { SEAL_HEADER_BYTES } else { 0 }
+    }
+
+    /// Its size on the device.
+    pub fn stored_bytes(&self) -> usize {
+        self.start() + self.header.record_bytes()
+    }
+
     pub fn units(&self) -> u32 {
-        self.header.record_bytes().div_ceil(UNIT_BYTES as usize) as u32
+        self.stored_bytes().div_ceil(UNIT_BYTES as usize) as u32
     }
 }
 
@@ -57,7 +73,7 @@ pub(crate) enum Queued {
 impl PackQueue {
     pub fn add(&self, record: QueuedRecord) -> Queued {
         let mut next = self.next.lock();
-        next.bytes += record.0.header.record_bytes();
+        next.bytes += record.0.stored_bytes();
         next.records.push(record);
         if next.bytes >= PACK_BYTES {
             return Queued::Full(next.take());

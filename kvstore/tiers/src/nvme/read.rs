@@ -10,12 +10,14 @@ use kvkeep_core::error::{Error, ErrorKind, Result};
 use kvkeep_core::part::{NvmePlace, PartMeta};
 use kvkeep_core::types::Durability;
 
+use super::encryption::{SEAL_HEADER_BYTES, is_encrypted, read_header};
 use super::entry::PartCopy;
 use super::header::{PartHeader, PartShape};
 use super::place::{Form, PAGE_BYTES, PlaceFields, UNIT_BYTES, tag_of};
 use super::record::{RecordHeader, largest_record};
 use super::shared::NvmeShared;
 use super::store::{NvmeStore, padded};
+use super::write::compute;
 use super::writer::IndexOp;
 use crate::io::{DiskFileId, IoBuf};
 use crate::source::{BlockSource, Corruption, ExpectedPart, ReadResult};
@@ -30,7 +32,7 @@ const PIECE_BYTES: usize = 1 << 20;
 /// The result of one attempt to read a part.
 enum ReadAttempt {
     Right(Box<PartMeta>),
-    /// The place has a valid header of another part, or of another put.
+    /// The place has a valid header of another part or another put, or a record whose key was destroyed.
     Other,
     Corrupt(Corruption),
     Failed(Error),
@@ -166,7 +168,7 @@ impl NvmeStore {
     ) -> ReadAttempt {
         let at = reading.at;
         let offset = at.extent(0).offset();
-        let skipped = offset as usize % PAGE_BYTES;
+        let mut skipped = offset as usize % PAGE_BYTES;
         let most = at.form.max_bytes(largest_record(expect.len)).min(reading.units_left as usize * UNIT_BYTES as usize);
         let buffer = self.shared.read_buffers.take((skipped + most).next_multiple_of(PAGE_BYTES)).await;
         let (mut arrived, mut rest) = buffer.split_at(0);
@@ -183,6 +185,15 @@ impl NvmeStore {
                 return failed(e, at);
             }
             arrived = arrived.join(piece);
+            if is_encrypted(&arrived.as_slice()[skipped..]) {
+                if !pieces.is_empty() {
+                    continue;
+                }
+                match self.decrypt(arrived, skipped, expect.len).await {
+                    Ok(decrypted) => (arrived, skipped) = (decrypted, skipped + SEAL_HEADER_BYTES),
+                    Err(failure) => return failure,
+                }
+            }
             let record = &arrived.as_slice()[skipped..];
             let decoder = match &mut decoder {
                 Some(decoder) => decoder,
@@ -199,6 +210,18 @@ impl NvmeStore {
             }
         }
         decoder.map_or(ReadAttempt::Other, RecordDecoder::finish)
+    }
+
+    /// Decrypts the record at offset `at` in place, which has a part of `len` bytes if it is the expected one.
+    async fn decrypt(&self, mut pages: IoBuf, at: usize, len: u32) -> Result<IoBuf, ReadAttempt> {
+        let (seal, bytes) =
+            read_header(&pages.as_slice()[at..]).map_err(|e| ReadAttempt::Corrupt(Corruption::Header(e)))?;
+        let record = at + SEAL_HEADER_BYTES..at + SEAL_HEADER_BYTES + bytes;
+        // If the key was destroyed, the part is gone, but the device is not damaged. The expected record would fit.
+        let key = self.shared.config.keys.as_ref().and_then(|keys| keys.folder.by_id(seal.key));
+        let key = key.filter(|_| record.end <= pages.len()).ok_or(ReadAttempt::Other)?;
+        let decrypted = compute(len, move || key.decrypt(&seal, &mut pages.as_mut_slice()[record]).map(|()| pages));
+        decrypted.await.map_err(ReadAttempt::Failed)?.map_err(|_| ReadAttempt::Corrupt(Corruption::Seal))
     }
 
     /// Decides what it means that the part was not at its place. The index is always right about places:

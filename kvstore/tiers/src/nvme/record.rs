@@ -30,6 +30,7 @@ use kvkeep_core::layout::MAX_PART_BYTES;
 use kvkeep_core::part::{Lifetime, PartMeta};
 use kvkeep_core::types::{Durability, RetainedBy};
 
+use super::encryption::SEAL_HEADER_BYTES;
 use super::header::HeaderError;
 use super::place::Sequence;
 
@@ -51,9 +52,9 @@ pub struct RecordHeader {
     pub frame_bytes: Option<u32>,
 }
 
-/// Bytes of the largest record of a part with `len` bytes.
+/// Bytes of the largest record of a part with `len` bytes, also if it is encrypted.
 pub const fn largest_record(len: u32) -> usize {
-    header_len(true, MAX_KEY_BYTES, len) + len as usize
+    SEAL_HEADER_BYTES + header_len(true, MAX_KEY_BYTES, len) + len as usize
 }
 
 const fn header_len(has_parent: bool, key_len: usize, len: u32) -> usize {

@@ -5,6 +5,7 @@
 //! large, compresses          slot ── encode ──> record ────────────────────────> whole pages        1 pass
 //! small                      slot ── encode or copy ──> record ── with others ─> a pack of records  2 passes
 //! ```
+//! With encryption, every part becomes a record, and a further pass encrypts it in place.
 
 use std::io;
 
@@ -14,6 +15,7 @@ use kvkeep_core::error::{Error, ErrorKind, Result};
 use kvkeep_core::part::PartMeta;
 use tokio::sync::oneshot;
 
+use super::encryption::{SEAL_HEADER_BYTES, encrypt};
 use super::entry::IndexEntry;
 use super::header::{PartHeader, PartShape};
 use super::pack_queue::{NewRecord, PACK_BYTES, Queued, QueuedRecord};
@@ -25,8 +27,8 @@ use crate::io::{IoBuf, IoKind};
 
 /// A larger part that does not compress gets whole pages. Its header page is then about 4 % of it.
 pub const MAX_SMALL_PART_BYTES: u32 = 96 * 1024;
-/// A larger part is encoded outside of the threads of the runtime.
-const MAX_INLINE_ENCODE_BYTES: u32 = 1 << 20;
+/// A larger part is encoded, encrypted and decrypted outside of the threads of the runtime.
+const MAX_INLINE_BYTES: u32 = 1 << 20;
 
 impl NvmeStore {
     /// Writes a part, and returns its entry. Its extent is in use, but the index does not have it yet.
@@ -40,23 +42,25 @@ impl NvmeStore {
         let len = meta.len;
         let encoding =
             if kvkeep_codec::shrinks(encoding, &part.as_slice()[..len as usize]) { encoding } else { Encoding::RAW };
-        if encoding == Encoding::RAW && len > MAX_SMALL_PART_BYTES {
+        let key = match &self.shared.config.keys {
+            Some(keys) => Some(keys.of(&meta).await?),
+            None => None,
+        };
+        let may_have_pages = key.is_none() && len > MAX_SMALL_PART_BYTES;
+        if encoding == Encoding::RAW && may_have_pages {
             return self.write_pages(meta, part).await;
         }
         let header = RecordHeader { meta, sequence: Sequence(0), frame_bytes: None };
-        let space = header.header_bytes() + kvkeep_codec::max_encoded_len(len as usize);
-        let buffer = self.shared.write_buffers.take(space.next_multiple_of(PAGE_BYTES)).await;
-        let encode = move || (encode(header, &part.as_slice()[..len as usize], encoding, buffer), part);
-        let (record, part) = if len > MAX_INLINE_ENCODE_BYTES {
-            tokio::task::spawn_blocking(encode).await.map_err(|_| stopped())?
-        } else {
-            encode()
-        };
-        if record.codec == Codec::Raw && len > MAX_SMALL_PART_BYTES {
+        let space = SEAL_HEADER_BYTES + header.header_bytes() + kvkeep_codec::max_encoded_len(len as usize);
+        let bytes = self.shared.write_buffers.take(space.next_multiple_of(PAGE_BYTES)).await;
+        let record = NewRecord { header, codec: Codec::Raw, key, bytes };
+        let (record, part) =
+            compute(len, move || (encode(record, &part.as_slice()[..len as usize], encoding), part)).await?;
+        if record.codec == Codec::Raw && may_have_pages {
             return self.write_pages(record.header.meta, part).await;
         }
         drop(part);
-        if record.header.record_bytes() >= PACK_BYTES / 2 {
+        if record.stored_bytes() >= PACK_BYTES / 2 {
             return self.write_alone(record).await;
         }
         self.write_in_pack(record, durable).await
@@ -74,11 +78,13 @@ impl NvmeStore {
 
     async fn write_alone(&self, mut record: NewRecord) -> Result<IndexEntry> {
         // Records of about the same size get the same number of pages, so that each fits into the space of another.
-        let (bytes, largest) = (record.header.record_bytes(), largest_record(record.header.meta.len));
+        let (bytes, largest) = (record.stored_bytes(), largest_record(record.header.meta.len));
         let units = whole_pages(Form::of_record(bytes, largest).max_bytes(largest));
         let sequence = self.draw_sequences(1).await?;
         let extent = self.alloc(units).await?;
-        let entry = place(&mut record, extent, sequence);
+        let encrypted_bytes = if record.key.is_some() { record.header.meta.len } else { 0 };
+        let placed = compute(encrypted_bytes, move || (place(&mut record, extent, sequence), record)).await;
+        let (entry, record) = placed.map_err(|e| self.give_back(extent, e))?;
         let mut pages = record.bytes.slice(0, bytes.next_multiple_of(PAGE_BYTES));
         pages.as_mut_slice()[bytes..].fill(0);
         self.write_extent(extent, vec![pages]).await.map(|()| entry)
@@ -159,7 +165,7 @@ impl NvmeStore {
             entries.push(place(&mut record, Extent { unit: extent.unit + at, units, ..extent }, Sequence(first.0 + n)));
             let to =
                 &mut pages.as_mut_slice()[at as usize * UNIT_BYTES as usize..][..units as usize * UNIT_BYTES as usize];
-            let (to, padding) = to.split_at_mut(record.header.record_bytes());
+            let (to, padding) = to.split_at_mut(record.stored_bytes());
             to.copy_from_slice(&record.bytes.as_slice()[..to.len()]);
             padding.fill(0);
             at += units;
@@ -203,12 +209,18 @@ impl NvmeStore {
 }
 
 fn stopped() -> Error {
-    Error::new(ErrorKind::Unavailable, "the runtime stopped during an nvme put")
+    Error::new(ErrorKind::Unavailable, "the runtime stopped during an nvme operation")
 }
 
-/// Makes the payload of a record in `bytes`.
-fn encode(mut header: RecordHeader, part: &[u8], encoding: Encoding, mut bytes: IoBuf) -> NewRecord {
-    let payload = &mut bytes.as_mut_slice()[header.header_bytes()..];
+/// Does work whose time depends on the size of a part.
+pub(super) async fn compute<T: Send + 'static>(len: u32, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
+    if len <= MAX_INLINE_BYTES { Ok(work()) } else { tokio::task::spawn_blocking(work).await.map_err(|_| stopped()) }
+}
+
+/// Makes the payload of a record.
+fn encode(mut record: NewRecord, part: &[u8], encoding: Encoding) -> NewRecord {
+    let start = record.start() + record.header.header_bytes();
+    let (header, payload) = (&mut record.header, &mut record.bytes.as_mut_slice()[start..]);
     let len = if encoding == Encoding::RAW { 0 } else { kvkeep_codec::encode(encoding, part, payload) };
     let codec = Frames(&payload[..len]).flatten().map(|frame| frame.codec).max().unwrap_or(Codec::Raw);
     let sums = match codec {
@@ -219,10 +231,10 @@ fn encode(mut header: RecordHeader, part: &[u8], encoding: Encoding, mut bytes: 
     };
     let Some(sums) = sums else {
         payload[..part.len()].copy_from_slice(part);
-        return NewRecord { header, codec: Codec::Raw, bytes };
+        return record;
     };
     (header.meta.sums, header.frame_bytes) = (sums, Some(len as u32));
-    NewRecord { header, codec, bytes }
+    NewRecord { codec, ..record }
 }
 
 fn sums_after_decoding(frames: &[u8]) -> Result<ChunkSums, FrameError> {
@@ -235,12 +247,15 @@ fn sums_after_decoding(frames: &[u8]) -> Result<ChunkSums, FrameError> {
     Ok(sums.finish())
 }
 
-/// Completes the header of a record that gets this extent, and returns its entry.
+/// Completes the header of a record that gets this extent, encrypts the record, and returns its entry.
 fn place(record: &mut NewRecord, extent: Extent, sequence: Sequence) -> IndexEntry {
-    let header = &mut record.header;
+    let (start, end, header) = (record.start(), record.stored_bytes(), &mut record.header);
     header.sequence = sequence;
-    header.encode(record.bytes.as_mut_slice());
-    let form = Form::of_record(header.record_bytes(), largest_record(header.meta.len));
+    header.encode(&mut record.bytes.as_mut_slice()[start..]);
+    if let Some(key) = &record.key {
+        encrypt(key, &mut record.bytes.as_mut_slice()[..end]);
+    }
+    let form = Form::of_record(end, largest_record(header.meta.len));
     let entry = IndexEntry::new(&header.meta, extent, form, sequence);
     IndexEntry { codec: record.codec, payload_bytes: header.payload_bytes(), ..entry }
 }

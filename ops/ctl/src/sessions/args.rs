@@ -9,6 +9,7 @@ use kvkeep_client::{SessionHint, SessionState};
 use kvkeep_core::{Durability, Tier};
 
 use crate::args::{NamespaceArg, one_of, tier};
+use crate::encryption::MasterKeyArgs;
 
 #[derive(Debug, Subcommand)]
 pub enum SessionSubcommand {
@@ -65,18 +66,7 @@ pub enum SessionSubcommand {
         ignore_not_found: bool,
     },
     /// Write a session to a file: its attributes, token ids, and all blocks that are cached
-    Export {
-        #[command(flatten)]
-        session: SessionArg,
-        /// File to write
-        file: PathBuf,
-        /// Leave out blocks and token ids that are missing. Without this flag, nothing is written if anything is missing
-        #[arg(long)]
-        allow_missing: bool,
-        /// Replace an existing file
-        #[arg(long)]
-        overwrite: bool,
-    },
+    Export(ExportArgs),
     /// Read a session from a file. Nothing is changed if the file is damaged
     Import(ImportArgs),
     /// Show the tier of each block of a session, or why it is missing
@@ -156,6 +146,25 @@ impl HintArgs {
 }
 
 #[derive(Debug, Args)]
+pub struct ExportArgs {
+    #[command(flatten)]
+    pub session: SessionArg,
+    /// File to write
+    pub file: PathBuf,
+    /// Leave out blocks and token ids that are missing. Without this flag, nothing is written if anything is missing
+    #[arg(long)]
+    pub allow_missing: bool,
+    /// Replace an existing file
+    #[arg(long)]
+    pub overwrite: bool,
+    #[command(flatten)]
+    pub keys: MasterKeyArgs,
+    /// Write a file that is not encrypted, although the server encrypts its data
+    #[arg(long, conflicts_with = "MasterKeyArgs")]
+    pub unencrypted: bool,
+}
+
+#[derive(Debug, Args)]
 pub struct ImportArgs {
     /// File that `session export` has written
     pub file: PathBuf,
@@ -171,6 +180,8 @@ pub struct ImportArgs {
     /// Import only the token ids, for a namespace with another layout or other model weights
     #[arg(long, conflicts_with = "register")]
     pub tokens_only: bool,
+    #[command(flatten)]
+    pub keys: MasterKeyArgs,
 }
 
 fn attribute(text: &str) -> Result<(String, String), String> {

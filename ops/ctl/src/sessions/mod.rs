@@ -16,12 +16,15 @@ use kvkeep_core::ids::{NamespaceId, WeightsVersion};
 use kvkeep_core::{ErrorKind as CoreKind, Handle, MissReason, Tier};
 use serde_json::{Value, json};
 
+use crate::archive::restore_with_namespace;
 use crate::confirm::confirm;
 use crate::failure::Outcome;
 use crate::output::fields;
 use crate::server::{Server, label};
 use crate::show;
-use args::{HintArgs, ListArgs, RestoreArgs, SessionSubcommand as Sub};
+pub use file::rotate_file;
+
+use args::{ExportArgs, HintArgs, ListArgs, RestoreArgs, SessionSubcommand as Sub};
 
 /// Maximum number of runs of blocks that `session explain` shows.
 const MAX_RUNS: usize = 1000;
@@ -34,9 +37,20 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
         Sub::Show(session) | Sub::Unpin(session) | Sub::Close(session) | Sub::Explain(session) => session,
         Sub::Restore(RestoreArgs { session, .. }) | Sub::Hint(HintArgs { session, .. }) => session,
         Sub::Pin { session, .. } | Sub::Fork { session, .. } | Sub::Truncate { session, .. } => session,
-        Sub::Delete { session, .. } | Sub::Export { session, .. } => session,
+        Sub::Delete { session, .. } | Sub::Export(ExportArgs { session, .. }) => session,
     };
-    let (namespace, ns) = server.namespace(session.namespace.name()).await?;
+    let name = session.namespace.name();
+    let (namespace, ns) = match server.namespace(name).await {
+        // A new cluster does not have the namespace of an archived session yet.
+        Err(_)
+            if matches!(command, Sub::Restore(_))
+                && server.has("archive")
+                && restore_with_namespace(server, &session.id, name).await? =>
+        {
+            server.namespace(name).await?
+        }
+        found => found?,
+    };
     let (sessions, id, call, out) = (ns.sessions(), session.id.as_str(), &server.call, server.out);
     let info = match command {
         Sub::Pin { tier, .. } => sessions.pin(id, *tier, call).await?,
@@ -49,15 +63,21 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
             return out.print("session_hint", json!({ "session_id": id, "blocks": blocks }));
         }
         Sub::Delete { yes, ignore_not_found, .. } => {
-            let info = match sessions.get(id, call).await {
-                Err(e) if e.kind() == ErrorKind::Refused(CoreKind::UnknownSession) && *ignore_not_found => None,
-                info => Some(info?),
+            let (size, unknown) = match sessions.get(id, call).await {
+                Ok(info) => (format!("{}, {} blocks, {} tokens", info.durability, info.blocks, info.tokens), None),
+                Err(e) if e.kind() == ErrorKind::Refused(CoreKind::UnknownSession) => {
+                    ("only the archive can have it".to_owned(), Some(e))
+                }
+                Err(e) => return Err(e.into()),
             };
-            if let Some(info) = info.as_ref().filter(|_| !yes) {
-                let size = format!("{}, {} blocks, {} tokens", info.durability, info.blocks, info.tokens);
+            let may_exist = unknown.is_none() || server.has("archive");
+            if may_exist && !yes {
                 confirm(&format!("delete session {id} of {} ({size})?", label(&namespace)))?;
             }
-            let deleted = info.is_some() && sessions.delete(id, call).await?;
+            let deleted = may_exist && sessions.delete(id, call).await?;
+            if let Some(unknown) = unknown.filter(|_| !deleted && !ignore_not_found) {
+                return Err(unknown.into());
+            }
             let fields = json!({ "session_id": id, "namespace_id": namespace.namespace_id, "deleted": deleted });
             return out.print("session_delete", fields);
         }
@@ -68,9 +88,7 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
             return out.print("session_explain", fields);
         }
         Sub::Restore(args) => return restore::run(server, &sessions, args).await,
-        Sub::Export { file, allow_missing, overwrite, .. } => {
-            return file::export(server, namespace, &sessions, id, file, *allow_missing, *overwrite).await;
-        }
+        Sub::Export(args) => return file::export(server, namespace, &sessions, args).await,
         Sub::Show(_) | Sub::List(_) | Sub::Import(_) => {
             let mut fields = show::session(&sessions.get(id, call).await?, &[namespace]);
             add_counts(&mut fields, &sessions.manifest_all(id, call).await?);

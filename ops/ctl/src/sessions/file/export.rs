@@ -6,8 +6,9 @@ use kvkeep_client::convert::layout_from_proto;
 use kvkeep_client::sessions::{ContentPart, ManifestBlock};
 use kvkeep_client::{Call, GetItem, GetResult, Namespace, SessionInfo, SessionState, Sessions, proto};
 use kvkeep_core::{Error, ErrorKind, MissReason, PartStatus};
+use kvkeep_crypto::MasterKeys;
 
-use super::archive::{Block, Content, Manifest, Session, Writer, within_limits};
+use super::tar_file::{Block, Content, Manifest, Session, Writer, within_limits};
 use super::{MAX_PAUSE, PAUSE, windows};
 use crate::failure::Outcome;
 use crate::key::KeyArg;
@@ -24,13 +25,13 @@ pub async fn export(
     id: &str,
     namespace: proto::NamespaceInfo,
     allow_missing: bool,
-    to: File,
+    (to, masters): (File, Option<&MasterKeys>),
     call: &Call,
     bar: &Bar,
 ) -> Outcome<(Manifest, u64)> {
     let session = sessions.get(id, call).await?;
     within_limits(session.blocks, session.tokens)?;
-    let mut writer = Writer::new(to, session.changed_unix_ms / 1000);
+    let mut writer = Writer::new(to, session.changed_unix_ms / 1000, masters)?;
     let mut manifest =
         Manifest::new(namespace.name, layout_from_proto(namespace.layout)?, namespace.weights_id, describe(&session));
 

@@ -12,7 +12,7 @@ use kvkeep_client::{
 use kvkeep_core::ids::{GroupId, RankId};
 use kvkeep_core::{Error, ErrorKind, KvLayout};
 
-use super::archive::{Part, Reader};
+use super::tar_file::{Part, Reader};
 use super::{MAX_PAUSE, PAUSE, windows};
 use crate::failure::{Failure, Outcome};
 use crate::sessions::bar::Bar;

@@ -1,8 +1,8 @@
-//! `session export` and `session import`. `archive` has the file format.
+//! `session export` and `session import`. `tar_file` has the file format.
 
-mod archive;
 mod export;
 mod import;
+mod tar_file;
 #[cfg(test)]
 mod tests;
 
@@ -15,12 +15,14 @@ use kvkeep_client::{Sessions, proto};
 use serde_json::{Value, json};
 
 use crate::discovery::quoted;
+use crate::encryption::MasterKeyArgs;
 use crate::failure::{Failure, Outcome};
+use crate::output::Output;
 use crate::server::Server;
-use crate::sessions::args::ImportArgs;
+use crate::sessions::args::{ExportArgs, ImportArgs};
 use crate::sessions::bar::Bar;
 use crate::show;
-use archive::{Manifest, Reader};
+use tar_file::{Manifest, Reader};
 
 /// Maximum size of the parts that are in memory at the same time, in bytes. A single part can be larger.
 const WINDOW_BYTES: u64 = 32 << 20;
@@ -50,11 +52,13 @@ pub async fn export(
     server: &Server,
     namespace: proto::NamespaceInfo,
     sessions: &Sessions,
-    id: &str,
-    path: &Path,
-    allow_missing: bool,
-    overwrite: bool,
+    args: &ExportArgs,
 ) -> Outcome {
+    let (id, path, overwrite, masters) = (args.session.id.as_str(), &args.file, args.overwrite, args.keys.open()?);
+    if masters.is_none() && server.has("encryption") && !args.unencrypted {
+        return Err(Failure::usage("this server encrypts its data, and the file would not be encrypted")
+            .advise("add --key-file FILE, or --unencrypted"));
+    }
     if !overwrite && path.try_exists()? {
         return Err(Failure::failed(format!("the file {} exists", path.display()))
             .advise("choose another name, or add --overwrite to replace it"));
@@ -63,8 +67,16 @@ pub async fn export(
     // The file gets its name when it is complete.
     let part = tempfile::Builder::new().prefix(".kvkeep-export-").tempfile_in(folder)?;
     let bar = Bar::new(server.out);
-    let (manifest, file_bytes) =
-        export::export(sessions, id, namespace, allow_missing, part.reopen()?, &server.call, &bar).await?;
+    let (manifest, file_bytes) = export::export(
+        sessions,
+        id,
+        namespace,
+        args.allow_missing,
+        (part.reopen()?, masters.as_ref()),
+        &server.call,
+        &bar,
+    )
+    .await?;
     drop(bar);
     let kept = if overwrite { part.persist(path) } else { part.persist_noclobber(path) };
     kept.map_err(|e| Failure::failed(format!("cannot write {}: {}", path.display(), e.error)))?;
@@ -76,11 +88,23 @@ pub async fn export(
     server.out.print("session_export", fields)
 }
 
+/// `encryption rotate-file`
+pub fn rotate_file(path: &Path, keys: &MasterKeyArgs, out: Output) -> Outcome {
+    let masters =
+        keys.open()?.ok_or_else(|| Failure::usage("name the new master key and the old one with --key-file"))?;
+    let file = File::options().read(true).write(true).open(path);
+    tar_file::rewrap(file.map_err(|e| Failure::failed(format!("cannot open {}: {e}", path.display())))?, &masters)?;
+    out.print(
+        "encryption_rotate_file",
+        json!({ "file": path.to_string_lossy(), "master_key": masters.current().to_string() }),
+    )
+}
+
 /// `session import`
 pub async fn import(server: &Server, args: &ImportArgs) -> Outcome {
     let file =
         File::open(&args.file).map_err(|e| Failure::failed(format!("cannot read {}: {e}", args.file.display())))?;
-    let file = Reader::open(file).map_err(|e| e.with("file", args.file.display()))?;
+    let file = Reader::open(file, args.keys.open()?.as_ref()).map_err(|e| e.with("file", args.file.display()))?;
     let manifest = &file.manifest;
     let (namespace, sessions) = destination(server, args, manifest).await?;
     if !args.tokens_only {

@@ -13,7 +13,7 @@ use kvkeep_tests::layouts;
 use kvkeep_tests::node::{Node, Options};
 use proptest::prelude::*;
 
-use super::archive::{Block, Content, Counts, MAX_BLOCKS, Manifest, Reader, Session, Writer, within_limits};
+use super::tar_file::{Block, Content, Counts, MAX_BLOCKS, Manifest, Reader, Session, Writer, within_limits};
 use super::*;
 use crate::key::KeyArg;
 use crate::output::Output;
@@ -43,7 +43,7 @@ fn manifest() -> Manifest {
 /// Writes a file with those parts of the first three blocks that `keep` selects by block and group.
 fn write(mut manifest: Manifest, keep: impl Fn(u32, u16) -> bool) -> (File, Manifest) {
     let file = tempfile::tempfile().unwrap();
-    let mut writer = Writer::new(file.try_clone().unwrap(), 2);
+    let mut writer = Writer::new(file.try_clone().unwrap(), 2, None).unwrap();
     manifest.tokens_crc32 = writer.tokens(&(0..70).collect::<Vec<_>>()).unwrap();
     for index in 0..3 {
         let parts: Vec<_> = manifest.layout.parts_at(index).filter(|(group, _)| keep(index, group.0)).collect();
@@ -66,7 +66,7 @@ type Contents = (Manifest, Vec<u32>, Vec<Vec<u8>>);
 fn open(file: &File) -> Result<Reader, Error> {
     let mut file = file.try_clone().unwrap();
     file.rewind().unwrap();
-    Reader::open(file)
+    Reader::open(file, None)
 }
 
 fn read(file: &File) -> Result<Contents, Error> {

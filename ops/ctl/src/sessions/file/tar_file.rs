@@ -7,6 +7,9 @@
 //! manifest.json.crc32      checksum of the manifest
 //! ```
 //! The order of the entries does not matter. The checksum of an entry is verified each time it is read.
+//!
+//! An encrypted file also has the entry `key`: its data key, wrapped by a master key. Each other entry is then a seal and its encrypted
+//! bytes.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
@@ -15,6 +18,7 @@ use std::os::unix::fs::FileExt as _;
 
 use kvkeep_core::ids::{GroupId, RankId};
 use kvkeep_core::{Durability, Error, ErrorKind, KvLayout, Result, Rule};
+use kvkeep_crypto::{DataKey, MasterKeys, Seal, WRAPPED_KEY_BYTES, WrappedKey};
 use serde::{Deserialize, Serialize};
 
 use crate::key::KeyArg;
@@ -30,6 +34,7 @@ const MAX_MANIFEST_BYTES: u64 = 1 << 30;
 /// Size of the write buffer.
 const BUFFER_BYTES: usize = 1 << 20;
 
+const KEY: &str = "key";
 const TOKENS: &str = "tokens.u32";
 const MANIFEST: &str = "manifest.json";
 const MANIFEST_SUM: &str = "manifest.json.crc32";
@@ -198,12 +203,20 @@ fn corrupt(message: &'static str) -> Error {
 pub struct Writer {
     tar: tar::Builder<BufWriter<File>>,
     modified_unix_s: u64,
+    key: Option<DataKey>,
 }
 
 impl Writer {
-    /// Starts a file. `modified_unix_s` is the time that `tar` shows for each entry.
-    pub fn new(to: File, modified_unix_s: u64) -> Self {
-        Self { tar: tar::Builder::new(BufWriter::with_capacity(BUFFER_BYTES, to)), modified_unix_s }
+    /// Starts a file. `modified_unix_s` is the time that `tar` shows for each entry. With `masters`, it is encrypted.
+    pub fn new(to: File, modified_unix_s: u64, masters: Option<&MasterKeys>) -> io::Result<Self> {
+        let mut writer =
+            Self { tar: tar::Builder::new(BufWriter::with_capacity(BUFFER_BYTES, to)), modified_unix_s, key: None };
+        if let Some(masters) = masters {
+            let key = DataKey::generate();
+            writer.add(KEY, &masters.wrap(&key).to_bytes())?;
+            writer.key = Some(key);
+        }
+        Ok(writer)
     }
 
     /// Writes the token ids and returns their checksum.
@@ -232,11 +245,17 @@ impl Writer {
     }
 
     fn add(&mut self, name: &str, data: &[u8]) -> io::Result<u32> {
-        let mut header = tar::Header::new_ustar();
-        header.set_size(data.len() as u64);
+        let encrypted = self.key.as_ref().map(|key| {
+            let mut stored = [&[0; Seal::BYTES], data].concat();
+            let seal = key.encrypt(&mut stored[Seal::BYTES..]);
+            stored[..Seal::BYTES].copy_from_slice(&seal.to_bytes());
+            stored
+        });
+        let (stored, mut header) = (encrypted.as_deref().unwrap_or(data), tar::Header::new_ustar());
+        header.set_size(stored.len() as u64);
         header.set_mode(0o644);
         header.set_mtime(self.modified_unix_s);
-        self.tar.append_data(&mut header, name, data)?;
+        self.tar.append_data(&mut header, name, stored)?;
         Ok(crc32fast::hash(data))
     }
 }
@@ -244,27 +263,37 @@ impl Writer {
 /// A session file that is being read.
 #[derive(Debug)]
 pub struct Reader {
+    entries: Entries,
+    pub manifest: Manifest,
+}
+
+/// The entries of a file.
+#[derive(Debug)]
+struct Entries {
     file: File,
     /// Offset and size of each entry, by name.
-    entries: HashMap<String, (u64, u64)>,
-    pub manifest: Manifest,
+    by_name: HashMap<String, (u64, u64)>,
+    /// `None`: the file is not encrypted.
+    key: Option<DataKey>,
+}
+
+/// Wraps the data key of a file with the current master key. The file must be open for reading and writing.
+pub fn rewrap(file: File, masters: &MasterKeys) -> Result<()> {
+    let entries = Entries::open(file, Some(masters))?;
+    let plain =
+        || Error::new(ErrorKind::InvalidArgument, "the file is not encrypted: export the session again with a key");
+    let (key, (at, _)) = entries.key.as_ref().zip(entries.by_name.get(KEY)).ok_or_else(plain)?;
+    // The key is within one sector, so a power cut leaves the old or the new one.
+    let written = entries.file.write_all_at(&masters.wrap(key).to_bytes(), *at).and_then(|()| entries.file.sync_all());
+    written.map_err(|e| Error::new(ErrorKind::Io, "the file cannot be written").with("why", e))
 }
 
 impl Reader {
     /// Opens a file: finds its entries and reads the manifest, but no payload.
-    pub fn open(file: File) -> Result<Self> {
-        if !is_tar(&file)? {
-            let message = "the file is no session backup: name one that `kvkeepctl session export` has written";
-            return Err(Error::new(ErrorKind::InvalidArgument, message));
-        }
-        let mut entries = HashMap::new();
-        for entry in tar::Archive::new(&file).entries_with_seek().map_err(unreadable)? {
-            let entry = entry.map_err(unreadable)?;
-            let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-            entries.insert(name, (entry.raw_file_position(), entry.size()));
-        }
-        let json = read(&file, &entries, MANIFEST, MAX_MANIFEST_BYTES)?;
-        let sum = read(&file, &entries, MANIFEST_SUM, 9)?;
+    pub fn open(file: File, masters: Option<&MasterKeys>) -> Result<Self> {
+        let entries = Entries::open(file, masters)?;
+        let json = entries.read(MANIFEST, MAX_MANIFEST_BYTES)?;
+        let sum = entries.read(MANIFEST_SUM, 9)?;
         if sum != format!("{:08x}\n", crc32fast::hash(&json)).as_bytes() {
             return Err(corrupt("an entry of the file does not match its checksum").with("entry", MANIFEST));
         }
@@ -278,7 +307,7 @@ impl Reader {
         }
         let manifest: Manifest = serde_json::from_slice(&json).map_err(nonsense)?;
         manifest.validate()?;
-        Ok(Self { file, entries, manifest })
+        Ok(Self { entries, manifest })
     }
 
     /// Reads the token ids.
@@ -293,7 +322,7 @@ impl Reader {
     }
 
     fn entry(&self, name: &str, bytes: u64, crc32: u32) -> Result<Vec<u8>> {
-        let data = read(&self.file, &self.entries, name, bytes)?;
+        let data = self.entries.read(name, bytes)?;
         if data.len() as u64 != bytes || crc32fast::hash(&data) != crc32 {
             return Err(corrupt("an entry of the file does not match its checksum").with("entry", name));
         }
@@ -306,19 +335,47 @@ struct Version {
     kvkeep_session: u32,
 }
 
-/// Reads an entry. Fails if it is larger than `max_bytes`.
-fn read(file: &File, entries: &HashMap<String, (u64, u64)>, name: &str, max_bytes: u64) -> Result<Vec<u8>> {
-    let missing = || {
-        corrupt("the file is no session backup, or its end is missing: export or copy it again")
-            .with("missing_entry", name)
-    };
-    let (at, bytes) = *entries.get(name).ok_or_else(missing)?;
-    if bytes > max_bytes {
-        return Err(corrupt("an entry of the file is too long").with("entry", name).with("bytes", bytes));
+impl Entries {
+    fn open(file: File, masters: Option<&MasterKeys>) -> Result<Self> {
+        if !is_tar(&file)? {
+            let message = "the file is no session backup: name one that `kvkeepctl session export` has written";
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
+        let mut by_name = HashMap::new();
+        for entry in tar::Archive::new(&file).entries_with_seek().map_err(unreadable)? {
+            let entry = entry.map_err(unreadable)?;
+            let name = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
+            by_name.insert(name, (entry.raw_file_position(), entry.size()));
+        }
+        let mut entries = Self { file, by_name, key: None };
+        if entries.by_name.contains_key(KEY) {
+            let wrapped = WrappedKey::from_bytes(&entries.read(KEY, WRAPPED_KEY_BYTES as u64)?)?;
+            let no_key =
+                || Error::new(ErrorKind::Config, "the file is encrypted: add --key-file, --key-env or --key-command");
+            entries.key = Some(masters.ok_or_else(no_key)?.unwrap(&wrapped)?);
+        }
+        Ok(entries)
     }
-    let mut data = vec![0; bytes as usize];
-    file.read_exact_at(&mut data, at).map_err(|e| unreadable(e).with("entry", name))?;
-    Ok(data)
+
+    /// Reads an entry. Fails if it is larger than `max_bytes`.
+    fn read(&self, name: &str, max_bytes: u64) -> Result<Vec<u8>> {
+        let missing = || {
+            corrupt("the file is no session backup, or its end is missing: export or copy it again")
+                .with("missing_entry", name)
+        };
+        let (at, bytes) = *self.by_name.get(name).ok_or_else(missing)?;
+        if bytes > max_bytes + self.key.as_ref().map_or(0, |_| Seal::BYTES as u64) {
+            return Err(corrupt("an entry of the file is too long").with("entry", name).with("bytes", bytes));
+        }
+        let mut data = vec![0; bytes as usize];
+        self.file.read_exact_at(&mut data, at).map_err(|e| unreadable(e).with("entry", name))?;
+        let Some(key) = &self.key else { return Ok(data) };
+        let decrypted =
+            data.split_first_chunk_mut().and_then(|(seal, bytes)| key.decrypt(&Seal::from_bytes(seal), bytes).ok());
+        decrypted
+            .ok_or_else(|| corrupt("an entry of the file cannot be decrypted, so it is damaged").with("entry", name))?;
+        Ok(data.split_off(Seal::BYTES))
+    }
 }
 
 /// Returns true if the file begins with an entry of a tar archive.

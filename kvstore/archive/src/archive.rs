@@ -1,0 +1,413 @@
+//! Joins bucket, keys, inventory and block index, and keeps the last two in step with the bucket.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use kvkeep_core::session::text::AppendedTokens;
+use kvkeep_core::{ChunkSums, Digest, Error, ErrorKind, Handle, NamespaceId, Result};
+use kvkeep_crypto::{DataKey, KeyId, MasterKeys};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+
+use crate::block_index::BlockIndex;
+use crate::bucket::{ArchiveBucket, Download};
+use crate::budget::RateBudget;
+use crate::config::ArchiveSection;
+use crate::inventory::{ArchivedObject, Inventory};
+use crate::keyring::Keyring;
+use crate::names::{KeyName, NameHash, ObjectName, ROOT, Scope};
+use crate::object::{MAX_HEAD_BYTES, ObjectDescription, ObjectIndex, Section, StoredHead, damaged};
+
+/// Maximum number of heads that one refresh reads at the same time.
+const MAX_HEAD_READS: usize = 16;
+
+/// Returns the digests that keys have in a namespace of this cluster.
+pub type DigestsOfKeys = Box<dyn Fn(Handle, &[&[u8]]) -> Vec<Digest> + Send + Sync>;
+
+/// Paths in the archive that are neither keys nor objects of the inventory.
+#[derive(Debug)]
+pub struct OtherPaths {
+    /// The number of objects in folders that are being deleted.
+    pub deleted: u64,
+    /// Paths that no node has written.
+    pub foreign: Vec<String>,
+}
+
+/// The archive, as one node sees it.
+pub struct Archive {
+    /// The settings.
+    pub config: ArchiveSection,
+    /// The storage.
+    pub bucket: Arc<ArchiveBucket>,
+    pub(crate) keyring: Keyring,
+    pub(crate) write_budget: RateBudget,
+    digests_of_keys: DigestsOfKeys,
+    /// Locked before `block_index`.
+    inventory: RwLock<Inventory>,
+    block_index: RwLock<BlockIndex>,
+    /// The handle and the weights id of each namespace of the cluster.
+    namespaces: RwLock<HashMap<NameHash, (Handle, String)>>,
+    /// Folders that are being deleted. They count as empty.
+    deleted: RwLock<HashSet<Scope>>,
+    /// The start of the last complete listing.
+    listed: Mutex<Option<Instant>>,
+}
+
+impl Archive {
+    /// Prepares the archive, but makes no request.
+    pub fn new(
+        config: &ArchiveSection,
+        bucket: ArchiveBucket,
+        masters: Option<Arc<MasterKeys>>,
+        digests_of_keys: DigestsOfKeys,
+    ) -> Self {
+        let bucket = Arc::new(bucket);
+        Self {
+            config: config.clone(),
+            keyring: Keyring::new(Arc::clone(&bucket), masters),
+            bucket,
+            write_budget: RateBudget::new(config.write_bytes_per_s.0),
+            digests_of_keys,
+            inventory: RwLock::default(),
+            block_index: RwLock::default(),
+            namespaces: RwLock::default(),
+            deleted: RwLock::default(),
+            listed: Mutex::default(),
+        }
+    }
+
+    /// Locks the inventory for reading.
+    pub fn inventory(&self) -> RwLockReadGuard<'_, Inventory> {
+        self.inventory.read()
+    }
+
+    /// Locks the block index for reading.
+    pub fn block_index(&self) -> RwLockReadGuard<'_, BlockIndex> {
+        self.block_index.read()
+    }
+
+    /// Returns the start of the last complete listing.
+    pub fn listed(&self) -> Option<Instant> {
+        *self.listed.lock()
+    }
+
+    /// Returns whether a folder, or that of its namespace, is being deleted.
+    pub fn is_deleted(&self, scope: Scope) -> bool {
+        let deleted = self.deleted.read();
+        deleted.contains(&scope) || deleted.contains(&scope.of_namespace())
+    }
+
+    /// Sets the folders that are being deleted, and forgets their contents.
+    pub fn set_deleted(&self, scopes: HashSet<Scope>) {
+        let before = std::mem::replace(&mut *self.deleted.write(), scopes.clone());
+        scopes.difference(&before).for_each(|scope| self.forget_folder(*scope));
+    }
+
+    /// Adds a folder to those that are being deleted.
+    pub fn add_deleted(&self, scope: Scope) {
+        self.deleted.write().insert(scope);
+        self.forget_folder(scope);
+    }
+
+    /// Sets the namespaces of the cluster. If they have changed, this returns true, and [`Self::index_blocks`] has work.
+    pub fn set_namespaces(&self, namespaces: HashMap<NameHash, (Handle, String)>) -> bool {
+        let mut known = self.namespaces.write();
+        let has_changed = *known != namespaces;
+        *known = namespaces;
+        has_changed
+    }
+
+    /// Returns the number that a namespace has in the cluster.
+    pub fn namespace_id(&self, namespace: NameHash) -> Option<NamespaceId> {
+        self.namespaces.read().get(&namespace).map(|(handle, _)| handle.namespace)
+    }
+
+    /// Lists a folder, or everything, and reads the heads of new objects. `retry`: also those that could not be read before. Returns
+    /// the listed paths that the inventory does not have.
+    ///
+    /// # Errors
+    /// If a request fails. The heads that were read until then stay in the inventory.
+    pub async fn refresh(&self, scope: Option<Scope>, retry: bool) -> Result<OtherPaths> {
+        let began = Instant::now();
+        let listing = self.bucket.list(&scope.map_or_else(|| ROOT.to_owned(), |scope| scope.to_string())).await?;
+        if scope.is_none() {
+            let keys: HashSet<_> = listing.iter().filter_map(|(path, _)| KeyName::parse(path)).collect();
+            for namespace in self.keyring.forget(|key, since| since < began && !keys.contains(&key)) {
+                self.forget_folder(Scope { namespace, session: None });
+            }
+        }
+        let sizes: HashMap<_, _> =
+            listing.iter().filter_map(|(path, bytes)| Some((ObjectName::parse(path)?, *bytes))).collect();
+        let gone: Vec<_> =
+            self.inventory().known_before(scope, began).filter(|name| !sizes.contains_key(name)).collect();
+        gone.iter().for_each(|name| self.forget(name));
+        let mut new = Vec::new();
+        for (name, bytes) in sizes.iter().filter(|(name, _)| !self.is_deleted(name.copy.scope())) {
+            let is_readable = self.inventory().get(name).map(Result::is_ok);
+            if *bytes != name.bytes {
+                self.add_unreadable(*name, torn());
+            } else if is_readable.is_none_or(|is_readable| retry && !is_readable) {
+                new.push(*name);
+            }
+            tokio::task::consume_budget().await;
+        }
+        self.read_heads(new).await?;
+        if scope.is_none() {
+            let mut listed = self.listed.lock();
+            *listed = listed.max(Some(began));
+        }
+        let is_foreign = |path: &String| ObjectName::parse(path).is_none() && KeyName::parse(path).is_none();
+        Ok(OtherPaths {
+            deleted: sizes.keys().filter(|name| self.is_deleted(name.copy.scope())).count() as u64,
+            foreign: listing.into_iter().map(|(path, _)| path).filter(is_foreign).collect(),
+        })
+    }
+
+    /// Brings the block index in step with the namespaces of the cluster.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn index_blocks(&self) -> Result<()> {
+        let objects: Vec<_> = self.inventory().within(None).filter_map(|(_, head)| head.clone().ok()).collect();
+        let (mut missing, mut blocks) = (Vec::new(), 0);
+        for object in objects {
+            let (indexed, wanted) =
+                (self.block_index().of_object(&object.name).map(|(handle, _)| handle), self.handle_of(&object));
+            if indexed != wanted {
+                self.block_index.write().remove(&object.name);
+                if wanted.is_some() && self.has_space(blocks + object.blocks as usize) {
+                    blocks += object.blocks as usize;
+                    missing.push(object.name);
+                }
+            }
+            tokio::task::consume_budget().await;
+        }
+        self.read_heads(missing).await
+    }
+
+    /// Returns the handle with which clients of this cluster can use the blocks of an object.
+    fn handle_of(&self, object: &ArchivedObject) -> Option<Handle> {
+        let namespaces = self.namespaces.read();
+        let (handle, weights_id) = namespaces.get(&object.name.copy.namespace)?;
+        (*weights_id == object.description.weights_id && !object.is_damaged()).then_some(*handle)
+    }
+
+    /// Returns whether the block index has space for this many more blocks.
+    pub fn has_space(&self, blocks: usize) -> bool {
+        self.block_index().blocks() + blocks <= self.config.max_blocks as usize
+    }
+
+    async fn read_heads(&self, names: Vec<ObjectName>) -> Result<()> {
+        let read = |name: ObjectName| async move {
+            self.bucket.wait_for_budget().await;
+            match self.begin_read(name, name.head_bytes.into()).await {
+                Ok((reader, description)) => {
+                    let known = self.inventory().get(&name).and_then(|head| head.clone().ok());
+                    let new = || Arc::new(ArchivedObject::new(name, description, &reader.index, reader.key.is_some()));
+                    let object = known.unwrap_or_else(new);
+                    self.add(&object, self.handle_of(&object), &reader.index);
+                }
+                Err(error) if error.kind() == ErrorKind::Expired => self.forget(&name),
+                Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Config) => {
+                    self.add_unreadable(name, error);
+                }
+                Err(error) => return Err(error),
+            }
+            Ok(())
+        };
+        stream::iter(names).map(read).buffer_unordered(MAX_HEAD_READS).try_collect().await
+    }
+
+    /// Adds an object to the inventory, and with a handle also to the block index.
+    pub(crate) fn add(&self, object: &Arc<ArchivedObject>, handle: Option<Handle>, index: &ObjectIndex) {
+        let hashes =
+            handle.filter(|_| self.has_space(index.blocks.len())).map(|handle| (handle, self.hashes(handle, index)));
+        let mut inventory = self.inventory.write();
+        if !self.is_deleted(object.name.copy.scope()) {
+            inventory.insert(object.name, Ok(Arc::clone(object)));
+            if let Some((handle, hashes)) = hashes {
+                self.block_index.write().insert(object, handle, hashes);
+            }
+        }
+    }
+
+    fn add_unreadable(&self, name: ObjectName, why: Error) {
+        let mut inventory = self.inventory.write();
+        self.block_index.write().remove(&name);
+        inventory.insert(name, Err(why));
+    }
+
+    fn hashes(&self, handle: Handle, index: &ObjectIndex) -> Arc<[u64]> {
+        (self.digests_of_keys)(handle, &index.keys()).iter().map(Digest::as_table_hash).collect()
+    }
+
+    /// Returns the hashes of the digests that the blocks of an object have under a handle.
+    pub(crate) async fn hashes_of(&self, object: &ArchivedObject, handle: Handle) -> Result<Arc<[u64]>> {
+        let indexed = self.block_index().of_object(&object.name);
+        if let Some((_, hashes)) = indexed.filter(|(indexed, _)| *indexed == handle) {
+            return Ok(hashes);
+        }
+        self.bucket.wait_for_budget().await;
+        Ok(self.hashes(handle, &self.begin_read(object.name, object.name.head_bytes.into()).await?.0.index))
+    }
+
+    /// Removes an object from the inventory and the block index, until a listing has it again.
+    pub fn forget(&self, name: &ObjectName) {
+        let mut inventory = self.inventory.write();
+        inventory.remove(name);
+        self.block_index.write().remove(name);
+    }
+
+    fn forget_folder(&self, scope: Scope) {
+        let names: Vec<_> = self.inventory().within(Some(scope)).map(|(name, _)| *name).collect();
+        names.iter().for_each(|name| self.forget(name));
+        if scope.session.is_none() {
+            self.keyring.forget(|key, _| key.namespace == scope.namespace);
+        }
+    }
+
+    /// Reads the head of an object. The reader can continue up to the offset `end`.
+    async fn begin_read(&self, name: ObjectName, end: u64) -> Result<(ObjectReader, ObjectDescription)> {
+        let head_bytes = u64::from(name.head_bytes);
+        if !(1..=MAX_HEAD_BYTES).contains(&name.head_bytes) || head_bytes > name.bytes {
+            return Err(damaged("its name is invalid"));
+        }
+        let mut download = self.bucket.get(&name.to_string(), Some(0..end)).await?;
+        if download.object_bytes != name.bytes {
+            return Err(torn());
+        }
+        let mut head = Vec::new();
+        download.read(head_bytes as usize, &mut head).await?;
+        let head = StoredHead::check(head)?;
+        let key = match head.key() {
+            Some(id) => Some(self.keyring.get(KeyName { namespace: name.copy.namespace, id }).await?),
+            None => None,
+        };
+        let (description, index) = head.decode(key.as_deref(), name.bytes - head_bytes)?;
+        let is_other_session =
+            description.session.as_ref().is_some_and(|session| NameHash::of_session(&session.id) != name.copy.session);
+        if description.namespace.hash() != name.copy.namespace || is_other_session {
+            return Err(damaged("it belongs into another folder"));
+        }
+        Ok((ObjectReader { index: Arc::new(index), download, key, stored: Vec::new() }, description))
+    }
+
+    /// Begins to read an object. This does not wait for the budget.
+    ///
+    /// # Errors
+    /// `Expired` if the object was deleted; `Corrupt`; `Io`.
+    pub async fn read(&self, object: &ArchivedObject) -> Result<ObjectReader> {
+        let read = self.begin_read(object.name, object.name.bytes).await;
+        read.map(|(reader, _)| reader).inspect_err(|error| {
+            if error.kind() == ErrorKind::Expired {
+                self.forget(&object.name);
+            }
+        })
+    }
+
+    /// Reads the token ids in the last object of a session.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn read_tokens(&self, object: &ArchivedObject) -> Result<Vec<AppendedTokens>> {
+        let (mut reader, _) = self.begin_read(object.name, object.name.head_bytes.into()).await?;
+        let (index, mut all) = (Arc::clone(&reader.index), Vec::new());
+        let bytes: u64 = index.tokens.iter().map(|section| u64::from(section.stored_len)).sum();
+        if bytes > 0 {
+            reader.download =
+                self.bucket.get(&object.name.to_string(), Some(object.name.bytes - bytes..object.name.bytes)).await?;
+        }
+        for section in &index.tokens {
+            all.push(AppendedTokens::decode(&reader.next_decoded(section).await?)?);
+        }
+        Ok(all)
+    }
+
+    /// Reads and verifies all bytes of an object.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn verify(&self, object: &ArchivedObject) -> Result<()> {
+        self.bucket.wait_for_budget().await;
+        let mut reader = self.read(object).await?;
+        let index = Arc::clone(&reader.index);
+        for section in index.part_sections().chain(&index.tokens).copied().collect::<Vec<_>>() {
+            reader.next_decoded(&section).await?;
+        }
+        Ok(())
+    }
+
+    /// Records that an object is damaged. Lookups do not find its blocks any more, and the next upload of its session replaces it.
+    pub fn set_damaged(&self, object: &ArchivedObject) {
+        object.set_damaged();
+        self.block_index.write().remove(&object.name);
+    }
+
+    /// Deletes objects.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn delete(&self, names: &[ObjectName]) -> Result<()> {
+        names.iter().for_each(|name| self.forget(name));
+        self.bucket.delete(&names.iter().map(ToString::to_string).collect::<Vec<_>>()).await
+    }
+
+    /// Deletes everything in a folder, the keys first.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn delete_folder(&self, scope: Scope) -> Result<()> {
+        let paths = self.bucket.list(&scope.to_string()).await?.into_iter().map(|(path, _)| path);
+        let (keys, objects): (Vec<_>, Vec<_>) = paths.partition(|path| KeyName::parse(path).is_some());
+        self.bucket.delete(&keys).await?;
+        self.bucket.delete(&objects).await?;
+        self.forget_folder(scope);
+        self.bucket.delete_folder(&scope.to_string()).await
+    }
+
+    /// Returns the number of data keys that each master key wraps. With `rewrap`, the current one first wraps all of them.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn masters_in_use(&self, rewrap: bool) -> Result<BTreeMap<KeyId, u64>> {
+        self.keyring.masters_in_use(rewrap, |namespace| self.is_deleted(Scope { namespace, session: None })).await
+    }
+}
+
+fn torn() -> Error {
+    damaged("it does not have the size in its name")
+}
+
+/// Reads the sections of an object in the order of its index. It has memory for one of them.
+pub struct ObjectReader {
+    /// The index of the object.
+    pub index: Arc<ObjectIndex>,
+    download: Download,
+    key: Option<Arc<DataKey>>,
+    stored: Vec<u8>,
+}
+
+impl ObjectReader {
+    /// Receives the next section.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub async fn receive(&mut self, section: &Section) -> Result<()> {
+        self.download.read(section.stored_len as usize, &mut self.stored).await
+    }
+
+    /// Decodes the section that was received last into `out`, which has its length. Returns the verified checksums.
+    ///
+    /// # Errors
+    /// `Corrupt`.
+    pub fn decode(&mut self, section: &Section, out: &mut [u8]) -> Result<ChunkSums> {
+        section.decode(self.key.as_deref(), &mut self.stored, out)
+    }
+
+    async fn next_decoded(&mut self, section: &Section) -> Result<Vec<u8>> {
+        self.receive(section).await?;
+        let mut bytes = vec![0; section.len as usize];
+        self.decode(section, &mut bytes).map(|_| bytes)
+    }
+}

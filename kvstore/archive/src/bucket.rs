@@ -1,0 +1,278 @@
+//! The requests to object storage. The crate `object_store` signs them, and repeats those that fail.
+
+use std::ops::Range;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use kvkeep_core::{Error, ErrorKind, Result};
+use object_store::aws::AmazonS3Builder;
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutPayload, RetryConfig};
+use parking_lot::Mutex;
+
+use crate::budget::RateBudget;
+
+/// How often a failed request is repeated. The pauses grow from 100 ms on.
+const MAX_RETRIES: usize = 5;
+/// A request is not repeated after this time.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Object stores return this many names for one request.
+const LIST_PAGE: usize = 1000;
+/// Bytes that are read from a file at a time.
+const FILE_CHUNK_BYTES: usize = 1 << 20;
+/// Longest cause in an error, in characters.
+const MAX_CAUSE: usize = 400;
+
+/// The traffic of this node since its start.
+#[derive(Debug, Default)]
+pub struct BucketTraffic {
+    /// Requests, without their repetitions.
+    pub requests: AtomicU64,
+    /// Requests that have failed in all their attempts.
+    pub failed_requests: AtomicU64,
+    /// Bytes that were written.
+    pub written_bytes: AtomicU64,
+    /// Bytes that were read.
+    pub read_bytes: AtomicU64,
+}
+
+/// The storage of the archive: a path in a bucket, or a folder.
+pub struct ArchiveBucket {
+    store: Arc<dyn ObjectStore>,
+    folder: Option<PathBuf>,
+    budget: RateBudget,
+    /// Counters since the start.
+    pub traffic: BucketTraffic,
+    failure: Mutex<Option<Error>>,
+}
+
+impl ArchiveBucket {
+    /// Prepares the requests, but makes none.
+    ///
+    /// # Errors
+    /// `Config`.
+    pub fn open(url: &str, requests_per_s: u32) -> Result<Self> {
+        let bad = |cause: &dyn std::fmt::Display| {
+            Error::new(ErrorKind::Config, "archive.url (--archive) cannot be used")
+                .with("cause", without_secrets(cause))
+        };
+        let folder =
+            Some(url.strip_prefix("file://").unwrap_or(url)).filter(|path| path.starts_with('/')).map(PathBuf::from);
+        let store: Arc<dyn ObjectStore> = match &folder {
+            Some(folder) => {
+                std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(|e| bad(&e))?;
+                Arc::new(LocalFileSystem::new_with_prefix(folder).map_err(|e| bad(&e))?.with_fsync(true))
+            }
+            None => {
+                let forms = "it must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH, or an absolute path";
+                let (scheme, rest) =
+                    url.split_once("://").filter(|_| !url.contains(['?', '@'])).ok_or_else(|| bad(&forms))?;
+                let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
+                let store = cloud_store(scheme, bucket).ok_or_else(|| bad(&forms))?.map_err(|e| bad(&e))?;
+                Arc::new(PrefixStore::new(store, Path::parse(path).map_err(|e| bad(&e))?))
+            }
+        };
+        let budget = RateBudget::new(requests_per_s.into());
+        Ok(Self { store, folder, budget, traffic: BucketTraffic::default(), failure: Mutex::default() })
+    }
+
+    /// Returns the error of the last request, if it has failed.
+    pub fn failure(&self) -> Option<Error> {
+        self.failure.lock().clone()
+    }
+
+    /// Waits until the budget allows one more request.
+    pub(crate) async fn wait_for_budget(&self) {
+        self.budget.spend(1).await;
+    }
+
+    /// Writes an object. After a failure, it may exist all the same.
+    pub(crate) async fn put(&self, path: &str, pieces: Vec<Vec<u8>>) -> Result<()> {
+        self.wait_for_budget().await;
+        let payload: PutPayload = pieces.into_iter().map(Bytes::from).collect();
+        let (store, path, bytes) = (Arc::clone(&self.store), Path::from(path), payload.content_length());
+        let mut put = Box::pin(async move { store.put(&path, payload).await });
+        // The first step of a request to S3 hashes the payload. That would stop a thread of the runtime for 20 ms.
+        let first_step = tokio::task::spawn_blocking(move || ((&mut put).now_or_never(), put));
+        let result = match first_step.await.map_err(|_| stopping())? {
+            (Some(result), _) => result,
+            (None, put) => put.await,
+        };
+        self.count(result)?;
+        self.traffic.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Begins to read an object, or a range of it. The error is `Expired` if the object does not exist.
+    pub(crate) async fn get(self: &Arc<Self>, path: &str, range: Option<Range<u64>>) -> Result<Download> {
+        let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
+        let got = self.count(self.store.get_opts(&Path::from(path), options).await)?;
+        let chunks = match got.payload {
+            GetResultPayload::File(file, _) => file_chunks(file, got.range),
+            GetResultPayload::Stream(chunks) => chunks,
+        };
+        Ok(Download { bucket: Arc::clone(self), chunks, rest: Bytes::new(), object_bytes: got.meta.size })
+    }
+
+    /// Returns path and size of all objects in a folder.
+    pub(crate) async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>> {
+        let (mut pages, mut all) = (self.store.list(Some(&Path::from(folder))).try_chunks(LIST_PAGE), Vec::new());
+        loop {
+            self.wait_for_budget().await;
+            let page = self.count(pages.try_next().await.map_err(|e| e.1))?.unwrap_or_default();
+            let is_last = page.len() < LIST_PAGE;
+            all.extend(page.into_iter().map(|object| (object.location.into(), object.size)));
+            // An error ends a page early.
+            if is_last && pages.try_next().await.map_err(|e| self.failed(&e.1))?.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
+    /// Deletes objects, also if they do not exist.
+    pub(crate) async fn delete(&self, paths: &[String]) -> Result<()> {
+        // S3 deletes a page with one request.
+        for page in paths.chunks(LIST_PAGE) {
+            self.wait_for_budget().await;
+            let page: Vec<_> = page.iter().map(|path| Ok(Path::from(&**path))).collect();
+            let results: Vec<_> = self.store.delete_stream(futures_util::stream::iter(page).boxed()).collect().await;
+            let failure = results.into_iter().find_map(|result| result.err().filter(|e| !is_missing(e)));
+            self.count(failure.map_or(Ok(()), Err))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes a folder of a file system, with the files of uploads that a crash has interrupted. No listing has these.
+    pub(crate) async fn delete_folder(&self, path: &str) -> Result<()> {
+        let Some(folder) = &self.folder else { return Ok(()) };
+        match tokio::fs::remove_dir_all(folder.join(path)).await {
+            Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(self.failed(&e)),
+            _ => Ok(()),
+        }
+    }
+
+    fn count<T>(&self, result: object_store::Result<T>) -> Result<T> {
+        self.traffic.requests.fetch_add(1, Ordering::Relaxed);
+        match result {
+            Ok(value) => {
+                *self.failure.lock() = None;
+                Ok(value)
+            }
+            Err(e) if is_missing(&e) => {
+                Err(Error::new(ErrorKind::Expired, "an object is not in the archive, or the bucket does not exist"))
+            }
+            Err(e) => Err(self.failed(&e)),
+        }
+    }
+
+    fn failed(&self, cause: &dyn std::fmt::Display) -> Error {
+        self.traffic.failed_requests.fetch_add(1, Ordering::Relaxed);
+        let message = "a request to the archive has failed: check archive.url, the credentials and the network";
+        let error = Error::new(ErrorKind::Io, message).with("cause", without_secrets(cause));
+        *self.failure.lock() = Some(error.clone());
+        error
+    }
+}
+
+/// The bytes of an object while they arrive.
+pub(crate) struct Download {
+    bucket: Arc<ArchiveBucket>,
+    chunks: BoxStream<'static, object_store::Result<Bytes>>,
+    rest: Bytes,
+    /// Size of the whole object.
+    pub object_bytes: u64,
+}
+
+impl Download {
+    /// Replaces the contents of `into` by the next `len` bytes.
+    pub async fn read(&mut self, len: usize, into: &mut Vec<u8>) -> Result<()> {
+        into.clear();
+        into.reserve(len);
+        while into.len() < len {
+            if self.rest.is_empty() {
+                let chunk = self.chunks.next().await.ok_or_else(|| self.bucket.failed(&"the reply has ended early"))?;
+                self.rest = chunk.map_err(|e| self.bucket.failed(&e))?;
+                self.bucket.traffic.read_bytes.fetch_add(self.rest.len() as u64, Ordering::Relaxed);
+            }
+            into.extend_from_slice(&self.rest.split_to(self.rest.len().min(len - into.len())));
+        }
+        Ok(())
+    }
+}
+
+/// `None`: the scheme is unknown.
+fn cloud_store(scheme: &str, bucket: &str) -> Option<object_store::Result<Arc<dyn ObjectStore>>> {
+    fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
+        Arc::new(store)
+    }
+    // This fails if a provider is installed already.
+    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    let retry = RetryConfig { max_retries: MAX_RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+    Some(match scheme {
+        "s3" => AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry).build().map(shared),
+        "gs" => GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(retry).build().map(shared),
+        "az" => MicrosoftAzureBuilder::from_env().with_container_name(bucket).with_retry(retry).build().map(shared),
+        _ => return None,
+    })
+}
+
+/// Reads a range of a file. `object_store` would switch threads for each 8 KiB.
+fn file_chunks(file: std::fs::File, range: Range<u64>) -> BoxStream<'static, object_store::Result<Bytes>> {
+    let file = Arc::new(file);
+    let read = move |at: u64| {
+        let (file, mut chunk) = (Arc::clone(&file), vec![0; FILE_CHUNK_BYTES.min((range.end - at) as usize)]);
+        let read =
+            move || std::os::unix::fs::FileExt::read_exact_at(&*file, &mut chunk, at).map(|()| Bytes::from(chunk));
+        async move { tokio::task::spawn_blocking(read).await? }
+    };
+    let failed = |e: std::io::Error| object_store::Error::Generic { store: "folder", source: e.into() };
+    futures_util::stream::iter(range.clone().step_by(FILE_CHUNK_BYTES)).then(read).map_err(failed).boxed()
+}
+
+fn is_missing(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::NotFound { .. })
+}
+
+pub(crate) fn stopping() -> Error {
+    Error::new(ErrorKind::Unavailable, "this node is stopping")
+}
+
+/// Removes the queries of URLs, because they can have a signature.
+fn without_secrets(cause: &dyn std::fmt::Display) -> String {
+    let text = cause.to_string();
+    let words = text
+        .split_whitespace()
+        .map(|word| word.split_once('?').filter(|(url, _)| url.contains("://")).map_or(word, |(url, _)| url));
+    words.collect::<Vec<_>>().join(" ").chars().take(MAX_CAUSE).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_error_has_no_signature_of_a_url() {
+        assert_eq!(
+            without_secrets(&"GET https://host/path?sig=secret in 1 s\nWhy?"),
+            "GET https://host/path in 1 s Why?"
+        );
+    }
+
+    #[test]
+    fn a_url_of_another_form_is_refused_with_the_permitted_forms() {
+        for url in ["folder", "ftp://host/path", "s3://user:secret@bucket", "az://container?sig=secret"] {
+            let error = ArchiveBucket::open(url, 1).err().unwrap().to_string();
+            assert!(error.contains("s3://BUCKET/PATH") && !error.contains("secret"), "{error}");
+        }
+    }
+}

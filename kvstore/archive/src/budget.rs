@@ -1,0 +1,36 @@
+//! Limits the average speed of background work.
+
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+/// Unused time that can be made up for. Timers are less exact than the time between two small parts.
+const MAX_CREDIT: Duration = Duration::from_millis(100);
+
+/// A number of bytes or requests per second that all callers share.
+pub(crate) struct RateBudget {
+    per_s: f64,
+    /// The time at which everything so far is within the budget.
+    spent_until: Mutex<Instant>,
+}
+
+impl RateBudget {
+    pub fn new(per_s: u64) -> Self {
+        Self { per_s: per_s as f64, spent_until: Mutex::new(Instant::now()) }
+    }
+
+    /// Waits until this amount is within the budget.
+    pub async fn spend(&self, amount: u64) {
+        let now = Instant::now();
+        let until = {
+            let mut until = self.spent_until.lock();
+            *until = now.checked_sub(MAX_CREDIT).unwrap_or(now).max(*until)
+                + Duration::from_secs_f64(amount as f64 / self.per_s);
+            *until
+        };
+        if until > now {
+            tokio::time::sleep_until(until).await;
+        }
+    }
+}

@@ -1,0 +1,369 @@
+//! The objects that the archive has, as this node has last seen them. No I/O.
+//!
+//! ```text
+//! upload 1     A ── B*                      * has the properties and the token ids of the session
+//! upload 2          └── C ── D*             each object names the one with the block before its first one
+//! upload 3     └─────────────── E*          after a truncation within A: the copy is A and E now. B, C and D become orphans
+//! ```
+//! The copy of a session is the chain of its newest object with a `*` in which no object is missing. So an interrupted upload leaves
+//! the former copy valid, and two nodes that upload at the same time do not damage each other's work.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
+
+use kvkeep_core::Error;
+
+use crate::names::{CopyId, NameHash, ObjectName, Scope};
+use crate::object::{ArchivedSession, ObjectDescription, ObjectIndex};
+
+/// An object whose head was read.
+#[derive(Debug)]
+pub struct ArchivedObject {
+    /// Its name.
+    pub name: ObjectName,
+    /// Its description.
+    pub description: ObjectDescription,
+    /// The number of its blocks.
+    pub blocks: u32,
+    /// Their size before the compression.
+    pub part_bytes: u64,
+    is_encrypted: bool,
+    previous: Option<ObjectName>,
+    is_damaged: AtomicBool,
+}
+
+impl ArchivedObject {
+    pub(crate) fn new(
+        name: ObjectName,
+        description: ObjectDescription,
+        index: &ObjectIndex,
+        is_encrypted: bool,
+    ) -> Self {
+        Self {
+            name,
+            blocks: index.blocks.len() as u32,
+            part_bytes: index.part_sections().map(|section| u64::from(section.len)).sum(),
+            is_encrypted,
+            previous: description.previous.as_deref().and_then(ObjectName::parse),
+            description,
+            is_damaged: AtomicBool::new(false),
+        }
+    }
+
+    /// Returns whether this node has found damage in it.
+    pub fn is_damaged(&self) -> bool {
+        self.is_damaged.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_damaged(&self) {
+        self.is_damaged.store(true, Ordering::Relaxed);
+    }
+
+    fn end(&self) -> u32 {
+        self.description.first_block + self.blocks
+    }
+}
+
+/// An object in a chain.
+#[derive(Clone, Debug)]
+pub struct ChainLink {
+    /// The object.
+    pub object: Arc<ArchivedObject>,
+    /// The number of its first blocks that belong to the chain.
+    pub blocks: u32,
+}
+
+/// The archived state of a session.
+#[derive(Clone, Debug)]
+pub struct SessionCopy {
+    /// The objects, from the first block on.
+    pub links: Vec<ChainLink>,
+    /// The last one of them.
+    pub last: Arc<ArchivedObject>,
+    /// The properties of the session.
+    pub session: ArchivedSession,
+}
+
+impl SessionCopy {
+    /// Returns the number of archived blocks.
+    pub fn blocks(&self) -> u64 {
+        self.last.end().into()
+    }
+
+    /// Returns whether this node has found damage in one of the objects.
+    pub fn is_damaged(&self) -> bool {
+        self.links.iter().any(|link| link.object.is_damaged())
+    }
+}
+
+/// Sums over all objects.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct InventoryTotals {
+    /// Objects.
+    pub objects: u64,
+    /// Their size.
+    pub bytes: u64,
+    /// The size of their parts before the compression.
+    pub part_bytes: u64,
+    /// The size of the objects with prefixes.
+    pub prefix_bytes: u64,
+    /// Objects that are not encrypted.
+    pub unencrypted_objects: u64,
+    /// Objects whose head cannot be read.
+    pub unreadable_objects: u64,
+}
+
+/// An object, or the reason why its head cannot be read.
+pub(crate) type ReadHead = Result<Arc<ArchivedObject>, Error>;
+
+/// See the module.
+#[derive(Default)]
+pub struct Inventory {
+    /// Each object, and the time since which it is known.
+    objects: BTreeMap<ObjectName, (ReadHead, Instant)>,
+    totals: InventoryTotals,
+}
+
+impl Inventory {
+    /// Returns the sums over all objects.
+    pub fn totals(&self) -> InventoryTotals {
+        self.totals
+    }
+
+    pub(crate) fn get(&self, name: &ObjectName) -> Option<&ReadHead> {
+        self.objects.get(name).map(|(head, _)| head)
+    }
+
+    pub(crate) fn insert(&mut self, name: ObjectName, head: ReadHead) {
+        self.remove(&name);
+        self.count(&name, &head, u64::wrapping_add);
+        self.objects.insert(name, (head, Instant::now()));
+    }
+
+    pub(crate) fn remove(&mut self, name: &ObjectName) {
+        if let Some((head, _)) = self.objects.remove(name) {
+            self.count(name, &head, u64::wrapping_sub);
+        }
+    }
+
+    fn count(&mut self, name: &ObjectName, head: &ReadHead, with: fn(u64, u64) -> u64) {
+        let InventoryTotals { objects, bytes, part_bytes, prefix_bytes, unencrypted_objects, unreadable_objects } =
+            &mut self.totals;
+        for (sum, value) in [
+            (objects, 1),
+            (bytes, name.bytes),
+            (part_bytes, head.as_ref().map_or(0, |object| object.part_bytes)),
+            (prefix_bytes, if name.copy.is_prefixes() { name.bytes } else { 0 }),
+            (unencrypted_objects, head.as_ref().is_ok_and(|object| !object.is_encrypted).into()),
+            (unreadable_objects, head.is_err().into()),
+        ] {
+            *sum = with(*sum, value);
+        }
+    }
+
+    /// Returns the objects in a folder, or all, in the order of their names. An error is the reason why a head cannot be read.
+    pub fn within(&self, scope: Option<Scope>) -> impl Iterator<Item = (&ObjectName, &ReadHead)> {
+        let first = scope.map(|scope| CopyId {
+            namespace: scope.namespace,
+            session: scope.session.unwrap_or_default(),
+            uid: 0,
+        });
+        let from = self.objects.range(ObjectName::first_of(first.unwrap_or_default())..);
+        from.take_while(move |(name, _)| scope.is_none_or(|scope| scope.contains(name.copy)))
+            .map(|(name, (head, _))| (name, head))
+    }
+
+    /// Returns the objects in a folder, or all, that were known before this time.
+    pub(crate) fn known_before(&self, scope: Option<Scope>, time: Instant) -> impl Iterator<Item = ObjectName> {
+        self.within(scope).map(|(name, _)| *name).filter(move |name| self.objects[name].1 < time)
+    }
+
+    /// Returns the ids of the sessions in a folder, or of all, in order.
+    pub fn copy_ids(&self, scope: Option<Scope>) -> Vec<CopyId> {
+        let mut ids: Vec<_> = self.within(scope).map(|(name, _)| name.copy).filter(|id| !id.is_prefixes()).collect();
+        ids.dedup();
+        ids
+    }
+
+    /// Returns the objects of a copy, the newest one first.
+    pub fn newest_first(&self, id: CopyId) -> impl Iterator<Item = (&ObjectName, &ReadHead)> {
+        let last = ObjectName { written_ms: u64::MAX, ..ObjectName::first_of(id) };
+        self.objects.range(ObjectName::first_of(id)..=last).rev().map(|(name, (head, _))| (name, head))
+    }
+
+    /// Returns the objects with all blocks up to the last one of this object. `None`: one is missing.
+    fn chain(&self, last: &Arc<ArchivedObject>) -> Option<Vec<ChainLink>> {
+        let (mut links, mut object) = (vec![ChainLink { object: Arc::clone(last), blocks: last.blocks }], last);
+        while object.description.first_block > 0 {
+            let end = object.description.first_block;
+            object = self.get(&object.previous.filter(|name| name.copy == last.name.copy)?)?.as_ref().ok()?;
+            let blocks = end
+                .checked_sub(object.description.first_block)
+                .filter(|blocks| (1..=object.blocks).contains(blocks))?;
+            links.push(ChainLink { object: Arc::clone(object), blocks });
+        }
+        links.reverse();
+        Some(links)
+    }
+
+    fn copies(&self, id: CopyId) -> impl Iterator<Item = SessionCopy> {
+        self.newest_first(id).filter_map(|(_, head)| {
+            let last = head.as_ref().ok()?;
+            Some(SessionCopy {
+                session: last.description.session.clone()?,
+                links: self.chain(last)?,
+                last: Arc::clone(last),
+            })
+        })
+    }
+
+    /// Returns the archived state of a session.
+    pub fn copy(&self, id: CopyId) -> Option<SessionCopy> {
+        self.copies(id).next()
+    }
+
+    /// Returns the chain that the next upload of a session continues. It includes the objects of an interrupted upload.
+    pub(crate) fn newest_chain(&self, id: CopyId) -> Vec<ChainLink> {
+        self.newest_first(id).find_map(|(_, head)| self.chain(head.as_ref().ok()?)).unwrap_or_default()
+    }
+
+    /// Returns the objects of a session that nobody needs. Objects from `young_ms` on count as unknown to other nodes: these may still
+    /// continue the chain from before them. `exists`: the cluster has the session.
+    pub fn orphans(&self, id: CopyId, young_ms: u64, exists: bool) -> Vec<ObjectName> {
+        let Some(settled) = self.copies(id).find(|copy| copy.last.name.written_ms < young_ms && !copy.is_damaged())
+        else {
+            // If no upload has ever ended, and none will, the blocks have no session id.
+            let is_abandoned = |(name, head): (&ObjectName, &ReadHead)| {
+                !exists
+                    && name.written_ms < young_ms
+                    && head.as_ref().is_ok_and(|object| object.description.session.is_none())
+            };
+            let all = self.newest_first(id).all(is_abandoned);
+            return self.newest_first(id).filter(|_| all).map(|(name, _)| *name).collect();
+        };
+        let (newer, older): (Vec<_>, Vec<_>) = self.newest_first(id).partition(|(name, _)| **name >= settled.last.name);
+        let mut needed = HashSet::new();
+        for (_, head) in newer {
+            let mut next = head.as_ref().ok().and_then(|object| object.previous);
+            while let Some(name) = next.filter(|name| needed.insert(*name)) {
+                next = self.get(&name).and_then(|head| head.as_ref().ok()?.previous);
+            }
+        }
+        older.into_iter().map(|(name, _)| *name).filter(|name| !needed.contains(name)).collect()
+    }
+
+    /// Returns the objects with prefixes that were written before `expired_ms`, and the oldest ones beyond `max_bytes`.
+    pub fn surplus_prefixes(&self, expired_ms: u64, max_bytes: u64) -> Vec<ObjectName> {
+        let mut prefixes: Vec<_> =
+            self.objects.keys().filter(|name| name.copy.session == NameHash::PREFIXES).copied().collect();
+        prefixes.sort_by_key(|name| std::cmp::Reverse(name.written_ms));
+        let mut bytes = 0u64;
+        prefixes.retain(|name| {
+            bytes = bytes.saturating_add(name.bytes);
+            bytes > max_bytes || name.written_ms < expired_ms
+        });
+        prefixes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kvkeep_core::Durability;
+    use kvkeep_core::session::SessionId;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::object::BlockEntry;
+
+    const ID: CopyId = CopyId { namespace: NameHash([1; 16]), session: NameHash([2; 16]), uid: 3 };
+    const GRACE_MS: u64 = 6;
+
+    /// An object that continues the first `kept` blocks of a chain.
+    fn object(chain: &[ChainLink], kept: u32, blocks: u32, is_last: bool, written_ms: u64) -> Arc<ArchivedObject> {
+        let session = ArchivedSession {
+            id: SessionId::new("s").unwrap(),
+            open: true,
+            finished: false,
+            durability: Durability::Durable,
+            ttl_ms: 0,
+            priority: 0,
+            attributes: BTreeMap::new(),
+            parent: None,
+            created_ms: 0,
+            changed_ms: written_ms,
+            appends: 0,
+            blocks: (kept + blocks).into(),
+            tokens: 0,
+        };
+        let previous = chain
+            .iter()
+            .rfind(|link| link.object.description.first_block < kept)
+            .map(|link| link.object.name.to_string());
+        let description = ObjectDescription {
+            first_block: kept,
+            previous,
+            session: is_last.then_some(session),
+            ..crate::object::tests::description()
+        };
+        let block = BlockEntry { key: vec![1], index: 0, has_parent: true, parts: Vec::new() };
+        let index = ObjectIndex { blocks: vec![block; blocks as usize], ..Default::default() };
+        Arc::new(ArchivedObject::new(
+            ObjectName { written_ms, bytes: 10, ..ObjectName::first_of(ID) },
+            description,
+            &index,
+            false,
+        ))
+    }
+
+    proptest! {
+        /// Each step is an upload by a node whose view is up to half of the grace time old. Then all orphans are deleted.
+        #[test]
+        fn deleting_orphans_never_breaks_the_last_upload_and_leaves_only_its_chain_in_the_end(
+            steps in prop::collection::vec((0..=GRACE_MS as usize / 2, 0u32..4, 0u32..4, any::<bool>()), 1..60),
+        ) {
+            let (mut inventory, mut views, mut acknowledged) = (Inventory::default(), vec![Vec::new()], None);
+            let delete_orphans = |inventory: &mut Inventory, now_ms: u64| {
+                inventory.orphans(ID, now_ms.saturating_sub(GRACE_MS), true).iter().for_each(|name| inventory.remove(name));
+            };
+            for (now_ms, (age, cut, blocks, is_last)) in (1..).zip(steps.into_iter().chain([(0, 0, 1, true)])) {
+                let view: &Vec<ChainLink> = &views[views.len().saturating_sub(age + 1)];
+                let kept = view.iter().map(|link| link.blocks).sum::<u32>().saturating_sub(cut);
+                let new = object(view, kept, blocks, is_last, now_ms);
+                acknowledged = is_last.then_some((new.name, u64::from(kept + blocks))).or(acknowledged);
+                inventory.insert(new.name, Ok(new));
+                delete_orphans(&mut inventory, now_ms);
+                prop_assert_eq!(inventory.copy(ID).map(|copy| (copy.last.name, copy.blocks())), acknowledged);
+                views.push(inventory.newest_chain(ID));
+            }
+            delete_orphans(&mut inventory, 1000);
+            let objects = inventory.copy(ID).unwrap().links.len() as u64;
+            prop_assert_eq!((inventory.totals().objects, inventory.totals().bytes), (objects, 10 * objects));
+        }
+    }
+
+    #[test]
+    fn a_missing_object_leaves_the_former_copy_and_makes_nothing_an_orphan() {
+        let mut inventory = Inventory::default();
+        let mut names = Vec::new();
+        for (written_ms, kept, is_last) in [(1, 0, true), (2, 2, false), (3, 4, true)] {
+            let new = object(&inventory.newest_chain(ID), kept, 2, is_last, written_ms);
+            names.push(new.name);
+            inventory.insert(new.name, Ok(new));
+        }
+        inventory.remove(&names[1]);
+        assert_eq!((inventory.copy(ID).unwrap().blocks(), inventory.orphans(ID, 100, false)), (2, Vec::new()));
+        inventory.remove(&names[0]);
+        assert!(inventory.copy(ID).is_none() && inventory.orphans(ID, 100, false).is_empty());
+    }
+
+    #[test]
+    fn an_upload_that_never_ended_is_an_orphan_once_its_session_is_gone() {
+        let (mut inventory, new) = (Inventory::default(), object(&[], 0, 2, false, 5));
+        inventory.insert(new.name, Ok(Arc::clone(&new)));
+        let orphans = [(100, true), (5, false), (100, false)]
+            .map(|(young_ms, exists)| inventory.orphans(ID, young_ms, exists).len());
+        assert_eq!(orphans, [0, 0, 1]);
+    }
+}

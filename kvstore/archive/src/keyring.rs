@@ -1,0 +1,117 @@
+//! The data keys of the archive. They are stored in it, wrapped, so a new cluster needs only the master key.
+//!
+//! A node creates a key if it has none for a namespace. Two nodes can do this at the same time. The namespace then has two keys, and each
+//! object names its own.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_crypto::{DataKey, KeyId, MasterKeys, WRAPPED_KEY_BYTES, WrappedKey};
+use parking_lot::Mutex;
+
+use crate::bucket::{ArchiveBucket, stopping};
+use crate::names::{KeyName, NameHash, ROOT};
+
+pub(crate) struct Keyring {
+    bucket: Arc<ArchiveBucket>,
+    /// `None`: encryption is off.
+    masters: Option<Arc<MasterKeys>>,
+    /// The keys that were read or written, and when.
+    known: Mutex<BTreeMap<KeyName, (Arc<DataKey>, Instant)>>,
+    /// Held while a key is read or created, so that many objects do not all do this.
+    turn: tokio::sync::Mutex<()>,
+}
+
+impl Keyring {
+    pub fn new(bucket: Arc<ArchiveBucket>, masters: Option<Arc<MasterKeys>>) -> Self {
+        Self { bucket, masters, known: Mutex::default(), turn: Default::default() }
+    }
+
+    /// Returns the key of an object.
+    pub async fn get(&self, name: KeyName) -> Result<Arc<DataKey>> {
+        let known = || self.known.lock().get(&name).map(|(key, _)| Arc::clone(key));
+        if let Some(key) = known() {
+            return Ok(key);
+        }
+        let _turn = self.turn.lock().await;
+        if let Some(key) = known() {
+            return Ok(key);
+        }
+        let key = Arc::new(self.unwrap(self.read(name).await?).await?);
+        self.known.lock().insert(name, (Arc::clone(&key), Instant::now()));
+        Ok(key)
+    }
+
+    /// Returns the key for new objects of a namespace. `None`: encryption is off.
+    pub async fn for_upload(&self, namespace: NameHash) -> Result<Option<Arc<DataKey>>> {
+        let Some(masters) = &self.masters else { return Ok(None) };
+        let _turn = self.turn.lock().await;
+        let of_namespace = KeyName { namespace, id: KeyId([0; 8]) }..=KeyName { namespace, id: KeyId([u8::MAX; 8]) };
+        if let Some((_, (key, _))) = self.known.lock().range(of_namespace).next() {
+            return Ok(Some(Arc::clone(key)));
+        }
+        let key = Arc::new(DataKey::generate());
+        let name = KeyName { namespace, id: key.id() };
+        self.bucket.put(&name.to_string(), vec![masters.wrap(&key).to_bytes()]).await?;
+        self.known.lock().insert(name, (Arc::clone(&key), Instant::now()));
+        Ok(Some(key))
+    }
+
+    /// Drops the keys for which `is_gone` is true, and returns their namespaces. It also gets the time since which a key is known.
+    pub fn forget(&self, is_gone: impl Fn(KeyName, Instant) -> bool) -> Vec<NameHash> {
+        self.known
+            .lock()
+            .extract_if(.., |name, (_, since)| is_gone(*name, *since))
+            .map(|(name, _)| name.namespace)
+            .collect()
+    }
+
+    /// Returns the number of stored keys that each master key wraps. With `rewrap`, the current one wraps all that can be unwrapped.
+    pub async fn masters_in_use(
+        &self,
+        rewrap: bool,
+        is_deleted: impl Fn(NameHash) -> bool,
+    ) -> Result<BTreeMap<KeyId, u64>> {
+        let mut counts = BTreeMap::new();
+        for name in self.bucket.list(ROOT).await?.iter().filter_map(|(path, _)| KeyName::parse(path)) {
+            let mut wrapped = match self.read(name).await {
+                // Nobody can use this key, and `archive fsck` reports its objects.
+                Err(error) if error.kind() == ErrorKind::Corrupt => continue,
+                wrapped => wrapped?,
+            };
+            if let Some(masters) =
+                self.masters.as_ref().filter(|masters| rewrap && masters.current() != wrapped.master())
+                && let Ok(key) = self.unwrap(wrapped).await
+                && !is_deleted(name.namespace)
+            {
+                wrapped = masters.wrap(&key);
+                self.bucket.put(&name.to_string(), vec![wrapped.to_bytes()]).await?;
+            }
+            *counts.entry(wrapped.master()).or_default() += 1;
+        }
+        Ok(counts)
+    }
+
+    async fn read(&self, name: KeyName) -> Result<WrappedKey> {
+        self.bucket.wait_for_budget().await;
+        let mut download = self.bucket.get(&name.to_string(), None).await.map_err(|e| match e.kind() {
+            ErrorKind::Expired => {
+                Error::new(ErrorKind::Corrupt, "the data key of an object was deleted").with("key", name)
+            }
+            _ => e,
+        })?;
+        let mut bytes = Vec::new();
+        download.read(WRAPPED_KEY_BYTES.min(download.object_bytes as usize), &mut bytes).await?;
+        WrappedKey::from_bytes(&bytes).map_err(|e| e.with("key", name))
+    }
+
+    async fn unwrap(&self, wrapped: WrappedKey) -> Result<DataKey> {
+        let off = || {
+            Error::new(ErrorKind::Config, "the archive is encrypted: start this node with its master key (--key-file)")
+        };
+        let masters = self.masters.clone().ok_or_else(off)?;
+        tokio::task::spawn_blocking(move || masters.unwrap(&wrapped)).await.map_err(|_| stopping())?
+    }
+}

@@ -1,0 +1,162 @@
+//! Writes the new blocks of a session or a prefix as objects.
+//!
+//! Lower bound for 1 GiB: 32 requests, and one pass for the compression. Encryption and the signature of S3 add one pass each.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use kvkeep_codec::Encoding;
+use kvkeep_core::session::text::AppendedTokens;
+use kvkeep_core::{Digest, Error, ErrorKind, Handle, Key, PartMeta, Result};
+
+use crate::archive::Archive;
+use crate::bucket::stopping;
+use crate::inventory::ArchivedObject;
+use crate::names::{CopyId, ObjectName};
+use crate::object::{ArchivedSession, ObjectBuilder, ObjectDescription};
+
+/// An object is written when it has this many bytes.
+const OBJECT_BYTES: usize = 32 << 20;
+/// It is also written when it has this many parts, so that its head stays small.
+const MAX_OBJECT_PARTS: usize = 32_768;
+
+impl Archive {
+    /// Returns how many of the first blocks of a session are archived already, and the object with the last one of them.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn archived_blocks(
+        &self,
+        id: CopyId,
+        handle: Handle,
+        weights_id: &str,
+        digests: &[Digest],
+    ) -> Result<(u32, Option<ObjectName>)> {
+        let (mut blocks, mut last) = (0, None);
+        let chain = self.inventory().newest_chain(id);
+        for link in chain {
+            if link.object.is_damaged() || link.object.description.weights_id != weights_id {
+                break;
+            }
+            let hashes = self.hashes_of(&link.object, handle).await?;
+            let pairs = hashes.iter().take(link.blocks as usize).zip(&digests[blocks as usize..]);
+            let equal = pairs.take_while(|(hash, digest)| **hash == digest.as_table_hash()).count() as u32;
+            (blocks, last) = (blocks + equal, if equal > 0 { Some(link.object.name) } else { last });
+            if equal < link.blocks {
+                break;
+            }
+        }
+        Ok((blocks, last))
+    }
+
+    /// Returns whether uploads can begin. With an old inventory, they could continue objects that another node deletes.
+    pub fn is_listed_recently(&self) -> bool {
+        self.listed().is_some_and(|at| at.elapsed() < Duration::from_millis(self.config.grace_ms() / 2))
+    }
+
+    /// Begins an upload. `first` describes its first object, and `parent_key` is the key of the block before it.
+    ///
+    /// # Errors
+    /// `Full` at `archive.max_objects`; errors of requests.
+    pub async fn upload(
+        &self,
+        id: CopyId,
+        handle: Handle,
+        first: ObjectDescription,
+        parent_key: Option<Key>,
+    ) -> Result<ArchiveUpload<'_>> {
+        if self.inventory().totals().objects >= self.config.max_objects.into() {
+            let message = "the archive has the maximum number of objects: delete sessions, or raise the limit";
+            return Err(Error::new(ErrorKind::Full, message).with("archive.max_objects", self.config.max_objects));
+        }
+        let key = self.keyring.for_upload(id.namespace).await?;
+        let (is_encrypted, parent_key) = (key.is_some(), parent_key.map(|key| key.as_bytes().to_vec()));
+        let builder = ObjectBuilder::new(Encoding::Exact(self.config.codec), key, parent_key);
+        Ok(ArchiveUpload { archive: self, id, handle, description: first, builder, is_encrypted, parts: 0 })
+    }
+}
+
+/// An upload that has begun. It has memory for one object.
+pub struct ArchiveUpload<'a> {
+    archive: &'a Archive,
+    id: CopyId,
+    handle: Handle,
+    /// The description of the next object.
+    description: ObjectDescription,
+    builder: ObjectBuilder,
+    is_encrypted: bool,
+    /// The number of parts in the next object.
+    parts: usize,
+}
+
+impl ArchiveUpload<'_> {
+    /// Adds the next block, which has at least one part. It releases the parts before it waits for the budget.
+    ///
+    /// # Errors
+    /// `Unavailable` if the node stops.
+    pub async fn add_block<B: AsRef<[u8]> + Send + 'static>(
+        &mut self,
+        parts: Vec<(PartMeta, B)>,
+        has_parent: bool,
+    ) -> Result<()> {
+        self.parts += parts.len();
+        self.build(move |builder| builder.add_block(&parts, has_parent)).await
+    }
+
+    /// Adds sections outside of the threads of the runtime.
+    async fn build(&mut self, add: impl FnOnce(&mut ObjectBuilder) + Send + 'static) -> Result<()> {
+        let (before, mut builder) = (self.builder.sections.len(), self.builder.take());
+        let adding = tokio::task::spawn_blocking(move || {
+            add(&mut builder);
+            builder
+        });
+        self.builder = adding.await.map_err(|_| stopping())?;
+        self.archive.write_budget.spend((self.builder.sections.len() - before) as u64).await;
+        Ok(())
+    }
+
+    /// Returns whether [`Self::write_object`] must be called before the next block.
+    pub fn is_object_full(&self) -> bool {
+        self.builder.sections.len() >= OBJECT_BYTES || self.parts >= MAX_OBJECT_PARTS
+    }
+
+    /// Makes the next object the last one. See [`ObjectDescription`] for the arguments.
+    ///
+    /// # Errors
+    /// `Unavailable` if the node stops.
+    pub async fn end(
+        &mut self,
+        usable_blocks: u32,
+        session: Option<ArchivedSession>,
+        tokens: Vec<AppendedTokens>,
+    ) -> Result<()> {
+        (self.description.usable_blocks, self.description.session) = (usable_blocks, session);
+        self.build(move |builder| tokens.iter().for_each(|tokens| builder.add_tokens(tokens))).await
+    }
+
+    /// Writes the blocks since the last call.
+    ///
+    /// # Errors
+    /// `Conflict` if the folder is being deleted; errors of the request.
+    pub async fn write_object(&mut self) -> Result<()> {
+        let (archive, builder) = (self.archive, self.builder.take());
+        let head = builder.head(&self.description);
+        archive.write_budget.spend(head.len() as u64).await;
+        if archive.is_deleted(self.id.scope()) {
+            return Err(Error::new(ErrorKind::Conflict, "the folder of an upload is being deleted"));
+        }
+        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+        // The order of the objects must not depend on the clocks of the nodes.
+        let after_ms =
+            archive.inventory().newest_first(self.id).next().map_or(0, |(name, _)| name.written_ms.saturating_add(1));
+        let (head_bytes, bytes) = (head.len() as u32, (head.len() + builder.sections.len()) as u64);
+        let name =
+            ObjectName { copy: self.id, written_ms: now_ms.max(after_ms), random: rand::random(), head_bytes, bytes };
+        archive.bucket.put(&name.to_string(), vec![head, builder.sections]).await?;
+        let object = Arc::new(ArchivedObject::new(name, self.description.clone(), &builder.index, self.is_encrypted));
+        archive.add(&object, Some(self.handle), &builder.index);
+        self.description.first_block += object.blocks;
+        (self.description.previous, self.parts) = (Some(name.to_string()), 0);
+        Ok(())
+    }
+}

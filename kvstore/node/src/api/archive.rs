@@ -1,0 +1,296 @@
+//! The archive, for operators.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use kvkeep_archive::{CopyId, ObjectName, SessionCopy};
+use kvkeep_core::session::{SessionId, SessionName};
+use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_proto::v1;
+use kvkeep_wire::convert;
+use tokio::time::Instant;
+
+use super::{Api, ApiCall, continued, cut_short, unknown_page};
+use crate::archive::ArchiveTier;
+use crate::node::Node;
+
+/// Sessions in one page of a list.
+const PAGE_SESSIONS: usize = 1000;
+/// Maximum number of problems in one reply.
+const MAX_PROBLEMS: usize = 1000;
+
+impl Api {
+    fn archive(&self) -> Result<&Arc<ArchiveTier>> {
+        let none = || {
+            Error::new(ErrorKind::Config, "this server has no archive: start it with --archive URL (docs/archive.md)")
+        };
+        self.node.archive.as_ref().ok_or_else(none)
+    }
+
+    /// Looks at the whole inventory, on a thread that can block.
+    async fn walk_archive<T: Send + 'static>(
+        &self,
+        walk: impl FnOnce(&Node, &ArchiveTier) -> T + Send + 'static,
+    ) -> Result<T> {
+        let (node, tier) = (Arc::clone(&self.node), Arc::clone(self.archive()?));
+        let _turn = self.node.list_turns.acquire().await;
+        tokio::task::spawn_blocking(move || walk(&node, &tier)).await.map_err(|_| cut_short())
+    }
+
+    /// Returns the state of the archive, without a request to it.
+    pub async fn archive_status(&self, _: &ApiCall, _: v1::ArchiveStatusRequest) -> Result<v1::ArchiveStatusReply> {
+        self.walk_archive(|node, tier| {
+            let (archive, traffic) = (&tier.archive, &tier.archive.bucket.traffic);
+            let (totals, ids) = {
+                let inventory = archive.inventory();
+                (inventory.totals(), inventory.copy_ids(None))
+            };
+            v1::ArchiveStatusReply {
+                url: archive.config.url.clone().unwrap_or_default(),
+                listed: archive.listed().is_some(),
+                problems: tier.problems(),
+                sessions: ids.into_iter().filter(|id| archive.inventory().copy(*id).is_some()).count() as u64,
+                pending_sessions: node.pending_sessions(tier, |_, _| {}),
+                pending_deletions: node.pending_deletions(tier),
+                objects: totals.objects,
+                bytes: totals.bytes,
+                part_bytes: totals.part_bytes,
+                prefix_bytes: totals.prefix_bytes,
+                unencrypted_objects: totals.unencrypted_objects,
+                unreadable_objects: totals.unreadable_objects,
+                requests: traffic.requests.load(Ordering::Relaxed),
+                failed_requests: traffic.failed_requests.load(Ordering::Relaxed),
+                written_bytes: traffic.written_bytes.load(Ordering::Relaxed),
+                read_bytes: traffic.read_bytes.load(Ordering::Relaxed),
+            }
+        })
+        .await
+    }
+
+    /// Returns one page of the archived sessions.
+    pub async fn list_archive(&self, call: &ApiCall, request: v1::ListArchiveRequest) -> Result<v1::ListArchiveReply> {
+        let tier = self.archive()?;
+        let after = page_token(&request.page_token, CopyId::parse)?;
+        if after.is_none() {
+            continued(self.end_of_wait(call, request.wait_ms), tier.archive.refresh(None, true)).await?;
+        }
+        self.walk_archive(move |node, tier| {
+            node.follow_namespaces(tier);
+            let ids = tier.archive.inventory().copy_ids(None);
+            let copies =
+                ids.into_iter().filter(|id| Some(*id) > after).filter_map(|id| tier.archive.inventory().copy(id));
+            let sessions: Vec<_> = copies.take(PAGE_SESSIONS).map(|copy| copy_to_proto(node, tier, &copy)).collect();
+            let next_page_token = sessions.get(PAGE_SESSIONS - 1).map(|last| last.copy_id.clone()).unwrap_or_default();
+            v1::ListArchiveReply { sessions, next_page_token }
+        })
+        .await
+    }
+
+    /// Restores an archived session of any tenant. If the time ends, the restore continues.
+    pub async fn restore_archived(
+        &self,
+        call: &ApiCall,
+        request: v1::RestoreArchivedRequest,
+    ) -> Result<v1::RestoreArchivedReply> {
+        let (node, tier, until) = (&self.node, self.archive()?, self.end_of_wait(call, request.wait_ms));
+        let id = copy_id(&request.copy_id)?;
+        if tier.archive.inventory().copy(id).is_none() {
+            continued(until, tier.archive.refresh(Some(id.scope()), true)).await?;
+        }
+        let copy = tier.archive.inventory().copy(id).ok_or_else(|| unknown_copy(&request.copy_id))?;
+        let as_id = Some(&request.session_id).filter(|id| !id.is_empty()).map(|id| SessionId::new(id)).transpose()?;
+        let namespace = node.register_archived_namespace(tier, &copy).await?;
+        let name = SessionName { namespace: namespace.id, id: as_id.unwrap_or_else(|| copy.session.id.clone()) };
+        let weights_current = namespace.weights_id == copy.last.description.weights_id;
+        let restore = node.begin_restore(tier, namespace, name.clone(), &copy)?;
+        if !restore.wait(until).await? {
+            return Ok(v1::RestoreArchivedReply { done: false, blocks: restore.blocks(), tokens: 0, weights_current });
+        }
+        let (blocks, tokens) =
+            node.sessions.group.get(&name).await?.map_or((0, 0), |session| (session.blocks(), session.tokens));
+        Ok(v1::RestoreArchivedReply { done: true, blocks, tokens, weights_current })
+    }
+
+    /// Deletes orphans, and the named copies of sessions that the cluster does not have.
+    pub async fn prune_archive(
+        &self,
+        call: &ApiCall,
+        request: v1::PruneArchiveRequest,
+    ) -> Result<v1::PruneArchiveReply> {
+        let tier = self.archive()?;
+        self.keys_within(request.copy_ids.len())?;
+        let ids = request.copy_ids.iter().map(|id| copy_id(id)).collect::<Result<Vec<_>>>()?;
+        let pruning = async {
+            tier.archive.refresh(None, true).await?;
+            self.node.sessions.group.consensus().barrier().await?;
+            if let Some(id) = ids.iter().find(|id| self.node.sessions.group.stored().has_uid(id.uid)) {
+                let message =
+                    "the cluster has this session: `kvkeepctl session delete` deletes it there and in the archive";
+                return Err(Error::new(ErrorKind::Conflict, message).with("copy_id", id));
+            }
+            let names = self.walk_archive(move |node, tier| {
+                let mut names = node.unneeded_objects(tier, tier.archive.config.grace_ms());
+                let inventory = tier.archive.inventory();
+                names.extend(ids.into_iter().flat_map(|id| inventory.newest_first(id)).map(|(name, _)| *name));
+                names.sort_unstable();
+                names.dedup();
+                names
+            });
+            let names = names.await?;
+            tier.archive.delete(&names).await?;
+            Ok(v1::PruneArchiveReply { objects: names.len() as u64, bytes: names.iter().map(|name| name.bytes).sum() })
+        };
+        continued(self.end_of_wait(call, request.wait_ms), pruning).await
+    }
+
+    /// Checks the archive. The first page compares the objects with each other. Further pages verify their bytes.
+    pub async fn check_archive(
+        &self,
+        call: &ApiCall,
+        request: v1::CheckArchiveRequest,
+    ) -> Result<v1::CheckArchiveReply> {
+        let (tier, until) = (self.archive()?, self.end_of_wait(call, request.wait_ms));
+        if let Some(after) = page_token(&request.page_token, ObjectName::parse)? {
+            return self.verify_objects(tier, after, until).await;
+        }
+        let others = continued(until, tier.archive.refresh(None, true)).await?;
+        self.node.sessions.group.consensus().barrier().await?;
+        let mut reply = self.walk_archive(move |node, tier| check_inventory(node, tier, request.verify)).await?;
+        reply.expiring += others.deleted;
+        for path in others.foreign {
+            reply.orphaned += 1;
+            add_problem(&mut reply, &path, "no node has written this file, so none deletes it");
+        }
+        if request.verify {
+            reply.next_page_token = ObjectName::default().to_string();
+        }
+        Ok(reply)
+    }
+
+    /// Verifies the objects after this one for about half of the time.
+    async fn verify_objects(
+        &self,
+        tier: &ArchiveTier,
+        after: ObjectName,
+        until: Instant,
+    ) -> Result<v1::CheckArchiveReply> {
+        let (mut reply, last_start) =
+            (v1::CheckArchiveReply::default(), until - until.duration_since(Instant::now()) / 2);
+        let next = move |_: &Node, tier: &ArchiveTier| {
+            let inventory = tier.archive.inventory();
+            let readable =
+                inventory.within(None).filter(|(name, _)| **name > after).filter_map(|(_, head)| head.clone().ok());
+            readable.take(MAX_PROBLEMS).collect::<Vec<_>>()
+        };
+        for object in self.walk_archive(next).await? {
+            match continued(until, tier.archive.verify(&object)).await {
+                Ok(()) => reply.verified_bytes += object.name.bytes,
+                Err(error) if error.kind() == ErrorKind::Corrupt => {
+                    self.node.note_damage(tier, &object, &error);
+                    reply.damaged += 1;
+                    add_problem(&mut reply, &object.name, error);
+                }
+                // The object was deleted in the meantime.
+                Err(error) if error.kind() == ErrorKind::Expired => {}
+                Err(error) => return Err(error),
+            }
+            reply.next_page_token = object.name.to_string();
+            if Instant::now() >= last_start {
+                break;
+            }
+        }
+        Ok(reply)
+    }
+}
+
+/// Finds unreadable, missing and orphaned objects. `will_verify`: later pages report the damaged ones.
+fn check_inventory(node: &Node, tier: &ArchiveTier, will_verify: bool) -> v1::CheckArchiveReply {
+    // The leader has had much time to delete these.
+    let (orphans, unneeded) =
+        (node.unneeded_objects(tier, 2 * tier.archive.config.grace_ms()), node.unneeded_objects(tier, 0));
+    let inventory = tier.archive.inventory();
+    let mut reply = v1::CheckArchiveReply {
+        objects: inventory.totals().objects,
+        orphaned: orphans.len() as u64,
+        expiring: unneeded.len().saturating_sub(orphans.len()) as u64,
+        ..Default::default()
+    };
+    for (name, head) in inventory.within(None) {
+        let why = match head {
+            Err(error) => error.to_string(),
+            Ok(object) if object.is_damaged() && !will_verify => "a read has found damage in it".to_owned(),
+            Ok(_) => continue,
+        };
+        reply.damaged += 1;
+        add_problem(&mut reply, name, why);
+    }
+    for id in inventory.copy_ids(None) {
+        let last = inventory
+            .newest_first(id)
+            .find_map(|(name, head)| Some((*name, &head.as_ref().ok()?.description.session.as_ref()?.id)));
+        if let Some((name, session)) =
+            last.filter(|(name, _)| inventory.copy(id).is_none_or(|copy| copy.last.name != *name))
+        {
+            reply.damaged += 1;
+            add_problem(
+                &mut reply,
+                &name,
+                format!("an earlier object of the session {session} is missing or unreadable"),
+            );
+        }
+    }
+    orphans
+        .iter()
+        .for_each(|name| add_problem(&mut reply, name, "no session needs it: `kvkeepctl archive prune` deletes it"));
+    reply
+}
+
+fn add_problem(reply: &mut v1::CheckArchiveReply, path: &impl ToString, why: impl ToString) {
+    if reply.problems.len() < MAX_PROBLEMS {
+        reply.problems.push(v1::ArchiveProblem { path: path.to_string(), why: why.to_string() });
+    }
+}
+
+fn copy_to_proto(node: &Node, tier: &ArchiveTier, copy: &SessionCopy) -> v1::ArchivedSessionInfo {
+    let (session, last, namespace) = (&copy.session, copy.last.name, &copy.last.description.namespace);
+    let name = tier
+        .archive
+        .namespace_id(last.copy.namespace)
+        .map(|namespace| SessionName { namespace, id: session.id.clone() });
+    let state = match name.and_then(|name| node.sessions.group.stored().get(&name).cloned()) {
+        None => "only_archived",
+        Some(stored) if stored.uid != last.copy.uid => "replaced",
+        Some(stored) if session.is_state_of(&stored) => "current",
+        Some(stored) if session.is_ahead_of(&stored) => "ahead",
+        Some(_) => "outdated",
+    };
+    v1::ArchivedSessionInfo {
+        copy_id: last.copy.to_string(),
+        tenant: namespace.tenant.clone(),
+        namespace: namespace.name.clone(),
+        session_id: session.id.to_string(),
+        state: state.into(),
+        damaged: copy.is_damaged(),
+        durability: convert::durability_to_proto(session.durability),
+        blocks: copy.blocks(),
+        missing_blocks: session.blocks.saturating_sub(copy.blocks()),
+        tokens: session.tokens,
+        bytes: copy.links.iter().map(|link| link.object.name.bytes).sum(),
+        objects: copy.links.len() as u64,
+        changed_unix_ms: session.changed_ms,
+        archived_unix_ms: last.written_ms,
+    }
+}
+
+fn page_token<T>(token: &str, parse: fn(&str) -> Option<T>) -> Result<Option<T>> {
+    Some(token).filter(|token| !token.is_empty()).map(|token| parse(token).ok_or_else(unknown_page)).transpose()
+}
+
+fn copy_id(text: &str) -> Result<CopyId> {
+    CopyId::parse(text).filter(|id| !id.is_prefixes()).ok_or_else(|| unknown_copy(text))
+}
+
+fn unknown_copy(id: &str) -> Error {
+    Error::new(ErrorKind::UnknownSession, "the archive does not have this session: `kvkeepctl archive list` shows all")
+        .with("copy_id", id.escape_default())
+}

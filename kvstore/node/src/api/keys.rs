@@ -1,0 +1,80 @@
+//! Master keys and data keys, for operators.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kvkeep_archive::Scope;
+use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_proto::v1;
+use kvkeep_store::namespaces::SYSTEM_PREFIX;
+
+use super::{Api, ApiCall, continued};
+use crate::encryption::NodeKeys;
+
+impl Api {
+    fn keys(&self) -> Result<&NodeKeys> {
+        let off = || {
+            Error::new(ErrorKind::Config, "this server does not encrypt: start it with --key-file (docs/encryption.md)")
+        };
+        self.node.keys.as_ref().ok_or_else(off)
+    }
+
+    /// Returns the master keys with the number of data keys that they wrap, after a rotation if the request asks for one.
+    pub async fn master_keys(&self, call: &ApiCall, request: v1::MasterKeysRequest) -> Result<v1::MasterKeysReply> {
+        let keys = self.keys()?;
+        if request.rotate {
+            keys.rotate().await?;
+        }
+        let in_archive = match &self.node.archive {
+            Some(tier) => {
+                continued(self.end_of_wait(call, request.wait_ms), tier.archive.masters_in_use(request.rotate)).await?
+            }
+            None => BTreeMap::new(),
+        };
+        let (known, on_nvme) = (keys.masters.ids(), keys.folder.list());
+        let used: BTreeSet<_> = in_archive.keys().chain(on_nvme.iter().map(|(_, master)| master)).collect();
+        let keys = known.iter().chain(used.into_iter().filter(|id| !known.contains(id))).enumerate().map(|(n, id)| {
+            v1::MasterKeyUse {
+                id: id.to_string(),
+                state: match n {
+                    0 => "current",
+                    _ if n < known.len() => "old",
+                    _ => "missing",
+                }
+                .into(),
+                nvme_keys: on_nvme.iter().filter(|(_, master)| master == id).count() as u64,
+                archive_keys: in_archive.get(id).copied().unwrap_or(0),
+            }
+        });
+        Ok(v1::MasterKeysReply { keys: keys.collect() })
+    }
+
+    /// Removes all namespaces of a tenant, also those that only the archive has.
+    pub async fn delete_keys(&self, call: &ApiCall, request: v1::DeleteKeysRequest) -> Result<v1::DeleteKeysReply> {
+        self.keys()?;
+        let node = &self.node;
+        node.catalogue.group().barrier().await?;
+        let (tenant, mut namespaces) = (node.catalogue.tenant_id(&request.tenant), 0);
+        for namespace in node.blocks.views.all() {
+            if Some(namespace.tenant) == tenant && !namespace.name.starts_with(SYSTEM_PREFIX) {
+                node.remove_namespace(namespace.tenant, namespace.id, true).await?;
+                namespaces += 1;
+            }
+        }
+        if let Some(tier) = &node.archive {
+            continued(self.end_of_wait(call, request.wait_ms), tier.archive.refresh(None, true)).await?;
+            let folders: BTreeSet<Scope> = {
+                let inventory = tier.archive.inventory();
+                let objects = inventory.within(None).filter_map(|(_, head)| head.as_ref().ok());
+                objects
+                    .filter(|object| object.description.namespace.tenant == request.tenant)
+                    .map(|object| object.name.copy.scope().of_namespace())
+                    .collect()
+            };
+            for folder in folders {
+                node.add_tombstone(tier, folder).await?;
+                namespaces += 1;
+            }
+        }
+        Ok(v1::DeleteKeysReply { namespaces })
+    }
+}

@@ -1,0 +1,111 @@
+//! The background tasks of the archive, and the names that namespaces and sessions have there.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use kvkeep_archive::{ArchivedNamespace, NameHash, Scope};
+use kvkeep_core::Result;
+use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::session::SessionId;
+
+use super::ArchiveTier;
+use crate::api::cut_short;
+use crate::node::Node;
+
+/// Longest time between two rounds of a background task that only looks at memory.
+const TICK: Duration = Duration::from_millis(500);
+/// Longest pause after a failed round.
+const MAX_RETRY_PAUSE: Duration = Duration::from_secs(5);
+
+impl Node {
+    /// Starts the background work, if this node has an archive.
+    pub(crate) fn start_archive(self: &Arc<Self>) {
+        let Some(tier) = &self.archive else { return };
+        self.follow_cluster(tier);
+        let interval = tier.archive.config.list_interval();
+        self.repeat("follow the cluster", TICK.min(interval), |node, tier| async move {
+            tokio::task::spawn_blocking(move || node.follow_cluster(&tier)).await.map_err(|_| cut_short())
+        });
+        self.repeat("list its objects", interval, |node, tier| async move {
+            tier.archive.refresh(None, false).await.inspect_err(|_| tier.loads.pause())?;
+            // This also covers objects that were being read while a namespace changed.
+            tier.namespaces_changed.notify_one();
+            node.delete_unneeded(&tier).await
+        });
+        self.repeat("index its blocks", Duration::ZERO, |_, tier| async move {
+            tier.namespaces_changed.notified().await;
+            tier.archive.index_blocks().await
+        });
+        self.repeat(
+            "delete objects",
+            TICK.min(interval),
+            |node, tier| async move { node.apply_tombstones(&tier).await },
+        );
+        self.repeat("store sessions", TICK.min(interval), Self::upload_sessions);
+        self.repeat("store prefixes", TICK.min(interval), Self::upload_prefixes);
+    }
+
+    /// Runs rounds of a background task until the node stops. A round can be cancelled at any await.
+    fn repeat<F>(
+        self: &Arc<Self>,
+        work: &'static str,
+        pause: Duration,
+        round: impl Fn(Arc<Self>, Arc<ArchiveTier>) -> F + Send + 'static,
+    ) where
+        F: Future<Output = Result<()>> + Send,
+    {
+        let (node, Some(tier)) = (Arc::clone(self), self.archive.clone()) else { return };
+        let rounds = async move {
+            loop {
+                let result = round(Arc::clone(&node), Arc::clone(&tier)).await;
+                tier.report(work, &result);
+                let retry_pause = MAX_RETRY_PAUSE.min(tier.archive.config.list_interval());
+                tokio::time::sleep(if result.is_ok() { pause } else { retry_pause }).await;
+            }
+        };
+        let stopping = self.blocks.stopping().clone();
+        self.blocks.spawn(async move {
+            stopping.run_until_cancelled(rounds).await;
+        });
+    }
+
+    /// Passes the namespaces and the deletions of the cluster to the archive, and its traffic to the counters.
+    fn follow_cluster(&self, tier: &ArchiveTier) {
+        tier.archive.set_deleted(self.tombstones().into_iter().map(|tombstone| tombstone.scope).collect());
+        self.follow_namespaces(tier);
+        let (counters, traffic) = (&self.counters, &tier.archive.bucket.traffic);
+        for (counter, value) in [
+            (&counters.archive_requests, &traffic.requests),
+            (&counters.archive_failed_requests, &traffic.failed_requests),
+            (&counters.archive_written_bytes, &traffic.written_bytes),
+            (&counters.archive_read_bytes, &traffic.read_bytes),
+        ] {
+            counter.add(value.load(Ordering::Relaxed) - counter.get());
+        }
+    }
+
+    /// Passes the namespaces of the cluster to the archive.
+    pub(crate) fn follow_namespaces(&self, tier: &ArchiveTier) {
+        let entry = |namespace: Arc<NamespaceRecord>| {
+            (self.namespace_hash(&namespace), (namespace.handle(), namespace.weights_id.clone()))
+        };
+        if tier.archive.set_namespaces(self.blocks.views.all().into_iter().map(entry).collect()) {
+            tier.namespaces_changed.notify_one();
+        }
+    }
+
+    pub(super) fn archived_namespace(&self, namespace: &NamespaceRecord) -> ArchivedNamespace {
+        let tenant = self.catalogue.tenant_name(namespace.tenant);
+        ArchivedNamespace { tenant, name: namespace.name.clone(), layout: namespace.layout.clone() }
+    }
+
+    pub(super) fn namespace_hash(&self, namespace: &NamespaceRecord) -> NameHash {
+        NameHash::of_namespace(&self.catalogue.tenant_name(namespace.tenant), &namespace.name, namespace.fingerprint)
+    }
+
+    /// Returns the folder of all archived sessions with this id.
+    pub(super) fn session_folder(&self, namespace: &NamespaceRecord, id: &SessionId) -> Scope {
+        Scope { namespace: self.namespace_hash(namespace), session: Some(NameHash::of_session(id)) }
+    }
+}

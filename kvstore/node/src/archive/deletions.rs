@@ -1,0 +1,218 @@
+//! Deletes objects: those of deleted sessions and namespaces, and those that nobody needs any more.
+//!
+//! The absence of a session is no reason to delete its copy, because a new cluster has no session at all. So a deletion first writes a
+//! *tombstone*: an internal session whose id is the path of a folder. While it exists, no node reads or writes this folder. The leader
+//! deletes the folder at once, and again after the grace time, when all uploads from before have ended. Then it deletes the tombstone.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use kvkeep_archive::{CopyId, ObjectName, Scope};
+use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::session::{Declared, SessionCommand, SessionId, SessionName, SessionTable};
+use kvkeep_core::{Digest, Error, ErrorKind, Handle, NamespaceId, Result, TenantId, WeightsVersion};
+use parking_lot::Mutex;
+
+use super::ArchiveTier;
+use crate::api::cut_short;
+use crate::node::Node;
+
+/// Tombstones are sessions of this namespace, which does not exist.
+const TOMBSTONES: NamespaceId = NamespaceId(0);
+/// Maximum number of folders that are deleted at the same time.
+const MAX_DELETIONS: usize = 8;
+/// Maximum number of objects that wait for their deletion because clients have removed their blocks.
+const MAX_REMOVED: usize = 65_536;
+
+/// The deletions of a node.
+#[derive(Default)]
+pub(super) struct DeletionState {
+    /// The tombstones whose folder this node has deleted once.
+    applied: Mutex<HashSet<SessionName>>,
+    /// Objects with prefixes of which a client has removed a block.
+    removed: Mutex<Vec<ObjectName>>,
+}
+
+pub(super) struct Tombstone {
+    name: SessionName,
+    pub scope: Scope,
+    created_ms: u64,
+}
+
+impl Node {
+    /// Records that a folder must be deleted.
+    pub(crate) async fn add_tombstone(&self, tier: &ArchiveTier, scope: Scope) -> Result<()> {
+        let uid = rand::random::<u64>().max(1);
+        let name = SessionName { namespace: TOMBSTONES, id: SessionId::internal(&format!("{scope} {uid:016x}")) };
+        let (tenant, weights_version, declared) = (TenantId(0), WeightsVersion(0), Declared::default());
+        self.sessions
+            .group
+            .change(&SessionCommand::Open { name, tenant, weights_version, uid, declared, from: None })
+            .await?;
+        tier.archive.add_deleted(scope);
+        Ok(())
+    }
+
+    /// Returns the tombstones in the state of this node.
+    pub(super) fn tombstones(&self) -> Vec<Tombstone> {
+        let (mut from, mut all) = (SessionTable::first_name(TOMBSTONES, ""), Vec::new());
+        while let Some(page) =
+            self.sessions.group.stored_page(&mut from).filter(|page| page[0].0.namespace == TOMBSTONES)
+        {
+            all.extend(page.into_iter().filter_map(|(name, session)| {
+                let scope = Scope::parse(name.id.as_internal()?.split_once(' ')?.0)?;
+                Some(Tombstone { name, scope, created_ms: session.created_ms })
+            }));
+        }
+        all
+    }
+
+    /// Returns whether a folder or its namespace has a tombstone, in the state of this node.
+    pub(super) fn has_tombstone(&self, scope: Scope) -> bool {
+        [scope, scope.of_namespace()].iter().any(|scope| {
+            let start = SessionId::internal(&format!("{scope} "));
+            let sessions = self.sessions.group.stored();
+            let next = sessions.from(SessionTable::first_name(TOMBSTONES, start.as_str())).next();
+            next.is_some_and(|(name, _)| name.id.as_str().starts_with(start.as_str()))
+        })
+    }
+
+    /// Fails if the session or the namespace of an upload was deleted. It needs a majority, so a node that is cut off uploads nothing.
+    pub(super) async fn check_not_deleted(&self, id: CopyId, namespace: &NamespaceRecord) -> Result<()> {
+        self.sessions.group.consensus().barrier().await?;
+        let exists = self.blocks.views.any(namespace.id).is_some()
+            && (id.is_prefixes() || self.sessions.group.stored().has_uid(id.uid));
+        if exists && !self.has_tombstone(id.scope()) {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::Conflict, "the session or its namespace was deleted during the upload"))
+    }
+
+    /// Deletes all archived sessions with this id, and returns whether one is known. `existed`: the cluster has or had the session, so
+    /// another node may have uploaded it.
+    pub(crate) async fn delete_archived_session(
+        &self,
+        namespace: &NamespaceRecord,
+        id: &SessionId,
+        existed: bool,
+    ) -> Result<bool> {
+        let Some(tier) = &self.archive else { return Ok(false) };
+        let folder = self.session_folder(namespace, id);
+        let is_known = tier.archive.inventory().within(Some(folder)).next().is_some();
+        if existed || is_known || tier.archive.listed().is_none() {
+            self.add_tombstone(tier, folder).await?;
+        }
+        Ok(is_known)
+    }
+
+    /// Deletes all objects and keys of a namespace.
+    pub(crate) async fn delete_archived_namespace(&self, namespace: &NamespaceRecord) -> Result<()> {
+        let Some(tier) = &self.archive else { return Ok(()) };
+        self.add_tombstone(tier, Scope { namespace: self.namespace_hash(namespace), session: None }).await
+    }
+
+    /// Fails if the archive may have sessions of a namespace that the cluster does not have.
+    pub(crate) fn refuse_only_archived(&self, namespace: &NamespaceRecord) -> Result<()> {
+        let Some(tier) = &self.archive else { return Ok(()) };
+        let ids =
+            tier.archive.inventory().copy_ids(Some(Scope { namespace: self.namespace_hash(namespace), session: None }));
+        let only_archived = ids.iter().filter(|id| !self.sessions.group.stored().has_uid(id.uid)).count();
+        let message = match tier.archive.listed() {
+            Some(_) if only_archived == 0 => return Ok(()),
+            Some(_) => "the archive has sessions of the namespace: delete them first, or force the removal",
+            None => {
+                "the archive was not read yet, and may have sessions of the namespace: try again, or force the removal"
+            }
+        };
+        Err(Error::new(ErrorKind::Conflict, message)
+            .with("namespace", &namespace.name)
+            .with("archived_sessions", only_archived))
+    }
+
+    /// Deletes the archived prefixes with these blocks, because a client removes them. Archived sessions keep their blocks.
+    pub(crate) fn remove_archived_prefixes(&self, handle: Handle, digests: &[Digest]) {
+        let Some(tier) = &self.archive else { return };
+        for digest in digests {
+            let objects: Vec<_> =
+                tier.archive.block_index().find(handle, digest).map(|block| block.object.name).collect();
+            for name in objects.into_iter().filter(|name| name.copy.is_prefixes()) {
+                tier.archive.forget(&name);
+                let mut removed = tier.deletions.removed.lock();
+                if removed.len() < MAX_REMOVED {
+                    removed.push(name);
+                }
+            }
+        }
+    }
+
+    /// Returns the number of tombstones whose folder the leader may not have deleted yet. Other nodes count all.
+    pub(crate) fn pending_deletions(&self, tier: &ArchiveTier) -> u64 {
+        let tombstones = self.tombstones();
+        let applied = tier.deletions.applied.lock();
+        tombstones.iter().filter(|tombstone| !applied.contains(&tombstone.name)).count() as u64
+    }
+
+    /// Deletes the objects of removed blocks, and on the leader the folders of tombstones.
+    pub(super) async fn apply_tombstones(self: &Arc<Self>, tier: &Arc<ArchiveTier>) -> Result<()> {
+        let removed = tier.deletions.removed.lock().clone();
+        tier.archive.delete(&removed).await?;
+        tier.deletions.removed.lock().drain(..removed.len());
+        if self.sessions.group.led().is_none() {
+            tier.deletions.applied.lock().clear();
+            return Ok(());
+        }
+        let node = Arc::clone(self);
+        let tombstones = tokio::task::spawn_blocking(move || node.tombstones()).await.map_err(|_| cut_short())?;
+        let apply = |tombstone: Tombstone| async move {
+            let is_old = self.blocks.clock.steady_unix_ms().saturating_sub(tombstone.created_ms)
+                >= tier.archive.config.grace_ms();
+            let is_applied = tier.deletions.applied.lock().contains(&tombstone.name);
+            // A former leader must not delete a folder that is in use again.
+            if (is_applied && !is_old) || self.sessions.group.get(&tombstone.name).await?.is_none() {
+                return Ok(());
+            }
+            tier.archive.delete_folder(tombstone.scope).await?;
+            // A new leader begins again, so that all nodes have had time to see the tombstone.
+            if is_applied {
+                self.sessions.group.change(&SessionCommand::Delete { name: tombstone.name.clone() }).await?;
+                tier.deletions.applied.lock().remove(&tombstone.name);
+            } else {
+                tier.deletions.applied.lock().insert(tombstone.name);
+            }
+            Ok(())
+        };
+        stream::iter(tombstones).map(apply).buffer_unordered(MAX_DELETIONS).boxed().try_collect().await
+    }
+
+    /// Returns the objects that nobody has needed for `since_ms`: orphans, expired sessions and surplus prefixes. Blocks.
+    pub(crate) fn unneeded_objects(&self, tier: &ArchiveTier, since_ms: u64) -> Vec<ObjectName> {
+        let (archive, config) = (&tier.archive, &tier.archive.config);
+        let young_ms = self.blocks.clock.steady_unix_ms().saturating_sub(since_ms);
+        let mut names =
+            archive.inventory().surplus_prefixes(young_ms.saturating_sub(config.prefix_ttl_ms), config.prefix_bytes.0);
+        let ids = archive.inventory().copy_ids(None);
+        for id in ids {
+            let exists = self.sessions.group.stored().has_uid(id.uid);
+            let inventory = archive.inventory();
+            if !exists && inventory.copy(id).is_some_and(|copy| self.has_expired(&copy.session, since_ms)) {
+                names.extend(inventory.newest_first(id).map(|(name, _)| *name));
+            } else {
+                names.extend(inventory.orphans(id, young_ms, exists));
+            }
+        }
+        names
+    }
+
+    /// Deletes the objects that nobody needs, if this node is the leader. Call it directly after a listing.
+    pub(super) async fn delete_unneeded(self: &Arc<Self>, tier: &Arc<ArchiveTier>) -> Result<()> {
+        if self.sessions.group.led().is_none() || !tier.archive.is_listed_recently() {
+            return Ok(());
+        }
+        self.sessions.group.consensus().barrier().await?;
+        let (node, searched) = (Arc::clone(self), Arc::clone(tier));
+        let search =
+            tokio::task::spawn_blocking(move || node.unneeded_objects(&searched, searched.archive.config.grace_ms()));
+        tier.archive.delete(&search.await.map_err(|_| cut_short())?).await
+    }
+}

@@ -1,0 +1,349 @@
+//! Chooses the sessions and prefixes to archive, and reads their blocks.
+//!
+//! A session is uploaded by its first complete replica that answers, or else by the leader of the sessions. If two nodes disagree about
+//! that for a moment, both upload it, which only costs bandwidth.
+
+use std::collections::HashMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures_util::{StreamExt as _, stream};
+use kvkeep_archive::{ArchiveUpload, ArchivedSession, CopyId, NameHash, ObjectDescription, SessionCopy};
+use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::session::{Session, SessionName};
+use kvkeep_core::{
+    Digest, Durability, Error, ErrorKind, Lifetime, PartId, PartMeta, RequestId, RequestInfo, Result, Rule,
+};
+use kvkeep_store::Caller;
+use kvkeep_store::get::PartBytes;
+use kvkeep_store::lookup::Lookup;
+use parking_lot::Mutex;
+
+use super::ArchiveTier;
+use crate::api::cut_short;
+use crate::node::Node;
+use crate::sessions::is_private;
+
+/// Maximum number of sessions that are uploaded at the same time. Each has memory for one object.
+const MAX_UPLOADS: usize = 4;
+/// Maximum number of sessions in one round.
+const MAX_ROUND: usize = 1024;
+/// A session that keeps changing is archived after this many times `archive.delay_ms`.
+const MAX_DELAYS: u64 = 10;
+/// The pause after a search is at least this many times as long as the search.
+const SEARCH_PAUSES: u32 = 20;
+/// Maximum number of token ids of an archived session. An upload has all of them in memory.
+const MAX_ARCHIVED_TOKENS: u64 = 1 << 24;
+/// After this time, other prefixes are the next victims.
+const MAX_VICTIMS_AGE: Duration = Duration::from_secs(5);
+/// A prefix that takes more than this part of the tier is not archived, because its lease would hold up the eviction.
+const MAX_PREFIX_SHARE: u64 = 4;
+
+/// The sessions whose last upload has failed, with its time and its error. Each is left out for `archive.list_interval_ms`.
+#[derive(Default)]
+pub(super) struct UploadState(Mutex<HashMap<SessionName, (Instant, Error)>>);
+
+/// A session with changes that the archive does not have.
+pub(crate) struct PendingSession {
+    name: SessionName,
+    /// The time of its last upload, or of its creation, in milliseconds since 1970.
+    since_ms: u64,
+    /// This node has found damage in its copy.
+    is_damaged: bool,
+}
+
+/// Which blocks an upload may have.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BlockOwner {
+    /// A durable session keeps its blocks, whatever their time to live.
+    DurableSession,
+    /// The archive has no times to live for blocks, so it gets only those without one.
+    Other,
+}
+
+fn needs_upload(copy: Option<&SessionCopy>, session: &Session) -> bool {
+    // A cluster that has continued from a backup must not replace a newer copy, unless a client changes the session.
+    copy.is_none_or(|copy| {
+        !copy.session.is_ahead_of(session) && (copy.is_damaged() || !copy.session.is_state_of(session))
+    })
+}
+
+impl Node {
+    /// Calls `found` for each session of the cluster whose state is not archived, and returns their number. Blocks.
+    pub(crate) fn pending_sessions(&self, tier: &ArchiveTier, mut found: impl FnMut(PendingSession, &Session)) -> u64 {
+        let (mut from, mut count) = (Bound::Unbounded, 0);
+        while let Some(page) = self.sessions.group.stored_page(&mut from) {
+            for (name, session) in page.into_iter().filter(|(name, _)| name.id.as_internal().is_none()) {
+                let Some(namespace) = self.blocks.views.any(name.namespace) else { continue };
+                let copy = tier.archive.inventory().copy(self.copy_id(&namespace, &name, &session));
+                if needs_upload(copy.as_ref(), &session) {
+                    let is_damaged = copy.as_ref().is_some_and(SessionCopy::is_damaged);
+                    count += 1;
+                    let since_ms = copy.map_or(session.created_ms, |copy| copy.last.name.written_ms);
+                    found(PendingSession { name, since_ms, is_damaged }, &session);
+                }
+            }
+        }
+        tier.pending_sessions.store(count, Ordering::Relaxed);
+        count
+    }
+
+    fn copy_id(&self, namespace: &NamespaceRecord, name: &SessionName, session: &Session) -> CopyId {
+        CopyId { namespace: self.namespace_hash(namespace), session: NameHash::of_session(&name.id), uid: session.uid }
+    }
+
+    /// Returns the sessions that this node must upload now, first those that have waited longest. Blocks.
+    fn due_sessions(&self, tier: &ArchiveTier) -> Vec<PendingSession> {
+        let (now_ms, delay_ms) = (self.blocks.clock.steady_unix_ms(), u64::from(tier.archive.config.delay_ms));
+        let (own, leads, mut due) = (self.sessions.group.member(), self.sessions.group.led().is_some(), Vec::new());
+        let answers = |member| member == own || self.cluster.as_ref().is_some_and(|cluster| cluster.is_usable(member));
+        tier.uploads.0.lock().retain(|_, (failed, _)| failed.elapsed() < tier.archive.config.list_interval());
+        self.pending_sessions(tier, |pending, session| {
+            // After a restore, the time of the last change can be ahead of this cluster's clock.
+            let is_due = now_ms.abs_diff(session.changed_ms) >= delay_ms
+                || now_ms.abs_diff(pending.since_ms) >= MAX_DELAYS * delay_ms;
+            let is_own =
+                session.complete_replicas().find(|member| answers(*member)).map_or(leads, |member| member == own);
+            let is_deleted =
+                |namespace: Arc<_>| tier.archive.is_deleted(self.session_folder(&namespace, &pending.name.id));
+            if is_due
+                && (is_own || pending.is_damaged)
+                && !tier.uploads.0.lock().contains_key(&pending.name)
+                && !self.blocks.views.any(pending.name.namespace).is_none_or(is_deleted)
+            {
+                due.push(pending);
+            }
+        });
+        due.sort_by_key(|pending| pending.since_ms);
+        due.truncate(MAX_ROUND);
+        due
+    }
+
+    /// Uploads the sessions that are due. The error is that of a session whose upload has failed recently.
+    pub(super) async fn upload_sessions(self: Arc<Self>, tier: Arc<ArchiveTier>) -> Result<()> {
+        let (node, searched, began) = (Arc::clone(&self), Arc::clone(&tier), Instant::now());
+        let due = tokio::task::spawn_blocking(move || node.due_sessions(&searched)).await.map_err(|_| cut_short())?;
+        let next_search = began + began.elapsed() * SEARCH_PAUSES;
+        let uploads = stream::iter(due).take_while(|_| std::future::ready(tier.archive.is_listed_recently()));
+        let mut uploads =
+            uploads.map(|pending| self.upload_session(&tier, pending.name)).buffer_unordered(MAX_UPLOADS).boxed();
+        while let Some((name, result)) = uploads.next().await {
+            if let Err(error) = result {
+                let error = error.with("session", &name.id);
+                // If the archive is unreachable, all other sessions would fail, too.
+                if tier.archive.bucket.failure().is_some() {
+                    return Err(error);
+                }
+                tier.uploads.0.lock().insert(name, (Instant::now(), error));
+            }
+        }
+        tokio::time::sleep_until(next_search.into()).await;
+        tier.uploads.0.lock().values().next().map_or(Ok(()), |(_, error)| Err(error.clone()))
+    }
+
+    async fn upload_session(self: &Arc<Self>, tier: &ArchiveTier, name: SessionName) -> (SessionName, Result<()>) {
+        let result = self.upload_changes(tier, &name).await;
+        // An upload can fail because its session was deleted.
+        let exists =
+            self.sessions.group.stored().get(&name).is_some() && self.blocks.views.any(name.namespace).is_some();
+        (name, if exists { result } else { Ok(()) })
+    }
+
+    async fn upload_changes(self: &Arc<Self>, tier: &ArchiveTier, name: &SessionName) -> Result<()> {
+        let session = self.sessions.group.get(name).await?;
+        let Some((session, namespace)) = session.zip(self.blocks.views.any(name.namespace)) else { return Ok(()) };
+        let id = self.copy_id(&namespace, name, &session);
+        // The inventory may have changed since the search.
+        if !needs_upload(tier.archive.inventory().copy(id).as_ref(), &session) {
+            return Ok(());
+        }
+        if session.tokens > MAX_ARCHIVED_TOKENS {
+            let message = "the session has too many token ids for the archive";
+            return Err(Error::new(ErrorKind::TooLarge, message)
+                .with("tokens", session.tokens)
+                .with("max", MAX_ARCHIVED_TOKENS));
+        }
+        // Blocks of old weights are useless, but the token ids are not.
+        let digests: Vec<_> =
+            session.manifest.iter().filter(|_| session.handle(namespace.id) == namespace.handle()).collect();
+        let (archived, previous) =
+            tier.archive.archived_blocks(id, namespace.handle(), &namespace.weights_id, &digests).await?;
+        let owner =
+            if session.durability == Durability::Durable { BlockOwner::DurableSession } else { BlockOwner::Other };
+        let tokens = self.all_tokens(&session).await?;
+        let mut upload = self
+            .begin_upload(tier, id, &namespace, &digests[..archived as usize], previous.map(|name| name.to_string()))
+            .await?;
+        let end = self.add_blocks(&mut upload, id, &namespace, &digests, archived as usize, owner).await?;
+        if end < digests.len() && owner == BlockOwner::DurableSession {
+            let message = "a block of a durable session cannot be read: see `kvkeepctl session explain`";
+            return Err(Error::new(ErrorKind::Unavailable, message).with("block", end));
+        }
+        let usable_blocks = self.usable_blocks(&namespace, &digests[..end]).await?;
+        upload.end(usable_blocks, Some(ArchivedSession::of(&name.id, &session)), tokens).await?;
+        self.write_object(&mut upload, id, &namespace).await
+    }
+
+    /// Uploads valuable prefixes that this node will evict soon.
+    pub(super) async fn upload_prefixes(self: Arc<Self>, tier: Arc<ArchiveTier>) -> Result<()> {
+        if tier.archive.config.prefix_bytes.0 == 0 {
+            return Ok(());
+        }
+        let (node, began) = (Arc::clone(&self), Instant::now());
+        let victims =
+            tokio::task::spawn_blocking(move || node.valuable_victims(|_| false)).await.map_err(|_| cut_short())?;
+        for prefix in victims {
+            let handle = self.blocks.directory().parts(&prefix.end).next().map(|part| part.handle);
+            let namespace =
+                handle.and_then(|handle| self.blocks.views.any(handle.namespace).filter(|n| n.handle() == handle));
+            let Some(namespace) =
+                namespace.filter(|n| !is_private(&n.name) && !tier.has_block(n.handle(), &prefix.end))
+            else {
+                continue;
+            };
+            if !tier.archive.is_listed_recently() || began.elapsed() > MAX_VICTIMS_AGE {
+                break;
+            }
+            let caller = Caller::node(namespace.tenant);
+            let Some(leased) = self.lease_prefix(caller, &prefix.end, namespace.handle()) else { continue };
+            let mut digests: Vec<_> = leased.parts.ids.iter().map(|id| id.digest).collect();
+            digests.dedup();
+            let is_whole = digests.len() as u64 * u64::from(namespace.layout.tokens_per_block) == prefix.tokens;
+            let is_small = leased.bytes <= self.last_tier(&self.blocks.usage()).1.capacity_bytes / MAX_PREFIX_SHARE;
+            let result =
+                if is_whole && is_small { self.upload_prefix(&tier, &namespace, &digests).await } else { Ok(()) };
+            self.blocks.release(caller, &[leased.lease], &[]);
+            result?;
+        }
+        Ok(())
+    }
+
+    async fn upload_prefix(
+        self: &Arc<Self>,
+        tier: &ArchiveTier,
+        namespace: &NamespaceRecord,
+        digests: &[Digest],
+    ) -> Result<()> {
+        let id = CopyId { namespace: self.namespace_hash(namespace), session: NameHash::PREFIXES, uid: 0 };
+        let archived = digests.iter().take_while(|digest| tier.has_block(namespace.handle(), digest)).count();
+        if tier.archive.is_deleted(id.scope()) || !tier.archive.has_space(digests.len() - archived) {
+            return Ok(());
+        }
+        let mut upload = self.begin_upload(tier, id, namespace, &digests[..archived], None).await?;
+        let end = self.add_blocks(&mut upload, id, namespace, digests, archived, BlockOwner::Other).await?;
+        if end > archived {
+            upload.end(self.usable_blocks(namespace, &digests[..end]).await?, None, Vec::new()).await?;
+            self.write_object(&mut upload, id, namespace).await?;
+            self.counters.archived_prefixes.one();
+        }
+        Ok(())
+    }
+
+    /// Begins an upload of the blocks after `archived`.
+    async fn begin_upload<'a>(
+        &self,
+        tier: &'a ArchiveTier,
+        id: CopyId,
+        namespace: &NamespaceRecord,
+        archived: &[Digest],
+        previous: Option<String>,
+    ) -> Result<ArchiveUpload<'a>> {
+        let parent: Vec<_> = archived.last().map(|parent| (*parent, namespace.handle())).into_iter().collect();
+        let parent_key = self.blocks.keys_of(&parent).await.pop().flatten();
+        let first = ObjectDescription {
+            namespace: self.archived_namespace(namespace),
+            weights_id: namespace.weights_id.clone(),
+            first_block: archived.len() as u32,
+            previous,
+            usable_blocks: 0,
+            session: None,
+        };
+        self.check_not_deleted(id, namespace).await?;
+        tier.archive.upload(id, namespace.handle(), first, parent_key).await
+    }
+
+    /// Adds the blocks from index `first` on, up to the first one that is missing. Returns its index.
+    async fn add_blocks(
+        self: &Arc<Self>,
+        upload: &mut ArchiveUpload<'_>,
+        id: CopyId,
+        namespace: &NamespaceRecord,
+        digests: &[Digest],
+        first: usize,
+        owner: BlockOwner,
+    ) -> Result<usize> {
+        for index in first..digests.len() {
+            if upload.is_object_full() {
+                self.write_object(upload, id, namespace).await?;
+            }
+            let Some(parts) = self.read_block(namespace, index as u32, digests[index], owner).await? else {
+                return Ok(index);
+            };
+            let has_parent = index > 0 && parts[0].0.parent == Some(digests[index - 1]);
+            upload.add_block(parts, has_parent).await?;
+        }
+        Ok(digests.len())
+    }
+
+    async fn write_object(
+        &self,
+        upload: &mut ArchiveUpload<'_>,
+        id: CopyId,
+        namespace: &NamespaceRecord,
+    ) -> Result<()> {
+        self.check_not_deleted(id, namespace).await?;
+        upload.write_object().await
+    }
+
+    /// Reads all parts of a block, from another node if necessary. `None`: no lookup would find the block, or it may not be archived.
+    async fn read_block(
+        self: &Arc<Self>,
+        namespace: &NamespaceRecord,
+        index: u32,
+        digest: Digest,
+        owner: BlockOwner,
+    ) -> Result<Option<Vec<(PartMeta, PartBytes)>>> {
+        let is_complete = || self.blocks.directory().durability(&digest).is_some();
+        if !is_complete() {
+            for (group, rank) in namespace.layout.parts_at(index).collect::<Vec<_>>() {
+                self.copy_part(
+                    Caller::node(namespace.tenant),
+                    namespace.handle(),
+                    PartId { digest, group, rank },
+                    None,
+                )
+                .await;
+            }
+        }
+        let (located, mut parts) = (self.blocks.located(&digest), Vec::new());
+        let lasts = |id| {
+            self.blocks.directory().promised(id).is_some_and(|known| known.promise.lifetime.ends_ms == Lifetime::NEVER)
+        };
+        if !is_complete() || (owner == BlockOwner::Other && !located.iter().all(|part| lasts(&part.id))) {
+            return Ok(None);
+        }
+        for found in &located {
+            match self.blocks.read_unnoticed(found.id).await? {
+                Some(part) => parts.push(part),
+                None if namespace.layout.group(found.id.group)?.rule == Rule::All => return Ok(None),
+                // Parts of windows and states are evicted before their blocks.
+                None => {}
+            }
+        }
+        Ok(Some(parts).filter(|parts| !parts.is_empty()))
+    }
+
+    /// Returns the value for [`ObjectDescription::usable_blocks`].
+    async fn usable_blocks(self: &Arc<Self>, namespace: &NamespaceRecord, digests: &[Digest]) -> Result<u32> {
+        if namespace.layout.groups.iter().all(|group| group.rule == Rule::All) {
+            return Ok(0);
+        }
+        let (blocks, caller) = (Arc::clone(&self.blocks), Caller::node(namespace.tenant));
+        let (request_id, handle, digests) = (RequestId::default(), namespace.handle(), digests.to_vec());
+        let lookup = Lookup { request_id, handle, digests, lease: None, promote: false, statuses: false };
+        let found = tokio::task::spawn_blocking(move || blocks.lookup(caller, &RequestInfo::NONE, &lookup));
+        Ok(found.await.map_err(|_| cut_short())??.outcome.prefix_blocks)
+    }
+}

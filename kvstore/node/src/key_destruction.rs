@@ -1,0 +1,42 @@
+//! Destroys the data key of a namespace after its removal. It compares the keys with the catalogue, so it continues after a crash.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvkeep_core::catalogue::WeightsAge;
+use kvkeep_core::{Handle, NamespaceId, Result, WeightsVersion};
+
+use crate::api::cut_short;
+use crate::node::Node;
+
+/// Time between two searches for keys of namespaces that were removed through another node.
+const SEARCH_EVERY: Duration = Duration::from_secs(1);
+
+impl Node {
+    /// Destroys the keys of removed namespaces, until the node stops.
+    pub(crate) async fn maintain_keys(self: Arc<Self>) {
+        while self.keys.is_some()
+            && self.blocks.stopping().run_until_cancelled(tokio::time::sleep(SEARCH_EVERY)).await.is_some()
+        {
+            if let Err(error) = self.destroy_keys_of_removed().await {
+                tracing::warn!(%error, "cannot destroy the data key of a removed namespace");
+            }
+        }
+    }
+
+    /// Destroys the keys that this node has of removed namespaces.
+    pub(crate) async fn destroy_keys_of_removed(&self) -> Result<()> {
+        let Some(keys) = &self.keys else { return Ok(()) };
+        let is_removed = |namespace: &NamespaceId| {
+            // The order matters: a namespace that the catalogue has known is in the views, unless it was removed.
+            let first = Handle { namespace: *namespace, weights_version: WeightsVersion(1) };
+            self.catalogue.weights_age(first) != WeightsAge::Ahead && self.blocks.views.any(*namespace).is_none()
+        };
+        for namespace in keys.folder.list().into_iter().map(|(namespace, _)| namespace).filter(is_removed) {
+            let folder = Arc::clone(&keys.folder);
+            tokio::task::spawn_blocking(move || folder.destroy(namespace)).await.map_err(|_| cut_short())??;
+            tracing::info!(target: "audit", call = "DestroyKey", object = format!("namespace {namespace}"), result = "ok");
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,317 @@
+//! `archive`: the commands for the sessions in object storage.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use clap::{Args, Subcommand};
+use futures_util::{StreamExt as _, stream};
+use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
+use kvkeep_client::convert;
+use kvkeep_client::proto::{ArchivedSessionInfo, CheckArchiveReply, RestoreArchivedReply};
+use serde_json::{Value, json};
+
+use crate::confirm::confirm;
+use crate::failure::{Failure, Outcome};
+use crate::output::fields;
+use crate::server::Server;
+use crate::show;
+
+/// Number of sessions that are restored at the same time.
+const RESTORES: usize = 8;
+/// Number of sessions that one call deletes.
+const PRUNED_PER_CALL: usize = 1000;
+
+#[derive(Debug, Subcommand)]
+pub enum ArchiveCommand {
+    /// Show the size of the archive, and what waits to be archived
+    Status,
+    /// List the archived sessions
+    List {
+        /// List only the sessions with this id
+        id: Option<String>,
+        #[command(flatten)]
+        filter: ArchiveFilter,
+        /// Maximum number of sessions to list
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
+        limit: u32,
+    },
+    /// Restore sessions that only the archive has. Their tenants and namespaces are created, too
+    Restore {
+        /// Id of the session
+        #[arg(required_unless_present = "all")]
+        id: Option<String>,
+        /// Restore all sessions that the cluster does not have
+        #[arg(long, conflicts_with = "id")]
+        all: bool,
+        /// Give the session this id, because another session has its own
+        #[arg(long = "as", value_name = "ID", conflicts_with = "all")]
+        new_id: Option<String>,
+        #[command(flatten)]
+        filter: ArchiveFilter,
+    },
+    /// Delete objects that no session needs. With an id or --older-than, also delete archived sessions that the cluster does not have
+    Prune {
+        /// Id of an archived session to delete
+        id: Option<String>,
+        /// Delete the archived sessions whose last change is older than this, such as 90days
+        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        older_than: Option<Duration>,
+        #[command(flatten)]
+        filter: ArchiveFilter,
+        /// Delete sessions without asking
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Look for damaged, missing and orphaned objects
+    Fsck {
+        /// Also read and verify all bytes of the archive
+        #[arg(long)]
+        verify: bool,
+    },
+}
+
+/// Selects archived sessions
+#[derive(Debug, Default, Args)]
+pub struct ArchiveFilter {
+    /// Use only this namespace: its name, or TENANT/NAME [default: all namespaces of all tenants, or of --tenant]
+    #[arg(long, short)]
+    pub namespace: Option<String>,
+}
+
+/// `archive`
+pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
+    match command {
+        ArchiveCommand::Status => status(server).await,
+        ArchiveCommand::List { id, filter, limit } => {
+            let all = find(server, id.as_deref(), filter).await?;
+            let listed = &all[..all.len().min(*limit as usize)];
+            let columns = |session: &_| if server.out.json { session_fields(session) } else { short_fields(session) };
+            server.out.print(
+                "archive_sessions",
+                json!({ "sessions": show::list(listed, columns), "more": listed.len() < all.len() }),
+            )
+        }
+        ArchiveCommand::Restore { id, new_id, filter, .. } => {
+            restore(server, id.as_deref(), new_id.as_deref(), filter).await
+        }
+        ArchiveCommand::Prune { id, older_than, filter, yes } => {
+            prune(server, id.as_deref(), *older_than, filter, *yes).await
+        }
+        ArchiveCommand::Fsck { verify } => fsck(server, *verify).await,
+    }
+}
+
+async fn status(server: &Server) -> Outcome {
+    let s = server.client.admin().archive(&server.call).await?;
+    let fields = fields!(s =>
+        url, listed, sessions, pending_sessions, pending_deletions, objects, bytes,
+        uncompressed_bytes: s.part_bytes,
+        prefix_bytes, unencrypted_objects, unreadable_objects, requests, failed_requests, written_bytes, read_bytes, problems,
+    );
+    server.out.print("archive_status", fields)?;
+    if s.problems.is_empty() { Ok(()) } else { Err(Failure::failed("the archive has a problem: see above")) }
+}
+
+/// Returns archived sessions, ordered by their names. Of sessions with the same name, the newest one is first.
+async fn find(server: &Server, id: Option<&str>, filter: &ArchiveFilter) -> Outcome<Vec<ArchivedSessionInfo>> {
+    let mut all = server.client.admin().archived_sessions(&server.long_call()).await?;
+    let tenant = server.client.config().tenant.clone();
+    all.retain(|s| {
+        id.is_none_or(|id| s.session_id == id)
+            && tenant.as_ref().is_none_or(|tenant| s.tenant == *tenant)
+            && filter.namespace.as_ref().is_none_or(|name| *name == s.namespace || *name == label(s))
+    });
+    all.sort_by_cached_key(|s| (label(s), s.session_id.clone(), std::cmp::Reverse(s.archived_unix_ms)));
+    Ok(all)
+}
+
+fn label(session: &ArchivedSessionInfo) -> String {
+    format!("{}/{}", session.tenant, session.namespace)
+}
+
+fn is_in_cluster(session: &ArchivedSessionInfo) -> bool {
+    matches!(&*session.state, "current" | "outdated")
+}
+
+fn short_fields(s: &ArchivedSessionInfo) -> Value {
+    let state = if s.damaged { format!("{}, damaged", s.state) } else { s.state.clone() };
+    fields!(s => namespace: label(s), session_id, state: state, blocks, missing_blocks, tokens, bytes, archived_unix_ms)
+}
+
+fn session_fields(s: &ArchivedSessionInfo) -> Value {
+    fields!(s =>
+        tenant, namespace, session_id, state, damaged,
+        durability: convert::durability_opt_from_proto(s.durability).ok().flatten(),
+        blocks, missing_blocks, tokens, bytes, objects, changed_unix_ms, archived_unix_ms, copy_id,
+    )
+}
+
+fn no_session(id: &str) -> Failure {
+    Failure::failed(format!("the archive has no session {id}")).advise("`kvkeepctl archive list` shows all")
+}
+
+fn progress(server: &Server, total: u64, template: &str) -> ProgressBar {
+    let bar = if server.out.json { ProgressBar::hidden() } else { ProgressBar::new(total) };
+    bar.with_style(ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar()))
+}
+
+/// Restores a session of the own tenant whose namespace does not exist. Returns whether the archive has exactly one such session.
+pub async fn restore_with_namespace(server: &Server, id: &str, namespace: Option<&str>) -> Outcome<bool> {
+    let filter = ArchiveFilter { namespace: namespace.map(str::to_owned) };
+    // Only administrators can list the archive.
+    let mut found = find(server, Some(id), &filter).await.unwrap_or_default();
+    found.retain(|session| session.tenant == server.client.hello().tenant && session.state == "only_archived");
+    found.dedup_by_key(|session| label(session));
+    let [session] = &found[..] else { return Ok(false) };
+    restore_one(server, session, None, &progress(server, session.blocks, BLOCKS_BAR)).await.map(|_| true)
+}
+
+const BLOCKS_BAR: &str = "restore {wide_bar} {pos}/{len} blocks, {eta} left";
+
+async fn restore_one(
+    server: &Server,
+    session: &ArchivedSessionInfo,
+    new_id: Option<&str>,
+    bar: &ProgressBar,
+) -> Outcome<RestoreArchivedReply> {
+    let mut shown = 0;
+    loop {
+        let reply = server.client.admin().restore_archived(&session.copy_id, new_id, &server.call).await?;
+        bar.inc(reply.blocks.saturating_sub(std::mem::replace(&mut shown, reply.blocks)));
+        if reply.done {
+            return Ok(reply);
+        }
+    }
+}
+
+async fn restore(server: &Server, id: Option<&str>, new_id: Option<&str>, filter: &ArchiveFilter) -> Outcome {
+    let mut found = find(server, id, filter).await?;
+    if let Some(id) = id.filter(|_| found.is_empty()) {
+        return Err(no_session(id));
+    }
+    // `--all` cannot restore a session whose id is in use. It is reported, so that nobody assumes that everything is back.
+    found.retain(|session| !is_in_cluster(session));
+    found.dedup_by_key(|session| (label(session), session.session_id.clone()));
+    if id.is_some() && found.len() > 1 {
+        let names: Vec<_> = found.iter().map(label).collect();
+        return Err(Failure::usage("several namespaces have this session: choose one with --namespace")
+            .advise(names.join(", ")));
+    }
+    let bar = progress(server, found.iter().map(|session| session.blocks).sum(), BLOCKS_BAR);
+    let results: Vec<_> = stream::iter(&found)
+        .map(|session| restore_one(server, session, new_id, &bar))
+        .buffered(RESTORES)
+        .collect()
+        .await;
+    bar.finish_and_clear();
+    let (mut restored, mut blocks, mut tokens, mut failed, mut damaged) = (0, 0, 0, Vec::new(), false);
+    for (session, result) in found.iter().zip(results) {
+        let why = match result {
+            Err(failure) => Some(failure.message),
+            Ok(reply) => {
+                (restored, blocks, tokens) = (restored + 1, blocks + reply.blocks, tokens + reply.tokens);
+                let is_short =
+                    reply.tokens < session.tokens || (reply.weights_current && reply.blocks < session.blocks);
+                damaged |= is_short;
+                match (is_short, reply.weights_current) {
+                    (true, _) => Some(format!(
+                        "its copy is damaged: it has only {} blocks and {} token ids",
+                        reply.blocks, reply.tokens
+                    )),
+                    (false, false) => Some("its namespace has other weights now: it has only its token ids".to_owned()),
+                    (false, true) => None,
+                }
+            }
+        };
+        failed.extend(why.map(|why| fields!(session => namespace: label(session), session_id, why: why)));
+    }
+    let message = format!("{} sessions were not restored completely", failed.len());
+    let is_complete = failed.is_empty();
+    server.out.print(
+        "archive_restore",
+        json!({ "restored_sessions": restored, "blocks": blocks, "tokens": tokens, "problems": failed }),
+    )?;
+    match (is_complete, damaged) {
+        (true, _) if found.is_empty() => {
+            server.out.line("\nthere was nothing to restore: the cluster has these sessions, or the archive has none")
+        }
+        (true, _) => Ok(()),
+        (false, true) => Err(Failure::damaged(message)),
+        (false, false) => Err(Failure::failed(message)),
+    }
+}
+
+async fn prune(
+    server: &Server,
+    id: Option<&str>,
+    older_than: Option<Duration>,
+    filter: &ArchiveFilter,
+    yes: bool,
+) -> Outcome {
+    let mut found = if id.is_some() || older_than.is_some() { find(server, id, filter).await? } else { Vec::new() };
+    if let Some(id) = id.filter(|_| found.iter().all(is_in_cluster)) {
+        let exists = || {
+            Failure::failed(format!("the cluster has the session {id}"))
+                .advise("`kvkeepctl session delete` deletes it there and in the archive")
+        };
+        return Err(if found.is_empty() { no_session(id) } else { exists() });
+    }
+    let before =
+        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(older_than.unwrap_or_default());
+    found.retain(|session| {
+        !is_in_cluster(session)
+            && session.state != "ahead"
+            && (older_than.is_none() || u128::from(session.changed_unix_ms) < before.as_millis())
+    });
+    if !found.is_empty() && !yes {
+        let bytes = BinaryBytes(found.iter().map(|session| session.bytes).sum());
+        confirm(&format!("delete {} sessions ({bytes}) that exist only in the archive?", found.len()))?;
+    }
+    let ids: Vec<_> = found.into_iter().map(|session| session.copy_id).collect();
+    let (mut objects, mut bytes) = (0, 0);
+    for ids in ids.chunks(PRUNED_PER_CALL).chain(ids.is_empty().then_some(&[][..])) {
+        let reply = server.client.admin().prune_archive(ids, &server.long_call()).await?;
+        (objects, bytes) = (objects + reply.objects, bytes + reply.bytes);
+    }
+    server.out.print(
+        "archive_prune",
+        json!({ "deleted_sessions": ids.len(), "deleted_objects": objects, "deleted_bytes": bytes }),
+    )
+}
+
+async fn fsck(server: &Server, verify: bool) -> Outcome {
+    let (admin, mut all) = (server.client.admin(), CheckArchiveReply::default());
+    let bar = progress(
+        server,
+        admin.archive(&server.call).await?.bytes,
+        "verify {wide_bar} {binary_bytes}/{binary_total_bytes}",
+    );
+    loop {
+        let mut page = admin.check_archive(verify, &all.next_page_token, &server.long_call()).await?;
+        bar.inc(page.verified_bytes);
+        all.problems.append(&mut page.problems);
+        all = CheckArchiveReply {
+            objects: all.objects + page.objects,
+            verified_bytes: all.verified_bytes + page.verified_bytes,
+            damaged: all.damaged + page.damaged,
+            orphaned: all.orphaned + page.orphaned,
+            expiring: all.expiring + page.expiring,
+            next_page_token: page.next_page_token,
+            problems: all.problems,
+        };
+        if all.next_page_token.is_empty() {
+            break;
+        }
+    }
+    bar.finish_and_clear();
+    let problems = show::list(&all.problems, |problem| fields!(problem => path, why));
+    server.out.print(
+        "archive_fsck",
+        fields!(all => objects, verified_bytes, damaged, orphaned, expiring, problems: problems),
+    )?;
+    match (all.damaged, all.orphaned) {
+        (0, 0) => Ok(()),
+        (0, orphaned) => Err(Failure::failed(format!("the archive has {orphaned} orphaned objects"))),
+        _ => Err(Failure::damaged("the archive is damaged, or a key is missing")
+            .advise("sessions that the cluster has are archived again by themselves")),
+    }
+}

@@ -1,0 +1,83 @@
+//! `encryption`: the commands for master keys and data keys.
+
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use kvkeep_crypto::{EncryptionSection, MasterKeys};
+use serde_json::json;
+
+use crate::confirm::confirm;
+use crate::failure::{Failure, Outcome};
+use crate::output::fields;
+use crate::server::Server;
+use crate::show;
+
+#[derive(Debug, Subcommand)]
+pub enum EncryptionCommand {
+    /// Show the master keys of the server, and how many data keys each one wraps
+    Status,
+    /// Read the master keys again, and wrap all data keys of this node and of the archive with the first one. No block is rewritten
+    Rotate,
+    /// Wrap the data key of a session file with the first master key. It needs no server
+    RotateFile {
+        /// File that `session export` has written
+        file: PathBuf,
+        #[command(flatten)]
+        keys: MasterKeyArgs,
+    },
+    /// Destroy the data keys of a tenant. All its blocks and sessions are lost for good, also in the archive
+    DeleteKeys {
+        /// Name of the tenant
+        name: String,
+        /// Destroy the keys without asking
+        #[arg(long)]
+        yes: bool,
+    },
+}
+
+/// The master keys of a session file
+#[derive(Debug, Args)]
+#[group(multiple = false)]
+pub struct MasterKeyArgs {
+    /// Read the master keys of the session file from this file, mode 0600. `openssl rand -hex 32` makes one
+    #[arg(long, value_name = "FILE")]
+    key_file: Option<PathBuf>,
+    /// Read the master keys of the session file from this environment variable
+    #[arg(long, value_name = "NAME")]
+    key_env: Option<String>,
+    /// Run this shell command, which prints the master keys of the session file
+    #[arg(long, value_name = "COMMAND")]
+    key_command: Option<String>,
+}
+
+impl MasterKeyArgs {
+    /// Reads the keys. `None`: the command line names none.
+    pub fn open(&self) -> Outcome<Option<MasterKeys>> {
+        let (key_file, key_env, key_command) = (self.key_file.clone(), self.key_env.clone(), self.key_command.clone());
+        Ok(MasterKeys::open(&EncryptionSection { key_file, key_env, key_command })?)
+    }
+}
+
+/// `encryption`, except `rotate-file`
+pub async fn run(server: &Server, command: &EncryptionCommand) -> Outcome {
+    if let EncryptionCommand::DeleteKeys { name, yes } = command {
+        if !yes {
+            confirm(&format!("destroy all blocks and sessions of the tenant {name}, also in the archive?"))?;
+        }
+        let namespaces = server.client.admin().delete_keys(name, &server.long_call()).await?;
+        server.out.print("encryption_delete_keys", json!({ "tenant": name, "namespaces": namespaces }))?;
+        return server.out.line(match namespaces {
+            0 => "the tenant has no data: `kvkeepctl tenant list` shows all tenants",
+            _ => "other nodes and the archive delete their keys in the background: see pending deletions in `kvkeepctl archive status`",
+        });
+    }
+    let rotate = matches!(command, EncryptionCommand::Rotate);
+    let keys = server.client.admin().master_keys(rotate, &server.long_call()).await?;
+    let list = show::list(&keys, |key| fields!(key => master_key: key.id, state, nvme_keys, archive_keys));
+    server.out.print("encryption_status", json!({ "master_keys": list }))?;
+    if keys.iter().any(|key| key.state == "missing") {
+        return Err(Failure::failed("data keys need a master key that this node does not have")
+            .advise("add it as a further line to the master keys, and run `kvkeepctl encryption rotate`"));
+    }
+    Ok(())
+}

@@ -1,0 +1,79 @@
+//! A whole cluster is deleted while clients append, and a new one restores from the archive.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use kvkeep_client::Call;
+use kvkeep_tests::cluster::Cluster;
+use kvkeep_tests::{Options, rounds, seed};
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+
+use crate::support::*;
+
+/// Clients that append at the same time.
+const CLIENTS: u64 = 6;
+/// A client begins another session after this many blocks.
+const SESSION_BLOCKS: u64 = 40;
+
+/// Runs rounds. In each, a new cluster restores and compares everything, gets more sessions, and is killed and deleted during its uploads.
+pub async fn lose_clusters(options: &Options, seed: u64, rounds: u64) {
+    let (mut dice, mut acknowledged) = (StdRng::seed_from_u64(seed), BTreeMap::<u64, u64>::new());
+    for round in 0..=rounds {
+        let cluster = Cluster::start(3, options.clone());
+        cluster.wait_for_voters(&[1, 2, 3]).await;
+        let node = &cluster.nodes[dice.random_range(0..3)];
+        eventually(node, "all sessions are restored", async || ctl(node, "archive restore --all").0 == 0).await;
+        let ns = engine(node).await;
+        for (prefix, blocks) in &acknowledged {
+            let session = ns.sessions().get(&prefix.to_string(), &Call::default()).await.unwrap();
+            assert!(
+                session.blocks >= *blocks,
+                "session {prefix} has {} of {blocks} acknowledged blocks",
+                session.blocks
+            );
+            assert_session(&ns, &session.id, &[(*prefix, 0..session.blocks)]).await;
+        }
+        if round == rounds {
+            println!(
+                "{} sessions with {} acknowledged blocks were compared",
+                acknowledged.len(),
+                acknowledged.values().sum::<u64>()
+            );
+            return;
+        }
+        let mut clients = tokio::task::JoinSet::<kvkeep_client::Result<()>>::new();
+        for client in 0..CLIENTS {
+            let (ns, first) = (engine(&cluster.nodes[client as usize % 3]).await, (round * CLIENTS + client) << 16);
+            clients.spawn(async move {
+                for prefix in first.. {
+                    ns.sessions().open(&prefix.to_string(), &durable(), &Call::default()).await?;
+                    for blocks in (0..SESSION_BLOCKS).step_by(4) {
+                        extend(&ns, &prefix.to_string(), prefix, blocks..blocks + 4).await?;
+                        tokio::time::sleep(Duration::from_millis(200)).await;
+                    }
+                }
+                Ok(())
+            });
+        }
+        let (admin, enough) =
+            (node.client().await.admin(), acknowledged.values().sum::<u64>() + dice.random_range(100..400));
+        let has_enough = async || {
+            for session in admin.archived_sessions(&Call::default()).await.unwrap_or_default() {
+                let blocks = acknowledged.entry(session.session_id.parse().unwrap()).or_default();
+                *blocks = session.blocks.max(*blocks);
+            }
+            acknowledged.values().sum::<u64>() >= enough
+        };
+        eventually(node, "the archive acknowledges sessions", has_enough).await;
+        // This kills the nodes, and deletes their folders.
+        drop(cluster);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_cluster_restores_every_session_that_the_archive_has_acknowledged() {
+    let vault = Vault::new();
+    vault.set_keys("a");
+    lose_clusters(&vault.encrypted_options(), seed("a_new_cluster_restores"), rounds(2)).await;
+}

@@ -1,0 +1,10 @@
+//! Tests of the archive and of encryption, with real servers and `kvkeepctl`. Those in `s3` need MinIO: `make test-archive`.
+
+#![expect(clippy::unwrap_used, reason = "a failed step fails its test")]
+
+mod encryption;
+mod lookups;
+mod lost_cluster;
+mod s3;
+mod sessions;
+mod support;

@@ -1,0 +1,76 @@
+//! The archive in a real S3 server, with faults between it and the nodes.
+
+use kvkeep_client::{Call, GetItem, LookupQuery};
+use kvkeep_core::MissReason;
+use kvkeep_tests::blocks::found;
+use kvkeep_tests::s3::{BUCKET, S3Fault, S3Server};
+use kvkeep_tests::{Node, Options, rounds, seed};
+
+use crate::lost_cluster::lose_clusters;
+use crate::support::*;
+
+fn options_for(s3: &S3Server) -> Options {
+    let options = options(&format!("s3://{BUCKET}/cluster-1"));
+    // Repetitions take seconds, and uploads must end within the grace time.
+    Options {
+        environment: s3.environment(),
+        sections: options.sections.replace("list_interval_ms = 200", "list_interval_ms = 2000"),
+        ..options
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO: make test-archive"]
+async fn clusters_are_restored_although_requests_fail_and_are_throttled_slow_and_torn() {
+    use S3Fault::*;
+    let seed = seed("clusters_are_restored");
+    let (s3, vault) = (S3Server::start(seed), Vault::new());
+    vault.set_keys("a");
+    let faults = [InternalError, Throttle, Slow, TornRequest, TornReply, LostReply, FlippedUpload, FlippedDownload];
+    s3.set_faults(&[&faults[..], &[None; 12]].concat());
+    lose_clusters(&Options { arguments: vault.encrypted_options().arguments, ..options_for(&s3) }, seed, rounds(5))
+        .await;
+    assert_eq!(s3.injected(), faults.into(), "each fault has happened");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO: make test-archive"]
+async fn an_archive_that_hangs_or_fails_only_causes_misses_and_gets_everything_when_it_returns() {
+    let (s3, call) = (S3Server::start(0), Call::default());
+    let old = Node::start(options_for(&s3));
+    session(&engine(&old).await, "old", 1, 10).await;
+    archived(&old).await;
+    drop(old);
+
+    let options = options_for(&s3);
+    let node = Node::start(Options {
+        sections: options.sections.replace("get_timeout_ms = 60000", "get_timeout_ms = 1000"),
+        ..options
+    });
+    let ns = engine(&node).await;
+    let prefix_blocks = async || ns.lookup(&LookupQuery::of(keys(1, 0..10)), &call).await.unwrap().prefix_blocks;
+    eventually(&node, "the blocks are found", async || prefix_blocks().await == 10).await;
+    s3.set_faults(&[S3Fault::Hang]);
+    assert_eq!(
+        ns.get(&[GetItem::of(keys(1, 0..1).remove(0))], None, &call).await.unwrap()[0].reason,
+        Some(MissReason::Unreachable)
+    );
+    assert_eq!(prefix_blocks().await, 0, "lookups do not promise blocks that cannot be read");
+
+    s3.set_faults(&[S3Fault::InternalError]);
+    session(&ns, "new", 2, 10).await;
+    assert!(ns.sessions().delete("old", &call).await.unwrap());
+    assert_eq!(found(&ns, &keys(2, 0..10), BLOCK_BYTES).await, 10);
+    eventually(&node, "the problem is reported", async || ctl(&node, "archive status").0 == 1).await;
+    let status = ctl(&node, "archive status").1;
+    assert_eq!((&status["pending_sessions"], &status["pending_deletions"]), (&1.into(), &1.into()));
+
+    s3.set_faults(&[S3Fault::None]);
+    archived(&node).await;
+    let listed = ask(&node, "archive list");
+    assert_eq!(
+        (listed["sessions"].as_array().unwrap().len(), &listed["sessions"][0]["session_id"]),
+        (1, &"new".into())
+    );
+    assert_eq!(ask(&node, "archive fsck --verify")["expiring"], 0);
+}

@@ -120,10 +120,12 @@ impl ArchiveRun {
         for latency in ["put_p50_us", "put_p99_us", "get_p50_us", "get_p99_us"] {
             report.ratio("archive on", "archive off", latency);
         }
+        let is_valid = report.median("archive on", "archived_mib").is_some_and(|mib| mib > 0.0);
         report.finish(command.rounds.json.as_deref())?;
         for (node, _) in nodes {
             node.kill().await?;
         }
+        ensure!(is_valid, "no object was uploaded during most measurements: increase --session-mib or --budget");
         Ok(())
     }
 
@@ -230,6 +232,11 @@ impl ArchiveRun {
             );
             Ok(())
         };
+        // A new node prepares its memory first.
+        let mut cpu_seconds = -1.0;
+        while node.cpu_seconds() - std::mem::replace(&mut cpu_seconds, node.cpu_seconds()) > POLL.as_secs_f64() / 5.0 {
+            tokio::time::sleep(POLL).await;
+        }
         let began = Instant::now();
         stream::iter(&regions).map(get).buffer_unordered(2).try_collect::<()>().await?;
         let (took, mut landed) = (began.elapsed(), vec![0; part_bytes]);

@@ -13,13 +13,15 @@ use clap::Args;
 use kvkeep_client::{Put, PutBlock, Retention};
 use serde::Serialize;
 
-use crate::blocks::{PUT_BYTES, block, key, store};
+use crate::blocks::{block, key, store};
 use crate::compare::{Case, Report, RoundArgs, calls};
 use crate::device::{FilledNode, PartsOnNvme};
 use crate::measure::Sample;
 
 /// Puts at a time.
-const PUTTERS: usize = 4;
+const PUTTERS: usize = 3;
+/// Bytes of one put. All together stay below `limits.max_reserved_bytes`.
+const PUT_BYTES: u64 = 8 << 20;
 /// Time in which a node writes its queue, so that it does not disturb the other one.
 const DRAIN: Duration = Duration::from_millis(300);
 

@@ -3,7 +3,7 @@
 import array
 
 import pytest
-from conftest import TOKENS, blocks, prefix
+from conftest import TOKENS, Server, blocks, layout, prefix
 
 import kvkeep
 
@@ -60,3 +60,24 @@ def test_a_hint_says_something(ns):
     ns.sessions.open("quiet")
     with pytest.raises(ValueError, match="due_in"):
         ns.sessions.hint("quiet")
+
+
+def test_a_private_session_has_its_own_namespace_and_needs_encryption(ns, monkeypatch, tmp_path):
+    with pytest.raises(kvkeep.Error, match="encryption"):
+        ns.sessions.open_private("a")
+    key_file = tmp_path / "key"
+    key_file.touch(0o600)
+    key_file.write_text("ab" * 32)
+    monkeypatch.setenv("KVKEEP_KEY_FILE", str(key_file))
+    server = Server()
+    try:
+        shared, keys = server.namespace(), prefix(2)
+        name, _, made = shared.sessions.open_private("a", durability="durable")
+        own = server.client(liveness_timeout=5.0).namespace(name, layout(), "weights")
+        assert made and own.ready(30)
+        own.put_from(keys, blocks(2))
+        own.sessions.append("a", keys, from_block=0)
+        assert (own.lookup(keys).prefix_blocks, shared.lookup(keys).prefix_blocks) == (2, 0)
+        assert own.sessions.delete("a")
+    finally:
+        server.end()

@@ -1,6 +1,6 @@
 //! Joins bucket, keys, inventory and block index, and keeps the last two in step with the bucket.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -14,7 +14,7 @@ use crate::block_index::BlockIndex;
 use crate::bucket::{ArchiveBucket, Download};
 use crate::budget::RateBudget;
 use crate::config::ArchiveSection;
-use crate::inventory::{ArchivedObject, Inventory};
+use crate::inventory::{ArchivedObject, Inventory, is_locked};
 use crate::keyring::Keyring;
 use crate::names::{KeyName, NameHash, ObjectName, ROOT, Scope};
 use crate::object::{MAX_HEAD_BYTES, ObjectDescription, ObjectIndex, Section, StoredHead, damaged};
@@ -25,13 +25,15 @@ const MAX_HEAD_READS: usize = 16;
 /// Returns the digests that keys have in a namespace of this cluster.
 pub type DigestsOfKeys = Box<dyn Fn(Handle, &[&[u8]]) -> Vec<Digest> + Send + Sync>;
 
-/// Paths in the archive that are neither keys nor objects of the inventory.
+/// The results of a listing that the inventory does not have.
 #[derive(Debug)]
 pub struct OtherPaths {
     /// The number of objects in folders that are being deleted.
     pub deleted: u64,
     /// Paths that no node has written.
     pub foreign: Vec<String>,
+    /// The folders of namespaces that have only keys.
+    pub only_keys: BTreeSet<Scope>,
 }
 
 /// The archive, as one node sees it.
@@ -42,6 +44,8 @@ pub struct Archive {
     pub bucket: Arc<ArchiveBucket>,
     pub(crate) keyring: Keyring,
     pub(crate) write_budget: RateBudget,
+    /// Held by the upload that fills its next object. If all filled theirs together, they would send them in one burst.
+    pub(crate) filling: tokio::sync::Mutex<()>,
     digests_of_keys: DigestsOfKeys,
     /// Locked before `block_index`.
     inventory: RwLock<Inventory>,
@@ -68,6 +72,7 @@ impl Archive {
             keyring: Keyring::new(Arc::clone(&bucket), masters),
             bucket,
             write_budget: RateBudget::new(config.write_bytes_per_s.0),
+            filling: Default::default(),
             digests_of_keys,
             inventory: RwLock::default(),
             block_index: RwLock::default(),
@@ -123,12 +128,41 @@ impl Archive {
         self.namespaces.read().get(&namespace).map(|(handle, _)| handle.namespace)
     }
 
-    /// Lists a folder, or everything, and reads the heads of new objects. `retry`: also those that could not be read before. Returns
-    /// the listed paths that the inventory does not have.
+    /// Lists a folder, or everything, and reads the heads of new objects. Returns the listed paths that the inventory does not have.
     ///
     /// # Errors
     /// If a request fails. The heads that were read until then stay in the inventory.
-    pub async fn refresh(&self, scope: Option<Scope>, retry: bool) -> Result<OtherPaths> {
+    pub async fn refresh(&self, scope: Option<Scope>) -> Result<OtherPaths> {
+        // The operator may have added the missing master key. One object shows that.
+        let Some((locked, _)) = self.first_locked(scope) else { return self.list(scope, false).await };
+        self.read_heads(vec![locked]).await?;
+        let is_unlocked = self.inventory().get(&locked).is_some_and(Result::is_ok);
+        self.list(scope, is_unlocked).await
+    }
+
+    /// As [`Self::refresh`], but it also reads the heads again that could not be read before.
+    ///
+    /// # Errors
+    /// As [`Self::refresh`].
+    pub async fn reread(&self, scope: Option<Scope>) -> Result<OtherPaths> {
+        self.list(scope, true).await
+    }
+
+    fn first_locked(&self, scope: Option<Scope>) -> Option<(ObjectName, Error)> {
+        let inventory = self.inventory();
+        let mut objects = inventory.within(scope).take_while(|_| inventory.totals().locked_objects > 0);
+        objects.find_map(|(name, head)| Some((*name, head.as_ref().err().filter(|error| is_locked(error))?.clone())))
+    }
+
+    /// Fails if this node lacks the master key, or the version, for an object in a folder or anywhere.
+    ///
+    /// # Errors
+    /// `Config`.
+    pub fn check_unlocked(&self, scope: Option<Scope>) -> Result<()> {
+        self.first_locked(scope).map_or(Ok(()), |(name, error)| Err(error.with("object", name)))
+    }
+
+    async fn list(&self, scope: Option<Scope>, retry_unreadable: bool) -> Result<OtherPaths> {
         let began = Instant::now();
         let listing = self.bucket.list(&scope.map_or_else(|| ROOT.to_owned(), |scope| scope.to_string())).await?;
         if scope.is_none() {
@@ -147,7 +181,7 @@ impl Archive {
             let is_readable = self.inventory().get(name).map(Result::is_ok);
             if *bytes != name.bytes {
                 self.add_unreadable(*name, torn());
-            } else if is_readable.is_none_or(|is_readable| retry && !is_readable) {
+            } else if is_readable.is_none_or(|is_readable| retry_unreadable && !is_readable) {
                 new.push(*name);
             }
             tokio::task::consume_budget().await;
@@ -158,7 +192,11 @@ impl Archive {
             *listed = listed.max(Some(began));
         }
         let is_foreign = |path: &String| ObjectName::parse(path).is_none() && KeyName::parse(path).is_none();
+        let used: HashSet<_> = sizes.keys().map(|name| name.copy.namespace).collect();
+        let keys =
+            listing.iter().filter_map(|(path, _)| KeyName::parse(path)).filter(|key| !used.contains(&key.namespace));
         Ok(OtherPaths {
+            only_keys: keys.map(|key| Scope { namespace: key.namespace, session: None }).collect(),
             deleted: sizes.keys().filter(|name| self.is_deleted(name.copy.scope())).count() as u64,
             foreign: listing.into_iter().map(|(path, _)| path).filter(is_foreign).collect(),
         })
@@ -209,7 +247,7 @@ impl Archive {
                     self.add(&object, self.handle_of(&object), &reader.index);
                 }
                 Err(error) if error.kind() == ErrorKind::Expired => self.forget(&name),
-                Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Config) => {
+                Err(error) if error.kind() == ErrorKind::Corrupt || is_locked(&error) => {
                     self.add_unreadable(name, error);
                 }
                 Err(error) => return Err(error),

@@ -11,13 +11,15 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kvkeep_core::{Error, ErrorKind, Result};
-use object_store::aws::AmazonS3Builder;
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutPayload, RetryConfig};
+use object_store::{
+    ClientConfigKey, GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutPayload, RetryConfig,
+};
 use parking_lot::Mutex;
 
 use crate::budget::RateBudget;
@@ -30,6 +32,8 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const LIST_PAGE: usize = 1000;
 /// Bytes that are read from a file at a time.
 const FILE_CHUNK_BYTES: usize = 1 << 20;
+/// The address at which a cloud gives credentials to its machines. It is the last place at which `object_store` looks.
+const METADATA_SERVICE: &str = "169.254.169.254";
 /// Longest cause in an error, in characters.
 const MAX_CAUSE: usize = 400;
 
@@ -70,11 +74,15 @@ impl ArchiveBucket {
             Some(url.strip_prefix("file://").unwrap_or(url)).filter(|path| path.starts_with('/')).map(PathBuf::from);
         let store: Arc<dyn ObjectStore> = match &folder {
             Some(folder) => {
-                std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(|e| bad(&e))?;
+                std::fs::DirBuilder::new()
+                    .recursive(true)
+                    .mode(0o700)
+                    .create(folder)
+                    .map_err(|e| bad(&e).with("path", folder.display()))?;
                 Arc::new(LocalFileSystem::new_with_prefix(folder).map_err(|e| bad(&e))?.with_fsync(true))
             }
             None => {
-                let forms = "it must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH, or an absolute path";
+                let forms = "it must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH, or an absolute path. AWS_ENDPOINT names another S3 server";
                 let (scheme, rest) =
                     url.split_once("://").filter(|_| !url.contains(['?', '@'])).ok_or_else(|| bad(&forms))?;
                 let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -116,7 +124,12 @@ impl ArchiveBucket {
     /// Begins to read an object, or a range of it. The error is `Expired` if the object does not exist.
     pub(crate) async fn get(self: &Arc<Self>, path: &str, range: Option<Range<u64>>) -> Result<Download> {
         let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
-        let got = self.count(self.store.get_opts(&Path::from(path), options).await)?;
+        let got = match self.store.get_opts(&Path::from(path), options).await {
+            Err(e) if is_missing(&e) => Ok(None),
+            got => got.map(Some),
+        };
+        let got =
+            self.count(got)?.ok_or_else(|| Error::new(ErrorKind::Expired, "an object was deleted from the archive"))?;
         let chunks = match got.payload {
             GetResultPayload::File(file, _) => file_chunks(file, got.range),
             GetResultPayload::Stream(chunks) => chunks,
@@ -168,17 +181,13 @@ impl ArchiveBucket {
                 *self.failure.lock() = None;
                 Ok(value)
             }
-            Err(e) if is_missing(&e) => {
-                Err(Error::new(ErrorKind::Expired, "an object is not in the archive, or the bucket does not exist"))
-            }
             Err(e) => Err(self.failed(&e)),
         }
     }
 
-    fn failed(&self, cause: &dyn std::fmt::Display) -> Error {
+    fn failed(&self, cause: &(dyn std::error::Error + 'static)) -> Error {
         self.traffic.failed_requests.fetch_add(1, Ordering::Relaxed);
-        let message = "a request to the archive has failed: check archive.url, the credentials and the network";
-        let error = Error::new(ErrorKind::Io, message).with("cause", without_secrets(cause));
+        let error = request_error(cause);
         *self.failure.lock() = Some(error.clone());
         error
     }
@@ -200,7 +209,11 @@ impl Download {
         into.reserve(len);
         while into.len() < len {
             if self.rest.is_empty() {
-                let chunk = self.chunks.next().await.ok_or_else(|| self.bucket.failed(&"the reply has ended early"))?;
+                let chunk = self
+                    .chunks
+                    .next()
+                    .await
+                    .ok_or_else(|| self.bucket.failed(&std::io::Error::from(std::io::ErrorKind::UnexpectedEof)))?;
                 self.rest = chunk.map_err(|e| self.bucket.failed(&e))?;
                 self.bucket.traffic.read_bytes.fetch_add(self.rest.len() as u64, Ordering::Relaxed);
             }
@@ -219,11 +232,33 @@ fn cloud_store(scheme: &str, bucket: &str) -> Option<object_store::Result<Arc<dy
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let retry = RetryConfig { max_retries: MAX_RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
     Some(match scheme {
-        "s3" => AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry).build().map(shared),
+        "s3" => {
+            let builder = AmazonS3Builder::from_env();
+            check_endpoint(&builder)
+                .and_then(|()| builder.with_bucket_name(bucket).with_retry(retry).build())
+                .map(shared)
+        }
         "gs" => GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(retry).build().map(shared),
         "az" => MicrosoftAzureBuilder::from_env().with_container_name(bucket).with_retry(retry).build().map(shared),
         _ => return None,
     })
+}
+
+/// Checks the endpoint of S3. `object_store` would panic in the first request, or fail without a reason.
+fn check_endpoint(builder: &AmazonS3Builder) -> object_store::Result<()> {
+    let allows_http = builder.get_config_value(&AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp));
+    let allows_http =
+        allows_http.is_some_and(|value| ["true", "1", "on", "yes", "y"].contains(&&*value.to_lowercase()));
+    let endpoints = [AmazonS3ConfigKey::S3Endpoint, AmazonS3ConfigKey::Endpoint];
+    let Some(endpoint) = endpoints.iter().find_map(|key| builder.get_config_value(key)) else { return Ok(()) };
+    let url = reqwest::Url::parse(&endpoint).ok().filter(|_| !endpoint.contains(char::is_whitespace));
+    let why = match url.as_ref().map(reqwest::Url::scheme) {
+        Some("https") => return Ok(()),
+        Some("http") if allows_http => return Ok(()),
+        Some("http") => "AWS_ENDPOINT has no TLS: use https://, or set AWS_ALLOW_HTTP=true",
+        _ => "AWS_ENDPOINT must be a URL such as https://HOST:PORT",
+    };
+    Err(object_store::Error::Generic { store: "S3", source: why.into() })
 }
 
 /// Reads a range of a file. `object_store` would switch threads for each 8 KiB.
@@ -247,6 +282,22 @@ pub(crate) fn stopping() -> Error {
     Error::new(ErrorKind::Unavailable, "this node is stopping")
 }
 
+/// Describes a failed request with its most useful fact first: the error code of the server, or else the first cause.
+fn request_error(cause: &(dyn std::error::Error + 'static)) -> Error {
+    let (text, root) =
+        (cause.to_string(), std::iter::successors(Some(cause), |cause| cause.source()).last().unwrap_or(cause));
+    let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>")).map(|(code, _)| code);
+    let message = if text.contains(METADATA_SERVICE) {
+        "the archive has no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the variables of your storage"
+    } else {
+        "a request to the archive has failed: check archive.url, the credentials and the network"
+    };
+    let why = code.map_or_else(|| without_secrets(&root), |code| without_secrets(&code));
+    Error::new(ErrorKind::Io, message)
+        .with("why", why)
+        .with("request", without_secrets(&text.split('<').next().unwrap_or_default()))
+}
+
 /// Removes the queries of URLs, because they can have a signature.
 fn without_secrets(cause: &dyn std::fmt::Display) -> String {
     let text = cause.to_string();
@@ -266,6 +317,15 @@ mod tests {
             without_secrets(&"GET https://host/path?sig=secret in 1 s\nWhy?"),
             "GET https://host/path in 1 s Why?"
         );
+    }
+
+    #[test]
+    fn an_endpoint_without_a_scheme_or_without_tls_is_refused() {
+        let check = |endpoint, allows_http| {
+            check_endpoint(&AmazonS3Builder::new().with_endpoint(endpoint).with_allow_http(allows_http)).is_ok()
+        };
+        assert!(check("https://host", false) && check("http://host:9000", true));
+        assert!(!check("http://host", false) && !check("127.0.0.1:9000", true) && !check("localhost:9000", true));
     }
 
     #[test]

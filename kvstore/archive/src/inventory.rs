@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-use kvkeep_core::Error;
+use kvkeep_core::session::SessionId;
+use kvkeep_core::{Error, ErrorKind};
 
 use crate::names::{CopyId, NameHash, ObjectName, Scope};
 use crate::object::{ArchivedSession, ObjectDescription, ObjectIndex};
@@ -113,10 +114,17 @@ pub struct InventoryTotals {
     pub unencrypted_objects: u64,
     /// Objects whose head cannot be read.
     pub unreadable_objects: u64,
+    /// Those of them that need another master key, or a newer version of this program.
+    pub locked_objects: u64,
 }
 
 /// An object, or the reason why its head cannot be read.
 pub(crate) type ReadHead = Result<Arc<ArchivedObject>, Error>;
+
+/// Whether a head cannot be read because of the settings or the version of this node, and not because of damage.
+pub(crate) fn is_locked(error: &Error) -> bool {
+    error.kind() == ErrorKind::Config
+}
 
 /// See the module.
 #[derive(Default)]
@@ -149,8 +157,15 @@ impl Inventory {
     }
 
     fn count(&mut self, name: &ObjectName, head: &ReadHead, with: fn(u64, u64) -> u64) {
-        let InventoryTotals { objects, bytes, part_bytes, prefix_bytes, unencrypted_objects, unreadable_objects } =
-            &mut self.totals;
+        let InventoryTotals {
+            objects,
+            bytes,
+            part_bytes,
+            prefix_bytes,
+            unencrypted_objects,
+            unreadable_objects,
+            locked_objects,
+        } = &mut self.totals;
         for (sum, value) in [
             (objects, 1),
             (bytes, name.bytes),
@@ -158,6 +173,7 @@ impl Inventory {
             (prefix_bytes, if name.copy.is_prefixes() { name.bytes } else { 0 }),
             (unencrypted_objects, head.as_ref().is_ok_and(|object| !object.is_encrypted).into()),
             (unreadable_objects, head.is_err().into()),
+            (locked_objects, head.as_ref().is_err_and(is_locked).into()),
         ] {
             *sum = with(*sum, value);
         }
@@ -224,13 +240,22 @@ impl Inventory {
         self.copies(id).next()
     }
 
+    /// Returns the last object of the newest upload of a session, and the id of the session, if an object before it is missing.
+    pub fn broken_upload(&self, id: CopyId) -> Option<(ObjectName, SessionId)> {
+        let mut objects = self.newest_first(id).filter_map(|(_, head)| head.as_ref().ok());
+        let (last, session) = objects.find_map(|object| Some((object, object.description.session.as_ref()?)))?;
+        self.chain(last).is_none().then(|| (last.name, session.id.clone()))
+    }
+
     /// Returns the chain that the next upload of a session continues. It includes the objects of an interrupted upload.
     pub(crate) fn newest_chain(&self, id: CopyId) -> Vec<ChainLink> {
         self.newest_first(id).find_map(|(_, head)| self.chain(head.as_ref().ok()?)).unwrap_or_default()
     }
 
-    /// Returns the objects of a session that nobody needs. Objects from `young_ms` on count as unknown to other nodes: these may still
-    /// continue the chain from before them. `exists`: the cluster has the session.
+    /// Returns the objects of a session that nobody needs. `exists`: the cluster has the session.
+    ///
+    /// All nodes have seen the objects that were written before `young_ms`. The newest sound copy among them is *settled*. A node can still
+    /// continue it, or any newer object. So an orphan is older than that copy, and is in none of these chains.
     pub fn orphans(&self, id: CopyId, young_ms: u64, exists: bool) -> Vec<ObjectName> {
         let Some(settled) = self.copies(id).find(|copy| copy.last.name.written_ms < young_ms && !copy.is_damaged())
         else {
@@ -240,8 +265,8 @@ impl Inventory {
                     && name.written_ms < young_ms
                     && head.as_ref().is_ok_and(|object| object.description.session.is_none())
             };
-            let all = self.newest_first(id).all(is_abandoned);
-            return self.newest_first(id).filter(|_| all).map(|(name, _)| *name).collect();
+            let names = self.newest_first(id).map(|(name, _)| *name);
+            return if self.newest_first(id).all(is_abandoned) { names.collect() } else { Vec::new() };
         };
         let (newer, older): (Vec<_>, Vec<_>) = self.newest_first(id).partition(|(name, _)| **name >= settled.last.name);
         let mut needed = HashSet::new();
@@ -271,7 +296,6 @@ impl Inventory {
 #[cfg(test)]
 mod tests {
     use kvkeep_core::Durability;
-    use kvkeep_core::session::SessionId;
     use proptest::prelude::*;
 
     use super::*;

@@ -91,6 +91,24 @@ impl ArchivedSession {
         }
     }
 
+    /// Returns a session with these properties, and with everything else from `built`.
+    pub fn applied_to(&self, built: &Session) -> Session {
+        let Self { open, finished, ttl_ms, priority, created_ms, changed_ms, appends, .. } = *self;
+        let (attributes, parent) = (self.attributes.clone(), self.parent.clone());
+        Session {
+            open,
+            finished,
+            ttl_ms,
+            priority,
+            attributes,
+            parent,
+            created_ms,
+            changed_ms,
+            appends,
+            ..built.clone()
+        }
+    }
+
     /// Returns whether a session has lost changes that the archive has, because its cluster has continued from an older state.
     pub fn is_ahead_of(&self, session: &Session) -> bool {
         self.changed_ms > session.changed_ms

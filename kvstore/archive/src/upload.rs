@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use kvkeep_codec::Encoding;
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::{Digest, Error, ErrorKind, Handle, Key, PartMeta, Result};
+use tokio::sync::MutexGuard;
 
 use crate::archive::Archive;
 use crate::bucket::stopping;
@@ -57,7 +58,7 @@ impl Archive {
     /// Begins an upload. `first` describes its first object, and `parent_key` is the key of the block before it.
     ///
     /// # Errors
-    /// `Full` at `archive.max_objects`; errors of requests.
+    /// `Full` at `archive.max_objects`; `Config` if a master key is missing; errors of requests.
     pub async fn upload(
         &self,
         id: CopyId,
@@ -69,10 +70,12 @@ impl Archive {
             let message = "the archive has the maximum number of objects: delete sessions, or raise the limit";
             return Err(Error::new(ErrorKind::Full, message).with("archive.max_objects", self.config.max_objects));
         }
+        // Without the right master key, this would add objects that are not encrypted, or that the other nodes cannot read.
+        self.check_unlocked(None)?;
         let key = self.keyring.for_upload(id.namespace).await?;
         let (is_encrypted, parent_key) = (key.is_some(), parent_key.map(|key| key.as_bytes().to_vec()));
         let builder = ObjectBuilder::new(Encoding::Exact(self.config.codec), key, parent_key);
-        Ok(ArchiveUpload { archive: self, id, handle, description: first, builder, is_encrypted, parts: 0 })
+        Ok(ArchiveUpload { archive: self, id, handle, description: first, builder, is_encrypted, parts: 0, turn: None })
     }
 }
 
@@ -87,9 +90,17 @@ pub struct ArchiveUpload<'a> {
     is_encrypted: bool,
     /// The number of parts in the next object.
     parts: usize,
+    turn: Option<MutexGuard<'a, ()>>,
 }
 
 impl ArchiveUpload<'_> {
+    /// Waits until no other upload fills an object. Call it before a block is read, so that its memory is not held meanwhile.
+    pub async fn wait_for_turn(&mut self) {
+        if self.turn.is_none() {
+            self.turn = Some(self.archive.filling.lock().await);
+        }
+    }
+
     /// Adds the next block, which has at least one part. It releases the parts before it waits for the budget.
     ///
     /// # Errors
@@ -140,6 +151,7 @@ impl ArchiveUpload<'_> {
     /// `Conflict` if the folder is being deleted; errors of the request.
     pub async fn write_object(&mut self) -> Result<()> {
         let (archive, builder) = (self.archive, self.builder.take());
+        self.turn = None;
         let head = builder.head(&self.description);
         archive.write_budget.spend(head.len() as u64).await;
         if archive.is_deleted(self.id.scope()) {

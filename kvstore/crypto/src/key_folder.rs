@@ -51,8 +51,7 @@ impl KeyFolder {
                 continue;
             }
             let read = WrappedKey::from_bytes(&bytes).and_then(|wrapped| Ok((keys.masters.unwrap(&wrapped)?, wrapped)));
-            let advice = "restore what is missing, or delete this file to give up the blocks of its namespace";
-            let (key, wrapped) = read.map_err(|e| e.with("path", path.display()).with("next_step", advice))?;
+            let (key, wrapped) = read.map_err(|e| e.with("path", path.display()))?;
             keys.remember(namespace, &Arc::new(key), wrapped.master());
         }
         Ok(Some(keys))

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use clap::{Args, Subcommand};
+use clap::{ArgGroup, Args, Subcommand};
 use futures_util::{StreamExt as _, stream};
 use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
 use kvkeep_client::convert;
@@ -35,14 +35,14 @@ pub enum ArchiveCommand {
         limit: u32,
     },
     /// Restore sessions that only the archive has. Their tenants and namespaces are created, too
+    #[command(group = ArgGroup::new("sessions").args(["id", "all"]).required(true))]
     Restore {
         /// Id of the session
-        #[arg(required_unless_present = "all")]
         id: Option<String>,
         /// Restore all sessions that the cluster does not have
-        #[arg(long, conflicts_with = "id")]
+        #[arg(long)]
         all: bool,
-        /// Give the session this id, because another session has its own
+        /// Give the session this id, for example because another session has its own
         #[arg(long = "as", value_name = "ID", conflicts_with = "all")]
         new_id: Option<String>,
         #[command(flatten)]
@@ -87,8 +87,9 @@ pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
             let columns = |session: &_| if server.out.json { session_fields(session) } else { short_fields(session) };
             server.out.print(
                 "archive_sessions",
-                json!({ "sessions": show::list(listed, columns), "more": listed.len() < all.len() }),
-            )
+                json!({ "archived_sessions": show::list(listed, columns), "more": listed.len() < all.len() }),
+            )?;
+            check_readable(server).await
         }
         ArchiveCommand::Restore { id, new_id, filter, .. } => {
             restore(server, id.as_deref(), new_id.as_deref(), filter).await
@@ -103,7 +104,7 @@ pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
 async fn status(server: &Server) -> Outcome {
     let s = server.client.admin().archive(&server.call).await?;
     let fields = fields!(s =>
-        url, listed, sessions, pending_sessions, pending_deletions, objects, bytes,
+        url, is_read_completely: s.listed, sessions, pending_sessions, pending_deletions, objects, bytes,
         uncompressed_bytes: s.part_bytes,
         prefix_bytes, unencrypted_objects, unreadable_objects, requests, failed_requests, written_bytes, read_bytes, problems,
     );
@@ -122,6 +123,17 @@ async fn find(server: &Server, id: Option<&str>, filter: &ArchiveFilter) -> Outc
     });
     all.sort_by_cached_key(|s| (label(s), s.session_id.clone(), std::cmp::Reverse(s.archived_unix_ms)));
     Ok(all)
+}
+
+/// Fails if the archive has objects that the server cannot read. A list lacks their sessions.
+async fn check_readable(server: &Server) -> Outcome {
+    match server.client.admin().archive(&server.call).await?.unreadable_objects {
+        0 => Ok(()),
+        objects => {
+            Err(Failure::failed(format!("{objects} objects are missing or cannot be read, so sessions may be missing"))
+                .advise("`kvkeepctl archive fsck` shows why. The server may lack the master key"))
+        }
+    }
 }
 
 fn label(session: &ArchivedSessionInfo) -> String {
@@ -186,10 +198,11 @@ async fn restore_one(
 async fn restore(server: &Server, id: Option<&str>, new_id: Option<&str>, filter: &ArchiveFilter) -> Outcome {
     let mut found = find(server, id, filter).await?;
     if let Some(id) = id.filter(|_| found.is_empty()) {
-        return Err(no_session(id));
+        return check_readable(server).await.and(Err(no_session(id)));
     }
     // `--all` cannot restore a session whose id is in use. It is reported, so that nobody assumes that everything is back.
-    found.retain(|session| !is_in_cluster(session));
+    found.retain(|session| new_id.is_some() || !is_in_cluster(session));
+    found.sort_by_cached_key(|session| (label(session), session.session_id.clone(), is_in_cluster(session)));
     found.dedup_by_key(|session| (label(session), session.session_id.clone()));
     if id.is_some() && found.len() > 1 {
         let names: Vec<_> = found.iter().map(label).collect();
@@ -217,7 +230,7 @@ async fn restore(server: &Server, id: Option<&str>, new_id: Option<&str>, filter
                         "its copy is damaged: it has only {} blocks and {} token ids",
                         reply.blocks, reply.tokens
                     )),
-                    (false, false) => Some("its namespace has other weights now: it has only its token ids".to_owned()),
+                    (false, false) => Some("its namespace has other weights: it has only its token ids".to_owned()),
                     (false, true) => None,
                 }
             }
@@ -230,6 +243,9 @@ async fn restore(server: &Server, id: Option<&str>, new_id: Option<&str>, filter
         "archive_restore",
         json!({ "restored_sessions": restored, "blocks": blocks, "tokens": tokens, "problems": failed }),
     )?;
+    if id.is_none() {
+        check_readable(server).await?;
+    }
     match (is_complete, damaged) {
         (true, _) if found.is_empty() => {
             server.out.line("\nthere was nothing to restore: the cluster has these sessions, or the archive has none")
@@ -306,7 +322,7 @@ async fn fsck(server: &Server, verify: bool) -> Outcome {
     let problems = show::list(&all.problems, |problem| fields!(problem => path, why));
     server.out.print(
         "archive_fsck",
-        fields!(all => objects, verified_bytes, damaged, orphaned, expiring, problems: problems),
+        fields!(all => objects, verified_bytes, damaged, orphaned, soon_deleted: all.expiring, problems: problems),
     )?;
     match (all.damaged, all.orphaned) {
         (0, 0) => Ok(()),

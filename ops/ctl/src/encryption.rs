@@ -66,10 +66,9 @@ pub async fn run(server: &Server, command: &EncryptionCommand) -> Outcome {
         }
         let namespaces = server.client.admin().delete_keys(name, &server.long_call()).await?;
         server.out.print("encryption_delete_keys", json!({ "tenant": name, "namespaces": namespaces }))?;
-        return server.out.line(match namespaces {
-            0 => "the tenant has no data: `kvkeepctl tenant list` shows all tenants",
-            _ => "other nodes and the archive delete their keys in the background: see pending deletions in `kvkeepctl archive status`",
-        });
+        let pending =
+            if server.has("archive") { ". `kvkeepctl archive status` shows the pending deletions" } else { "" };
+        return server.out.line(&format!("other nodes and the archive delete their keys in the background{pending}"));
     }
     let rotate = matches!(command, EncryptionCommand::Rotate);
     let keys = server.client.admin().master_keys(rotate, &server.long_call()).await?;

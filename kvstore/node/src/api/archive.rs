@@ -11,7 +11,7 @@ use kvkeep_wire::convert;
 use tokio::time::Instant;
 
 use super::{Api, ApiCall, continued, cut_short, unknown_page};
-use crate::archive::ArchiveTier;
+use crate::archive::{ArchiveTier, OnDamage};
 use crate::node::Node;
 
 /// Sessions in one page of a list.
@@ -45,6 +45,7 @@ impl Api {
                 let inventory = archive.inventory();
                 (inventory.totals(), inventory.copy_ids(None))
             };
+            let broken = ids.iter().filter(|id| archive.inventory().broken_upload(**id).is_some()).count() as u64;
             v1::ArchiveStatusReply {
                 url: archive.config.url.clone().unwrap_or_default(),
                 listed: archive.listed().is_some(),
@@ -57,7 +58,7 @@ impl Api {
                 part_bytes: totals.part_bytes,
                 prefix_bytes: totals.prefix_bytes,
                 unencrypted_objects: totals.unencrypted_objects,
-                unreadable_objects: totals.unreadable_objects,
+                unreadable_objects: totals.unreadable_objects.max(broken),
                 requests: traffic.requests.load(Ordering::Relaxed),
                 failed_requests: traffic.failed_requests.load(Ordering::Relaxed),
                 written_bytes: traffic.written_bytes.load(Ordering::Relaxed),
@@ -72,7 +73,7 @@ impl Api {
         let tier = self.archive()?;
         let after = page_token(&request.page_token, CopyId::parse)?;
         if after.is_none() {
-            continued(self.end_of_wait(call, request.wait_ms), tier.archive.refresh(None, true)).await?;
+            continued(self.end_of_wait(call, request.wait_ms), tier.archive.reread(None)).await?;
         }
         self.walk_archive(move |node, tier| {
             node.follow_namespaces(tier);
@@ -95,14 +96,14 @@ impl Api {
         let (node, tier, until) = (&self.node, self.archive()?, self.end_of_wait(call, request.wait_ms));
         let id = copy_id(&request.copy_id)?;
         if tier.archive.inventory().copy(id).is_none() {
-            continued(until, tier.archive.refresh(Some(id.scope()), true)).await?;
+            continued(until, tier.archive.reread(Some(id.scope()))).await?;
         }
         let copy = tier.archive.inventory().copy(id).ok_or_else(|| unknown_copy(&request.copy_id))?;
         let as_id = Some(&request.session_id).filter(|id| !id.is_empty()).map(|id| SessionId::new(id)).transpose()?;
         let namespace = node.register_archived_namespace(tier, &copy).await?;
         let name = SessionName { namespace: namespace.id, id: as_id.unwrap_or_else(|| copy.session.id.clone()) };
         let weights_current = namespace.weights_id == copy.last.description.weights_id;
-        let restore = node.begin_restore(tier, namespace, name.clone(), &copy)?;
+        let restore = node.begin_restore(tier, namespace, name.clone(), &copy, OnDamage::KeepRest)?;
         if !restore.wait(until).await? {
             return Ok(v1::RestoreArchivedReply { done: false, blocks: restore.blocks(), tokens: 0, weights_current });
         }
@@ -121,7 +122,7 @@ impl Api {
         self.keys_within(request.copy_ids.len())?;
         let ids = request.copy_ids.iter().map(|id| copy_id(id)).collect::<Result<Vec<_>>>()?;
         let pruning = async {
-            tier.archive.refresh(None, true).await?;
+            tier.archive.reread(None).await?;
             self.node.sessions.group.consensus().barrier().await?;
             if let Some(id) = ids.iter().find(|id| self.node.sessions.group.stored().has_uid(id.uid)) {
                 let message =
@@ -138,6 +139,7 @@ impl Api {
             });
             let names = names.await?;
             tier.archive.delete(&names).await?;
+            self.node.delete_unused_keys(tier, tier.archive.refresh(None).await?).await?;
             Ok(v1::PruneArchiveReply { objects: names.len() as u64, bytes: names.iter().map(|name| name.bytes).sum() })
         };
         continued(self.end_of_wait(call, request.wait_ms), pruning).await
@@ -153,7 +155,7 @@ impl Api {
         if let Some(after) = page_token(&request.page_token, ObjectName::parse)? {
             return self.verify_objects(tier, after, until).await;
         }
-        let others = continued(until, tier.archive.refresh(None, true)).await?;
+        let others = continued(until, tier.archive.reread(None)).await?;
         self.node.sessions.group.consensus().barrier().await?;
         let mut reply = self.walk_archive(move |node, tier| check_inventory(node, tier, request.verify)).await?;
         reply.expiring += others.deleted;
@@ -224,20 +226,9 @@ fn check_inventory(node: &Node, tier: &ArchiveTier, will_verify: bool) -> v1::Ch
         reply.damaged += 1;
         add_problem(&mut reply, name, why);
     }
-    for id in inventory.copy_ids(None) {
-        let last = inventory
-            .newest_first(id)
-            .find_map(|(name, head)| Some((*name, &head.as_ref().ok()?.description.session.as_ref()?.id)));
-        if let Some((name, session)) =
-            last.filter(|(name, _)| inventory.copy(id).is_none_or(|copy| copy.last.name != *name))
-        {
-            reply.damaged += 1;
-            add_problem(
-                &mut reply,
-                &name,
-                format!("an earlier object of the session {session} is missing or unreadable"),
-            );
-        }
+    for (name, session) in inventory.copy_ids(None).into_iter().filter_map(|id| inventory.broken_upload(id)) {
+        reply.damaged += 1;
+        add_problem(&mut reply, &name, format!("an earlier object of the session {session} is missing or unreadable"));
     }
     orphans
         .iter()

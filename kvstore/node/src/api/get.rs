@@ -161,9 +161,7 @@ impl Get {
     pub async fn fetch(&self, node: &Arc<Node>, read: PartRead, compare: Compare) -> Fetched {
         let archived = self.archived.get().filter(|reads| reads.has(&read.id.digest));
         match (node.fetch_from_cluster(self, &read).await, archived) {
-            (Some(Fetched::No(..)) | None, Some(reads)) => {
-                node.fetch_from_archive(reads, self.call.caller, read, compare).await
-            }
+            (Some(Fetched::No(..)) | None, Some(reads)) => node.fetch_from_archive(reads, self.call.caller, read).await,
             (Some(fetched), _) => fetched,
             (None, None) => node.blocks.fetch(self.call.caller, self.handle, read, compare).await,
         }

@@ -61,7 +61,10 @@ impl Api {
             }
         }
         if let Some(tier) = &node.archive {
-            continued(self.end_of_wait(call, request.wait_ms), tier.archive.refresh(None, true)).await?;
+            let listing = continued(self.end_of_wait(call, request.wait_ms), tier.archive.reread(None)).await;
+            let advice =
+                "the namespaces of the cluster are removed. Repeat the command for those that only the archive has";
+            node.delete_unused_keys(tier, listing.map_err(|error| error.with("next_step", advice))?).await?;
             let folders: BTreeSet<Scope> = {
                 let inventory = tier.archive.inventory();
                 let objects = inventory.within(None).filter_map(|(_, head)| head.as_ref().ok());
@@ -74,6 +77,12 @@ impl Api {
                 node.add_tombstone(tier, folder).await?;
                 namespaces += 1;
             }
+            // Objects that this node cannot read may belong to the tenant, too.
+            tier.archive.check_unlocked(None)?;
+        }
+        if tenant.is_none() && namespaces == 0 {
+            let message = "neither the cluster nor the archive has this tenant: `kvkeepctl tenant list` shows all";
+            return Err(Error::new(ErrorKind::InvalidArgument, message).with("tenant", request.tenant.escape_default()));
         }
         Ok(v1::DeleteKeysReply { namespaces })
     }

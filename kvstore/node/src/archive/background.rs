@@ -1,13 +1,15 @@
 //! The background tasks of the archive, and the names that namespaces and sessions have there.
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use kvkeep_archive::{ArchivedNamespace, NameHash, Scope};
-use kvkeep_core::Result;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::SessionId;
+use kvkeep_core::{Error, ErrorKind, Result};
 
 use super::ArchiveTier;
 use crate::api::cut_short;
@@ -28,20 +30,20 @@ impl Node {
             tokio::task::spawn_blocking(move || node.follow_cluster(&tier)).await.map_err(|_| cut_short())
         });
         self.repeat("list its objects", interval, |node, tier| async move {
-            tier.archive.refresh(None, false).await.inspect_err(|_| tier.loads.pause())?;
+            let listing = tier.archive.refresh(None).await.inspect_err(|_| tier.loads.pause())?;
             // This also covers objects that were being read while a namespace changed.
             tier.namespaces_changed.notify_one();
-            node.delete_unneeded(&tier).await
+            node.delete_unneeded(&tier, listing).await
         });
+        self.repeat("read its objects", TICK.min(interval), |_, tier| async move { tier.archive.check_unlocked(None) });
         self.repeat("index its blocks", Duration::ZERO, |_, tier| async move {
             tier.namespaces_changed.notified().await;
             tier.archive.index_blocks().await
         });
-        self.repeat(
-            "delete objects",
-            TICK.min(interval),
-            |node, tier| async move { node.apply_tombstones(&tier).await },
-        );
+        self.repeat("delete objects", TICK.min(interval), |node, tier| async move {
+            tier.delete_removed_prefixes().await?;
+            node.apply_tombstones(&tier).await
+        });
         self.repeat("store sessions", TICK.min(interval), Self::upload_sessions);
         self.repeat("store prefixes", TICK.min(interval), Self::upload_prefixes);
     }
@@ -58,7 +60,10 @@ impl Node {
         let (node, Some(tier)) = (Arc::clone(self), self.archive.clone()) else { return };
         let rounds = async move {
             loop {
-                let result = round(Arc::clone(&node), Arc::clone(&tier)).await;
+                // A library can panic because of its environment. The task must not end without a trace in the status.
+                let result = AssertUnwindSafe(round(Arc::clone(&node), Arc::clone(&tier))).catch_unwind().await;
+                let result =
+                    result.unwrap_or_else(|_| Err(Error::new(ErrorKind::Io, "a task has panicked: see the log")));
                 tier.report(work, &result);
                 let retry_pause = MAX_RETRY_PAUSE.min(tier.archive.config.list_interval());
                 tokio::time::sleep(if result.is_ok() { pause } else { retry_pause }).await;

@@ -8,7 +8,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use kvkeep_archive::{CopyId, ObjectName, Scope};
+use kvkeep_archive::{CopyId, ObjectName, OtherPaths, Scope};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Declared, SessionCommand, SessionId, SessionName, SessionTable};
 use kvkeep_core::{Digest, Error, ErrorKind, Handle, NamespaceId, Result, TenantId, WeightsVersion};
@@ -38,6 +38,16 @@ pub(super) struct Tombstone {
     name: SessionName,
     pub scope: Scope,
     created_ms: u64,
+}
+
+impl ArchiveTier {
+    /// Deletes the objects that [`Node::remove_archived_prefixes`] has queued.
+    pub(super) async fn delete_removed_prefixes(&self) -> Result<()> {
+        let removed = self.deletions.removed.lock().clone();
+        self.archive.delete(&removed).await?;
+        self.deletions.removed.lock().drain(..removed.len());
+        Ok(())
+    }
 }
 
 impl Node {
@@ -153,11 +163,8 @@ impl Node {
         tombstones.iter().filter(|tombstone| !applied.contains(&tombstone.name)).count() as u64
     }
 
-    /// Deletes the objects of removed blocks, and on the leader the folders of tombstones.
+    /// Deletes the folders of tombstones, if this node is the leader.
     pub(super) async fn apply_tombstones(self: &Arc<Self>, tier: &Arc<ArchiveTier>) -> Result<()> {
-        let removed = tier.deletions.removed.lock().clone();
-        tier.archive.delete(&removed).await?;
-        tier.deletions.removed.lock().drain(..removed.len());
         if self.sessions.group.led().is_none() {
             tier.deletions.applied.lock().clear();
             return Ok(());
@@ -204,12 +211,28 @@ impl Node {
         names
     }
 
-    /// Deletes the objects that nobody needs, if this node is the leader. Call it directly after a listing.
-    pub(super) async fn delete_unneeded(self: &Arc<Self>, tier: &Arc<ArchiveTier>) -> Result<()> {
+    /// Deletes the keys of namespaces that have no objects, and that the cluster does not have. Otherwise an old version of an object
+    /// could still be decrypted.
+    pub(crate) async fn delete_unused_keys(&self, tier: &ArchiveTier, listing: OtherPaths) -> Result<()> {
+        for folder in
+            listing.only_keys.into_iter().filter(|folder| tier.archive.namespace_id(folder.namespace).is_none())
+        {
+            self.catalogue.group().barrier().await?;
+            self.follow_namespaces(tier);
+            if tier.archive.namespace_id(folder.namespace).is_none() && !self.has_tombstone(folder) {
+                self.add_tombstone(tier, folder).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the objects and keys that nobody needs, if this node is the leader. Call it directly after a listing.
+    pub(super) async fn delete_unneeded(self: &Arc<Self>, tier: &Arc<ArchiveTier>, listing: OtherPaths) -> Result<()> {
         if self.sessions.group.led().is_none() || !tier.archive.is_listed_recently() {
             return Ok(());
         }
         self.sessions.group.consensus().barrier().await?;
+        self.delete_unused_keys(tier, listing).await?;
         let (node, searched) = (Arc::clone(self), Arc::clone(tier));
         let search =
             tokio::task::spawn_blocking(move || node.unneeded_objects(&searched, searched.archive.config.grace_ms()));

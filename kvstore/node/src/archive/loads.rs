@@ -60,6 +60,19 @@ pub(super) struct LoadState {
     pub result: Option<Result<()>>,
 }
 
+impl LoadState {
+    /// Returns the reason if the load has failed before this block.
+    fn outcome_of_block(&self, offset: u32) -> Result<(), MissReason> {
+        let Some(Err(error)) = self.result.as_ref().filter(|_| self.blocks <= offset) else { return Ok(()) };
+        Err(match error.kind() {
+            ErrorKind::Corrupt => MissReason::Quarantined,
+            ErrorKind::Expired => MissReason::Removed,
+            ErrorKind::Throttled => MissReason::Throttled,
+            _ => MissReason::Unreachable,
+        })
+    }
+}
+
 type Load = watch::Receiver<LoadState>;
 
 /// The loads of a node.
@@ -178,7 +191,6 @@ impl Node {
         reads: &ArchiveReads,
         caller: Caller,
         read: PartRead,
-        compare: Compare,
     ) -> Fetched {
         if let Some((tier, &(number, offset))) = self.archive.as_ref().zip(reads.blocks.get(&read.id.digest))
             && let Err(reason) = self.wait_for_block(tier, reads, caller.tenant, number, offset).await
@@ -187,7 +199,8 @@ impl Node {
             self.blocks.counters.missed(reason);
             return Fetched::No(PartStatus::Miss, reason);
         }
-        let mut fetched = self.blocks.fetch(caller, reads.handle, read, compare).await;
+        // The part was missing when the get began, so it has just been verified on its way into DRAM.
+        let mut fetched = self.blocks.fetch(caller, reads.handle, read, Compare::None).await;
         if let Fetched::Hit { tier, .. } = &mut fetched {
             *tier = Tier::Archive;
         }
@@ -218,28 +231,14 @@ impl Node {
             let before = arrived.load(Ordering::Relaxed);
             let waiting =
                 tokio::time::timeout(timeout, load.wait_for(|state| state.blocks > offset || state.result.is_some()));
-            return match waiting.await {
-                Ok(Ok(state)) => match state
-                    .result
-                    .as_ref()
-                    .filter(|_| state.blocks <= offset)
-                    .and_then(|result| result.as_ref().err())
-                {
-                    None => Ok(()),
-                    Some(error) => Err(match error.kind() {
-                        ErrorKind::Corrupt => MissReason::Quarantined,
-                        ErrorKind::Expired => MissReason::Removed,
-                        ErrorKind::Throttled => MissReason::Throttled,
-                        _ => MissReason::Unreachable,
-                    }),
-                },
-                Ok(Err(_)) => Err(MissReason::Late),
-                Err(_) if arrived.load(Ordering::Relaxed) != before => continue,
+            match waiting.await {
+                Ok(state) => return state.map_or(Err(MissReason::Late), |state| state.outcome_of_block(offset)),
+                Err(_) if arrived.load(Ordering::Relaxed) != before => {}
                 Err(_) => {
                     tier.loads.pause();
-                    Err(MissReason::Unreachable)
+                    return Err(MissReason::Unreachable);
                 }
-            };
+            }
         }
     }
 

@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 pub(crate) use loads::ArchiveReads;
+pub(crate) use restores::OnDamage;
 
 /// The archive, and the work of this node with it.
 pub(crate) struct ArchiveTier {

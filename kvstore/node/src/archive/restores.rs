@@ -13,7 +13,7 @@ use futures_util::{StreamExt as _, stream};
 use kvkeep_archive::{ArchivedSession, ChainLink, CopyId, NameHash, SessionCopy};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Declared, Session, SessionCommand, SessionId, SessionName};
-use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_core::{Durability, Error, ErrorKind, Result};
 use kvkeep_crypto::hash_of_names;
 use kvkeep_store::Caller;
 use parking_lot::Mutex;
@@ -45,6 +45,15 @@ impl Default for Restores {
     fn default() -> Self {
         Self { running: Mutex::default(), turns: Semaphore::new(MAX_RUNNING) }
     }
+}
+
+/// The result of a restore whose copy is damaged.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnDamage {
+    /// No session is created. A client would not notice the loss.
+    Fail,
+    /// The session gets the blocks before the damage, because an operator has asked for it and sees the result.
+    KeepRest,
 }
 
 /// A restore that has begun. It continues if all its callers go away.
@@ -87,10 +96,12 @@ impl Node {
         if tier.archive.listed().is_none() && !tier.loads.is_paused() {
             let timeout = Duration::from_millis(tier.archive.config.get_timeout_ms.into());
             // New sessions must not depend on the archive. If it has this id, `archive list` shows that copy as `replaced`.
-            if !matches!(tokio::time::timeout(timeout, tier.archive.refresh(Some(folder), false)).await, Ok(Ok(_))) {
+            if !matches!(tokio::time::timeout(timeout, tier.archive.refresh(Some(folder))).await, Ok(Ok(_))) {
                 tier.loads.pause();
             }
         }
+        // A new, empty session must not take the place of one that only needs the right key.
+        tier.archive.check_unlocked(Some(folder))?;
         let newest = {
             let inventory = tier.archive.inventory();
             inventory
@@ -103,7 +114,7 @@ impl Node {
         if self.sessions.group.get(name).await?.is_some() || self.has_tombstone(folder) {
             return Ok(None);
         }
-        self.begin_restore(tier, namespace, name.clone(), &copy).map(Some)
+        self.begin_restore(tier, namespace, name.clone(), &copy, OnDamage::Fail).map(Some)
     }
 
     /// Returns whether the time to live of an archived session has ended at least `since_ms` ago.
@@ -139,6 +150,7 @@ impl Node {
         namespace: Arc<NamespaceRecord>,
         name: SessionName,
         copy: &SessionCopy,
+        on_damage: OnDamage,
     ) -> Result<RunningRestore> {
         let (mut running, key) = (tier.restores.running.lock(), (name, copy.last.name.copy));
         if let Some(restore) = running.get(&key) {
@@ -155,7 +167,7 @@ impl Node {
         self.blocks.spawn(async move {
             let restoring = async {
                 let _turn = tier.restores.turns.acquire().await;
-                node.restore_copy(&tier, &namespace, &key.0, key.1, &blocks).await
+                node.restore_copy(&tier, &namespace, &key.0, key.1, on_damage, &blocks).await
             };
             let result = node.blocks.stopping().run_until_cancelled(restoring).await;
             tier.restores.running.lock().remove(&key);
@@ -170,20 +182,19 @@ impl Node {
         namespace: &NamespaceRecord,
         name: &SessionName,
         id: CopyId,
+        on_damage: OnDamage,
         blocks: &AtomicU64,
     ) -> Result<()> {
-        // Under another id, it is another session. A repeated restore must give it the same number.
+        // Under another id, or with less than all its data, it is another session. So its uploads never replace this copy. A repeated
+        // restore must give it the same number.
         let [a, b, c, d, e, f, g, h, ..] = hash_of_names(&[&id.uid.to_le_bytes(), name.id.as_str().as_bytes()]);
-        let uid = if NameHash::of_session(&name.id) == id.session {
-            id.uid
-        } else {
-            u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
-        };
+        let other_uid = u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1);
+        let whole_uid = if NameHash::of_session(&name.id) == id.session { id.uid } else { other_uid };
         let is_ahead =
             |session: &Session| tier.archive.inventory().copy(id).is_some_and(|copy| copy.session.is_ahead_of(session));
         let is_restored = || async {
             match self.sessions.group.get(name).await? {
-                Some(session) if session.uid != uid || is_ahead(&session) => {
+                Some(session) if ![whole_uid, other_uid].contains(&session.uid) || is_ahead(&session) => {
                     let message = "another session has this id, or an older state of this one: restore the archived one under another id (--as)";
                     Err(Error::new(ErrorKind::Conflict, message).with("session", &name.id))
                 }
@@ -193,8 +204,9 @@ impl Node {
         if is_restored().await? {
             return Ok(());
         }
-        tier.archive.refresh(Some(id.scope()), false).await?;
+        tier.archive.refresh(Some(id.scope())).await?;
         let copy = tier.archive.inventory().copy(id).ok_or_else(deleted)?;
+        self.check_space(&copy)?;
         let unfinished = SessionName {
             namespace: namespace.id,
             id: SessionId::internal(&format!("restore {:016x}", rand::random::<u64>())),
@@ -212,44 +224,42 @@ impl Node {
                 .await?
                 .filter(|_| !self.has_tombstone(id.scope()))
                 .ok_or_else(deleted)?;
-            let ArchivedSession {
-                open,
-                finished,
-                ttl_ms,
-                priority,
-                attributes,
-                parent,
-                created_ms,
-                changed_ms,
-                appends,
-                ..
-            } = copy.session;
-            let properties = Session {
-                open,
-                finished,
-                ttl_ms,
-                priority,
-                attributes,
-                parent,
-                created_ms,
-                changed_ms,
-                appends,
-                ..Session::clone(&built)
-            };
-            let rename = SessionCommand::Rename {
-                name: unfinished.clone(),
-                id: name.id.clone(),
-                uid,
-                properties: Box::new(properties),
-            };
+            let is_whole = (built.blocks(), built.tokens) == (copy.blocks(), copy.session.tokens);
+            if !is_whole && copy.is_damaged() && on_damage == OnDamage::Fail {
+                let message = "the archived copy of the session is damaged: `kvkeepctl archive restore` restores the rest, or delete the session";
+                return Err(Error::new(ErrorKind::Corrupt, message)
+                    .with("session", &name.id)
+                    .with("readable_blocks", built.blocks()));
+            }
+            let (uid, properties) =
+                (if is_whole { whole_uid } else { other_uid }, Box::new(copy.session.applied_to(&built)));
+            let rename = SessionCommand::Rename { name: unfinished.clone(), id: name.id.clone(), uid, properties };
             self.sessions.group.change(&rename).await
         };
         if let Err(error) = finishing.await {
             self.drop_session(&unfinished).await?;
+            if error.kind() == ErrorKind::Full {
+                // Its blocks fill the disk. The second run releases them.
+                self.collect_garbage().await?;
+                self.collect_garbage().await?;
+            }
             // Another node may have restored it at the same time.
             return if is_restored().await? { Ok(()) } else { Err(error) };
         }
         tracing::info!(namespace = ?namespace.name, session = %name.id, blocks = blocks.load(Ordering::Relaxed), "restored a session from the archive");
+        Ok(())
+    }
+
+    /// Refuses a durable session that is larger than the NVMe tier.
+    fn check_space(&self, copy: &SessionCopy) -> Result<()> {
+        // The last blocks of an object can belong to an earlier state.
+        let used =
+            |link: &ChainLink| link.object.name.bytes * u64::from(link.blocks) / u64::from(link.object.blocks.max(1));
+        let bytes: u64 = copy.links.iter().map(used).sum();
+        if copy.session.durability == Durability::Durable && self.blocks.has_nvme() && bytes > self.config.nvme.bytes.0
+        {
+            return Err(no_space().with("session_bytes", bytes).with("nvme.bytes", self.config.nvme.bytes));
+        }
         Ok(())
     }
 
@@ -282,13 +292,11 @@ impl Node {
                         blocks.store(appended.blocks, Ordering::Relaxed);
                         break;
                     }
-                    Err(error) if error.kind() != ErrorKind::Conflict => return Err(error),
-                    Err(_) if attempt < MAX_LOADS_OF_OBJECT => state = load(link.clone()).await.0,
-                    Err(_) => {
-                        let message = "the blocks from the archive are evicted at once: this node needs more free space for the session";
-                        return Err(Error::new(ErrorKind::Full, message)
-                            .with("restored_blocks", blocks.load(Ordering::Relaxed)));
+                    Err(error) if !matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Expired) => {
+                        return Err(error);
                     }
+                    Err(_) if attempt < MAX_LOADS_OF_OBJECT => state = load(link.clone()).await.0,
+                    Err(_) => return Err(no_space().with("restored_blocks", blocks.load(Ordering::Relaxed))),
                 }
             }
             if state.blocks < link.blocks {
@@ -321,6 +329,16 @@ fn loaded_keys(state: &LoadState, link: &ChainLink) -> Result<Vec<Bytes>> {
     Ok(blocks.map(|block| Bytes::copy_from_slice(&block.key)).collect())
 }
 
+fn no_space() -> Error {
+    Error::new(
+        ErrorKind::Full,
+        "this node has too little space for the archived session: delete others, or raise nvme.bytes",
+    )
+}
+
 fn deleted() -> Error {
-    Error::new(ErrorKind::UnknownSession, "the session was deleted during its restore from the archive")
+    Error::new(
+        ErrorKind::UnknownSession,
+        "the session was deleted during its restore, or its objects have vanished from the archive",
+    )
 }

@@ -278,6 +278,7 @@ impl Node {
             if upload.is_object_full() {
                 self.write_object(upload, id, namespace).await?;
             }
+            upload.wait_for_turn().await;
             let Some(parts) = self.read_block(namespace, index as u32, digests[index], owner).await? else {
                 return Ok(index);
             };

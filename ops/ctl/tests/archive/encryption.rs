@@ -99,6 +99,7 @@ async fn after_the_deletion_of_a_key_not_even_the_master_key_decrypts_the_disk_o
 
     assert!(private.sessions().delete("private", &call).await.unwrap());
     assert_eq!(stolen(), [[true; 2], [true; 2], [false; 2]]);
+    assert_ne!(ctl(&node, "encryption delete-keys misspelt --yes").0, 0);
     assert_eq!(ask(&node, "encryption delete-keys other --yes")["namespaces"], 1);
     assert_eq!(stolen(), [[true; 2], [false; 2], [false; 2]]);
     archived(&node).await;
@@ -110,7 +111,8 @@ async fn after_the_deletion_of_a_key_not_even_the_master_key_decrypts_the_disk_o
         fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, bytes)).unwrap();
     }
     let new = Node::start(vault.encrypted_options());
-    assert_eq!(ask(&new, "archive restore --all")["restored_sessions"], 1);
+    let (code, restored) = ctl(&new, "archive restore --all");
+    assert_eq!((code, &restored["restored_sessions"]), (1, &1.into()));
     assert_session(&engine(&new).await, "kept", &[(1, 0..4)]).await;
     assert!(ctl(&new, "archive fsck").1.to_string().contains("the data key of an object was deleted"));
 }
@@ -138,6 +140,9 @@ async fn a_private_session_shares_no_block_and_returns_in_a_new_cluster() {
         engine(&new).await.sessions().open_private("a", &OpenSession::default(), &call).await.unwrap();
     assert!(!created);
     assert_session(&private, "a", &[(1, 0..4)]).await;
+    ask(&new, "archive prune b --yes");
+    archived(&new).await;
+    assert_eq!(vault.files("keys").len(), 1, "the key of the pruned session is deleted");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -218,4 +223,31 @@ async fn parts_of_all_sizes_are_read_after_encryption_was_turned_on_and_a_change
     let ns = namespace(&node.client().await, &layout).await;
     let part = ns.get(&[GetItem::of(payload::key(15, 0))], None, &Call::default()).await.unwrap().remove(0);
     assert_eq!(part.reason, Some(kvkeep_core::MissReason::Quarantined));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_without_the_master_key_of_its_archive_writes_nothing_there_and_reports_no_success() {
+    let (vault, call) = (Vault::new(), Call::default());
+    vault.set_keys("a");
+    let old = Node::start(vault.encrypted_options());
+    session(&engine(&old).await, "a", 1, 4).await;
+    archived(&old).await;
+    drop(old);
+    let files = vault.files("");
+    vault.set_keys("b");
+    for options in [vault.options(), vault.encrypted_options()] {
+        let node = Node::start(options);
+        assert_eq!(
+            ["archive list", "archive restore --all", "archive restore a"].map(|command| ctl(&node, command).0),
+            [1; 3]
+        );
+        let ns = engine(&node).await;
+        assert!(ns.sessions().open("a", &durable(), &call).await.unwrap_err().to_string().contains("master key"));
+        session(&ns, "b", 2, 4).await;
+        eventually(&node, "the upload is refused", async || {
+            ctl(&node, "archive status").1.to_string().contains("cannot store sessions")
+        })
+        .await;
+        assert_eq!(vault.files(""), files);
+    }
 }

@@ -60,7 +60,7 @@ async fn another_tenant_finds_nothing_of_an_archived_session() {
     other.sessions().delete("a", &Call::default()).await.unwrap();
     archived(&node).await;
     assert_eq!((prefix_blocks(&other, 1, 5).await, found(&other, &keys(1, 0..5), BLOCK_BYTES).await), (0, 0));
-    assert_eq!(ask(&node, "archive list")["sessions"][0]["blocks"], 5);
+    assert_eq!(ask(&node, "archive list")["archived_sessions"][0]["blocks"], 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -135,7 +135,7 @@ async fn a_prefix_is_archived_before_its_eviction_until_a_client_removes_it_or_i
     node.options_mut().sections += "prefix_bytes = 1";
     node.restart();
     eventually(&node, "surplus prefixes are deleted", async || {
-        ask(&node, "archive status")["listed"] == true && ask(&node, "archive status")["objects"] == 0
+        ask(&node, "archive status")["is_read_completely"] == true && ask(&node, "archive status")["objects"] == 0
     })
     .await;
 }

@@ -69,8 +69,8 @@ async fn an_archive_that_hangs_or_fails_only_causes_misses_and_gets_everything_w
     archived(&node).await;
     let listed = ask(&node, "archive list");
     assert_eq!(
-        (listed["sessions"].as_array().unwrap().len(), &listed["sessions"][0]["session_id"]),
+        (listed["archived_sessions"].as_array().unwrap().len(), &listed["archived_sessions"][0]["session_id"]),
         (1, &"new".into())
     );
-    assert_eq!(ask(&node, "archive fsck --verify")["expiring"], 0);
+    assert_eq!(ask(&node, "archive fsck --verify")["soon_deleted"], 0);
 }

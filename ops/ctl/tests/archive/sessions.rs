@@ -32,7 +32,7 @@ async fn a_new_node_restores_a_session_with_its_properties_after_appends_and_a_t
 
     // The session is larger than the queue for NVMe.
     let new = Node::start(Options { dram_bytes: 64 << 20, ..vault.options() });
-    let listed = &ask(&new, "archive list")["sessions"][0];
+    let listed = &ask(&new, "archive list")["archived_sessions"][0];
     assert_eq!(
         (&listed["session_id"], &listed["state"], &listed["blocks"]),
         (&"a".into(), &"only_archived".into(), &905.into())
@@ -41,7 +41,7 @@ async fn a_new_node_restores_a_session_with_its_properties_after_appends_and_a_t
     let ns = engine(&new).await;
     assert_session(&ns, "a", &[(1, 0..900), (2, 900..905)]).await;
     assert_eq!(ns.sessions().get("a", &call).await.unwrap(), SessionInfo { handle: ns.handle, ..before });
-    assert_eq!(ask(&new, "archive list")["sessions"][0]["state"], "current");
+    assert_eq!(ask(&new, "archive list")["archived_sessions"][0]["state"], "current");
     assert_eq!(ask(&new, "fsck")["sessions"], 1);
 
     ns.sessions().open("a", &durable(), &call).await.unwrap();
@@ -75,6 +75,8 @@ async fn opening_an_archived_session_restores_it_and_another_session_with_its_id
     archived(&new).await;
     assert_eq!(ctl(&new, "archive restore --all").0, 1);
     ask(&new, "archive restore replaced --as former");
+    ask(&new, "archive restore opened --as second");
+    assert_session(&ns, "second", &[(1, 0..10)]).await;
     assert_session(&ns, "former", &[(2, 0..10)]).await;
     assert_session(&ns, "replaced", &[(3, 0..5)]).await;
     assert_eq!(ctl(&new, "archive prune opened --yes").0, 1, "the cluster has it");
@@ -106,7 +108,7 @@ async fn deleted_and_expired_sessions_and_removed_namespaces_leave_no_object_alt
         "a deleted session does not return"
     );
     let blocks = || {
-        ask(&node, "archive list")["sessions"]
+        ask(&node, "archive list")["archived_sessions"]
             .as_array()
             .unwrap()
             .iter()
@@ -140,7 +142,8 @@ async fn a_damaged_copy_is_reported_and_gives_the_blocks_before_the_damage_and_n
     session(&engine(&old).await, "a", 1, 10).await;
     archived(&old).await;
     drop(old);
-    flip(vault.files("").last().unwrap(), |len| len * 55 / 100);
+    let object = vault.files("").pop().unwrap();
+    flip(&object, |len| len * 55 / 100);
 
     let new = Node::start(vault.options());
     let ns = engine(&new).await;
@@ -149,8 +152,16 @@ async fn a_damaged_copy_is_reported_and_gives_the_blocks_before_the_damage_and_n
     eventually(&new, "the blocks are found", is_found).await;
     assert_eq!(found(&ns, &keys(1, 0..10), BLOCK_BYTES).await, 5);
     assert_eq!(ctl(&new, "archive fsck --verify").0, 4);
+    let refused = ns.sessions().open("a", &durable(), &Call::default()).await.unwrap_err();
+    assert!(refused.to_string().contains("damaged"), "a client gets no shortened session: {refused}");
     let (code, restored) = ctl(&new, "archive restore a");
     assert_eq!((code, &restored["blocks"], &restored["tokens"]), (4, &5.into(), &160.into()));
+
+    // The shortened session does not replace the copy, which can still be repaired.
+    archived(&new).await;
+    flip(&object, |len| len * 55 / 100);
+    ask(&new, "archive restore a --as repaired");
+    assert_session(&ns, "repaired", &[(1, 0..10)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -173,7 +184,7 @@ async fn lost_torn_and_damaged_objects_are_uploaded_again() {
         let is_repaired = async || {
             ctl(&node, "archive fsck --verify").0 == 0
                 && !object.exists()
-                && ask(&node, "archive list")["sessions"][0]["blocks"] == 20
+                && ask(&node, "archive list")["archived_sessions"][0]["blocks"] == 20
         };
         eventually(&node, damage, is_repaired).await;
     }
@@ -197,7 +208,7 @@ async fn a_restore_loads_the_evicted_blocks_of_a_cached_session_from_the_archive
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_weights_get_only_the_token_ids_of_an_archived_session() {
+async fn other_weights_get_only_the_token_ids_of_an_archived_session_and_do_not_destroy_its_blocks() {
     let (vault, call) = (Vault::new(), Call::default());
     let old = Node::start(vault.options());
     session(&engine(&old).await, "a", 1, 10).await;
@@ -207,6 +218,11 @@ async fn other_weights_get_only_the_token_ids_of_an_archived_session() {
     let ns = engine(&new).await.update_weights("weights-2", &call).await.unwrap();
     let (session, _) = ns.sessions().open("a", &durable(), &call).await.unwrap();
     assert_eq!((session.blocks, session.tokens, found(&ns, &keys(1, 0..10), BLOCK_BYTES).await), (0, 160, 0));
+    ns.sessions().close("a", &call).await.unwrap();
+    archived(&new).await;
+    let ns = ns.update_weights("weights-1", &call).await.unwrap();
+    ask(&new, "archive restore a --as former");
+    assert_session(&ns, "former", &[(1, 0..10)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -224,8 +240,24 @@ async fn a_node_that_starts_from_an_older_backup_does_not_replace_a_newer_copy()
     fs::remove_dir_all(&data).and_then(|()| fs::rename(&backup, &data)).unwrap();
     node.restart();
     archived(&node).await;
-    assert_eq!(ask(&node, "archive list")["sessions"][0]["state"], "ahead");
+    assert_eq!(ask(&node, "archive list")["archived_sessions"][0]["state"], "ahead");
     assert_eq!(ctl(&node, "archive restore a").0, 1);
     ask(&node, "archive restore a --as newer");
     assert_session(&engine(&node).await, "newer", &[(1, 0..10)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_does_not_fit_fails_with_full_and_releases_its_space() {
+    let vault = Vault::new();
+    let old = Node::start(vault.options());
+    session(&engine(&old).await, "large", 1, 1100).await;
+    archived(&old).await;
+    drop(old);
+    let new = Node::start(Options { nvme_bytes: 64 << 20, ..vault.options() });
+    let ns = engine(&new).await;
+    session(&ns, "other", 2, 700).await;
+    let (code, result) = ctl(&new, "archive restore large");
+    assert!(code == 1 && result.to_string().contains("full"), "{result}");
+    assert_eq!(ask(&new, "fsck")["unreferenced_parts"], 0);
+    extend(&ns, "other", 2, 700..900).await.unwrap();
 }

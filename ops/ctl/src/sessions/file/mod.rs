@@ -83,6 +83,7 @@ pub async fn export(
     let mut fields = count_fields(&manifest);
     fields["session_id"] = id.into();
     fields["file"] = path.to_string_lossy().into();
+    fields["encrypted"] = masters.is_some().into();
     fields["file_bytes"] = file_bytes.into();
     fields["tokens_lost"] = (manifest.session.tokens - manifest.tokens).into();
     server.out.print("session_export", fields)

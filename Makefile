@@ -26,7 +26,7 @@ ARGS  ?=
 .PHONY: help
 help: ## List all commands
 	@printf 'KVKeep\n\n'
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@printf '\n  make run TRACE=file.jsonl.zst   replay a recorded trace\n'
 
 # The programs that `make build` compiles. `make run` needs only two of them.
@@ -166,6 +166,10 @@ soak: build ## Repeat the crash tests with new seeds, and check that memory stay
 # Each prints its lower bound and its results. The comment at the beginning of each file has the flags.
 EXAMPLES := kvkeep-core/directory_cost kvkeep-tiers/arena_cost kvkeep-store/index_open kvkeep-tiers/device_bench \
             kvkeep-node/cold_directory kvkeep-bench/generator_speed kvkeep-raft/appends kvkeep-raft/three_members
+
+.PHONY: bench-archive
+bench-archive: build ## Measure the archive with a real S3 server (installs MinIO)
+	@tests/with-s3 --start $(BIN)/kvkeep-bench archive --bucket kvkeep $(ARGS)
 
 .PHONY: bench
 bench: build ## Compare KVKeep with gRPC and other stores, and measure single crates (needs fio)

@@ -130,7 +130,7 @@ impl Node {
     }
 
     /// Returns name, description and value of each gauge of the whole node. `Stats` returns them, too.
-    pub(crate) fn gauges(&self, usage: &StoreUsage) -> [(&'static str, &'static str, u64); 43] {
+    pub(crate) fn gauges(&self, usage: &StoreUsage) -> [(&'static str, &'static str, u64); 45] {
         let (sessions, session_blocks) = self.sessions.group.usage();
         let (regions, region_bytes) = self.regions.usage();
         let [advertised, dropped, known] = self.cluster.as_ref().map_or([0; 3], |cluster| cluster.prefixes());
@@ -153,6 +153,16 @@ impl Node {
                 "kvkeep_archive_problems",
                 "Problems of the archive. `kvkeepctl archive status` describes them.",
                 archive.problems,
+            ),
+            (
+                "kvkeep_archive_loads",
+                "Objects that are being loaded from the archive, or wait for it (archive.max_reads).",
+                archive.loads,
+            ),
+            (
+                "kvkeep_archive_restores",
+                "Sessions that are being restored from the archive, or wait for it.",
+                archive.restores,
             ),
             ("kvkeep_blocks", "Blocks that are stored in any tier.", usage.stored.blocks),
             (

@@ -93,6 +93,10 @@ impl Loads {
         }
     }
 
+    pub fn count(&self) -> u64 {
+        self.running.lock().len() as u64
+    }
+
     pub fn pause(&self) {
         *self.paused_until.lock() = Some(Instant::now() + PAUSE);
     }

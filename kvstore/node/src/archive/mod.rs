@@ -52,6 +52,8 @@ pub(crate) struct ArchiveGauges {
     pub blocks: u64,
     pub pending_sessions: u64,
     pub problems: u64,
+    pub loads: u64,
+    pub restores: u64,
 }
 
 impl ArchiveTier {
@@ -104,7 +106,16 @@ impl ArchiveTier {
         let problems = self.failures.lock().len() as u64 + u64::from(totals.unreadable_objects > 0);
         let (blocks, pending_sessions) =
             (self.archive.block_index().blocks() as u64, self.pending_sessions.load(Ordering::Relaxed));
-        ArchiveGauges { bytes: totals.bytes, objects: totals.objects, blocks, pending_sessions, problems }
+        let (loads, restores) = (self.loads.count(), self.restores.count());
+        ArchiveGauges {
+            loads,
+            restores,
+            bytes: totals.bytes,
+            objects: totals.objects,
+            blocks,
+            pending_sessions,
+            problems,
+        }
     }
 
     /// Records the result of a round. Only the first failure and the recovery are logged.

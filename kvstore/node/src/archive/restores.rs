@@ -41,6 +41,12 @@ pub(super) struct Restores {
     turns: Semaphore,
 }
 
+impl Restores {
+    pub fn count(&self) -> u64 {
+        self.running.lock().len() as u64
+    }
+}
+
 impl Default for Restores {
     fn default() -> Self {
         Self { running: Mutex::default(), turns: Semaphore::new(MAX_RUNNING) }

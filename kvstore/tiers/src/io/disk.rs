@@ -188,6 +188,7 @@ pub trait Disk: Registrar + 'static {
     }
 
     /// Writes `head` at `offset` and `body` directly after it, as one operation: the header pages and the payload of a part.
+    #[cfg(test)]
     fn write2(&self, file: DiskFileId, offset: u64, head: IoBuf, body: IoBuf) -> Io2 {
         two(self.submit(IoKind::Write, file, offset, vec![head, body]))
     }

@@ -86,7 +86,8 @@ impl ArchiveBucket {
                 let (scheme, rest) =
                     url.split_once("://").filter(|_| !url.contains(['?', '@'])).ok_or_else(|| bad(&forms))?;
                 let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
-                let store = cloud_store(scheme, bucket).ok_or_else(|| bad(&forms))?.map_err(|e| bad(&e))?;
+                let store =
+                    cloud_store(scheme, bucket).ok_or_else(|| bad(&forms))?.map_err(|e| bad(&first_cause(&e)))?;
                 Arc::new(PrefixStore::new(store, Path::parse(path).map_err(|e| bad(&e))?))
             }
         };
@@ -284,8 +285,7 @@ pub(crate) fn stopping() -> Error {
 
 /// Describes a failed request with its most useful fact first: the error code of the server, or else the first cause.
 fn request_error(cause: &(dyn std::error::Error + 'static)) -> Error {
-    let (text, root) =
-        (cause.to_string(), std::iter::successors(Some(cause), |cause| cause.source()).last().unwrap_or(cause));
+    let (text, root) = (cause.to_string(), first_cause(cause));
     let code = text.split_once("<Code>").and_then(|(_, rest)| rest.split_once("</Code>")).map(|(code, _)| code);
     let message = if text.contains(METADATA_SERVICE) {
         "the archive has no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or the variables of your storage"
@@ -296,6 +296,10 @@ fn request_error(cause: &(dyn std::error::Error + 'static)) -> Error {
     Error::new(ErrorKind::Io, message)
         .with("why", why)
         .with("request", without_secrets(&text.split('<').next().unwrap_or_default()))
+}
+
+fn first_cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> &'a (dyn std::error::Error + 'static) {
+    std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error)
 }
 
 /// Removes the queries of URLs, because they can have a signature.

@@ -47,7 +47,8 @@ async fn small_parts_lose_less_than_5_percent_to_headers_and_padding() {
         }
         let usage = store.usage();
         assert!(usage.overhead_bytes * 20 < usage.used_bytes, "{len}: {usage:?}");
-        assert!(rig.disk.counts().writes <= 25, "{len}: {:?}", rig.disk.counts());
+        // The largest parts fill 25 packs. This device does not wait for further parts, so it can also write a few short packs.
+        assert!(rig.disk.counts().writes <= 30, "{len}: {:?}", rig.disk.counts());
         check(&store);
     }
 }

@@ -206,7 +206,8 @@ async fn parts_of_all_sizes_are_read_after_encryption_was_turned_on_and_a_change
         node.terminate().await;
         node.options_mut().environment = vec![("MASTER_KEY".into(), "c".repeat(64))];
         node.options_mut().sections = "[encryption]\nkey_env = \"MASTER_KEY\"".into();
-        node.options_mut().nvme = "warm_bytes_per_s = 0".into();
+        // Only the gets of this test read the device.
+        node.options_mut().nvme = "warm_bytes_per_s = 0\nscrub_bytes_per_s = 0".into();
         node.restart();
     }
     let ns = namespace(&node.client().await, &layout).await;

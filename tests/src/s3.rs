@@ -22,28 +22,28 @@ const MAX_READY: Duration = Duration::from_secs(60);
 /// Longer replies have blocks.
 const LARGE_REPLY_BYTES: usize = 100_000;
 
-/// What the proxy does with a request.
+/// The proxy in front of the S3 server injects one of these faults into a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum S3Fault {
-    /// It passes request and reply on.
+    /// The proxy forwards the request and the reply unchanged.
     None,
-    /// It replies with status 500.
+    /// The proxy replies with status 500.
     InternalError,
-    /// It replies with status 503 and `SlowDown`.
+    /// The proxy replies with status 503 and `SlowDown`.
     Throttle,
-    /// It waits 300 ms.
+    /// The proxy waits 300 ms.
     Slow,
-    /// It passes only half of the request on.
+    /// The proxy passes only half of the request on.
     TornRequest,
-    /// It passes only half of the reply on.
+    /// The proxy passes only half of the reply on.
     TornReply,
     /// The server handles the request, but the reply is lost.
     LostReply,
-    /// It changes a bit of an upload.
+    /// The proxy changes a bit of an upload.
     FlippedUpload,
-    /// It changes a bit of a large download, once for each object.
+    /// The proxy changes a bit of a large download, once for each object.
     FlippedDownload,
-    /// It neither passes the request on nor replies.
+    /// The proxy neither passes the request on nor replies.
     Hang,
 }
 

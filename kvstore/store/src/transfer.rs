@@ -19,7 +19,7 @@ use super::{BlockStore, Caller};
 /// Stands for "the version that the other node has" among the running reads. No stored part has this version.
 const ANY_VERSION: Version = Version(0);
 
-/// Why a part comes to this node.
+/// A part is copied to this node for one of these reasons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransferReason {
     /// A client or a replica needs it now.

@@ -46,7 +46,7 @@ const MIN_MEASURED_BYTES: u64 = 1 << 20;
 #[derive(Clone, Copy)]
 struct ReadSpeed {
     latency_s: f64,
-    /// Of parts after their decoding.
+    /// The read rate counts the bytes of the parts after they are decoded.
     bytes_per_s: f64,
 }
 

@@ -54,12 +54,12 @@ pub(crate) struct PendingSession {
     is_damaged: bool,
 }
 
-/// Which blocks an upload may have.
+/// The owner of the blocks determines whether an upload includes blocks with a time to live.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BlockOwner {
     /// A durable session keeps its blocks, whatever their time to live.
     DurableSession,
-    /// The archive has no times to live for blocks, so it gets only those without one.
+    /// Blocks do not expire in the archive, so the upload includes only blocks without a time to live.
     Other,
 }
 

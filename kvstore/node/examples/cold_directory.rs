@@ -181,5 +181,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             times[times.len() / 2]
         );
     }
+
+    // The worst call for the lock of the directory: each key of a slice unfolds another run.
+    let scattered = long.iter().flat_map(|digests| digests.iter().step_by(128)).take(SLICE);
+    let mut times = [(); 5].map(|()| {
+        directory.fold(0, u32::MAX, Instant(1));
+        let start = std::time::Instant::now();
+        scattered.clone().for_each(|digest| assert!(directory.access(digest, &RequestInfo::NONE, Instant(1))));
+        start.elapsed()
+    });
+    times.sort();
+    println!("use of {} keys in different runs: {:.2?} (median of 5)", scattered.count(), times[2]);
     Ok(())
 }

@@ -13,8 +13,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::directory::{Directory, Inserted, Placed};
-use kvkeep_core::{Error, ErrorKind, Instant, NamespaceId, PartMeta, RequestInfo, Result};
+use kvkeep_core::directory::{Directory, Inserted};
+use kvkeep_core::{Error, ErrorKind, Instant, NamespaceId, PartMeta, Result};
 use kvkeep_tiers::nvme::{IndexEntry, PartCopy};
 
 use super::index_sort::IndexSort;
@@ -37,7 +37,7 @@ impl Loader {
         Self { directory, entries: IndexSort::new(folder), namespaces: HashMap::new(), meta: None }
     }
 
-    /// Adds a part from the index.
+    /// Adds a part from the index. The parts of a block must follow each other, as they do there.
     pub fn add(&mut self, entry: &IndexEntry, namespace: &Arc<NamespaceRecord>) {
         // Neighbours in the index mostly have the same namespace.
         if self.meta.as_ref().is_none_or(|meta| meta.handle != entry.meta.handle) {
@@ -64,18 +64,18 @@ impl Loader {
         let (mut refused, mut fold_at) = (Vec::new(), next_fold(&directory));
         let fold = |directory: &mut Directory| directory.fold(0, u32::MAX, Instant(0));
         let loaded = entries.finish(|row| {
+            let previous = meta.id.digest;
             let (Some(place), Some(namespace)) = (row.read(&mut meta), namespaces.get(&meta.handle.namespace)) else {
                 return;
             };
-            meta.tenant = namespace.tenant;
-            let inserted =
-                directory.insert(&meta, &namespace.layout, Placed::Lower(place), &RequestInfo::default(), Instant(0));
-            if !matches!(inserted, Ok(Inserted::Stored)) {
-                refused.push(PartCopy { handle: meta.handle, id: meta.id, place });
-            }
-            if directory.entries() >= fold_at {
+            // A block must have all its parts before it is folded.
+            if directory.entries() >= fold_at && meta.id.digest != previous {
                 fold(&mut directory);
                 fold_at = next_fold(&directory);
+            }
+            meta.tenant = namespace.tenant;
+            if !matches!(directory.load(&meta, &namespace.layout, place), Ok(Inserted::Stored)) {
+                refused.push(PartCopy { handle: meta.handle, id: meta.id, place });
             }
         });
         loaded.map_err(|e| Error::new(ErrorKind::Io, "the sorted NVMe index cannot be read back").with("cause", e))?;

@@ -1,4 +1,5 @@
-//! Sorts the entries of the NVMe index into the order in which their parts were written, with bounded memory.
+//! Sorts the entries of the NVMe index into the order in which their parts were written, with bounded memory. The parts of a block stay
+//! together, at the position of the first one that was added.
 //!
 //! Entries are sorted in chunks. If there is more than one chunk, they go to a temporary file without a name, and are merged from
 //! there. If the disk has no space for that, they stay in memory: a full disk must not prevent a start.
@@ -16,7 +17,7 @@ use kvkeep_core::{
     Digest, Durability, GroupId, Handle, Lifetime, NamespaceId, NvmePlace, PartId, PartMeta, RankId, RetainedBy,
     Version, WeightsVersion,
 };
-use kvkeep_tiers::nvme::IndexEntry;
+use kvkeep_tiers::nvme::{IndexEntry, Sequence};
 
 const ROW_BYTES: usize = 95;
 /// Rows of a chunk: 25 MB.
@@ -29,11 +30,11 @@ const READ_ROWS: usize = 256;
 pub(super) struct IndexRow([u8; ROW_BYTES]);
 
 impl IndexRow {
-    fn of(entry: &IndexEntry) -> Self {
+    fn of(entry: &IndexEntry, sequence: Sequence) -> Self {
         let (mut row, meta) = ([0; ROW_BYTES], &entry.meta);
         let mut out = &mut row[..];
         let Lifetime { ends_ms, durable_ends_ms } = meta.lifetime;
-        [entry.sequence.0, entry.place.raw(), meta.version.0, ends_ms, durable_ends_ms]
+        [sequence.0, entry.place.raw(), meta.version.0, ends_ms, durable_ends_ms]
             .into_iter()
             .for_each(|n| out.put_u64_le(n));
         [meta.handle.namespace.0, meta.handle.weights_version.0, meta.index, meta.len]
@@ -87,12 +88,22 @@ pub(super) struct IndexSort {
     chunks: Vec<SortedChunk>,
     file: Option<File>,
     file_bytes: u64,
+    /// The block of the last entry, and the sequence by which its parts are sorted.
+    block: Option<(Digest, Sequence)>,
 }
 
 impl IndexSort {
     /// The temporary file is created in `folder`.
     pub(super) fn new(folder: PathBuf) -> Self {
-        Self { folder, chunk_rows: CHUNK_ROWS, unsorted: Vec::new(), chunks: Vec::new(), file: None, file_bytes: 0 }
+        Self {
+            folder,
+            chunk_rows: CHUNK_ROWS,
+            unsorted: Vec::new(),
+            chunks: Vec::new(),
+            file: None,
+            file_bytes: 0,
+            block: None,
+        }
     }
 
     pub(super) fn add(&mut self, entry: &IndexEntry) {
@@ -107,7 +118,10 @@ impl IndexSort {
             };
             self.chunks.push(chunk);
         }
-        self.unsorted.push(IndexRow::of(entry));
+        let digest = entry.meta.id.digest;
+        let block = self.block.filter(|block| block.0 == digest).unwrap_or((digest, entry.sequence));
+        self.block = Some(block);
+        self.unsorted.push(IndexRow::of(entry, block.1));
     }
 
     fn sort(&mut self) -> Vec<u8> {
@@ -171,7 +185,7 @@ impl SortedChunk {
 #[cfg(test)]
 mod tests {
     use kvkeep_core::{ChunkSums, Key, TenantId};
-    use kvkeep_tiers::nvme::{Extent, Form, SegmentNo, Sequence};
+    use kvkeep_tiers::nvme::{Extent, Form, SegmentNo};
 
     use super::*;
 
@@ -214,5 +228,20 @@ mod tests {
             .unwrap();
             assert_eq!(n, count);
         }
+    }
+
+    #[test]
+    fn the_parts_of_a_block_come_back_together_although_others_were_written_between_them() {
+        let mut sort = IndexSort { chunk_rows: 7, ..IndexSort::new(PathBuf::new()) };
+        for block in (0..50).map(|n| n * 13 % 50) {
+            for rank in 0..3 {
+                let mut part = IndexEntry { sequence: Sequence((100 * rank + block).into()), ..entry(block) };
+                part.meta.id.rank = RankId(rank as u16);
+                sort.add(&part);
+            }
+        }
+        let (mut meta, mut parts) = (entry(0).meta, Vec::new());
+        sort.finish(|row| parts.extend(row.read(&mut meta).map(|_| (meta.index, meta.id.rank.0)))).unwrap();
+        assert_eq!(parts, (0..50).flat_map(|block| (0..3).map(move |rank| (block, rank))).collect::<Vec<_>>());
     }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvkeep_client::{Call, Client, GetItem, LookupQuery, Namespace, Put, PutBlock, Retention};
 use kvkeep_codec::synthetic::{ROW_VALUES, kv_cache};
-use kvkeep_core::{Durability, ErrorKind, KvLayout, Tier};
+use kvkeep_core::{Durability, ErrorKind, KvLayout, RankId, Tier};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 
 use super::restart::forget_memory;
@@ -123,4 +123,21 @@ async fn folded_blocks_are_listed_read_checked_and_removed_like_others_and_do_no
     ns.remove(&prefixes[1][700..701], &call).await.unwrap();
     assert_eq!(ns.lookup(&LookupQuery::of(prefixes[1].clone()), &call).await.unwrap().prefix_blocks, 700);
     assert_eq!(super::found(&ns, &prefixes[2], 1000).await, 1000);
+}
+
+#[tokio::test]
+async fn a_start_folds_blocks_whose_ranks_were_written_at_different_times() {
+    let mut node = Node::start(Options { limits: "max_blocks = 700\n".into(), ..Options::default() });
+    let (layout, call) = (layouts::ranked(2, 1000), Call::default());
+    let keys = payload::prefix(1, 600);
+    let ns = super::namespace(&node.client().await, &layout).await;
+    for rank in [1, 0] {
+        let mut put = kvkeep_tests::blocks::put_of(&keys, 1000, Durability::Durable);
+        put.blocks.iter_mut().for_each(|block| block.parts[0].rank = RankId(rank));
+        assert!(ns.put(&put, &call).await.unwrap().iter().all(|outcome| outcome.is_kept()));
+    }
+    let client = reboot(&mut node).await;
+    assert!(gauge(&client, "kvkeep_cold_blocks").await > 550);
+    let ns = super::namespace(&client, &layout).await;
+    assert_eq!(ns.lookup(&LookupQuery::of(keys), &call).await.unwrap().prefix_blocks, 600);
 }

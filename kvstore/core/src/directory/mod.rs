@@ -256,7 +256,8 @@ impl Directory {
         info: &RequestInfo,
         now: Instant,
     ) -> Result<Inserted> {
-        self.insert_part(meta, kv_layout, at, info, now, true)
+        let id = self.open_or_make(meta, kv_layout, now, Slab::open)?;
+        Ok(self.insert_part(id, meta, at, info, now, true))
     }
 
     /// Makes a part readable that another node would have evicted. Its block was last used there at `last_access`, and counts as not
@@ -271,27 +272,47 @@ impl Directory {
         at: Placed,
         last_access: Instant,
     ) -> Result<Inserted> {
-        self.insert_part(meta, kv_layout, at, &RequestInfo::NONE, last_access, false)
+        let id = self.open_or_make(meta, kv_layout, last_access, Slab::open)?;
+        Ok(self.insert_part(id, meta, at, &RequestInfo::NONE, last_access, false))
+    }
+
+    /// Makes a part readable that a starting node has found on the lower level. Its block must not be folded: the runs are not
+    /// searched for it, because that takes longer than all the rest.
+    ///
+    /// # Errors
+    /// As [`Self::insert`].
+    pub fn load(&mut self, meta: &PartMeta, kv_layout: &KvLayout, place: NvmePlace) -> Result<Inserted> {
+        debug_assert!(self.slab.cold().find(&meta.id.digest).is_none(), "a loaded block was folded before");
+        let id = self.open_or_make(meta, kv_layout, Instant(0), |slab, digest| slab.find(digest))?;
+        Ok(self.insert_part(id, meta, Placed::Lower(place), &RequestInfo::NONE, Instant(0), true))
+    }
+
+    /// Checks a part, and returns the entry of its block. If `find` returns none, the entry is new.
+    fn open_or_make(
+        &mut self,
+        meta: &PartMeta,
+        kv_layout: &KvLayout,
+        now: Instant,
+        find: impl FnOnce(&mut Slab, &Digest) -> Option<EntryId>,
+    ) -> Result<EntryId> {
+        kv_layout.check_part(meta.index, meta.id.group, meta.id.rank, u64::from(meta.len))?;
+        if let Some(id) = find(&mut self.slab, &meta.id.digest) {
+            return Ok(id);
+        }
+        self.check_room()?;
+        let layout = self.layouts.intern(meta.handle, meta.tenant, kv_layout);
+        Ok(self.make_entry(meta.id.digest, layout, meta.index, now))
     }
 
     fn insert_part(
         &mut self,
+        id: EntryId,
         meta: &PartMeta,
-        kv_layout: &KvLayout,
         at: Placed,
         info: &RequestInfo,
         now: Instant,
         is_used: bool,
-    ) -> Result<Inserted> {
-        kv_layout.check_part(meta.index, meta.id.group, meta.id.rank, u64::from(meta.len))?;
-        let id = match self.slab.open(&meta.id.digest) {
-            Some(id) => id,
-            None => {
-                self.check_room()?;
-                let layout = self.layouts.intern(meta.handle, meta.tenant, kv_layout);
-                self.make_entry(meta.id.digest, layout, meta.index, now)
-            }
-        };
+    ) -> Inserted {
         let (group, rank) = (meta.id.group, meta.id.rank);
         let others = (!self.slab[id].parts.is_empty()).then(|| self.lifetime(&self.slab[id]));
         if let Some(known) = self.slab[id].parts.find(group, rank).copied() {
@@ -299,12 +320,12 @@ impl Directory {
                 let added = self.set_copy(&meta.id, meta.version, at);
                 self.raise_durability(&meta.id, meta.version, meta.promise());
                 let exists = Inserted::Exists { version: known.version, durability: known.durability };
-                return Ok(if added { Inserted::Stored } else { exists });
+                return if added { Inserted::Stored } else { exists };
             }
             // The result promises the part that stays to the caller, so its promise is renewed.
             let durability = known.durability.min(meta.durability);
             self.renew(&meta.id, known.version, Promise::new(durability, meta.retained_by, meta.lifetime));
-            return Ok(Inserted::Exists { version: known.version, durability: known.durability });
+            return Inserted::Exists { version: known.version, durability: known.durability };
         }
         let first = self.slab[id].parts.is_empty();
         if first {
@@ -331,7 +352,7 @@ impl Directory {
             self.tell_access(id, info, None, now);
         }
         self.note_end(id);
-        Ok(Inserted::Stored)
+        Inserted::Stored
     }
 
     /// The parts of a block, in (group, rank) order.

@@ -11,6 +11,8 @@ WITH  := ops/deps/with-rocksdb
 # In CI, an outdated Cargo.lock is an error. Elsewhere, cargo updates it.
 LOCK  := $(if $(CI),--locked,)
 BIN   := target/release
+# Builds the programs together with the tests. Their dependencies then have the same features, so each crate is compiled once.
+DEBUG := $(WITH) cargo build --workspace --lib --bins --tests $(LOCK)
 # Test modules (tests/tests/node/) that `make unit` also runs over TCP. The first run uses the Unix socket.
 API   := put_get regions namespaces leases tenants capacity events restart
 # Most tests wait for servers and disks, so more of them can run than there are processors.
@@ -95,7 +97,7 @@ reference: ## Write docs/configuration.md, docs/kvkeep.toml and docs/metrics.md 
 unit: ## Run all Rust tests
 	@printf 'kvkeep: tests\n' >&2
 	@mkdir -p $(dir $(LOG))
-	@$(WITH) cargo build --workspace --bins $(LOCK)
+	@$(DEBUG)
 	@status=0; $(WITH) cargo test --workspace --no-fail-fast $(LOCK) 2>&1 | tee $(LOG) || status=$$?; \
 	  printf 'kvkeep: tests of the API over TCP\n' >&2; \
 	  KVKEEP_TEST_TRANSPORT=port $(WITH) cargo test --workspace --test node --no-fail-fast $(LOCK) -- $(API) 2>&1 | tee -a $(LOG) || status=$$?; \
@@ -105,7 +107,7 @@ unit: ## Run all Rust tests
 
 .PHONY: python
 python: ## Test the Python package, and gRPC from Python, with a real server
-	@$(WITH) cargo build --workspace $(LOCK)
+	@$(DEBUG)
 	@python/tests/run.sh
 	@tests/python/run.sh
 

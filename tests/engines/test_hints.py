@@ -2,7 +2,7 @@
 
 import pytest
 from connector_pair import ConnectorPair, request_of
-from harness import Server
+from harness import Server, wait_until
 
 BLOCKS, TOKENS = 12, 16
 
@@ -24,6 +24,7 @@ def test_the_blocks_of_a_session_that_has_ended_are_evicted_first(folder, how):
         for number in (3, 4, 5):
             assert pair.serve(conversation(number)) == 0
         # The server has memory for less than 64 blocks. Without a hint, the oldest conversation is evicted.
+        wait_until(lambda: server.total("kvkeep_evicted_parts_total") > 0, 10, "the server evicts in the background")
         evicted, kept = (1, 2) if how == "no hint" else (2, 1)
         assert pair.serve(conversation(kept)) == BLOCKS * TOKENS
         assert pair.serve(conversation(evicted)) < BLOCKS * TOKENS

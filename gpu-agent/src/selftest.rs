@@ -153,9 +153,9 @@ struct Lane {
     context: Arc<PrimaryContext>,
     stream: CudaStream,
     memory: GpuMemory,
-    host: Region,
-    /// It is dropped before `host`.
+    /// It is dropped after `memory`, which waits for all copies, and before `host`.
     _registration: Box<dyn std::any::Any + Send + Sync>,
+    host: Region,
     random: StdRng,
 }
 

@@ -19,6 +19,7 @@ fn agent(driver: &Path, args: &[&str], environment: &[(&str, &str)]) -> (Output,
         .output()
         .expect("cargo has built it");
     let text = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned();
+    assert!(output.status.code().is_some(), "kvkeep-agent ended with {}: {text}", output.status);
     (output, text)
 }
 

@@ -4,7 +4,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::ffi::c_uint;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Weak};
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
@@ -70,6 +70,8 @@ struct Records {
 #[derive(Default)]
 struct Handles {
     streams: HashMap<usize, Arc<Stream>>,
+    /// Destroyed streams. Each exists until its thread has run the last operation.
+    destroyed: Vec<Weak<Stream>>,
     events: HashMap<usize, Arc<Event>>,
     last: usize,
 }
@@ -90,9 +92,12 @@ pub(crate) fn leaked() -> String {
     format!("\"streams\": {streams}, \"events\": {}", handles.events.len())
 }
 
-/// Waits for everything that was submitted so far.
+/// Waits for everything that was submitted so far, also to streams that were destroyed since.
 pub(crate) fn wait_for_all() {
-    let streams: Vec<_> = HANDLES.lock().streams.values().cloned().collect();
+    let handles = HANDLES.lock();
+    let destroyed = handles.destroyed.iter().filter_map(Weak::upgrade);
+    let streams: Vec<_> = handles.streams.values().cloned().chain(destroyed).collect();
+    drop(handles);
     streams.iter().for_each(|stream| stream.wait());
 }
 
@@ -263,7 +268,11 @@ api! {
     }
     cuStreamDestroy_v2(stream: usize) {
         // The operations in its queue still run.
-        HANDLES.lock().streams.remove(&stream).ok_or(INVALID_HANDLE)?.push(Operation::End);
+        let mut handles = HANDLES.lock();
+        let stream = handles.streams.remove(&stream).ok_or(INVALID_HANDLE)?;
+        stream.push(Operation::End);
+        handles.destroyed.retain(|earlier| earlier.strong_count() > 0);
+        handles.destroyed.push(Arc::downgrade(&stream));
         Ok(())
     }
     cuStreamSynchronize(stream: usize) {

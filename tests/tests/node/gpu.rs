@@ -53,6 +53,21 @@ async fn copies_have_their_place_in_the_work_of_the_engine() {
     }
 }
 
+/// The driver of the tests once unmapped the memory under such a stream, and `kvkeep-agent selftest` crashed.
+#[test]
+fn memory_is_freed_only_after_the_work_of_a_destroyed_stream() {
+    let entered = GPU.context.enter().unwrap();
+    let (memory, stream) = (GpuMemory::new(&entered, BYTES).unwrap(), CudaStream::new(&entered).unwrap());
+    (0..100).for_each(|value| stream.fill(&entered, &memory, value, BYTES).unwrap());
+    drop(stream);
+    drop(memory);
+    // An access to freed memory would make all later calls fail.
+    let later = CudaStream::new(&entered).unwrap();
+    let other = GpuMemory::new(&entered, BYTES).unwrap();
+    (0..100).for_each(|value| later.fill(&entered, &other, value, BYTES).unwrap());
+    later.synchronize(&entered).unwrap();
+}
+
 /// An engine drops gets at any moment, and uses their memory again. No byte of a get may arrive later, and all host memory must be free
 /// again at the end.
 #[tokio::test]

@@ -19,6 +19,8 @@ API   := put_get regions namespaces leases tenants capacity events restart
 export RUST_TEST_THREADS ?= $(shell expr 2 \* $$(nproc))
 # File with the output of all tests.
 LOG   := target/test.log
+# Number of lines of each failure that are repeated at the end of the output.
+FAILURE_LINES := 20
 
 # Trace for `make run`. `kvkeep-bench replay --help` lists the formats. Not set: a generated workload of conversations.
 TRACE ?=
@@ -101,6 +103,9 @@ unit: ## Run all Rust tests
 	@status=0; $(WITH) cargo test --workspace --no-fail-fast $(LOCK) 2>&1 | tee $(LOG) || status=$$?; \
 	  printf 'kvkeep: tests of the API over TCP\n' >&2; \
 	  KVKEEP_TEST_TRANSPORT=port $(WITH) cargo test --workspace --test node --no-fail-fast $(LOCK) -- $(API) 2>&1 | tee -a $(LOG) || status=$$?; \
+	  awk '/^---- .* stdout ----$$/ { name = $$2 } /^failures:$$/ { name = "" } \
+	       name && / panicked at / { printf "\nkvkeep: %s failed:\n", name; left = $(FAILURE_LINES); name = "" } \
+	       /^(stack backtrace:|note: run with)/ { left = 0 } left-- > 0' $(LOG); \
 	  awk '/^test result:/ { passed += $$4; failed += $$6; ignored += $$8 } \
 	       END { printf "\nkvkeep: all Rust tests: %d passed, %d failed, %d ignored\n", passed, failed, ignored }' $(LOG); \
 	  exit $$status

@@ -16,12 +16,8 @@ use crate::recorder::RecordedPrompt;
 /// Time between two writes of the trace.
 const WRITE_EVERY: Duration = Duration::from_secs(1);
 
-/// Returns the id of a digest in a trace. The digest is a hash with the secret of the cluster. Its first half selects a bucket of the
-/// directory, and stays secret. The id has 53 bits, so that all programs for JSON read it exactly.
-fn id(digest: &Digest) -> u64 {
-    let (_, second_half) = digest.as_bytes().split_last_chunk().expect("a digest has 16 bytes");
-    u64::from_le_bytes(*second_half) >> 11
-}
+/// Bits of an id in a trace. All programs for JSON read such a number exactly.
+const ID_BITS: u32 = f64::MANTISSA_DIGITS;
 
 impl Node {
     /// Records the blocks of a lookup or a touch, if the node records a trace. The node of the client records the calls of other nodes.
@@ -29,6 +25,10 @@ impl Node {
         let Some(recorder) = self.recorder.as_ref().filter(|_| !call.is_node && !blocks.is_empty()) else { return };
         let Ok((namespace, _)) = self.blocks.namespace_of(call.caller, handle) else { return };
         let (info, layout) = (&call.context.info, &namespace.layout);
+        // A digest selects a bucket of the directory, so it stays secret. The trace has a second hash of it.
+        let secret = self.catalogue.digest_key();
+        let hasher = secret.hasher(secret.domain([&b"trace"[..]]), handle);
+        let id = |digest: &Digest| hasher.digest(digest.as_bytes()).as_table_hash() >> (u64::BITS - ID_BITS);
         let hashed =
             |what: &[u8], name: &[u8]| id(&self.blocks.digests(call.caller, handle, [&[what, name].concat()[..]])[0]);
         let tokens = blocks.len() as u64 * u64::from(layout.tokens_per_block);

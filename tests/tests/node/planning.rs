@@ -1,5 +1,7 @@
 //! A node records a trace, the planner reads it, and the node compares its traffic with the plan.
 
+use std::collections::HashSet;
+use std::fs::File;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -78,6 +80,28 @@ async fn a_recorded_trace_survives_a_kill_and_its_plan_is_compared_with_the_traf
         }
         assert!(since.elapsed() < Duration::from_secs(60), "{from_dram:?}");
     }
+}
+
+/// The ids were once taken from the bytes that a short digest lacks, so there were only 32 of them.
+#[tokio::test(flavor = "multi_thread")]
+async fn different_blocks_and_requests_have_different_ids_in_a_trace() {
+    let mut node = Node::new(Options::default());
+    let ns = start(&mut node, "--record-dir", "trace").await;
+    for number in 0..100 {
+        let call = Call::of(RequestId::new(&[number]).unwrap());
+        ns.lookup(&LookupQuery::of(payload::prefix(number.into(), 10)), &call).await.unwrap();
+    }
+    wait_until_recorded(&ns, 100).await;
+    node.terminate().await;
+
+    let file = std::fs::read_dir(node.beside("trace")).unwrap().next().unwrap().unwrap();
+    let text = zstd::decode_all(File::open(file.path()).unwrap()).unwrap();
+    let lines: Vec<Value> = serde_json::Deserializer::from_slice(&text).into_iter().map(Result::unwrap).collect();
+    let blocks = lines.iter().flat_map(|line| line["hash_ids"].as_array().unwrap());
+    let ids: HashSet<_> =
+        blocks.chain(lines.iter().map(|line| &line["request"])).map(|id| id.as_u64().unwrap()).collect();
+    assert_eq!(ids.len(), 100 * 10 + 100);
+    assert_eq!(ids.iter().max().map(|id| id.ilog2() + 1), Some(53));
 }
 
 #[test]

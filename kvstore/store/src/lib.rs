@@ -113,6 +113,7 @@ pub struct BlockStore {
     /// Wakes the task that drains large leases after their release.
     lease_released: Notify,
     scrubber: scrub::Scrubber,
+    requested_scrubs: scrub::RequestedScrubs,
     prefetch_queue: Arc<Semaphore>,
     prefetch_turns: Semaphore,
     first_hit_ms: AtomicU64,

@@ -134,6 +134,7 @@ impl BlockStore {
             below_watermark: AtomicBool::new(false),
             lease_released: Notify::new(),
             scrubber: Default::default(),
+            requested_scrubs: Default::default(),
             prefetch_queue: Arc::new(Semaphore::new(limits.max_prefetch_queue as usize)),
             prefetch_turns: Semaphore::new(MAX_PREFETCH_READS),
             first_hit_ms: AtomicU64::new(0),

@@ -1,12 +1,14 @@
 //! Scrubs: stored copies are compared with their checksums, slowly in the background, or once if an operator asks for it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvkeep_core::{Error, ErrorKind, MissReason, Result, SlotRef, Tier};
 use kvkeep_tiers::dram::Slots;
 use kvkeep_tiers::nvme::{ScrubFault, ScrubReport};
-use tokio::sync::oneshot;
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
 
 use super::BlockStore;
 
@@ -16,8 +18,10 @@ const SCRUB_BLOCKS: usize = 16;
 const SCRUB_NICE: i32 = 19;
 /// Copies on NVMe that a requested scrub checks at a time.
 const SCRUB_BLOCKS_ON_DEMAND: usize = 64;
+/// The result of a requested scrub is kept this long, if no call has returned it yet.
+const RESULT_KEPT: Duration = Duration::from_secs(600);
 
-/// The result of one scrub of a tier.
+/// The result of one scrub of a tier, so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Scrubbed {
     /// Parts that were compared with their checksums.
@@ -26,7 +30,12 @@ pub struct Scrubbed {
     pub checked_bytes: u64,
     /// Parts with wrong bytes. They are quarantined.
     pub bad_parts: u64,
+    /// When the scrub ended. `None`: it still runs.
+    pub ended: Option<Instant>,
 }
+
+/// The progress of the scrub that was requested for each tier, until a call has returned its result.
+pub(super) type RequestedScrubs = Mutex<BTreeMap<Tier, watch::Receiver<Result<Scrubbed>>>>;
 
 /// Slots to check, their store, and the sender that returns their number of bytes.
 type ScrubJob = (Arc<BlockStore>, Vec<SlotRef>, oneshot::Sender<u64>);
@@ -58,38 +67,75 @@ fn next_slots(slots: &mut Slots) -> Option<Vec<SlotRef>> {
 }
 
 impl BlockStore {
-    /// Scrubs a tier once from start to end. It continues even if the caller does not wait.
+    /// Starts to scrub a tier once from start to end, unless an earlier call has done this. Returns the result, or the progress
+    /// after `wait`. The scrub continues even if the caller does not wait.
     ///
     /// # Errors
-    /// `InvalidArgument` for a tier that this node does not have; `Io` if the index cannot be read.
-    pub async fn scrub(self: &Arc<Self>, tier: Tier) -> Result<Scrubbed> {
-        let mut scrubbed = Scrubbed::default();
-        match (tier, &self.nvme) {
-            (Tier::Dram, _) => {
-                let before = self.counters.corrupt_copies.get();
-                let mut slots = self.arena.slots();
-                while let Some(slice) = next_slots(&mut slots) {
-                    scrubbed.checked_parts += slice.len() as u64;
-                    scrubbed.checked_bytes += self.scrub_aside(slice).await;
-                }
-                scrubbed.bad_parts = self.counters.corrupt_copies.get() - before;
-            }
-            (Tier::Nvme, Some(nvme)) => {
-                let mut cursor = None;
-                loop {
-                    let report = nvme.scrub(cursor, SCRUB_BLOCKS_ON_DEMAND).await?;
-                    scrubbed.bad_parts += self.take_scrub(&report);
-                    scrubbed.checked_parts += report.checked;
-                    scrubbed.checked_bytes += report.bytes;
-                    cursor = report.next;
-                    if cursor.is_none() {
-                        break;
-                    }
-                }
-            }
-            _ => return Err(Error::new(ErrorKind::InvalidArgument, "this node has no such tier").with("tier", tier)),
+    /// `InvalidArgument` for a tier that this node does not have; `Io` if the index cannot be read; `Unavailable` if the node
+    /// stops.
+    pub async fn scrub(self: &Arc<Self>, tier: Tier, wait: Duration) -> Result<Scrubbed> {
+        if tier != Tier::Dram && (tier != Tier::Nvme || self.nvme.is_none()) {
+            return Err(Error::new(ErrorKind::InvalidArgument, "this node has no such tier").with("tier", tier));
         }
-        Ok(scrubbed)
+        let mut progress = self.requested_scrub(tier);
+        let has_ended = |progress: &Result<Scrubbed>| !progress.as_ref().is_ok_and(|so_far| so_far.ended.is_none());
+        // The task has ended if the wait fails.
+        let is_gone = matches!(tokio::time::timeout(wait, progress.wait_for(has_ended)).await, Ok(Err(_)));
+        let result = match is_gone {
+            true => Err(Error::new(ErrorKind::Unavailable, "the scrub was interrupted: repeat it").with("tier", tier)),
+            false => progress.borrow().clone(),
+        };
+        if has_ended(&result) {
+            self.requested_scrubs.lock().retain(|_, other| !other.same_channel(&progress));
+        }
+        result
+    }
+
+    /// Returns the progress of the requested scrub of a tier. If there is none, this starts it.
+    fn requested_scrub(self: &Arc<Self>, tier: Tier) -> watch::Receiver<Result<Scrubbed>> {
+        let is_old = |scrubbed: &Scrubbed| scrubbed.ended.is_some_and(|at| at.elapsed() > RESULT_KEPT);
+        let mut scrubs = self.requested_scrubs.lock();
+        scrubs.retain(|_, progress| !progress.borrow().as_ref().is_ok_and(is_old));
+        let start = || {
+            let (store, (sender, progress)) = (Arc::clone(self), watch::channel(Ok(Scrubbed::default())));
+            self.tasks.spawn(async move {
+                let scrubbing = store.scrub_once(tier, |so_far| drop(sender.send(Ok(so_far))));
+                if let Some(result) = store.stopping.run_until_cancelled(scrubbing).await {
+                    // Sending cannot fail while the result is kept.
+                    let _ = sender.send(result);
+                }
+            });
+            progress
+        };
+        scrubs.entry(tier).or_insert_with(start).clone()
+    }
+
+    async fn scrub_once(self: &Arc<Self>, tier: Tier, on_progress: impl Fn(Scrubbed)) -> Result<Scrubbed> {
+        let mut scrubbed = Scrubbed::default();
+        if let (Tier::Nvme, Some(nvme)) = (tier, &self.nvme) {
+            let mut cursor = None;
+            loop {
+                let report = nvme.scrub(cursor, SCRUB_BLOCKS_ON_DEMAND).await?;
+                scrubbed.bad_parts += self.take_scrub(&report);
+                scrubbed.checked_parts += report.checked;
+                scrubbed.checked_bytes += report.bytes;
+                on_progress(scrubbed);
+                cursor = report.next;
+                if cursor.is_none() {
+                    break;
+                }
+            }
+        } else {
+            let before = self.counters.corrupt_copies.get();
+            let mut slots = self.arena.slots();
+            while let Some(slice) = next_slots(&mut slots) {
+                scrubbed.checked_parts += slice.len() as u64;
+                scrubbed.checked_bytes += self.scrub_aside(slice).await;
+                scrubbed.bad_parts = self.counters.corrupt_copies.get() - before;
+                on_progress(scrubbed);
+            }
+        }
+        Ok(Scrubbed { ended: Some(Instant::now()), ..scrubbed })
     }
 
     async fn pause_for(&self, bytes: u64, bytes_per_s: u64) -> bool {

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvkeep_client::{Call, GetItem, LookupQuery, Put, Transport, TransportPreference};
@@ -450,4 +450,28 @@ async fn a_full_disk_refuses_and_loses_nothing() {
     assert_eq!(super::found(&ns, &cached, 1 << 20).await, 4);
     leaks::nothing_is_held(&client).await;
     node.kill(); // the mount ends with the server
+}
+
+/// Each call once began a new scrub, so `kvkeepctl scrub` never got the result of one that took longer than a call.
+#[tokio::test]
+async fn short_calls_follow_one_scrub_to_its_end() {
+    let off = || "scrub_bytes_per_s = 0".to_owned();
+    let node = Node::start(Options { arena: off(), nvme: off(), ..Options::default() });
+    let (client, call) = (node.client().await, Call::default());
+    let ns = super::namespace(&client, &layouts::plain(4096)).await;
+    super::store(&ns, &payload::prefix(1, 2000), 4096, Durability::Durable).await;
+    for (passes, tier) in (1..).zip([Tier::Dram, Tier::Nvme, Tier::Nvme]) {
+        let (since, mut checked) = (Instant::now(), 0);
+        loop {
+            let reply = client.admin().scrub(tier, Duration::ZERO, &call).await.unwrap();
+            assert!(reply.checked_parts >= checked && since.elapsed() < Duration::from_secs(120), "{reply:?}");
+            checked = reply.checked_parts;
+            if reply.done {
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        assert_eq!(checked, 2000);
+        assert_eq!(client.stats(&call).await.unwrap().counters["kvkeep_scrubbed_copies_total"], passes * 2000);
+    }
 }

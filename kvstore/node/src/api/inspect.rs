@@ -376,19 +376,16 @@ impl Api {
         checking.await.map_err(|_| cut_short())?
     }
 
-    /// Starts to verify the checksums of all parts of a tier, and waits some time for the end.
+    /// Starts to verify the checksums of all parts of a tier, unless this runs already, and waits some time for the end.
     pub async fn scrub(&self, _: &ApiCall, request: v1::ScrubRequest) -> Result<v1::ScrubReply> {
         let tier = convert::tier_from_proto(request.tier)?;
-        let node = Arc::clone(&self.node);
-        let scrubbing = tokio::spawn(async move { node.blocks.scrub(tier).await });
         let wait = Duration::from_millis(u64::from(request.wait_ms)).min(MAX_SCRUB_WAIT);
-        let Ok(scrubbed) = tokio::time::timeout(wait, scrubbing).await else { return Ok(v1::ScrubReply::default()) };
-        let result = scrubbed.map_err(|_| cut_short())??;
+        let result = self.node.blocks.scrub(tier, wait).await?;
         Ok(v1::ScrubReply {
             checked_parts: result.checked_parts,
             checked_bytes: result.checked_bytes,
             bad_parts: result.bad_parts,
-            done: true,
+            done: result.ended.is_some(),
         })
     }
 }

@@ -46,7 +46,7 @@ pub struct LimitsSection {
     /// and reservations end.
     pub instance_grace_ms: u32,
     /// Maximum number of blocks that have a whole entry in the directory, at about 120 bytes each. Puts of more blocks fail with
-    /// `full`. Folded blocks do not count.
+    /// `full`. Folded blocks do not count. A start keeps all stored blocks, and warns if there are more.
     pub max_blocks: u32,
     /// Maximum number of folded blocks: cold blocks on NVMe that take about 22 bytes of memory each. Further ones keep their whole
     /// entries. 0: one for each 4KiB of `nvme.bytes`, at most 1073741824.

@@ -47,22 +47,26 @@ impl Loader {
         self.entries.add(entry);
     }
 
-    /// The directory, and the parts that it refused, because it is full or they do not fit their layout. The caller frees
-    /// them.
+    /// The directory, and the parts that it refused, because they do not fit their layout. The caller frees them. The directory
+    /// can have more entries than its limit.
     ///
     /// # Errors
-    /// `Io` if the temporary file cannot be read.
+    /// `Io` if the temporary file cannot be read. `Full` if no directory can have so many blocks.
     pub fn finish(self) -> Result<(Directory, Vec<PartCopy>)> {
         let Self { mut directory, entries, namespaces, meta } = self;
         let Some(mut meta) = meta else { return Ok((directory, Vec::new())) };
         let next_fold = |directory: &Directory| {
             let entries = directory.entries();
-            // Blocks that do not fit are lost, so the directory is also folded before it is full.
+            // Near its limit, the directory is folded more often, so that it needs little more memory than the limit permits.
             let space = directory.max_entries().saturating_sub(entries);
             entries + MIN_UNFOLDED.max(entries / 2).min((space / 2).max(entries / 16 + 1))
         };
         let (mut refused, mut fold_at) = (Vec::new(), next_fold(&directory));
-        let fold = |directory: &mut Directory| directory.fold(0, u32::MAX, Instant(0));
+        let mut full = None;
+        let fold = |directory: &mut Directory| {
+            while !directory.find_spare_parts() {}
+            directory.fold(0, u32::MAX, Instant(0))
+        };
         let loaded = entries.finish(|row| {
             let previous = meta.id.digest;
             let (Some(place), Some(namespace)) = (row.read(&mut meta), namespaces.get(&meta.handle.namespace)) else {
@@ -74,12 +78,16 @@ impl Loader {
                 fold_at = next_fold(&directory);
             }
             meta.tenant = namespace.tenant;
-            if !matches!(directory.load(&meta, &namespace.layout, place), Ok(Inserted::Stored)) {
-                refused.push(PartCopy { handle: meta.handle, id: meta.id, place });
+            match directory.load(&meta, &namespace.layout, place) {
+                Ok(Inserted::Stored) => {}
+                Err(error) if error.kind() == ErrorKind::Full => full = Some(error),
+                Ok(Inserted::Exists { .. }) | Err(_) => {
+                    refused.push(PartCopy { handle: meta.handle, id: meta.id, place })
+                }
             }
         });
         loaded.map_err(|e| Error::new(ErrorKind::Io, "the sorted NVMe index cannot be read back").with("cause", e))?;
         fold(&mut directory);
-        Ok((directory, refused))
+        full.map_or(Ok((directory, refused)), Err)
     }
 }

@@ -264,6 +264,17 @@ fn open_nvme(
     for copy in &opened.retracted {
         directory.drop_place(&copy.id, copy.place, MissReason::Quarantined);
     }
+    if !refused.is_empty() {
+        report.warnings.push(format!("nvme: {} parts are lost, because they do not fit their layout", refused.len()));
+    }
+    if directory.entries() > directory.max_entries() {
+        report.warnings.push(format!(
+            "nvme: the start has loaded {} blocks that are not folded, and limits.max_blocks is {}. All are kept, but puts of new \
+             blocks fail while there are so many: raise the limit, or remove blocks",
+            directory.entries(),
+            directory.max_entries()
+        ));
+    }
     report.index_entries = opened.entries;
     report.index_open_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
     if opened.entries > 0 && catalogue.keys.as_ref().is_some_and(|keys| keys.folder.list().is_empty()) {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvkeep_client::{Call, Client, GetItem, LookupQuery, Namespace, Put, PutBlock, Retention};
 use kvkeep_codec::synthetic::{ROW_VALUES, kv_cache};
-use kvkeep_core::{Durability, ErrorKind, KvLayout, RankId, Tier};
+use kvkeep_core::{Durability, ErrorKind, Group, GroupId, KvLayout, RankId, Rule, Tier};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 
 use super::restart::forget_memory;
@@ -140,4 +140,47 @@ async fn a_start_folds_blocks_whose_ranks_were_written_at_different_times() {
     assert!(gauge(&client, "kvkeep_cold_blocks").await > 550);
     let ns = super::namespace(&client, &layout).await;
     assert_eq!(ns.lookup(&LookupQuery::of(keys), &call).await.unwrap().prefix_blocks, 600);
+}
+
+/// A start once removed the blocks beyond the limit from the disk. Holes and lookups can exceed it without a new configuration.
+#[tokio::test]
+async fn a_start_keeps_durable_blocks_beyond_max_blocks_and_warns() {
+    let mut node = Node::start(Options::default());
+    let (layout, call) = (layouts::plain(1000), Call::default());
+    let keys = payload::prefix(1, 900);
+    let ns = super::namespace(&node.client().await, &layout).await;
+    super::store(&ns, &keys, 1000, Durability::Durable).await;
+    // No block between these holes can be folded.
+    ns.remove(&Vec::from_iter(keys.iter().step_by(3).cloned()), &call).await.unwrap();
+    node.terminate().await;
+    node.options_mut().limits = "max_blocks = 100\n".into();
+    node.restart();
+    let client = node.client().await;
+    let warnings = client.admin().status(&call).await.unwrap().warnings;
+    assert!(warnings.iter().any(|warning| warning.contains("limits.max_blocks is 100")), "{warnings:?}");
+    let ns = super::namespace(&client, &layout).await;
+    assert_eq!(super::found(&ns, &keys, 1000).await, 600);
+    let new = ns.put(&super::put_of(&payload::prefix(2, 1), 1000, Durability::Durable), &call).await;
+    assert!(!new.is_ok_and(|outcomes| outcomes[0].is_kept()), "the limit still applies to puts");
+    let ns = super::namespace(&reboot(&mut node).await, &layout).await;
+    assert_eq!(super::found(&ns, &keys, 1000).await, 600);
+}
+
+#[tokio::test]
+async fn a_start_folds_durable_blocks_of_a_layout_with_a_window() {
+    let mut node = Node::start(Options::default());
+    let mut layout = layouts::plain(1000);
+    layout.groups.push(Group { rule: Rule::Window { tokens: 64 }, ..layout.groups[0].clone() });
+    let keys = payload::prefix(1, 600);
+    let mut put = super::put_of(&keys, 1000, Durability::Durable);
+    for block in &mut put.blocks {
+        block.parts.push(block.parts[0].clone());
+        block.parts[1].group = GroupId(1);
+    }
+    let ns = super::namespace(&node.client().await, &layout).await;
+    assert!(ns.put(&put, &Call::default()).await.unwrap().iter().all(|outcome| outcome.is_kept()));
+    let client = reboot(&mut node).await;
+    assert!(gauge(&client, "kvkeep_cold_blocks").await > 550);
+    let ns = super::namespace(&client, &layout).await;
+    assert_eq!(ns.lookup(&LookupQuery::of(keys), &Call::default()).await.unwrap().prefix_blocks, 600);
 }

@@ -98,10 +98,14 @@ use slab::Slab;
 /// Default limit of tracked blocks. Each takes 128 bytes.
 pub const MAX_BLOCKS: u32 = 64 * 1024 * 1024;
 
+/// Highest limit of entries, and of folded blocks. All folded blocks may be unfolded.
+const HIGHEST_LIMIT: u32 = MAX_ENTRIES / 2;
+
 /// Limits of a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirectoryLimits {
     /// No block is added if there are this many entries, also those without parts. Folded blocks do not count.
+    /// [`Directory::load`] and the unfolding of blocks can exceed it.
     pub max_blocks: u32,
     /// Most folded blocks.
     pub max_cold_blocks: u32,
@@ -221,8 +225,7 @@ pub struct Directory {
 impl Directory {
     /// An empty directory with this eviction policy.
     pub fn new(limits: DirectoryLimits, kind: PolicyKind) -> Self {
-        // All folded blocks may be unfolded.
-        let [max_blocks, max_cold_blocks] = [limits.max_blocks, limits.max_cold_blocks].map(|n| n.min(MAX_ENTRIES / 2));
+        let [max_blocks, max_cold_blocks] = [limits.max_blocks, limits.max_cold_blocks].map(|n| n.min(HIGHEST_LIMIT));
         Self {
             limits: DirectoryLimits { max_blocks, max_cold_blocks, ..limits },
             slab: Slab::new(max_cold_blocks),
@@ -279,12 +282,18 @@ impl Directory {
     /// Makes a part readable that a starting node has found on the lower level. Its block must not be folded: the runs are not
     /// searched for it, which saves about a third of the time to fill the directory.
     ///
+    /// The part can be durable, so `max_blocks` does not apply.
+    ///
     /// # Errors
-    /// As [`Self::insert`].
+    /// As [`Self::insert`], but `Full` only at the highest limit that a directory can have.
     pub fn load(&mut self, meta: &PartMeta, kv_layout: &KvLayout, place: NvmePlace) -> Result<Inserted> {
         debug_assert!(self.slab.cold().find(&meta.id.digest).is_none(), "a loaded block was folded before");
-        let id = self.open_or_make(meta, kv_layout, Instant(0), |slab, digest| slab.find(digest))?;
-        Ok(self.insert_part(id, meta, Placed::Lower(place), &RequestInfo::NONE, Instant(0), true))
+        let max_blocks = std::mem::replace(&mut self.limits.max_blocks, HIGHEST_LIMIT);
+        let opened = self.open_or_make(meta, kv_layout, Instant(0), |slab, digest| slab.find(digest));
+        let loaded =
+            opened.map(|id| self.insert_part(id, meta, Placed::Lower(place), &RequestInfo::NONE, Instant(0), true));
+        self.limits.max_blocks = max_blocks;
+        loaded
     }
 
     /// Checks a part, and returns the entry of its block. If `find` returns none, the entry is new.

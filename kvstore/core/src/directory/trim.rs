@@ -28,16 +28,21 @@ impl Directory {
 
     /// The block of an order of eviction whose spare parts have waited longest.
     pub(super) fn spare_victim(&mut self, order: usize, level: Level) -> Option<EntryId> {
+        if self.find_spare_parts() { self.spare[order][level as usize].front() } else { None }
+    }
+
+    /// Searches some of the queued prefixes for spare parts. Returns whether the queue is empty. A queued block is not folded.
+    pub fn find_spare_parts(&mut self) -> bool {
         let mut steps = 0;
         while let Some(end) = self.trim.front() {
             if steps >= TRIM_STEPS {
-                return None;
+                return false;
             }
             self.trim.unlink(&mut self.slab, end);
             self.slab[end].set(DirectoryEntry::TRIM, false);
             steps += 1 + self.trim_prefix(end);
         }
-        self.spare[order][level as usize].front()
+        true
     }
 
     /// Separates needed and spare parts in the prefix above one end. Returns the number of blocks that it checked.

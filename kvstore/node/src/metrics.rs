@@ -304,7 +304,7 @@ fn tier_gauges(usage: &StoreUsage) -> impl Iterator<Item = (&'static str, &'stat
             ("kvkeep_tier_free_bytes", "Bytes that new parts can use without an eviction.", tier.free_bytes),
             (
                 "kvkeep_tier_stranded_bytes",
-                "Bytes that new parts cannot use: padding, small gaps, idle slots of other sizes, quarantined space.",
+                "Bytes that new parts cannot use: quarantined space, and in DRAM also padding, small gaps and idle slots of other sizes.",
                 tier.stranded_bytes,
             ),
         ]

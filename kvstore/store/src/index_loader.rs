@@ -64,7 +64,8 @@ impl Loader {
         let (mut refused, mut fold_at) = (Vec::new(), next_fold(&directory));
         let mut full = None;
         let fold = |directory: &mut Directory| {
-            while !directory.find_spare_parts() {}
+            // Queued blocks cannot be folded.
+            while !directory.process_trim_queue() {}
             directory.fold(0, u32::MAX, Instant(0))
         };
         let loaded = entries.finish(|row| {

@@ -18,8 +18,8 @@ const SCRUB_BLOCKS: usize = 16;
 const SCRUB_NICE: i32 = 19;
 /// Copies on NVMe that a requested scrub checks at a time.
 const SCRUB_BLOCKS_ON_DEMAND: usize = 64;
-/// The result of a requested scrub is kept this long, if no call has returned it yet.
-const RESULT_KEPT: Duration = Duration::from_secs(600);
+/// A requested scrub can end between two calls, so its result is kept this long for the next one.
+const RESULT_KEPT: Duration = Duration::from_secs(30);
 
 /// The result of one scrub of a tier, so far.
 #[derive(Clone, Copy, Debug, Default)]
@@ -30,12 +30,19 @@ pub struct Scrubbed {
     pub checked_bytes: u64,
     /// Parts with wrong bytes. They are quarantined.
     pub bad_parts: u64,
-    /// When the scrub ended. `None`: it still runs.
-    pub ended: Option<Instant>,
+    /// Whether the whole tier was checked.
+    pub is_done: bool,
 }
 
-/// The progress of the scrub that was requested for each tier, until a call has returned its result.
-pub(super) type RequestedScrubs = Mutex<BTreeMap<Tier, watch::Receiver<Result<Scrubbed>>>>;
+/// The state of a requested scrub.
+#[derive(Clone, Debug)]
+pub(super) enum ScrubState {
+    Running(Scrubbed),
+    Ended { result: Result<Scrubbed>, at: Instant },
+}
+
+/// The state of the scrub that was requested for each tier, until a call has returned its result.
+pub(super) type RequestedScrubs = Mutex<BTreeMap<Tier, watch::Receiver<ScrubState>>>;
 
 /// Slots to check, their store, and the sender that returns their number of bytes.
 type ScrubJob = (Arc<BlockStore>, Vec<SlotRef>, oneshot::Sender<u64>);
@@ -77,35 +84,33 @@ impl BlockStore {
         if tier != Tier::Dram && (tier != Tier::Nvme || self.nvme.is_none()) {
             return Err(Error::new(ErrorKind::InvalidArgument, "this node has no such tier").with("tier", tier));
         }
-        let mut progress = self.requested_scrub(tier);
-        let has_ended = |progress: &Result<Scrubbed>| !progress.as_ref().is_ok_and(|so_far| so_far.ended.is_none());
-        // The task has ended if the wait fails.
-        let is_gone = matches!(tokio::time::timeout(wait, progress.wait_for(has_ended)).await, Ok(Err(_)));
-        let result = match is_gone {
-            true => Err(Error::new(ErrorKind::Unavailable, "the scrub was interrupted: repeat it").with("tier", tier)),
-            false => progress.borrow().clone(),
+        let mut state = self.requested_scrub(tier);
+        let end = state.wait_for(|state| matches!(state, ScrubState::Ended { .. }));
+        // The channel is closed if the task has stopped without a result.
+        let was_interrupted = matches!(tokio::time::timeout(wait, end).await, Ok(Err(_)));
+        let result = match state.borrow().clone() {
+            ScrubState::Running(so_far) if !was_interrupted => return Ok(so_far),
+            ScrubState::Running(_) => Err(Error::new(ErrorKind::Unavailable, "the scrub was interrupted: repeat it")),
+            ScrubState::Ended { result, .. } => result,
         };
-        if has_ended(&result) {
-            self.requested_scrubs.lock().retain(|_, other| !other.same_channel(&progress));
-        }
+        self.requested_scrubs.lock().retain(|_, other| !other.same_channel(&state));
         result
     }
 
-    /// Returns the progress of the requested scrub of a tier. If there is none, this starts it.
-    fn requested_scrub(self: &Arc<Self>, tier: Tier) -> watch::Receiver<Result<Scrubbed>> {
-        let is_old = |scrubbed: &Scrubbed| scrubbed.ended.is_some_and(|at| at.elapsed() > RESULT_KEPT);
+    /// Returns the state of the requested scrub of a tier. If there is none, this starts it.
+    fn requested_scrub(self: &Arc<Self>, tier: Tier) -> watch::Receiver<ScrubState> {
         let mut scrubs = self.requested_scrubs.lock();
-        scrubs.retain(|_, progress| !progress.borrow().as_ref().is_ok_and(is_old));
+        scrubs
+            .retain(|_, state| !matches!(*state.borrow(), ScrubState::Ended { at, .. } if at.elapsed() > RESULT_KEPT));
         let start = || {
-            let (store, (sender, progress)) = (Arc::clone(self), watch::channel(Ok(Scrubbed::default())));
+            let (store, (sender, state)) = (Arc::clone(self), watch::channel(ScrubState::Running(Scrubbed::default())));
             self.tasks.spawn(async move {
-                let scrubbing = store.scrub_once(tier, |so_far| drop(sender.send(Ok(so_far))));
+                let scrubbing = store.scrub_once(tier, |so_far| _ = sender.send_replace(ScrubState::Running(so_far)));
                 if let Some(result) = store.stopping.run_until_cancelled(scrubbing).await {
-                    // Sending cannot fail while the result is kept.
-                    let _ = sender.send(result);
+                    sender.send_replace(ScrubState::Ended { result, at: Instant::now() });
                 }
             });
-            progress
+            state
         };
         scrubs.entry(tier).or_insert_with(start).clone()
     }
@@ -135,7 +140,7 @@ impl BlockStore {
                 on_progress(scrubbed);
             }
         }
-        Ok(Scrubbed { ended: Some(Instant::now()), ..scrubbed })
+        Ok(Scrubbed { is_done: true, ..scrubbed })
     }
 
     async fn pause_for(&self, bytes: u64, bytes_per_s: u64) -> bool {

@@ -142,7 +142,7 @@ async fn a_start_folds_blocks_whose_ranks_were_written_at_different_times() {
     assert_eq!(ns.lookup(&LookupQuery::of(keys), &call).await.unwrap().prefix_blocks, 600);
 }
 
-/// A start once removed the blocks beyond the limit from the disk. Holes and lookups can exceed it without a new configuration.
+/// A start once removed the blocks beyond the limit from the disk. Removed blocks in a prefix can exceed it with the same configuration.
 #[tokio::test]
 async fn a_start_keeps_durable_blocks_beyond_max_blocks_and_warns() {
     let mut node = Node::start(Options::default());

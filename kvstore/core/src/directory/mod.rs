@@ -98,7 +98,7 @@ use slab::Slab;
 /// Default limit of tracked blocks. Each takes 128 bytes.
 pub const MAX_BLOCKS: u32 = 64 * 1024 * 1024;
 
-/// Highest limit of entries, and of folded blocks. All folded blocks may be unfolded.
+/// Highest limit of entries, and of folded blocks. It is half of all ids, so that all folded blocks can be unfolded.
 const HIGHEST_LIMIT: u32 = MAX_ENTRIES / 2;
 
 /// Limits of a directory.

@@ -28,11 +28,11 @@ impl Directory {
 
     /// The block of an order of eviction whose spare parts have waited longest.
     pub(super) fn spare_victim(&mut self, order: usize, level: Level) -> Option<EntryId> {
-        if self.find_spare_parts() { self.spare[order][level as usize].front() } else { None }
+        if self.process_trim_queue() { self.spare[order][level as usize].front() } else { None }
     }
 
-    /// Searches some of the queued prefixes for spare parts. Returns whether the queue is empty. A queued block is not folded.
-    pub fn find_spare_parts(&mut self) -> bool {
+    /// Searches some of the queued prefixes for spare parts. Returns whether the queue is empty.
+    pub fn process_trim_queue(&mut self) -> bool {
         let mut steps = 0;
         while let Some(end) = self.trim.front() {
             if steps >= TRIM_STEPS {

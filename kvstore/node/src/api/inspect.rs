@@ -385,7 +385,7 @@ impl Api {
             checked_parts: result.checked_parts,
             checked_bytes: result.checked_bytes,
             bad_parts: result.bad_parts,
-            done: result.ended.is_some(),
+            done: result.is_done,
         })
     }
 }

@@ -78,7 +78,7 @@ impl BlockStore {
     /// after `wait`. The scrub continues even if the caller does not wait.
     ///
     /// # Errors
-    /// `InvalidArgument` for a tier that this node does not have; `Io` if the index cannot be read; `Unavailable` if the node
+    /// `InvalidArgument` for a tier that this node does not have; `Io` if the index or a part cannot be read; `Unavailable` if the node
     /// stops.
     pub async fn scrub(self: &Arc<Self>, tier: Tier, wait: Duration) -> Result<Scrubbed> {
         if tier != Tier::Dram && (tier != Tier::Nvme || self.nvme.is_none()) {
@@ -118,9 +118,10 @@ impl BlockStore {
     async fn scrub_once(self: &Arc<Self>, tier: Tier, on_progress: impl Fn(Scrubbed)) -> Result<Scrubbed> {
         let mut scrubbed = Scrubbed::default();
         if let (Tier::Nvme, Some(nvme)) = (tier, &self.nvme) {
-            let mut cursor = None;
+            let (mut cursor, mut unreadable) = (None, 0);
             loop {
                 let report = nvme.scrub(cursor, SCRUB_BLOCKS_ON_DEMAND).await?;
+                unreadable += report.faults.iter().filter(|(_, fault)| *fault == ScrubFault::Io).count();
                 scrubbed.bad_parts += self.take_scrub(&report);
                 scrubbed.checked_parts += report.checked;
                 scrubbed.checked_bytes += report.bytes;
@@ -129,6 +130,11 @@ impl BlockStore {
                 if cursor.is_none() {
                     break;
                 }
+            }
+            if unreadable > 0 {
+                let message = "the disk failed to read parts, so they were not verified: check it (kernel log, SMART)";
+                let error = Error::new(ErrorKind::Io, message).with("unreadable_parts", unreadable);
+                return Err(error.with("corrupt_parts", scrubbed.bad_parts).with("parts", scrubbed.checked_parts));
             }
         } else {
             let before = self.counters.corrupt_copies.get();
@@ -239,6 +245,9 @@ impl BlockStore {
                 }
                 ScrubFault::Io => {}
             }
+        }
+        if let Some((copy, _)) = report.faults.iter().find(|(_, fault)| *fault == ScrubFault::Io) {
+            tracing::error!(part = ?copy.id, "an NVMe read failed during a scrub");
         }
         bad
     }

@@ -4,8 +4,9 @@
 //! *tombstone*: an internal session whose id is the path of a folder. While it exists, no node reads or writes this folder. The leader
 //! deletes the folder at once, and again after the grace time, when all uploads from before have ended. Then it deletes the tombstone.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kvkeep_archive::{CopyId, ObjectName, OtherPaths, Scope};
@@ -32,6 +33,8 @@ pub(super) struct DeletionState {
     applied: Mutex<HashSet<SessionName>>,
     /// Objects with prefixes of which a client has removed a block.
     removed: Mutex<Vec<ObjectName>>,
+    /// The folders that had only keys in the last listing, and since when.
+    only_keys: Mutex<HashMap<Scope, Instant>>,
 }
 
 pub(super) struct Tombstone {
@@ -41,6 +44,15 @@ pub(super) struct Tombstone {
 }
 
 impl ArchiveTier {
+    /// Leaves out the folders that have not had only keys for the whole grace time. Their objects may still be copied into the archive.
+    fn without_recent_keys(&self, mut listing: OtherPaths) -> OtherPaths {
+        let (mut since, grace) =
+            (self.deletions.only_keys.lock(), Duration::from_millis(self.archive.config.grace_ms()));
+        since.retain(|folder, _| listing.only_keys.contains(folder));
+        listing.only_keys.retain(|folder| since.entry(*folder).or_insert_with(Instant::now).elapsed() >= grace);
+        listing
+    }
+
     /// Deletes the objects that [`Node::remove_archived_prefixes`] has queued.
     pub(super) async fn delete_removed_prefixes(&self) -> Result<()> {
         let removed = self.deletions.removed.lock().clone();
@@ -228,6 +240,7 @@ impl Node {
 
     /// Deletes the objects and keys that nobody needs, if this node is the leader. Call it directly after a listing.
     pub(super) async fn delete_unneeded(self: &Arc<Self>, tier: &Arc<ArchiveTier>, listing: OtherPaths) -> Result<()> {
+        let listing = tier.without_recent_keys(listing);
         if self.sessions.group.led().is_none() || !tier.archive.is_listed_recently() {
             return Ok(());
         }

@@ -1,11 +1,16 @@
 //! The keys of a node: which one encrypts a part, and their rotation. `key_destruction` deletes them.
 
+use std::collections::BTreeSet;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use kvkeep_core::{Digest, Error, ErrorKind, Key, NamespaceId, PartMeta, Result};
 use kvkeep_crypto::{KeyFolder, MasterKeys};
+use kvkeep_store::files;
 use kvkeep_store::namespaces::Views;
 use kvkeep_tiers::nvme::PartKeys;
+use tokio::sync::Mutex;
 
 use crate::config::Config;
 
@@ -14,14 +19,66 @@ pub(crate) struct NodeKeys {
     pub masters: Arc<MasterKeys>,
     /// The data keys of the NVMe tier. They are in its folder, so that no backup or mount has only one of both.
     pub folder: Arc<KeyFolder>,
+    pub expected: Arc<Mutex<ExpectedKeys>>,
+}
+
+/// A file that lists the namespaces with a data key. A read drops a part whose key does not exist, so a start must notice a key file
+/// that was lost, and not destroyed.
+pub(crate) struct ExpectedKeys {
+    path: PathBuf,
+    namespaces: BTreeSet<NamespaceId>,
+}
+
+impl ExpectedKeys {
+    fn read(path: PathBuf) -> Result<Self> {
+        let mut this = Self { path, namespaces: BTreeSet::new() };
+        let text = match std::fs::read(&this.path) {
+            Err(e) if matches!(e.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Vec::new(),
+            text => text.map_err(|e| this.io_error(&e))?,
+        };
+        let text = String::from_utf8_lossy(&text);
+        this.namespaces = text.lines().filter_map(|line| line.parse().ok().map(NamespaceId)).collect();
+        Ok(this)
+    }
+
+    /// Writes the file, if the namespaces have changed. Blocks.
+    pub fn set(&mut self, namespaces: BTreeSet<NamespaceId>) -> Result<()> {
+        if namespaces != self.namespaces {
+            let text: String = namespaces.iter().map(|namespace| format!("{}\n", namespace.0)).collect();
+            files::replace(&self.path, text.as_bytes()).map_err(|e| self.io_error(&e))?;
+            self.namespaces = namespaces;
+        }
+        Ok(())
+    }
+
+    fn io_error(&self, cause: &io::Error) -> Error {
+        let error = Error::new(ErrorKind::Io, "the list of the data keys cannot be read or written");
+        error.with("path", self.path.display()).with("cause", cause)
+    }
 }
 
 impl NodeKeys {
-    /// Reads all keys. `None`: encryption is off. Blocks.
+    /// Reads all keys, and fails if one is missing. `None`: encryption is off. Blocks.
     pub fn open(config: &Config) -> Result<Option<Self>> {
         let masters = MasterKeys::open(&config.encryption)?.map(Arc::new);
-        let folder = KeyFolder::open(config.data_dir.join("nvme").join("keys"), masters.clone())?;
-        Ok(masters.zip(folder).map(|(masters, folder)| Self { masters, folder: Arc::new(folder) }))
+        let nvme = config.data_dir.join("nvme");
+        let folder = KeyFolder::open(nvme.join("keys"), masters.clone())?;
+        let mut expected = ExpectedKeys::read(nvme.join("expected-keys"))?;
+        let found = folder.iter().flat_map(KeyFolder::list).map(|(namespace, _)| namespace).collect();
+        let missing = Vec::from_iter(expected.namespaces.difference(&found));
+        if let Some(first) = missing.first() {
+            if !config.nvme.forget_lost_blocks {
+                let message = "data keys are missing, so their blocks cannot be read: put the files back. To go on without these \
+                               blocks, start once with --forget-lost-blocks";
+                let path = nvme.join("keys").join(first.0.to_string());
+                return Err(Error::new(ErrorKind::Corrupt, message)
+                    .with("keys", missing.len())
+                    .with("first", path.display()));
+            }
+            expected.set(found)?;
+        }
+        let expected = Arc::new(Mutex::new(expected));
+        Ok(masters.zip(folder).map(|(masters, folder)| Self { masters, folder: Arc::new(folder), expected }))
     }
 
     /// Returns the keys for the NVMe tier. Token ids get the key of their session, so that they are destroyed with its blocks.

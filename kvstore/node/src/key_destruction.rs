@@ -13,18 +13,18 @@ use crate::node::Node;
 const SEARCH_EVERY: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Destroys the keys of removed namespaces, until the node stops.
+    /// Lists new keys as expected, and destroys the keys of removed namespaces, until the node stops.
     pub(crate) async fn maintain_keys(self: Arc<Self>) {
         while self.keys.is_some()
             && self.blocks.stopping().run_until_cancelled(tokio::time::sleep(SEARCH_EVERY)).await.is_some()
         {
             if let Err(error) = self.destroy_keys_of_removed().await {
-                tracing::warn!(%error, "cannot destroy the data key of a removed namespace");
+                tracing::warn!(%error, "cannot update the data keys");
             }
         }
     }
 
-    /// Destroys the keys that this node has of removed namespaces.
+    /// Destroys the keys that this node has of removed namespaces. The next start expects all other keys.
     pub(crate) async fn destroy_keys_of_removed(&self) -> Result<()> {
         let Some(keys) = &self.keys else { return Ok(()) };
         let is_removed = |namespace: &NamespaceId| {
@@ -32,11 +32,17 @@ impl Node {
             let first = Handle { namespace: *namespace, weights_version: WeightsVersion(1) };
             self.catalogue.weights_age(first) != WeightsAge::Ahead && self.blocks.views.any(*namespace).is_none()
         };
-        for namespace in keys.folder.list().into_iter().map(|(namespace, _)| namespace).filter(is_removed) {
-            let folder = Arc::clone(&keys.folder);
-            tokio::task::spawn_blocking(move || folder.destroy(namespace)).await.map_err(|_| cut_short())??;
-            tracing::info!(target: "audit", call = "DestroyKey", object = format!("namespace {namespace}"), result = "ok");
-        }
-        Ok(())
+        let (mut expected, folder) = (Arc::clone(&keys.expected).lock_owned().await, Arc::clone(&keys.folder));
+        let (removed, kept) = folder.list().into_iter().map(|(namespace, _)| namespace).partition(is_removed);
+        let destroy = move || {
+            // The list comes first, so that a crash leaves no destroyed key in it. A full disk must not prevent the destruction.
+            let listed = expected.set(kept);
+            for namespace in removed {
+                folder.destroy(namespace)?;
+                tracing::info!(target: "audit", call = "DestroyKey", object = format!("namespace {namespace}"), result = "ok");
+            }
+            listed
+        };
+        tokio::task::spawn_blocking(destroy).await.map_err(|_| cut_short())?
     }
 }

@@ -5,7 +5,10 @@ use std::io::{self, Read as _, Write as _};
 use std::path::Path;
 
 /// Replaces a file. After a crash, either the old or the new contents are there. Blocks until the device has the data.
-pub(super) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+///
+/// # Errors
+/// The file cannot be written.
+pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut file = File::create(&new)?;
     file.write_all(bytes)?;

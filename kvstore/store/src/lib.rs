@@ -20,7 +20,7 @@ pub mod config;
 pub mod counters;
 mod eviction;
 pub mod failpoint;
-mod files;
+pub mod files;
 pub mod get;
 pub mod index_check;
 pub mod index_loader;

@@ -252,3 +252,63 @@ async fn a_node_without_the_master_key_of_its_archive_writes_nothing_there_and_r
         assert_eq!(vault.files(""), files);
     }
 }
+
+/// The node once started, and its scrub dropped all blocks of the key.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_data_key_stops_the_start_and_a_destroyed_one_does_not() {
+    let (vault, call) = (Vault::new(), Call::default());
+    vault.set_keys("a");
+    let mut node = Node::start(small(Options { sections: String::new(), ..vault.encrypted_options() }));
+    let ns = engine(&node).await;
+    session(&ns, "a", 1, 4).await;
+    let (private, ..) = ns.sessions().open_private("private", &durable(), &call).await.unwrap();
+    extend(&private, "private", 2, 0..4).await.unwrap();
+    let (folder, list) = (node.data_dir().join("nvme/keys"), node.data_dir().join("nvme/expected-keys"));
+    let is_listed = async || fs::read_to_string(&list).is_ok_and(|text| text.lines().count() == 2);
+    eventually(&node, "both keys are listed", is_listed).await;
+    assert!(private.sessions().delete("private", &call).await.unwrap());
+    node.kill();
+    node.restart();
+    node.terminate().await;
+
+    let (key, aside) = (files(&folder).remove(0), node.beside("key"));
+    fs::rename(&key, &aside).unwrap();
+    assert!(node.try_restart().unwrap_err().contains("data keys are missing"));
+    let arguments = std::mem::take(&mut node.options_mut().arguments);
+    assert!(node.try_restart().unwrap_err().contains("data keys are missing"), "without encryption, too");
+    node.options_mut().arguments = arguments;
+    fs::rename(&aside, &key).unwrap();
+    node.restart();
+    assert_session(&engine(&node).await, "a", &[(1, 0..4)]).await;
+    node.terminate().await;
+
+    fs::remove_file(key).unwrap();
+    node.options_mut().arguments.push("--forget-lost-blocks".into());
+    node.restart();
+    node.terminate().await;
+    node.options_mut().arguments.pop();
+    node.restart();
+    assert_eq!(found(&engine(&node).await, &keys(1, 0..4), BLOCK_BYTES).await, 0);
+}
+
+/// A node once deleted such a key at its first listing, and then the objects that arrived after it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_without_objects_is_deleted_only_after_the_grace_time() {
+    let vault = Vault::new();
+    vault.set_keys("a");
+    let old = Node::start(vault.encrypted_options());
+    session(&engine(&old).await, "a", 1, 4).await;
+    archived(&old).await;
+    drop(old);
+    vault.files("sessions").iter().try_for_each(fs::remove_file).unwrap();
+
+    let mut patient = vault.encrypted_options();
+    patient.sections = patient.sections.replace("list_interval_ms = 200", "list_interval_ms = 3000");
+    let node = Node::start(patient);
+    // The node lists the archive twice in this time, and the grace time is 30 s.
+    tokio::time::sleep(std::time::Duration::from_secs(4)).await;
+    assert_eq!(vault.files("keys").len(), 1);
+    drop(node);
+    let node = Node::start(vault.encrypted_options());
+    eventually(&node, "the key is deleted", async || vault.files("keys").is_empty()).await;
+}

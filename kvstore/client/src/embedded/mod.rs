@@ -238,6 +238,8 @@ async fn connect(local: &LocalEndpoint) -> Result<Option<UnixStream>> {
     match unix_socket::dial(&local.socket(), MAX_ANSWER).await {
         Ok(stream) => Ok(Some(stream)),
         Err(e) if matches!(e.io_cause(), Some(Io::NotFound | Io::ConnectionRefused | Io::NotADirectory)) => Ok(None),
+        // The server has closed its socket before it accepted the connection, so it is ending.
+        Err(e) if e.io_cause() == Some(Io::ConnectionReset) => Ok(None),
         Err(e) => {
             let what = "the private server does not answer: it hangs, or its folder belongs to another user";
             let cause = std::io::Error::from(e.io_cause().unwrap_or(Io::Other));
@@ -266,6 +268,18 @@ async fn warn_of_differences(local: &LocalEndpoint, stream: UnixStream) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_server_that_closes_its_socket_during_a_connect_is_no_error() {
+        let folder = std::env::temp_dir().join(format!("kvkeep-ending-{}", rand::random::<u32>()));
+        std::fs::create_dir(&folder).unwrap();
+        let local: LocalEndpoint = format!("local:{}", folder.display()).parse().unwrap();
+        let listener = std::os::unix::net::UnixListener::bind(local.socket()).unwrap();
+        // The first future waits for the runtime after its system call, and then the second one runs.
+        let (connected, ()) = tokio::join!(biased; connect(&local), async { drop(listener) });
+        std::fs::remove_dir_all(&folder).unwrap();
+        connected.unwrap();
+    }
 
     #[test]
     fn an_endpoint_is_a_folder_with_parameters() {

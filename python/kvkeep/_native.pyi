@@ -666,6 +666,10 @@ class Client:
         """Opens a namespace. The first call connects. `weights_id`: digest of the model weights and adapters; blocks of other
         weights are misses. `queues`: completion queues, 1 to 16. `max_in_flight`: calls of a queue that are running or wait
         to be polled, 1 to 512."""
+    def namespaces(self, *, timeout: float = 10.0) -> list[dict[str, Any]]:
+        """Returns the namespaces of this client's tenant, without those of the server and of private sessions. Each has
+        "name", "fingerprint" (as `KvLayout.fingerprint`), "weights_id" and "weights_version". It registers nothing.
+        Raises `Error`: `unreachable` if there is no server, or `late` if it does not answer within `timeout` seconds."""
 
 @final
 class Namespace:
@@ -805,7 +809,8 @@ class Namespace:
 
     def ready(self, timeout: float = 10.0) -> bool:
         """Waits until the server is reachable and the namespace is registered. Raises `Error` if the server rejects this
-        engine (`layout_mismatch`, `stale_weights`, `denied`). In that case, all other calls return misses."""
+        engine (`layout_mismatch`, `stale_weights`, `denied`). In that case, all other calls return misses. With
+        `stale_weights`, `context["theirs"]` is the weights id of the namespace."""
     def update_weights(self, weights_id: str, *, call: Call | None = None) -> bool:
         """Makes other weights the current ones. Blocks of the former weights are misses from now on, for all engines. False:
         the server is unreachable."""

@@ -5,6 +5,7 @@ use kvkeep_client::Transport;
 use kvkeep_client::engine::EngineConfig;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use pyo3::types::PyDict;
 
 use crate::args::seconds;
 use crate::error::raise;
@@ -81,6 +82,22 @@ impl Client {
             ..EngineConfig::new(name, layout.get().0.clone(), weights_id)
         };
         Namespace::open(config, layout)
+    }
+
+    #[pyo3(signature = (*, timeout = 10.0))]
+    fn namespaces<'py>(&self, py: Python<'py>, timeout: f64) -> PyResult<Vec<Bound<'py, PyDict>>> {
+        let timeout = seconds(timeout)?;
+        let listed = py.detach(|| sdk::engine::namespaces(&self.0, timeout));
+        let describe = |namespace: sdk::proto::NamespaceInfo| {
+            let fingerprint: String = namespace.fingerprint.iter().map(|byte| format!("{byte:02x}")).collect();
+            let dict = PyDict::new(py);
+            dict.set_item("name", namespace.name)?;
+            dict.set_item("fingerprint", fingerprint)?;
+            dict.set_item("weights_id", namespace.weights_id)?;
+            dict.set_item("weights_version", namespace.weights_version)?;
+            Ok(dict)
+        };
+        listed.map_err(|e| raise(&e))?.into_iter().map(describe).collect()
     }
 
     fn __repr__(&self) -> String {

@@ -24,6 +24,7 @@ pub mod ids;
 pub mod layout;
 pub mod part;
 pub mod read_pins;
+pub mod reserved_names;
 pub mod session;
 pub mod size;
 pub mod slot_seqlock;

@@ -9,8 +9,7 @@ use parking_lot::RwLock;
 
 use super::{BlockStore, Caller};
 
-/// Namespaces with this prefix belong to the server. Clients cannot register them.
-pub const SYSTEM_PREFIX: &str = "system/";
+pub use kvkeep_core::reserved_names::SYSTEM_PREFIX;
 
 /// The namespaces by id. An entry is replaced when its namespace changes.
 #[derive(Default)]

@@ -8,6 +8,7 @@ use kvkeep_client::embedded::LocalEndpoint;
 use kvkeep_client::{Call, Client, ClientConfig, Namespace, OnUnreachable, proto};
 use kvkeep_core::Handle;
 use kvkeep_core::ids::{NamespaceId, WeightsVersion};
+use kvkeep_core::reserved_names::{PRIVATE_PREFIX, SYSTEM_PREFIX};
 
 use crate::args::Connection;
 use crate::discovery;
@@ -106,11 +107,6 @@ fn config(connection: &Connection, endpoint: &str) -> ClientConfig {
 pub fn label(namespace: &proto::NamespaceInfo) -> String {
     printable(&format!("{}/{}", namespace.tenant, namespace.name))
 }
-
-/// Prefix of the names of internal namespaces. Clients cannot use these.
-const SYSTEM_PREFIX: &str = "system/";
-/// Prefix of the names of the namespaces of private sessions.
-const PRIVATE_PREFIX: &str = "private/";
 
 /// Returns the namespace with a name, `TENANT/NAME` or id. Those of `tenant` are preferred.
 pub fn pick(mut all: Vec<proto::NamespaceInfo>, name: Option<&str>, tenant: &str) -> Outcome<proto::NamespaceInfo> {

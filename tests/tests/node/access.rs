@@ -415,3 +415,15 @@ async fn the_audit_log_has_who_changed_what_and_no_token() {
         assert!(!log().contains(secret));
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_engine_lists_only_its_own_tenant_even_with_the_role_admin() {
+    let node = Node::start(options());
+    let (writer, root) = (client(&node, WRITER).await, client(&node, ROOT).await);
+    writer.register_namespace("of-acme", &layouts::plain(4096), "w").await.unwrap();
+    root.register_namespace("of-ops", &layouts::plain(4096), "w").await.unwrap();
+    for (client, own) in [(client(&node, READER).await, "of-acme"), (root, "of-ops")] {
+        let listed = kvkeep_client::engine::namespaces(client.config(), MAX_RELOAD).unwrap();
+        assert_eq!(listed.iter().map(|n| n.name.as_str()).collect::<Vec<_>>(), [own]);
+    }
+}

@@ -52,7 +52,8 @@
 //! 4. `io`: calls on the thread
 //! 5. `active_call`: a running call and its result
 //! 6. `submit`, `calls`: the methods for engines
-//! 7. `queue`, `fallback` (errors become misses), `control_calls` (sessions, lists, removals), `events`, `describe`
+//! 7. `queue`, `fallback` (errors become misses), `control_calls` (sessions, lists, removals), `events`, `describe`,
+//!    `listing`
 
 mod active_call;
 mod calls;
@@ -63,6 +64,7 @@ mod events;
 mod fallback;
 mod io;
 mod lifecycle;
+mod listing;
 mod queue;
 mod server_health;
 mod submit;
@@ -76,6 +78,7 @@ pub use config::{EngineConfig, MAX_IN_FLIGHT, MAX_QUEUES};
 pub use describe::{Description, RegionState};
 pub use events::{Events, NextEvents};
 pub use io::EngineCounters;
+pub use listing::namespaces;
 pub use queue::{Completion, Outcome, QueueLengths, Ticket};
 
 use crate::block_protocol::faults::Fault;

@@ -1,6 +1,8 @@
 //! Private sessions. Each has a namespace of its own, so it shares no block and has its own data key. Its deletion removes the namespace.
 
 use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::reserved_names::PRIVATE_PREFIX;
+pub(crate) use kvkeep_core::reserved_names::is_private;
 use kvkeep_core::session::SessionId;
 use kvkeep_core::{Error, ErrorKind, Handle, Result};
 use kvkeep_crypto::hash_of_names;
@@ -8,18 +10,8 @@ use kvkeep_store::Caller;
 
 use crate::node::Node;
 
-/// The names of these namespaces are `private/HASH_OF_NAMESPACE/HASH_OF_SESSION`.
-const PREFIX: &str = "private/";
-
 fn hash(name: &str) -> String {
     hex::encode(hash_of_names(&[name.as_bytes()]))
-}
-
-/// Whether this is the name of the namespace of a private session.
-pub(crate) fn is_private(namespace: &str) -> bool {
-    let is_hash = |text: &str| text.len() == 32 && text.bytes().all(|digit| digit.is_ascii_hexdigit());
-    let hashes = namespace.strip_prefix(PREFIX).and_then(|rest| rest.split_once('/'));
-    hashes.is_some_and(|(namespace, session)| is_hash(namespace) && is_hash(session))
 }
 
 /// Whether a namespace belongs to the private session with this id.
@@ -41,7 +33,7 @@ impl Node {
         if is_private(name) {
             return Ok(handle);
         }
-        let name = format!("{PREFIX}{}/{}", hash(name), hash(id.as_str()));
+        let name = format!("{PRIVATE_PREFIX}{}/{}", hash(name), hash(id.as_str()));
         let own = self.register_namespace(caller, name, layout.clone(), weights_id.clone()).await?;
         if own.weights_current {
             return Ok(own.namespace.handle());

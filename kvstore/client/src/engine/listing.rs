@@ -1,0 +1,42 @@
+//! The namespaces that an engine can choose from, before it opens one.
+
+use std::time::Duration;
+
+use kvkeep_core::reserved_names::{SYSTEM_PREFIX, is_private};
+use kvkeep_proto::v1::NamespaceInfo;
+
+use super::MAX_WAIT;
+use crate::call::Call;
+use crate::client::Client;
+use crate::config::ClientConfig;
+use crate::error::{Error, Result};
+use crate::process::fresh_instance;
+use crate::transport::bounded;
+
+/// Returns the namespaces of the caller's own tenant, without those of the server and of private sessions. It registers nothing,
+/// and uses a connection and a thread of its own, so it also works in a forked child.
+///
+/// # Errors
+/// `unreachable` if there is no server, `late` if it does not answer `within` this time, and `denied` for wrong credentials.
+pub fn namespaces(config: &ClientConfig, within: Duration) -> Result<Vec<NamespaceInfo>> {
+    // With the instance id of an engine, this connection would count as one of that engine.
+    let config = ClientConfig { instance: fresh_instance(), ..config.clone() };
+    let within = within.min(MAX_WAIT);
+    let listing = async move {
+        let client = Client::connect_control(config).await?;
+        let mut all = client.admin().namespaces(&Call::default().within(within)).await?;
+        let hello = client.hello();
+        all.retain(|n| n.tenant == hello.tenant && !n.name.starts_with(SYSTEM_PREFIX) && !is_private(&n.name));
+        Ok(all)
+    };
+    let no_thread = |e| Error::config("this process cannot start a thread, or has no free descriptors").caused_by(e);
+    let run = move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(no_thread)?;
+        let listed = runtime.block_on(bounded("list_namespaces", within, listing));
+        // A DNS lookup that hangs must not delay the caller.
+        runtime.shutdown_background();
+        listed
+    };
+    let thread = std::thread::Builder::new().name("kvkeep-list".into()).spawn(run).map_err(no_thread)?;
+    thread.join().unwrap_or_else(|_| Err(Error::config("the thread that lists the namespaces has panicked")))
+}

@@ -814,6 +814,11 @@ class Namespace:
     def update_weights(self, weights_id: str, *, call: Call | None = None) -> bool:
         """Makes other weights the current ones. Blocks of the former weights are misses from now on, for all engines. False:
         the server is unreachable."""
+    def note(self, name: str, value: str | None = None, *, call: Call | None = None) -> str | None:
+        """Atomically stores `value` unless the note exists, and returns the stored value. With `value` None, or with a
+        token of the role `read`, it only reads. A note is durable, and lasts until the weights change. A namespace has
+        up to 64 notes, with names of up to 64 bytes and values of up to 960 bytes. Raises `Error` if the server is
+        unreachable, the weights have changed (`stale_weights`), or the server does not support notes (`version`)."""
     def remove(self, keys: Keys, *, key_len: int | None = None, call: Call | None = None) -> tuple[int, int, int]:
         """Removes blocks. Returns (removed, absent, held): `held` blocks are removed, but their space is free only after
         running reads and leases have ended."""

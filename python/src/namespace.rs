@@ -266,6 +266,11 @@ impl Namespace {
         self.call(|engine| engine.update_weights(weights_id, &call))
     }
 
+    #[pyo3(signature = (name, value = None, *, call = None))]
+    fn note(&self, name: String, value: Option<String>, call: Option<&Call>) -> PyResult<Option<String>> {
+        self.run(call, async move |ns, call| ns.note(&name, value.as_deref(), &call).await)
+    }
+
     #[pyo3(signature = (keys, *, key_len = None, call = None))]
     fn remove(
         &self,

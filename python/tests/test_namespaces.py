@@ -49,3 +49,10 @@ def test_stale_weights_name_the_current_ones(server: Server) -> None:
         with pytest.raises(kvkeep.Error) as stale:
             second.ready(30)
     assert (stale.value.kind, stale.value.context["theirs"]) == ("stale_weights", "first")
+
+
+def test_the_first_value_of_a_note_lasts_until_the_weights_change(ns: kvkeep.Namespace) -> None:
+    assert ns.note("owner") is None
+    assert [ns.note("owner", "a"), ns.note("owner", "b"), ns.note("owner")] == ["a", "a", "a"]
+    assert ns.update_weights("other")
+    assert [ns.note("owner"), ns.note("owner", "b")] == [None, "b"]

@@ -76,6 +76,22 @@ impl Namespace {
         })
     }
 
+    /// Stores `value` as a note of the namespace unless the note exists, and returns the stored value. Without a value, or with the
+    /// role `read`, it only reads. A note is durable, and lasts until the weights change or the namespace is removed.
+    ///
+    /// # Errors
+    /// `invalid_argument` unless the name has 1 to 64 bytes; `too_large` for a value above 960 bytes or the 65th note;
+    /// `stale_weights`; `version` if the server does not support notes.
+    pub async fn note(&self, name: &str, value: Option<&str>, call: &Call) -> Result<Option<String>> {
+        let request = |ctx| v1::NoteRequest {
+            ctx: Some(ctx),
+            handle: self.wire_handle(),
+            name: name.to_owned(),
+            value: value.map(str::to_owned),
+        };
+        Ok(self.client.shared.unary(call, request).await?.value)
+    }
+
     /// Leases blocks, or extends the lease of the same request id. Without `ttl`, the server's default applies. Returns
     /// the status of each block, and the lease if at least one block is leased.
     pub async fn lease(

@@ -94,3 +94,20 @@ async fn sessions_survive_the_loss_of_the_leader() {
         back.sessions().get(&format!("session-{n}"), &call).await.unwrap();
     }
 }
+
+#[tokio::test]
+async fn writers_on_all_nodes_agree_on_a_note() {
+    let cluster = Cluster::start(3, Options::default());
+    let (all, call) = (namespaces(&cluster).await, Call::default());
+    for round in 0..20 {
+        let name = format!("note-{round}");
+        let writers = all.iter().zip(["a", "b", "c"]).map(|(ns, value)| ns.note(&name, Some(value), &call));
+        let values = futures_util::future::try_join_all(writers).await.unwrap();
+        assert!(values[0].is_some() && values.iter().all(|value| *value == values[0]), "{values:?}");
+    }
+    let new = all[0].update_weights("weights-2", &call).await.unwrap();
+    for ns in &all {
+        assert_eq!(ns.client().attach(new.handle).note("note-0", None, &call).await.unwrap(), None);
+        assert!(ns.note("note-0", None, &call).await.is_err(), "every node knows the new weights at once");
+    }
+}

@@ -48,6 +48,7 @@ const ROLES: [(Role, &[&str]); 3] = [
             "Sessions/Manifest",
             "Sessions/Tokens",
             "Sessions/Restore",
+            "Sessions/Note",
             "Admin/ListNamespaces",
         ],
     ),
@@ -426,4 +427,16 @@ async fn an_engine_lists_only_its_own_tenant_even_with_the_role_admin() {
         let listed = kvkeep_client::engine::namespaces(client.config(), MAX_RELOAD).unwrap();
         assert_eq!(listed.iter().map(|n| n.name.as_str()).collect::<Vec<_>>(), [own]);
     }
+}
+
+#[tokio::test]
+async fn a_note_is_set_only_with_the_role_write_and_read_only_by_its_tenant() {
+    let (node, call) = (Node::start(options()), Call::default());
+    let writer = super::namespace(&client(&node, WRITER).await, &layouts::plain(4096)).await;
+    let reader = client(&node, READER).await.attach(writer.handle);
+    assert_eq!(reader.note("owner", Some("reader"), &call).await.unwrap(), None);
+    assert_eq!(writer.note("owner", Some("writer"), &call).await.unwrap().as_deref(), Some("writer"));
+    assert_eq!(reader.note("owner", Some("reader"), &call).await.unwrap().as_deref(), Some("writer"));
+    let stranger = client(&node, ROOT).await.attach(writer.handle);
+    super::is_refused(stranger.note("owner", None, &call).await, ErrorKind::UnknownNamespace);
 }

@@ -1,6 +1,6 @@
 //! Tests of one node, with the real server.
 //!
-//! - `put_get`, `put_races`, `regions`, `engine` and `namespaces` test what engines do, and `grpc` a client without the SDK.
+//! - `put_get`, `put_races`, `regions`, `engine`, `namespaces` and `notes` test what engines do, and `grpc` a client without the SDK.
 //! - `gpu` tests memory of GPUs, `gpu_tier` the blocks that stay there, and `regions` both kinds of memory.
 //! - `access` tests roles, changes of tokens and certificates, and the audit log.
 //! - `transports`, `leases`, `tenants`, `quotas`, `events`, `capacity` and `promises` test transports, access, limits and
@@ -36,6 +36,7 @@ mod kill_loop;
 mod leases;
 mod mapped_clients;
 mod namespaces;
+mod notes;
 mod overload;
 mod planning;
 mod powercut;

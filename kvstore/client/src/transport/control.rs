@@ -61,6 +61,7 @@ calls! {
     "hint_session", Repeatable: sessions.hint(HintSessionRequest) -> HintSessionReply;
     "close_session", Repeatable: sessions.close(CloseSessionRequest) -> CloseSessionReply;
     "delete_session", Repeatable: sessions.delete(DeleteSessionRequest) -> DeleteSessionReply;
+    "note", Repeatable: sessions.note(NoteRequest) -> NoteReply;
     "status", Repeatable: admin.status(StatusRequest) -> StatusReply;
     "list_namespaces", Repeatable: admin.list_namespaces(ListNamespacesRequest) -> ListNamespacesReply;
     "list_leases", Repeatable: admin.list_leases(ListLeasesRequest) -> ListLeasesReply;

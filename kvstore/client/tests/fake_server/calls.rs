@@ -199,3 +199,11 @@ fn clients_and_their_calls_go_between_threads() {
         sent(ns.lookup(&query(), &call));
     };
 }
+
+#[tokio::test]
+async fn a_server_without_notes_is_not_asked_again() {
+    let (_fake, addr) = Fake::start().await;
+    let (client, ns) = Fake::client(&addr, |_| ()).await;
+    let e = ns.note("owner", Some("a"), &Call::default()).await.unwrap_err();
+    assert_eq!((e.kind(), e.is_retryable(), client.counters().retries), (ErrorKind::Version, false, 0));
+}

@@ -277,6 +277,11 @@ impl Sessions for Fake {
         .await
     }
 
+    /// Answers like a server without notes.
+    async fn note(&self, _: Request<v1::NoteRequest>) -> Result<Response<v1::NoteReply>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn delete(&self, r: Request<v1::DeleteSessionRequest>) -> Result<Response<v1::DeleteSessionReply>, Status> {
         self.answer("delete_session", r, |state, request| {
             let deleted = state.sessions.remove(&request.name.unwrap().session_id).is_some();

@@ -11,6 +11,7 @@ use kvkeep_wire::convert;
 
 use super::{Api, ApiCall, check_printable};
 use crate::sessions::is_private;
+use crate::sessions::notes::Notes;
 
 impl Api {
     /// Opens a namespace. If it does not exist, it is created, which needs the role `write`.
@@ -56,6 +57,16 @@ impl Api {
         let from = convert::handle_from_proto(request.from)?;
         let handle = self.node.update_weights(call.caller, from, request.weights_id).await?;
         Ok(v1::UpdateWeightsReply { handle: Some(convert::handle_to_proto(handle)) })
+    }
+
+    /// Returns a note of a namespace. If it does not exist, a client with the role `write` can set it.
+    pub async fn note(&self, call: &ApiCall, request: v1::NoteRequest) -> Result<v1::NoteReply> {
+        let handle = convert::handle_from_proto(request.handle)?;
+        self.node.blocks.namespace_of(call.caller, handle)?;
+        check_printable([&*request.name])?;
+        let value = request.value.as_deref().filter(|_| call.role.includes(Role::Write));
+        let notes = Notes { sessions: &self.node.sessions.group, catalogue: &self.node.catalogue };
+        Ok(v1::NoteReply { value: notes.get_or_set(call.caller.tenant, handle, &request.name, value).await? })
     }
 
     /// Removes a namespace of the caller. With the role `admin`, it can belong to any tenant.

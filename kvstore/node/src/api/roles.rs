@@ -53,6 +53,7 @@ roles! {
         GetSession: GetSessionRequest,
         ListSessions: ListSessionsRequest,
         ListNamespaces: ListNamespacesRequest, // With the role `admin`, those of all tenants.
+        Note: NoteRequest, // With this role, it stores nothing.
         Manifest: ManifestRequest,
         Tokens: TokensRequest,
         RestoreSession: RestoreSessionRequest,

@@ -191,6 +191,7 @@ service! {
     hint(HintSessionRequest) -> HintSessionReply = hint_session;
     close(CloseSessionRequest) -> CloseSessionReply = close_session;
     delete(DeleteSessionRequest) -> DeleteSessionReply = delete_session;
+    note(NoteRequest) -> NoteReply = note;
     {
         type RestoreStream = streams::RestoreReplies;
 

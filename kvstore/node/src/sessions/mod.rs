@@ -9,6 +9,7 @@
 //! Read in this order: `machine` (the state machine) -> `group` (requests to it) -> `lifecycle` (open, change, delete) ->
 //! `append` -> `token_blocks` -> `replicate` -> `manifest` -> `api/restore.rs` -> `pins` -> `priority` -> `due` ->
 //! `gc` -> `fsck` -> `orphans` (sessions of removed namespaces) -> `private` -> `maintenance` (the background work).
+//! `notes` keeps facts about namespaces in the same group.
 //!
 //! `kvkeep_cluster::sessions` has the steps of an append, a garbage collection and a repair, which involve several nodes.
 //!
@@ -23,6 +24,7 @@ mod lifecycle;
 mod machine;
 mod maintenance;
 pub(crate) mod manifest;
+pub(crate) mod notes;
 mod orphans;
 mod pins;
 mod priority;

@@ -14,7 +14,7 @@ use crate::block_index::BlockIndex;
 use crate::bucket::{ArchiveBucket, Download};
 use crate::budget::RateBudget;
 use crate::config::ArchiveSection;
-use crate::inventory::{ArchivedObject, Inventory, is_locked};
+use crate::inventory::{ArchivedObject, CurrentBlocks, Inventory, is_locked};
 use crate::keyring::Keyring;
 use crate::names::{KeyName, NameHash, ObjectName, ROOT, Scope};
 use crate::object::{MAX_HEAD_BYTES, ObjectDescription, ObjectIndex, Section, StoredHead, damaged};
@@ -51,7 +51,7 @@ pub struct Archive {
     inventory: RwLock<Inventory>,
     block_index: RwLock<BlockIndex>,
     /// The handle and the weights id of each namespace of the cluster.
-    namespaces: RwLock<HashMap<NameHash, (Handle, String)>>,
+    namespaces: RwLock<HashMap<NameHash, CurrentBlocks>>,
     /// Folders that are being deleted. They count as empty.
     deleted: RwLock<HashSet<Scope>>,
     /// The start of the last complete listing.
@@ -116,7 +116,7 @@ impl Archive {
     }
 
     /// Sets the namespaces of the cluster. If they have changed, this returns true, and [`Self::index_blocks`] has work.
-    pub fn set_namespaces(&self, namespaces: HashMap<NameHash, (Handle, String)>) -> bool {
+    pub fn set_namespaces(&self, namespaces: HashMap<NameHash, CurrentBlocks>) -> bool {
         let mut known = self.namespaces.write();
         let has_changed = *known != namespaces;
         *known = namespaces;
@@ -125,7 +125,26 @@ impl Archive {
 
     /// Returns the number that a namespace has in the cluster.
     pub fn namespace_id(&self, namespace: NameHash) -> Option<NamespaceId> {
-        self.namespaces.read().get(&namespace).map(|(handle, _)| handle.namespace)
+        self.namespaces.read().get(&namespace).map(|current| current.handle.namespace)
+    }
+
+    /// Returns when the newest known object of a namespace was written, or 0.
+    pub fn newest_ms(&self, namespace: NameHash) -> u64 {
+        let folder = Scope { namespace, session: None };
+        self.inventory().within(Some(folder)).map(|(name, _)| name.written_ms).max().unwrap_or(0)
+    }
+
+    /// Returns the objects with prefixes whose blocks were dropped before this time.
+    pub fn dropped_prefixes(&self, before_ms: u64) -> Vec<ObjectName> {
+        let drops: Vec<_> = self.namespaces.read().iter().map(|(hash, current)| (*hash, current.dropped_ms)).collect();
+        let mut names = Vec::new();
+        for (namespace, dropped_ms) in drops.into_iter().filter(|(_, dropped_ms)| (1..before_ms).contains(dropped_ms)) {
+            let (inventory, folder) = (self.inventory(), Scope { namespace, session: Some(NameHash::PREFIXES) });
+            names.extend(
+                inventory.within(Some(folder)).map(|(name, _)| *name).filter(|name| name.written_ms <= dropped_ms),
+            );
+        }
+        names
     }
 
     /// Lists a folder, or everything, and reads the heads of new objects. Returns the listed paths that the inventory does not have.
@@ -227,8 +246,8 @@ impl Archive {
     /// Returns the handle with which clients of this cluster can use the blocks of an object.
     fn handle_of(&self, object: &ArchivedObject) -> Option<Handle> {
         let namespaces = self.namespaces.read();
-        let (handle, weights_id) = namespaces.get(&object.name.copy.namespace)?;
-        (*weights_id == object.description.weights_id && !object.is_damaged()).then_some(*handle)
+        let current = namespaces.get(&object.name.copy.namespace)?;
+        (current.includes(object) && !object.is_damaged()).then_some(current.handle)
     }
 
     /// Returns whether the block index has space for this many more blocks.

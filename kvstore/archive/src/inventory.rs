@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use kvkeep_core::session::SessionId;
-use kvkeep_core::{Error, ErrorKind};
+use kvkeep_core::{Error, ErrorKind, Handle};
 
 use crate::names::{CopyId, NameHash, ObjectName, Scope};
 use crate::object::{ArchivedSession, ObjectDescription, ObjectIndex};
@@ -64,6 +64,24 @@ impl ArchivedObject {
 
     fn end(&self) -> u32 {
         self.description.first_block + self.blocks
+    }
+}
+
+/// The archived blocks of a namespace that clients of this cluster can use.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CurrentBlocks {
+    /// The handle of the clients.
+    pub handle: Handle,
+    /// Their weights.
+    pub weights_id: String,
+    /// An operator has dropped the blocks of all objects that were written until this time. 0: never.
+    pub dropped_ms: u64,
+}
+
+impl CurrentBlocks {
+    /// Returns whether the blocks of an object are among them.
+    pub fn includes(&self, object: &ArchivedObject) -> bool {
+        object.description.weights_id == self.weights_id && object.name.written_ms > self.dropped_ms
     }
 }
 

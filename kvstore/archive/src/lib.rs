@@ -28,7 +28,7 @@ pub use archive::{Archive, DigestsOfKeys, ObjectReader, OtherPaths};
 pub use block_index::{ArchivedBlock, BlockIndex};
 pub use bucket::{ArchiveBucket, BucketTraffic};
 pub use config::ArchiveSection;
-pub use inventory::{ArchivedObject, ChainLink, Inventory, InventoryTotals, SessionCopy};
+pub use inventory::{ArchivedObject, ChainLink, CurrentBlocks, Inventory, InventoryTotals, SessionCopy};
 pub use names::{CopyId, NameHash, ObjectName, Scope};
 pub use object::{ArchivedNamespace, ArchivedSession, BlockEntry, ObjectDescription, ObjectIndex, PartEntry, Section};
 pub use upload::ArchiveUpload;

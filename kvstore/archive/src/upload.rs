@@ -13,6 +13,7 @@ use tokio::sync::MutexGuard;
 use crate::archive::Archive;
 use crate::bucket::stopping;
 use crate::inventory::ArchivedObject;
+use crate::inventory::CurrentBlocks;
 use crate::names::{CopyId, ObjectName};
 use crate::object::{ArchivedSession, ObjectBuilder, ObjectDescription};
 
@@ -29,17 +30,16 @@ impl Archive {
     pub async fn archived_blocks(
         &self,
         id: CopyId,
-        handle: Handle,
-        weights_id: &str,
+        current: &CurrentBlocks,
         digests: &[Digest],
     ) -> Result<(u32, Option<ObjectName>)> {
         let (mut blocks, mut last) = (0, None);
         let chain = self.inventory().newest_chain(id);
         for link in chain {
-            if link.object.is_damaged() || link.object.description.weights_id != weights_id {
+            if link.object.is_damaged() || !current.includes(&link.object) {
                 break;
             }
-            let hashes = self.hashes_of(&link.object, handle).await?;
+            let hashes = self.hashes_of(&link.object, current.handle).await?;
             let pairs = hashes.iter().take(link.blocks as usize).zip(&digests[blocks as usize..]);
             let equal = pairs.take_while(|(hash, digest)| **hash == digest.as_table_hash()).count() as u32;
             (blocks, last) = (blocks + equal, if equal > 0 { Some(link.object.name) } else { last });

@@ -4,6 +4,9 @@
 pub const SYSTEM_PREFIX: &str = "system/";
 /// The namespace of a private session is called `private/HASH_OF_NAMESPACE/HASH_OF_SESSION`.
 pub const PRIVATE_PREFIX: &str = "private/";
+/// The weights id of a namespace whose blocks were dropped. Blocks that were archived until then are never used again, even if their
+/// weights return.
+pub const RETIRED_WEIGHTS: &str = "retired";
 
 /// Whether this is the name of the namespace of a private session.
 pub fn is_private(namespace: &str) -> bool {

@@ -15,10 +15,13 @@ use std::sync::Arc;
 
 use kvkeep_core::catalogue::{CatalogueCommand, CatalogueOutcome, NamespaceRecord};
 use kvkeep_core::directory::Usage;
+use kvkeep_core::reserved_names::RETIRED_WEIGHTS;
 use kvkeep_core::{Error, ErrorKind, Handle, KvLayout, NamespaceId, Result, TenantId};
 use kvkeep_store::Caller;
+use kvkeep_store::clock::Clock;
 
 use crate::node::Node;
+use crate::sessions::dropped_blocks::DroppedBlocks;
 
 /// The result of a registration.
 pub struct NamespaceRegistration {
@@ -76,12 +79,19 @@ impl Node {
     /// # Errors
     /// `UnknownNamespace`; as `Registry::apply`.
     pub async fn update_weights(&self, caller: Caller, from: Handle, weights_id: String) -> Result<Handle> {
-        self.blocks.views.of_client(caller.tenant, from.namespace)?;
+        let namespace = self.blocks.views.of_client(caller.tenant, from.namespace)?;
+        let is_retired = weights_id == RETIRED_WEIGHTS;
         let command = CatalogueCommand::UpdateWeights { tenant: caller.tenant, from, weights_id };
-        match self.catalogue.apply(command).await? {
-            CatalogueOutcome::Advanced(handle) => Ok(handle),
-            _ => Err(unexpected_outcome()),
+        let CatalogueOutcome::Advanced(handle) = self.catalogue.apply(command).await? else {
+            return Err(unexpected_outcome());
+        };
+        if is_retired {
+            // Objects have the time of the node that wrote them, whose clock can be ahead.
+            let newest_ms =
+                self.archive.as_ref().map_or(0, |tier| tier.archive.newest_ms(self.namespace_hash(&namespace)));
+            DroppedBlocks::record(&self.sessions.group, caller.tenant, handle, newest_ms.max(Clock::unix_ms())).await?;
         }
+        Ok(handle)
     }
 
     /// Removes a namespace of this tenant. Durable blocks that are stored during this call can be removed, too.

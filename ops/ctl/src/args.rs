@@ -192,6 +192,19 @@ pub enum NamespaceCommand {
         #[arg(long)]
         force: bool,
     },
+    /// Delete all blocks of a namespace, also durable and archived ones, and keep its sessions with their token ids. Running engines
+    /// miss until they start again
+    DropBlocks {
+        /// Namespace: its name, TENANT/NAME, or its id. Its private sessions are included
+        #[arg(required_unless_present = "all", conflicts_with = "all")]
+        name: Option<String>,
+        /// Drop the blocks of all namespaces. For an administrator, these are those of all tenants, unless --tenant names one
+        #[arg(long)]
+        all: bool,
+        /// Drop the blocks without asking
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Subcommand)]

@@ -83,6 +83,9 @@ async fn run(args: &Args, out: Output) -> Outcome {
         Command::Namespace(NamespaceCommand::Remove { name, yes, force }) => {
             namespaces::remove(server, name, *yes, *force).await
         }
+        Command::Namespace(NamespaceCommand::DropBlocks { name, yes, .. }) => {
+            namespaces::drop_blocks(server, name.as_deref(), *yes).await
+        }
         Command::Block(BlockCommand::List { namespace, prefix, limit }) => {
             blocks::list(server, namespace.name(), prefix.as_ref(), *limit).await
         }

@@ -1,10 +1,11 @@
-//! `namespace list`, `namespace show` and `namespace remove`.
+//! `namespace list`, `namespace show`, `namespace remove` and `namespace drop-blocks`.
 
 use indicatif::BinaryBytes;
-use kvkeep_client::ErrorKind;
 use kvkeep_client::proto::NamespaceInfo;
-use kvkeep_core::ErrorKind as CoreKind;
-use kvkeep_core::ids::NamespaceId;
+use kvkeep_client::{Call, Client, ClientConfig, ErrorKind};
+use kvkeep_core::reserved_names::{PRIVATE_PREFIX, RETIRED_WEIGHTS, SYSTEM_PREFIX, is_private};
+use kvkeep_core::{ErrorKind as CoreKind, Handle, NamespaceId, WeightsVersion};
+use kvkeep_crypto::hash_of_names;
 use serde_json::json;
 
 use crate::confirm::confirm;
@@ -44,4 +45,65 @@ pub async fn remove(server: &Server, name: &str, yes: bool, force: bool) -> Outc
     })?;
     server.out.print("namespace_remove", fields!(n => namespace_id, tenant, name, removed: true))?;
     server.out.line("its blocks and sessions are deleted in the background")
+}
+
+/// `namespace drop-blocks`. Without a name, for all namespaces.
+pub async fn drop_blocks(server: &Server, name: Option<&str>, yes: bool) -> Outcome {
+    let (mut all, own_tenant) = (server.namespaces().await?, server.client.hello().tenant.clone());
+    let what = if name.is_some() {
+        let named = pick(all.clone(), name, &own_tenant)?;
+        let private = format!("{PRIVATE_PREFIX}{}/", hex::encode(hash_of_names(&[named.name.as_bytes()])));
+        all.retain(|n| n.tenant == named.tenant && (n.name == named.name || n.name.starts_with(&private)));
+        format!("namespace {} ({})", label(&named), named.namespace_id)
+    } else {
+        let only = &server.client.config().tenant;
+        all.retain(|n| !n.name.starts_with(SYSTEM_PREFIX) && only.as_ref().is_none_or(|only| *only == n.tenant));
+        format!("{} namespaces", all.len())
+    };
+    if !yes {
+        let sum = |field: fn(&NamespaceInfo) -> u64| all.iter().map(field).sum::<u64>();
+        let (blocks, dram, nvme) =
+            (sum(|n| n.blocks), BinaryBytes(sum(|n| n.dram_bytes)), BinaryBytes(sum(|n| n.nvme_bytes)));
+        confirm(&format!("drop {blocks} blocks ({dram} in dram, {nvme} on nvme) of {what}?"))?;
+    }
+    // Private sessions come last, because opening one gives it the weights of its namespace.
+    all.sort_by_key(|n| (n.tenant.clone(), is_private(&n.name)));
+    let mut dropped = Vec::new();
+    for namespaces in all.chunk_by(|a, b| a.tenant == b.tenant) {
+        let client = if namespaces[0].tenant == own_tenant {
+            server.client.clone()
+        } else {
+            let tenant = Some(namespaces[0].tenant.clone());
+            let instance = ClientConfig::default().instance;
+            Client::connect_control(ClientConfig { tenant, instance, ..server.client.config().clone() }).await?
+        };
+        for n in namespaces {
+            match retire(&client, n, &server.call).await {
+                Ok(handle) => dropped.push(fields!(n =>
+                    namespace_id, tenant, name, blocks, dram_bytes, nvme_bytes, weights_version: handle.weights_version.0
+                )),
+                // It was removed in the meantime, and its blocks with it.
+                Err(e) if e.kind() == ErrorKind::Refused(CoreKind::UnknownNamespace) => {}
+                Err(e) => {
+                    let mut failure = Failure::from(e);
+                    failure.message = format!("cannot drop the blocks of {}: {}", label(n), failure.message);
+                    failure.advice.get_or_insert_with(|| "repeat the command".into());
+                    return Err(failure);
+                }
+            }
+        }
+    }
+    server.out.print("namespace_drop_blocks", json!({ "dropped": dropped }))?;
+    server.out.line("the blocks are deleted in the background. Restart the engines that use these namespaces")
+}
+
+/// Begins a new weights version with the id [`RETIRED_WEIGHTS`].
+async fn retire(client: &Client, n: &NamespaceInfo, call: &Call) -> kvkeep_client::Result<Handle> {
+    let handle = Handle { namespace: NamespaceId(n.namespace_id), weights_version: WeightsVersion(n.weights_version) };
+    let mut namespace = client.attach(handle);
+    if n.weights_id == RETIRED_WEIGHTS {
+        // An update to the current id would change nothing.
+        namespace = namespace.update_weights("retiring", call).await?;
+    }
+    Ok(namespace.update_weights(RETIRED_WEIGHTS, call).await?.handle)
 }

@@ -7,8 +7,9 @@ use bytes::Bytes;
 use kvkeep_client::sessions::{Append, OpenSession};
 use kvkeep_client::{Call, GetItem, Namespace, Put, PutBlock};
 use kvkeep_core::Durability;
+use kvkeep_tests::blocks::{found, store};
 use kvkeep_tests::node::{Node, Options};
-use kvkeep_tests::{layouts, payload};
+use kvkeep_tests::{layouts, leaks, payload};
 use serde_json::Value;
 
 const BLOCK_BYTES: usize = 16 << 10;
@@ -329,4 +330,32 @@ async fn a_namespace_is_removed_when_asked_twice() {
     assert!(error["advice"].to_string().contains("--force"), "{error}");
     assert_eq!(ask(&node, "namespace_remove", &["namespace", "remove", "chat", "--yes", "--force"])["name"], "chat");
     assert_eq!(fails(&node, &["namespace", "show", "chat"]).0, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dropped_blocks_are_freed_and_their_sessions_keep_the_token_ids() {
+    let (mut node, call) = (Node::start(Options::default()), Call::default());
+    let ns = a_session(&node, "a").await;
+    let (keys, tokens) = (payload::prefix(PREFIX, BLOCKS), ns.sessions().tokens_all("a", &call).await.unwrap().ids);
+    assert_eq!(fails(&node, &["namespace", "drop-blocks", "chat"]).0, 2, "there is no terminal for the question");
+    assert_eq!(found(&ns, &keys, BLOCK_BYTES).await, keys.len());
+
+    // The second round has blocks that were stored under the weights id `retired`.
+    let layout = layouts::plain(BLOCK_BYTES as u64);
+    for _ in 0..2 {
+        let answer = ask(&node, "namespace_drop_blocks", &["namespace", "drop-blocks", "chat", "--yes"]);
+        assert_eq!((&answer["dropped"][0]["name"], &answer["dropped"][0]["blocks"]), (&"chat".into(), &BLOCKS.into()));
+        let retired = ns.client().register_namespace("chat", &layout, "retired").await.unwrap();
+        assert!(retired.weights_current);
+        assert_eq!(found(&retired, &keys, BLOCK_BYTES).await, 0);
+        let is_free = |tier: &kvkeep_client::proto::TierStats| tier.used_bytes < 2 * BLOCK_BYTES as u64;
+        leaks::eventually(ns.client(), "only the token ids are left", |s| s.blocks == 1 && s.tiers.iter().all(is_free))
+            .await;
+        store(&retired, &keys, BLOCK_BYTES, Durability::Durable).await;
+    }
+    node.kill();
+    node.restart();
+    let back = namespace(&node).await.update_weights("weights-1", &call).await.unwrap();
+    assert_eq!(found(&back, &keys, BLOCK_BYTES).await, 0);
+    assert_eq!(back.sessions().tokens_all("a", &call).await.unwrap().ids, tokens);
 }

@@ -102,7 +102,7 @@ impl Api {
         let as_id = Some(&request.session_id).filter(|id| !id.is_empty()).map(|id| SessionId::new(id)).transpose()?;
         let namespace = node.register_archived_namespace(tier, &copy).await?;
         let name = SessionName { namespace: namespace.id, id: as_id.unwrap_or_else(|| copy.session.id.clone()) };
-        let weights_current = namespace.weights_id == copy.last.description.weights_id;
+        let weights_current = node.current_blocks(&namespace).includes(&copy.last);
         let restore = node.begin_restore(tier, namespace, name.clone(), &copy, OnDamage::KeepRest)?;
         if !restore.wait(until).await? {
             return Ok(v1::RestoreArchivedReply { done: false, blocks: restore.blocks(), tokens: 0, weights_current });

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use kvkeep_archive::{ArchivedNamespace, NameHash, Scope};
+use kvkeep_archive::{ArchivedNamespace, CurrentBlocks, NameHash, Scope};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::SessionId;
 use kvkeep_core::{Error, ErrorKind, Result};
@@ -14,6 +14,7 @@ use kvkeep_core::{Error, ErrorKind, Result};
 use super::ArchiveTier;
 use crate::api::cut_short;
 use crate::node::Node;
+use crate::sessions::dropped_blocks::DroppedBlocks;
 
 /// Longest time between two rounds of a background task that only looks at memory.
 const TICK: Duration = Duration::from_millis(500);
@@ -92,12 +93,17 @@ impl Node {
 
     /// Passes the namespaces of the cluster to the archive.
     pub(crate) fn follow_namespaces(&self, tier: &ArchiveTier) {
-        let entry = |namespace: Arc<NamespaceRecord>| {
-            (self.namespace_hash(&namespace), (namespace.handle(), namespace.weights_id.clone()))
-        };
+        let entry =
+            |namespace: Arc<NamespaceRecord>| (self.namespace_hash(&namespace), self.current_blocks(&namespace));
         if tier.archive.set_namespaces(self.blocks.views.all().into_iter().map(entry).collect()) {
             tier.namespaces_changed.notify_one();
         }
+    }
+
+    /// Returns which archived blocks the clients of a namespace can use.
+    pub(crate) fn current_blocks(&self, namespace: &NamespaceRecord) -> CurrentBlocks {
+        let dropped_ms = DroppedBlocks::of(&self.sessions.group.stored(), namespace.id).until_ms;
+        CurrentBlocks { handle: namespace.handle(), weights_id: namespace.weights_id.clone(), dropped_ms }
     }
 
     pub(super) fn archived_namespace(&self, namespace: &NamespaceRecord) -> ArchivedNamespace {
@@ -105,7 +111,7 @@ impl Node {
         ArchivedNamespace { tenant, name: namespace.name.clone(), layout: namespace.layout.clone() }
     }
 
-    pub(super) fn namespace_hash(&self, namespace: &NamespaceRecord) -> NameHash {
+    pub(crate) fn namespace_hash(&self, namespace: &NamespaceRecord) -> NameHash {
         NameHash::of_namespace(&self.catalogue.tenant_name(namespace.tenant), &namespace.name, namespace.fingerprint)
     }
 

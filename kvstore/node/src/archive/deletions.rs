@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use super::ArchiveTier;
 use crate::api::cut_short;
 use crate::node::Node;
+use crate::sessions::dropped_blocks::DroppedBlocks;
 
 /// Tombstones are sessions of this namespace, which does not exist.
 const TOMBSTONES: NamespaceId = NamespaceId(0);
@@ -103,6 +104,9 @@ impl Node {
     /// Fails if the session or the namespace of an upload was deleted. It needs a majority, so a node that is cut off uploads nothing.
     pub(super) async fn check_not_deleted(&self, id: CopyId, namespace: &NamespaceRecord) -> Result<()> {
         self.sessions.group.consensus().barrier().await?;
+        if namespace.weights_version < DroppedBlocks::of(&self.sessions.group.stored(), namespace.id).before {
+            return Err(Error::new(ErrorKind::Conflict, "the blocks of the namespace were dropped during the upload"));
+        }
         let exists = self.blocks.views.any(namespace.id).is_some()
             && (id.is_prefixes() || self.sessions.group.stored().has_uid(id.uid));
         if exists && !self.has_tombstone(id.scope()) {
@@ -204,12 +208,15 @@ impl Node {
         stream::iter(tombstones).map(apply).buffer_unordered(MAX_DELETIONS).boxed().try_collect().await
     }
 
-    /// Returns the objects that nobody has needed for `since_ms`: orphans, expired sessions and surplus prefixes. Blocks.
+    /// Returns the objects that nobody has needed for `since_ms`: orphans, expired sessions, and surplus or dropped prefixes. Blocks.
     pub(crate) fn unneeded_objects(&self, tier: &ArchiveTier, since_ms: u64) -> Vec<ObjectName> {
         let (archive, config) = (&tier.archive, &tier.archive.config);
         let young_ms = self.blocks.clock.steady_unix_ms().saturating_sub(since_ms);
         let mut names =
             archive.inventory().surplus_prefixes(young_ms.saturating_sub(config.prefix_ttl_ms), config.prefix_bytes.0);
+        names.extend(archive.dropped_prefixes(young_ms));
+        names.sort_unstable();
+        names.dedup();
         let ids = archive.inventory().copy_ids(None);
         for id in ids {
             let exists = self.sessions.group.stored().has_uid(id.uid);

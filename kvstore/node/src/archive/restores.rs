@@ -288,7 +288,7 @@ impl Node {
         let load = |link: ChainLink| async move {
             (self.load_object(tier, Arc::clone(&link.object), caller.tenant, handle).await, link)
         };
-        let has_weights = copy.last.description.weights_id == namespace.weights_id;
+        let has_weights = self.current_blocks(namespace).includes(&copy.last);
         let links: Vec<_> = copy.links.iter().filter(|link| has_weights && link.blocks > 0).cloned().collect();
         let mut loads = stream::iter(links).map(load).buffered(tier.archive.config.max_reads as usize).boxed();
         while let Some((mut state, link)) = loads.next().await {

@@ -63,10 +63,13 @@ enum BlockOwner {
     Other,
 }
 
-fn needs_upload(copy: Option<&SessionCopy>, session: &Session) -> bool {
+fn needs_upload(copy: Option<&SessionCopy>, session: &Session, dropped_ms: u64) -> bool {
     // A cluster that has continued from a backup must not replace a newer copy, unless a client changes the session.
     copy.is_none_or(|copy| {
-        !copy.session.is_ahead_of(session) && (copy.is_damaged() || !copy.session.is_state_of(session))
+        // A copy with only the token ids replaces dropped blocks, so that no other cluster restores them.
+        let has_dropped_blocks = copy.blocks() > 0 && copy.last.name.written_ms <= dropped_ms;
+        !copy.session.is_ahead_of(session)
+            && (copy.is_damaged() || has_dropped_blocks || !copy.session.is_state_of(session))
     })
 }
 
@@ -78,7 +81,7 @@ impl Node {
             for (name, session) in page.into_iter().filter(|(name, _)| name.id.as_internal().is_none()) {
                 let Some(namespace) = self.blocks.views.any(name.namespace) else { continue };
                 let copy = tier.archive.inventory().copy(self.copy_id(&namespace, &name, &session));
-                if needs_upload(copy.as_ref(), &session) {
+                if needs_upload(copy.as_ref(), &session, self.current_blocks(&namespace).dropped_ms) {
                     let is_damaged = copy.as_ref().is_some_and(SessionCopy::is_damaged);
                     count += 1;
                     let since_ms = copy.map_or(session.created_ms, |copy| copy.last.name.written_ms);
@@ -155,8 +158,9 @@ impl Node {
         let session = self.sessions.group.get(name).await?;
         let Some((session, namespace)) = session.zip(self.blocks.views.any(name.namespace)) else { return Ok(()) };
         let id = self.copy_id(&namespace, name, &session);
+        let current = self.current_blocks(&namespace);
         // The inventory may have changed since the search.
-        if !needs_upload(tier.archive.inventory().copy(id).as_ref(), &session) {
+        if !needs_upload(tier.archive.inventory().copy(id).as_ref(), &session, current.dropped_ms) {
             return Ok(());
         }
         if session.tokens > MAX_ARCHIVED_TOKENS {
@@ -168,8 +172,7 @@ impl Node {
         // Blocks of old weights are useless, but the token ids are not.
         let digests: Vec<_> =
             session.manifest.iter().filter(|_| session.handle(namespace.id) == namespace.handle()).collect();
-        let (archived, previous) =
-            tier.archive.archived_blocks(id, namespace.handle(), &namespace.weights_id, &digests).await?;
+        let (archived, previous) = tier.archive.archived_blocks(id, &current, &digests).await?;
         let owner =
             if session.durability == Durability::Durable { BlockOwner::DurableSession } else { BlockOwner::Other };
         let tokens = self.all_tokens(&session).await?;

@@ -9,13 +9,14 @@
 //! Read in this order: `machine` (the state machine) -> `group` (requests to it) -> `lifecycle` (open, change, delete) ->
 //! `append` -> `token_blocks` -> `replicate` -> `manifest` -> `api/restore.rs` -> `pins` -> `priority` -> `due` ->
 //! `gc` -> `fsck` -> `orphans` (sessions of removed namespaces) -> `private` -> `maintenance` (the background work).
-//! `notes` keeps facts about namespaces in the same group.
+//! `notes` and `dropped_blocks` keep facts about namespaces in the same group.
 //!
 //! `kvkeep_cluster::sessions` has the steps of an append, a garbage collection and a repair, which involve several nodes.
 //!
 //! Put, get and lookup never use this module.
 
 mod append;
+pub(crate) mod dropped_blocks;
 mod due;
 mod fsck;
 mod gc;

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails its test")]
 
+mod dropped_blocks;
 mod encryption;
 mod lookups;
 mod lost_cluster;

@@ -5,7 +5,8 @@
 * `sglang`: a storage backend for SGLang's HiCache.
 * `lmcache`: an L2 adapter for LMCache.
 * `transformers`: saves and restores `Cache` objects.
-* `weights`: computes the weights id of an engine.
+* `identity`, `checkpoint`: what decides the values of a KV cache. `namespaces`, `binding`: the namespace that belongs to it.
+* `comparison`: detects changes that the identity does not cover. `weights`: a quick weights id from samples.
 * `versions`: the supported releases of the engines. `interfaces`: what the connectors use of them.
 
 docs/engines/ has a page for each engine.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any, Self
 
 
@@ -18,8 +18,8 @@ class ConnectorOptions:
     weights_id: str | None = None
     """Digest of the weights. None: computed from the model's folder."""
     update_weights: bool = False
-    """If the namespace has blocks of other weights: True makes the weights of this engine the current ones, so that engines with the other
-    weights run without external cache. False: this engine runs without external cache."""
+    """True drops the blocks of other weights of the same configuration, and continues their namespace with its sessions. False: each set of
+    weights has a namespace of its own."""
     lease_seconds: float = 30.0
     """Found blocks can be read for this time, unless the lease is released before."""
     max_lookup_seconds: float = 1.0
@@ -37,6 +37,8 @@ class ConnectorOptions:
     cache saves. vLLM's connector measures it, and uses this option for the server's verdict "load or recompute"."""
     any_version: bool = False
     """Accept releases of the engine with other interfaces than those that the connector uses."""
+    tolerance: float | None = field(default=None, kw_only=True)
+    """The relative difference from a stored KV cache above which the engine neither loads nor saves. None: that of its data type."""
 
     @classmethod
     def of(cls, given: Mapping[str, Any]) -> Self:

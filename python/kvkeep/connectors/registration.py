@@ -1,4 +1,7 @@
-"""Registers a namespace in the background, as soon as the server is reachable. The engine does not wait: until then, lookups miss."""
+"""Registers a namespace in the background, as soon as the server is reachable. The engine does not wait: until then, lookups miss.
+
+This is for programs that name their namespace and their weights themselves. The connectors use `binding`, which derives both from an identity.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""Computes the weights id of an engine. Blocks that were computed with other weights are wrong, so each namespace has a weights id, and an
-engine with unknown weights must not share blocks.
+"""A quick weights id from samples. It misses changes of a few rows, so the connectors identify weights with `checkpoint`, and use this id
+only to recognize the namespaces that KVKeep 0.2 created.
 
 The digest covers the configuration of the model, and names, sizes, headers and samples of every tensor in its weight files. So it changes
 if a fine-tuned model is copied over another one, and no file is read completely.
@@ -11,6 +11,9 @@ import hashlib
 import json
 import os
 from pathlib import Path
+
+from .checkpoint import download_of
+from .identity import Unknown
 
 _SAMPLE = 4096
 """Bytes that are read at the start, in the middle and at the end of each tensor."""
@@ -53,11 +56,8 @@ def of_weights(model: str | os.PathLike[str], hub_revision: str | None = None) -
 def _local_copy(name: str, hub_revision: str | None) -> Path | None:
     """The folder in which huggingface_hub keeps its copy of a model."""
     try:
-        from huggingface_hub import snapshot_download
-
-        return Path(snapshot_download(name, revision=hub_revision, local_files_only=True))
-    except Exception:
-        # The package is missing, the name is wrong, or nothing was downloaded. These errors have no common type.
+        return download_of(name, hub_revision)
+    except Unknown:
         return None
 
 

@@ -1,0 +1,247 @@
+"""Connects a process of an engine to the namespace of its identity, in the background. The engine does not wait:
+until the weights are identified and the server has answered, there is no namespace, and everything is a miss."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import shlex
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+import kvkeep
+
+from .identity import Identity, Unknown
+from .namespaces import Choice, Chooser, NoNamespace
+
+_WAIT = 2.0
+"""Seconds that each attempt waits for the server."""
+_LOST = ("unreachable", "late", "restart")
+_LOST_PAUSE = 0.1
+_REFUSED_PAUSE = 1.0
+_CHECK_EVERY = 5.0
+"""Seconds between two checks that the namespace still belongs to this engine."""
+_WARN_EVERY = 60.0
+"""Seconds between two warnings about an unreachable server."""
+_SLOW_DIGEST = 2.0
+
+
+class Binding:
+    """The namespace of one identity, and the thread that chooses and watches it. Thread safe, also across a fork."""
+
+    def __init__(
+        self,
+        client: kvkeep.Client,
+        name: str,
+        layout: kvkeep.KvLayout,
+        identity: Identity,
+        log: logging.Logger,
+        *,
+        former_id: Callable[[], str | None],
+        is_named: bool = False,
+        update_weights: bool = False,
+        regions: Sequence[kvkeep.Region] = (),
+        speaks: bool = True,
+        queues: int = 1,
+        max_in_flight: int = 64,
+    ):
+        """`former_id`, `is_named`: see `Chooser`. `regions`: registered before the namespace is used. `speaks`: this is
+        the one process of the engine that writes the log. `queues`, `max_in_flight`: see `Client.namespace`."""
+        self.name, self.layout = name, layout
+        """The plain name. That of the namespace can have a suffix."""
+        self._client, self._identity, self._regions = client, identity, list(regions)
+        self._chooser = functools.partial(
+            Chooser, former_id=functools.cache(former_id), is_named=is_named, update_weights=update_weights
+        )
+        self._open = functools.partial(client.namespace, queues=queues, max_in_flight=max_in_flight)
+        self._log, self._speaks = log, speaks
+        self._namespace: kvkeep.Namespace | None = None
+        self.is_inherited = False
+        """The namespace can contain blocks with the keys of KVKeep 0.2."""
+        self.is_starting = True
+        """The first attempt is still running, so the namespace may be there in a moment."""
+        self.is_ready = False
+        """The server has the namespace and the regions, as far as is known."""
+        self.problem: str | None = None
+        """Why it is not ready."""
+        self._is_stopped, self._is_refused, self._warned_at = False, False, 0.0
+        self._start()
+
+    @property
+    def namespace(self) -> kvkeep.Namespace | None:
+        """None until it is chosen. From then on it is always the same object."""
+        if self._process != os.getpid() and not self._is_stopped:
+            self._start()
+        return self._namespace
+
+    @property
+    def usable(self) -> kvkeep.Namespace | None:
+        """The namespace for a new lookup, load or save. None: there is none yet, or it is not this engine's any more."""
+        namespace = self.namespace
+        return None if self._is_refused else namespace
+
+    def wait(self, seconds: float) -> kvkeep.Namespace | None:
+        """Returns the namespace as soon as it is chosen, or None after this time or if there will be none."""
+        if self.namespace is None:
+            self._decided.wait(seconds)
+        return self._namespace
+
+    def check_again(self) -> None:
+        """For a call that did not reach the server: logs that, and registers the regions when it is back."""
+        self.is_ready = False
+        self._woken.set()
+
+    def stop(self) -> None:
+        """Ends the thread soon, and lets running calls finish. Does not wait."""
+        self._is_stopped = True
+        self._woken.set()
+        # The engine can free its memory next, and other memory can get the same addresses.
+        self._regions = []
+
+    def close(self) -> None:
+        """As `stop`, and closes the namespace. Idempotent."""
+        self.stop()
+        if self._namespace is not None:
+            self._namespace.close()
+
+    def _start(self) -> None:
+        self._process, self._woken, self._decided = os.getpid(), threading.Event(), threading.Event()
+        threading.Thread(target=self._run, name="kvkeep-binding", daemon=True).start()
+
+    def _run(self) -> None:
+        try:
+            chooser = self._chooser(self._client, self.name, self.layout, self._identity.configuration, self._digest())
+            while not self._is_stopped:
+                self._woken.clear()
+                pause = self._attempt(chooser)
+                self.is_starting = False
+                # A call that fails in the meantime must not shorten the pause after a failure.
+                self._woken.wait(pause) if self.is_ready else time.sleep(pause)
+        except Unknown as e:
+            self._complain(unknown_weights(e))
+        except Exception as e:  # noqa: BLE001 (the engine continues, and must learn why it has no cache)
+            self._log.exception("kvkeep: this engine runs without external cache")
+            self.problem = repr(e)
+        finally:
+            self.is_starting = False
+            self._decided.set()
+
+    def _digest(self) -> str:
+        message = "kvkeep: reading the weights to identify them. Until that is done, nothing is loaded or saved"
+        notice = threading.Timer(_SLOW_DIGEST, self._say, (logging.INFO, message))
+        notice.daemon = True
+        notice.start()
+        try:
+            return self._identity.weights_digest()
+        finally:
+            notice.cancel()
+
+    def _attempt(self, chooser: Chooser) -> float:
+        """Chooses or checks the namespace. Returns the seconds until the next attempt."""
+        try:
+            namespace = self._namespace
+            if namespace is None:
+                choice = chooser.choose()
+                namespace = self._open(choice.name, self.layout, choice.weights_id)
+                self.is_inherited = choice.is_inherited
+                self._log_choice(choice)
+            if not namespace.ready(_WAIT):
+                return self._lost(namespace.describe()["why"] or "no answer")
+            if not self.is_ready:
+                for region in self._regions:
+                    namespace.register_region(region)
+            if self._namespace is not None:
+                self._check_owner(namespace, chooser.owner)
+        except NoNamespace as e:
+            return self._refused(str(e))
+        except kvkeep.Error as e:
+            if e.kind in _LOST:
+                return self._lost(e.message)
+            if e.kind == "stale_weights":
+                return self._refused('its blocks were dropped, or replaced with "update_weights". Restart the engine')
+            return self._refused(str(e))
+        if self._is_stopped:
+            return 0.0
+        if self._namespace is None or self.problem is not None:
+            self._log_ready(namespace)
+        self._namespace, self.is_ready, self.problem, self._warned_at = namespace, True, None, 0.0
+        self._is_refused = False
+        self._decided.set()
+        return _CHECK_EVERY
+
+    def _check_owner(self, namespace: kvkeep.Namespace, owner: str) -> None:
+        """Raises an error if the blocks were retired. Renews the claim on a server that has lost its data."""
+        try:
+            noted = namespace.note("owner", owner if self.is_inherited else None, call=kvkeep.Call(deadline=_WAIT))
+        except kvkeep.Error as e:
+            if e.kind == "stale_weights":
+                raise
+            # Blocks can still be read and written, for example in a cluster without a majority.
+            return
+        if noted not in (None, owner):
+            raise NoNamespace(f"another configuration has taken namespace {namespace.name}. Restart the engine")
+
+    def _lost(self, why: str) -> float:
+        self.is_ready, self.problem = False, why
+        if not self._warned_at or time.monotonic() - self._warned_at > _WARN_EVERY:
+            self._warned_at = time.monotonic()
+            self._say(
+                logging.WARNING,
+                f"kvkeep: no KVKeep server at {self._client.endpoint}: prompts are computed without external cache; "
+                f"retrying ({why})",
+            )
+        return _LOST_PAUSE
+
+    def _refused(self, why: str) -> float:
+        self._is_refused = True
+        self._complain(f"kvkeep: KVKeep rejected this engine, which runs without external cache: {why}")
+        return _REFUSED_PAUSE
+
+    def _complain(self, message: str) -> None:
+        if message != self.problem:
+            self._say(logging.WARNING, message)
+        self.is_ready, self.problem = False, message
+
+    def _log_choice(self, choice: Choice) -> None:
+        if choice.retired:
+            # Whichever process comes first retires them, so each one logs it.
+            self._log.warning(
+                "kvkeep: the weights of this engine are the current ones: the blocks of other weights in %s are dropped",
+                ", ".join(choice.retired),
+            )
+        elif choice.rivals:
+            self._say(
+                logging.WARNING,
+                f"kvkeep: namespace {choice.rivals[0]} contains blocks of other weights, so this engine uses "
+                f'{choice.name}. Both keep their cache; the option "update_weights" drops that of the other weights',
+            )
+        elif choice.name != self.name:
+            self._say(
+                logging.INFO,
+                f"kvkeep: namespace {self.name} belongs to another configuration, so this engine uses {choice.name}",
+            )
+
+    def _log_ready(self, namespace: kvkeep.Namespace) -> None:
+        about = namespace.describe()
+        endpoint, route = about["endpoint"], about["route"]
+        if route is not None and route["transport"] == "socket":
+            endpoint = f"unix:{route['to']}"
+        self._say(
+            logging.INFO,
+            f"kvkeep: connected to the KVKeep server, namespace {namespace.name}. To see how much it helps: "
+            f"kvkeepctl --endpoint {shlex.quote(endpoint)} status",
+        )
+
+    def _say(self, level: int, message: str) -> None:
+        if self._speaks and not self._is_stopped:
+            self._log.log(level, "%s", message)
+
+
+def unknown_weights(error: Unknown) -> str:
+    """Returns the warning for an engine whose weights cannot be identified."""
+    return (
+        f"kvkeep: the weights of this engine are unknown, so its blocks are not shared: {error}. "
+        'The option "weights_id" names them'
+    )

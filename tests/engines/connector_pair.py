@@ -3,15 +3,17 @@ vLLM's scheduler and worker do. Nothing is computed: the KV cache has arbitrary 
 
 from __future__ import annotations
 
+import functools
 from types import SimpleNamespace
 
 import kvkeep
 from harness import wait_until
+from kvkeep.connectors.identity import Identity, Named, digest_of
 from kvkeep.connectors.vllm import contact
 from kvkeep.connectors.vllm.layout import Shape
 from kvkeep.connectors.vllm.options import Options
 from kvkeep.connectors.vllm.scheduler import SchedulerSide
-from kvkeep.connectors.vllm.worker import QUEUES, WorkerSide
+from kvkeep.connectors.vllm.worker import WorkerSide
 from vllm import SamplingParams
 from vllm.v1.request import Request
 
@@ -41,19 +43,19 @@ class ConnectorPair:
             tokens_per_block=tokens_per_block,
         )
         shape = Shape(layout, tokens_per_block, (tokens_per_block,), (None,), (part_bytes,), False, tokens_per_block)
-        self._namespaces = [
-            contact.namespace_of(options, NAMESPACE, layout, WEIGHTS, "engine", role, queues)
-            for role, queues in (("scheduler", 1), ("worker", QUEUES))
-        ]
-        config = SimpleNamespace(parallel_config=SimpleNamespace(tensor_parallel_size=1), kv_events_config=None)
-        self.scheduler = SchedulerSide(options, shape, self._namespaces[0], WEIGHTS, config)
-        self.worker = WorkerSide(options, shape, self._namespaces[1], 0)
+        identity = Identity(digest_of("a pair"), (Named(WEIGHTS),))
+        bind = functools.partial(contact.bind, options, NAMESPACE, layout, identity, lambda: WEIGHTS, "engine")
+        config = SimpleNamespace(
+            parallel_config=SimpleNamespace(tensor_parallel_size=1), kv_events_config=None, lora_config=None
+        )
+        self.scheduler = SchedulerSide(options, shape, bind("scheduler"), None, config)
+        self.worker = WorkerSide(options, shape, functools.partial(bind, "worker"), 0)
         # Block 0 is vLLM's placeholder.
         region = kvkeep.Region((max_blocks + 1) * part_bytes)
         memory = kvkeep.Geometry([(region.slice(0, part_bytes), part_bytes)], max_blocks + 1)
         self.worker.register([memory], region, None)
-        registrations = (self.scheduler._reconnection, self.worker._reconnection)
-        wait_until(lambda: all(each.is_done() for each in registrations), _SECONDS, "both sides are registered")
+        self._bindings = (self.scheduler._binding, self.worker._binding)
+        wait_until(lambda: all(each.is_ready for each in self._bindings), _SECONDS, "both sides are registered")
 
     def serve(self, request: Request) -> int:
         """Returns how many tokens of the prompt are cached. All of its blocks are cached afterwards. Found blocks are not loaded: the eviction
@@ -89,5 +91,5 @@ class ConnectorPair:
     def close(self) -> None:
         self.scheduler.close()
         self.worker.close()
-        for namespace in self._namespaces:
-            namespace.close()
+        for binding in self._bindings:
+            binding.close()

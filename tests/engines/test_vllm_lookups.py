@@ -1,6 +1,7 @@
 """How long a prompt waits for its lookup, and what is counted. Uses a simulated namespace and no engine."""
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from kvkeep.connectors.vllm import lookups as module
@@ -31,6 +32,10 @@ class Namespace:
         self.done.append(SimpleNamespace(ticket=len(self.calls), lookup_results=[prefix]))
 
 
+def bound(namespace):
+    return SimpleNamespace(namespace=namespace, usable=namespace, check_again=Mock())
+
+
 @pytest.mark.parametrize(
     ("tokens", "us_per_token", "seconds"),
     [
@@ -55,7 +60,7 @@ def test_the_longest_wait_is_an_option_and_never_less_than_the_shortest():
 
 def test_late_answers_are_counted_apart_from_a_server_that_is_gone():
     namespace, stats = Namespace(), Stats()
-    lookups = Lookups(namespace, stats, 30.0)
+    lookups = Lookups(bound(namespace), stats, 30.0)
     for reason in ("late", "unreachable", "restart", None):
         assert lookups.ask("r", b"k" * 32, 32, None, 0.25)
         assert namespace.calls[-1].deadline == ANSWER_KEPT
@@ -63,14 +68,14 @@ def test_late_answers_are_counted_apart_from_a_server_that_is_gone():
         assert lookups.answer("r", wait=False) is not None
     counted = {name: n for name, n in stats.data.items() if name.startswith("lookup") and name != "lookup_seconds"}
     assert counted == {"lookups": 4, "lookup_late": 1, "lookup_unreachable": 2}
-    assert lookups.has_lost_server
+    assert lookups._binding.check_again.call_count == 2
 
 
 def test_a_lookup_is_late_only_if_the_engine_had_time_for_the_prompt(monkeypatch):
     now = [100.0]
     monkeypatch.setattr(module.time, "monotonic", lambda: now[0])
     stats = Stats()
-    lookups = Lookups(Namespace(), stats, 30.0)
+    lookups = Lookups(bound(Namespace()), stats, 30.0)
     assert lookups.ask("r", b"k" * 32, 32, None, 0.25)
     for seconds in (8.0, 0.2):  # the engine computes other prompts, and then waits for the lookup
         now[0] += seconds
@@ -83,7 +88,7 @@ def test_a_lookup_is_late_only_if_the_engine_had_time_for_the_prompt(monkeypatch
 
 def test_a_step_waits_for_an_answer_only_where_nothing_is_computed():
     namespace = Namespace()
-    lookups = Lookups(namespace, Stats(), 30.0)
+    lookups = Lookups(bound(namespace), Stats(), 30.0)
     lookups.poll(idle=True)
     assert lookups.ask("r", b"k" * 32, 32, None, 0.25)
     lookups.poll(idle=False)

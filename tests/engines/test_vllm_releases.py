@@ -57,7 +57,9 @@ class Namespace:
 @pytest.mark.parametrize("can_cancel", [True, False])
 def test_sleep_mode_does_not_remove_memory_that_is_in_use(monkeypatch, can_cancel):
     monkeypatch.setattr(module, "_TAKEN_BACK_WAIT", 0.05)
-    worker = module.WorkerSide(Options(), SimpleNamespace(replicated=False), Namespace(can_cancel), 0)
+    binding = SimpleNamespace(namespace=Namespace(can_cancel))
+    worker = module.WorkerSide(Options(), SimpleNamespace(replicated=False), lambda **_: binding, 0)
+    worker.register([], None, None)
     blocks = Blocks(b"k" * 32, 32, ([3],))
     # The tickets are the numbers of the queues.
     worker._gets[module.LOADS] = module._Get(Load("a", blocks, 32, "", 0), [3], 0.0)

@@ -35,13 +35,24 @@ USES = {
             "vllm_tier.py KVKeepTier": "vllm.v1.kv_offload.tiering.base.SecondaryTierManager",
         },
         reads={
-            "vllm.config.VllmConfig": "model_config cache_config parallel_config device_config load_config kv_events_config",
-            "vllm.config.CacheConfig": "enable_prefix_caching prefix_caching_hash_algo cache_dtype kv_cache_layout",
+            "vllm.config.VllmConfig": "model_config cache_config parallel_config device_config load_config kv_events_config "
+            "attention_config mamba_config lora_config speculative_config compilation_config instance_id",
+            "vllm.config.CompilationConfig": "static_forward_context",
+            "vllm.config.CacheConfig": "enable_prefix_caching prefix_caching_hash_algo cache_dtype kv_cache_layout kv_cache_dtype_skip_layers",
             "vllm.config.KVTransferConfig": "kv_connector_extra_config engine_id kv_load_failure_policy",
-            "vllm.config.LoadConfig": "load_format",
-            "vllm.config.ModelConfig": "model revision dtype enable_sleep_mode",
+            "vllm.config.LoadConfig": "load_format download_dir",
+            "vllm.config.ModelConfig": "model model_weights revision dtype enable_sleep_mode hf_config multimodal_config quantization "
+            "seed max_model_len runner_type trust_remote_code is_hybrid get_vocab_size",
             "vllm.config.ParallelConfig": "rank tensor_parallel_size pipeline_parallel_size prefill_context_parallel_size "
-            "decode_context_parallel_size",
+            "decode_context_parallel_size enable_eplb",
+            "vllm.lora.request.LoRARequest": "lora_name lora_int_id lora_path load_inplace",
+            "vllm.multimodal.inputs.MultiModalFeatureSpec": "identifier",
+            "vllm.sampling_params.SamplingParams": "detokenize skip_reading_prefix_cache",
+            "vllm.v1.core.sched.scheduler.Scheduler": "requests add_request",
+            "vllm.v1.engine.core.EngineCore": "vllm_config model_executor scheduler request_block_hasher collective_rpc "
+            "reset_prefix_cache add_lora remove_lora",
+            "vllm.v1.executor.abstract.Executor": "collective_rpc is_sleeping",
+            "vllm.v1.worker.worker_base.WorkerBase": "vllm_config get_model",
             "vllm.distributed.kv_events.BlockStored": "block_hashes parent_block_hash token_ids block_size lora_id medium lora_name "
             "ownership",
             "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1": "_vllm_config _kv_transfer_config _kv_cache_config "
@@ -67,17 +78,25 @@ USES = {
             "vllm.v1.kv_offload.tiering.base.TransferJob": "job_id keys chunk_ids is_promotion req_context",
             "vllm.v1.outputs.KVConnectorOutput": "finished_recving failed_recving kv_connector_worker_meta",
             "vllm.v1.request.Request": "request_id num_tokens num_prompt_tokens num_computed_tokens all_token_ids block_hashes lora_request "
-            "kv_transfer_params session_id trace_headers skip_reading_external_kv|skip_reading_prefix_cache",
+            "kv_transfer_params session_id trace_headers cache_salt priority mm_features max_tokens is_finished "
+            "skip_reading_external_kv|skip_reading_prefix_cache",
         },
     ),
     "sglang": EngineUse(
         files="sglang/*.py",
         implements={"sglang/storage.py KVKeepStorage": "sglang.srt.mem_cache.hicache_storage.HiCacheStorage"},
         reads={
+            "sglang.srt.configs.model_config.ModelConfig": "hf_config dtype quantization",
+            "sglang.srt.lora.lora_registry.LoRARef": "lora_id lora_name lora_path",
+            "sglang.srt.managers.scheduler.Scheduler": "_request_dispatcher init_request_dispatcher tree_cache tp_worker tp_cpu_group "
+            "weight_updater _maybe_namespace_elastic_radix_cache",
+            "sglang.srt.managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager": "offload_tags",
+            "sglang.srt.runtime_context.DpFlags": "enabled",
+            "sglang.srt.runtime_context.RuntimeContext": "config_leaf overrides_log",
             "sglang.srt.managers.kv_hints.KvHintAction": "action_type payload",
             "sglang.srt.managers.kv_hints.KvHintsEnvelope": "actions",
             "sglang.srt.mem_cache.hicache_storage.HiCacheStorageConfig": "tp_rank tp_size pp_rank pp_size attn_cp_rank attn_cp_size dcp_size "
-            "is_mla_model model_name extra_config",
+            "dp_rank is_mla_model model_name extra_config",
             "sglang.srt.mem_cache.hicache_storage.HiCacheStorageExtraInfo": "prefix_keys extra_info",
             "sglang.srt.mem_cache.hicache_storage.PoolTransfer": "name keys host_indices hit_policy block_pages group_pages",
             "sglang.srt.mem_cache.pool_host.mha.MHATokenToKVPoolHost": "page_size size layout start_layer end_layer dtype allocator "
@@ -86,8 +105,19 @@ USES = {
     ),
     "lmcache": EngineUse(
         files="lmcache/*.py",
-        implements={"lmcache/adapter.py KVKeepAdapter": "lmcache.v1.distributed.l2_adapters.base.L2AdapterInterface"},
+        implements={
+            "lmcache/adapter.py KVKeepAdapter": "lmcache.v1.distributed.l2_adapters.base.L2AdapterInterface",
+            "lmcache/vllm.py KVKeepLMCacheConnector": "lmcache.integration.vllm.lmcache_mp_connector.LMCacheMPConnector",
+        },
         reads={
+            "lmcache.integration.vllm.lmcache_mp_connector.LMCacheMPConnector": "scheduler_adapter worker_adapter request_trackers "
+            "lazy_offload _can_store _get_or_create_request_tracker",
+            "lmcache.integration.vllm.lmcache_mp_metadata.LMCacheMPRequestTracker": "cache_salt max_offload_tokens num_stored_tokens "
+            "all_token_ids",
+            "lmcache.integration.vllm.vllm_multi_process_adapter.LMCacheMPSchedulerAdapter": "model_name req_clients parallel_strategy "
+            "lmcache_tokens_per_chunk",
+            "lmcache.integration.vllm.vllm_multi_process_adapter.LMCacheMPWorkerAdapter": "model_name parallel_strategy",
+            "lmcache.integration.vllm.vllm_multi_process_adapter.ParallelStrategy": "mla_only n_servers vllm_worker_id vllm_world_size",
             "lmcache.v1.distributed.api.MemoryLayoutDesc": "shapes dtypes",
             "lmcache.v1.distributed.api.ObjectKey": "chunk_hash model_name kv_rank object_group_id cache_salt WorldSizeFromKVRank",
             "lmcache.v1.distributed.internal_api.L1MemoryDesc": "ptr size",
@@ -97,7 +127,7 @@ USES = {
         },
     ),
     "transformers": EngineUse(
-        files="transformers.py",
+        files="transformers*.py",
         implements={},
         reads={"transformers.cache_utils.DynamicLayer": "keys values"},
     ),

@@ -13,6 +13,7 @@ thread, so they do not wait. Two other threads make the calls that wait. docs/en
 from __future__ import annotations
 
 import ctypes
+import functools
 import hashlib
 import json
 import logging
@@ -20,14 +21,17 @@ import os
 import queue
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
 from vllm.v1.core.kv_cache_utils import DEFAULT_NONE_HASH_SEED
 from vllm.v1.kv_offload.base import (
     Locality,
     LookupResult,
     Medium,
+    OffloadingCounterMetadata,
     OffloadingEvent,
     get_offload_group_idx,
 )
@@ -36,12 +40,20 @@ from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, Tra
 import kvkeep
 
 from . import versions, weights
+from .binding import Binding, unknown_weights
 from .hints import HintReader, SessionHints
+from .identity import Identity, Named, Unknown, digest_of
 from .leases import look_up
 from .memory import Chunks
-from .registration import Registration
+from .vllm.adapters import Adapters
+from .vllm.engine import Engine
+from .vllm.identity import former_id_of
 from .vllm.lookups import request_name
+from .vllm.metrics import COUNTERS
+from .vllm.probe import Probe
 from .vllm.releases import CAN_RELEASE_LATER, EVENTS_HAVE_REQUESTS, AsyncLookupManager, TierRequestContext
+from .vllm.settings import adapter_settings_of
+from .vllm.sharing import Share, Sharing
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -51,6 +63,7 @@ _MAX_LOOKUP = 1.0
 _SETTLE_EVERY = 0.05
 _MAX_TOUCHES_WAITING = 64
 """Maximum number of requests whose touches wait for the server. Further touches are dropped: only the eviction policy uses them."""
+_COUNTERS = {f"vllm:kvkeep_tier_{name}": name for name in ("unshared_requests", "resets", "probe_mismatches")}
 
 
 @dataclass(slots=True)
@@ -58,6 +71,8 @@ class _Prefix:
     """The keys of a request that were seen so far, by (group, end token)."""
 
     keys: dict[tuple[int, int], bytes] = field(default_factory=dict)
+    suffix: bytes | None = None
+    """What follows vLLM's key in KVKeep. None: no block of the request was shared so far."""
 
 
 @dataclass(slots=True)
@@ -70,10 +85,10 @@ class _Job:
 class KVKeepTier(SecondaryTierManager):
     """Stores the chunks of vLLM's host tier in KVKeep.
 
-    `endpoint`, `namespace`, `weights_id`, `update_weights`, `lease_seconds` and `any_version` are the options of the connector
+    `endpoint`, `namespace`, `weights_id`, `update_weights`, `tolerance`, `lease_seconds` and `any_version` are the options of the connector
     (`kvkeep.connectors.vllm.options`). `max_transfer_seconds`: a load or save fails after this time. `prefill_us_per_token`: microseconds that the
-    engine needs to compute a token of a prompt; `kvkeepctl status` estimates with it how much time the cache saves. `adapters`: folders or weights
-    ids of LoRA adapters, by name. `locality` and `access_mode`: as for vLLM's own tiers (docs/engines/vllm.md).
+    engine needs to compute a token of a prompt; `kvkeepctl status` estimates with it how much time the cache saves. `adapters`: weights ids
+    of LoRA adapters, by name; the others are computed from their files. `locality` and `access_mode`: as for vLLM's own tiers (docs/engines/vllm.md).
     """
 
     medium = Medium.STORAGE
@@ -95,6 +110,7 @@ class KVKeepTier(SecondaryTierManager):
         lease_seconds: float = 30.0,
         max_transfer_seconds: float = 10.0,
         prefill_us_per_token: int = 0,
+        tolerance: float | None = None,
         backpressure_detector=None,
     ):
         # vLLM passes the access mode only if it is configured.
@@ -107,16 +123,14 @@ class KVKeepTier(SecondaryTierManager):
         self._prefill_us_per_token = prefill_us_per_token
         self._tokens_per_chunk = [group.tokens_per_block * config.cache.blocks_per_chunk for group in config.groups]
         name = versions.name_for_release("vllm", namespace or config.model.name)
-        known = weights_id_of(weights_id or weights.of_weights(config.model.name), adapters or {})
-        if known is None:
-            log.warning(
-                'kvkeep: the weights of %s are unknown, so its blocks are not shared: set "weights_id" in the options of the tier',
-                name,
-            )
-        self._shares = known is not None
-        client = kvkeep.Client(endpoint, name="vllm tier")
         fmt = layout_of(config, name, self.block_size_bytes, min(self._tokens_per_chunk))
-        self._namespace = client.namespace(name, fmt, known or "unknown", queues=2, max_in_flight=512)
+        self._engine, adapters = Engine.find(), adapters or {}
+        self._binding = _bind(self._engine, endpoint, name, fmt, weights_id, adapters, update_weights)
+        self._counts: Counter[str] = Counter()
+        self._memory, self._group = primary_kv_view, config.groups[0].group_id
+        self._probe = self._sharing = None
+        if self._binding is not None:
+            self._start_sharing(self._binding, config, adapters, tolerance, access_mode)
         # vLLM's host memory can have several files.
         address = ctypes.addressof(ctypes.c_char.from_buffer(primary_kv_view.cast("B")))
         self._chunks = Chunks(address, self.block_size_bytes, primary_kv_view.shape[0], log)
@@ -130,16 +144,63 @@ class KVKeepTier(SecondaryTierManager):
         self._lookups = _Lookups(self)
         self._hints = HintReader(log)
         self._touches: queue.SimpleQueue = queue.SimpleQueue()
-        self._registration = None
-        if self._shares:
-            self._registration = Registration(self._namespace, known, update_weights=update_weights, log=log)
-            self._registration.start()
+        if self._binding is not None:
             threading.Thread(target=self._touch, name="kvkeep-touch", daemon=True).start()
+
+    def _start_sharing(
+        self, binding: Binding, config, adapters: dict[str, str], tolerance: float | None, access_mode: str | None
+    ) -> None:
+        def count(name: str) -> None:
+            self._counts[name] += 1
+
+        engine = self._engine
+        self._probe = Probe(engine, binding, self._tokens_per_chunk[0], tolerance, _MAX_LOOKUP, count)
+        if access_mode == "read":
+            self._probe.skip("vLLM gives no blocks to a tier that may only read")
+        elif len({len(group.layer_names) for group in config.groups}) > 1 or (engine and engine.config.model_config.is_hybrid):
+            self._probe.skip("its chunks contain padding or recurrent state")
+        named = {name: what for name, what in adapters.items() if not os.path.isdir(what)}
+        known = Adapters(binding, engine and adapter_settings_of(engine.config), named, "adapters", lambda *_: b"")
+        self._sharing = Sharing(known, self._probe, _MAX_LOOKUP, count, has_host_cache=True)
+        if engine is not None:
+            engine.watch(self._sharing)
+
+    @property
+    def _namespace(self) -> kvkeep.Namespace:
+        """There is one as soon as a request has a suffix."""
+        return self._binding.namespace
+
+    def _suffix(self, req_context) -> bytes | None:
+        """Returns what follows vLLM's keys in a call that starts now. None: the blocks of this request are not shared."""
+        if self._sharing is None or self._binding.usable is None:
+            return None
+        suffix = self._sharing.suffix(self._share(req_context))
+        if suffix is not None:
+            req_context.get_state(_Prefix).suffix = suffix
+        return suffix
+
+    def _share(self, req_context) -> Share:
+        if (share := req_context.get_state(Share)) is None:
+            if request := self._engine and self._engine.request(req_context.req_id):
+                share = self._sharing.admit(request)
+            else:
+                # Another tier makes requests for its peers, and they do not name their adapters.
+                share = Share(None) if self._engine and self._engine.config.lora_config else self._sharing.admit_plain()
+            req_context.set_state(share)
+            req_context.set_state(_Prefix())
+        return share
 
     # Lookups.
 
     def lookup(self, key: bytes, req_context) -> LookupResult:
-        if not self._shares:
+        if self._sharing is None:
+            return LookupResult.MISS
+        share = self._share(req_context)
+        if self._sharing.must_wait(share):
+            return LookupResult.RETRY
+        # The whole check is too slow for each key. The load repeats it.
+        is_known = req_context.get_state(_Prefix).suffix is not None and self._sharing.is_current(share)
+        if not is_known and self._suffix(req_context) is None:
             return LookupResult.MISS
         self._remember(key, req_context)
         found = self._lookups.lookup(key, req_context)
@@ -152,57 +213,74 @@ class KVKeepTier(SecondaryTierManager):
         return look_up(self._namespace, keys, self._lease_seconds, call, promote=False)[0]
 
     def on_new_request(self, req_context) -> TierRequestContext:
-        req_context.set_state(_Prefix())
+        if self._sharing is not None:
+            self._share(req_context)
         params = req_context.kv_transfer_params
         req_context.set_state(self._hints.read(params.get("kvkeep") if isinstance(params, dict) else None))
         return TierRequestContext()
 
     def on_request_finished(self, req_context) -> None:
-        if self._shares:
-            self._lookups.cleanup(req_context.req_id)
+        if self._sharing is None:
+            return
+        self._lookups.cleanup(req_context.req_id)
+        suffix = self._suffix(req_context)
+        self._sharing.finish(self._share(req_context))
+        if req_context.get_state(_Prefix).suffix is not None:
             self._namespace.release(requests=[request_name(req_context.req_id)])
-            # The server does not see which blocks vLLM had in its own memory.
-            if self._touches.qsize() < _MAX_TOUCHES_WAITING:
-                self._touches.put(
-                    (req_context.req_id, list(req_context._offload_key_positions), _hints_of(req_context))
-                )
+        # The server does not see which blocks vLLM had in its own memory.
+        if suffix is not None and self._touches.qsize() < _MAX_TOUCHES_WAITING:
+            keys = [key + suffix for key in req_context._offload_key_positions]
+            self._touches.put((req_context.req_id, keys, _hints_of(req_context)))
 
     def on_schedule_end(self, context) -> None:
         self._lookups.flush()
+        if self._probe is not None:
+            self._probe.after_step(is_idle=False)
 
     # Transfers.
 
     def submit_store(self, job_metadata: TransferJob) -> None:
+        if self._probe is not None and self._probe.is_request(job_metadata.req_context.req_id):
+            self._read_probe(job_metadata)
+            return
         keys = list(job_metadata.keys)
-        parent, ordered = self._parent(keys, job_metadata.req_context)
-        self._submit(
-            job_metadata,
-            keys,
-            lambda common: self._namespace.submit_put(
+
+        def submit(common: tuple, suffix: bytes) -> int | None:
+            parent, ordered = self._parent(keys, job_metadata.req_context)
+            return self._namespace.submit_put(
                 *common,
                 queue=STORES,
-                key_len=len(keys[0]),
-                parent=parent,
+                key_len=len(keys[0] + suffix),
+                parent=parent and parent + suffix,
                 unordered=not ordered,
                 call=self._call(job_metadata),
-            ),
-        )
+            )
+
+        self._submit(job_metadata, keys, submit)
+
+    def _read_probe(self, job: TransferJob) -> None:
+        for key, chunk in zip(job.keys, job.chunk_ids):
+            if (get_offload_group_idx(key), job.req_context.get_offload_key_position(key)) == (self._group, self._probe.tokens):
+                first = int(chunk) * self.block_size_bytes
+                self._probe.compare_bytes(bytearray(self._memory.cast("B")[first : first + self.block_size_bytes]))
+        self._over.append(JobResult(job.job_id, True, transfer_bytes=0))
 
     def submit_load(self, job_metadata: TransferJob) -> None:
         keys = list(job_metadata.keys)
         self._submit(
             job_metadata,
             keys,
-            lambda common: self._namespace.submit_get(
-                *common, queue=LOADS, key_len=len(keys[0]), call=self._call(job_metadata)
+            lambda common, suffix: self._namespace.submit_get(
+                *common, queue=LOADS, key_len=len(keys[0] + suffix), call=self._call(job_metadata)
             ),
         )
 
     def _submit(self, job: TransferJob, keys: list[bytes], submit) -> None:
         ticket = None
-        if self._shares and keys:
+        if keys and (suffix := self._suffix(job.req_context)) is not None:
             try:
-                ticket = submit((b"".join(keys), *self._chunks.buffers([int(chunk) for chunk in job.chunk_ids])))
+                buffers = self._chunks.buffers([int(chunk) for chunk in job.chunk_ids])
+                ticket = submit((b"".join(key + suffix for key in keys), *buffers), suffix)
             except (kvkeep.Error, TypeError, ValueError):
                 log.exception("kvkeep: a transfer failed")
         if ticket is None:
@@ -289,6 +367,21 @@ class KVKeepTier(SecondaryTierManager):
         while self._unsettled and not self._namespace.settle(1.0):
             log.warning("kvkeep: waiting for the server, which can still write to vLLM's host memory")
         self._release_settled()
+        # An engine drains its tiers only when it resets its connector.
+        if self._engine is not None and self._sharing is not None:
+            self._sharing.on_new_weights()
+
+    @classmethod
+    def build_metric_definitions(cls, extra_config) -> dict[str, OffloadingCounterMetadata]:
+        return {metric: OffloadingCounterMetadata(documentation=COUNTERS[name]) for metric, name in _COUNTERS.items()}
+
+    def get_stats(self) -> OffloadingConnectorStats | None:
+        if not self._counts:
+            return None
+        stats = OffloadingConnectorStats()
+        for metric, name in _COUNTERS.items():
+            stats.increase_counter(metric, self._counts.pop(name, 0))
+        return stats
 
     def take_events(self) -> Iterable[OffloadingEvent]:
         if not self._events:
@@ -297,11 +390,11 @@ class KVKeepTier(SecondaryTierManager):
         return events
 
     def shutdown(self) -> None:
-        if self._registration is not None:
-            self._registration.stop()
         self._touches.put(None)
         self._lookups.shutdown()
-        self._namespace.close()
+        if self._binding is not None:
+            self._sharing.close()
+            self._binding.close()
 
     # Order of the keys.
 
@@ -348,7 +441,8 @@ class _Lookups(AsyncLookupManager):
         super().__init__("kvkeep")
 
     def batch_lookup(self, keys: list[bytes], req_context) -> Iterable[bool]:
-        return self._tier.are_there(keys, req_context.req_id, _hints_of(req_context))
+        suffix = req_context.get_state(_Prefix).suffix
+        return self._tier.are_there([key + suffix for key in keys], req_context.req_id, _hints_of(req_context))
 
     def mark_stored(self, keys: list[bytes]) -> None:
         """Corrects results of lookups that were made before these keys were stored. vLLM can do this since 0.34."""
@@ -360,8 +454,47 @@ def _hints_of(req_context) -> SessionHints:
     return req_context.get_state(SessionHints) or SessionHints()
 
 
+def _bind(
+    engine: Engine | None,
+    endpoint: str | None,
+    name: str,
+    fmt: kvkeep.KvLayout,
+    weights_id: str | None,
+    adapters: dict[str, str],
+    update_weights: bool,
+) -> Binding | None:
+    """Starts to look for the namespace. None: the engine cannot share blocks, and a warning says why."""
+    client = kvkeep.Client(endpoint, name="vllm tier")
+    try:
+        if engine is not None:
+            identity = engine.identity(weights_id)
+        elif weights_id:
+            identity = Identity(digest_of(None), (Named(weights_id),))
+        else:
+            raise Unknown("the tier was not created by vLLM's engine")
+    except Unknown as e:
+        log.warning("%s", unknown_weights(e))
+        return None
+    if engine is not None and not engine.is_on_one_host():
+        log.warning("kvkeep: nothing is cached: a tier sees only the ranks of one host. Use KVKeepConnector for this engine")
+        return None
+    model_id = functools.partial(former_id_of, engine and engine.config, weights_id)
+    return Binding(
+        client,
+        name,
+        fmt,
+        identity,
+        log,
+        former_id=lambda: weights_id_of(model_id(), adapters),
+        is_named=bool(weights_id),
+        update_weights=update_weights,
+        queues=2,
+        max_in_flight=512,
+    )
+
+
 def weights_id_of(model: str | None, adapters: dict[str, str]) -> str | None:
-    """Combines the weights ids of the model and its adapters: vLLM's keys have the name of an adapter, but not its weights."""
+    """Returns the weights id with which KVKeep 0.2 registered a tier: it combines those of the model and of the option `adapters`."""
     if model is None or not adapters:
         return model
     known = {name: weights.of_weights(what) if os.path.isdir(what) else what for name, what in adapters.items()}

@@ -72,7 +72,7 @@ class Tier(KVKeepTier):
             access_mode=access_mode,
             backpressure_detector=backpressure_detector,
         )
-        assert self._namespace.ready(60)
+        assert self._binding.wait(60)
         self._root = Path(root_dir)
 
     # Members of the filesystem tier that the tests use: lookups, events, running stores, and the file of a block.

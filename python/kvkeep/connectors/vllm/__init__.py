@@ -14,7 +14,9 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 * `connector`: vLLM's interface. It raises no exceptions on the engine's threads.
 * `options`: the options in `kv_connector_extra_config`.
 * `layout`: the layout of vLLM's KV cache, and its memory. `releases`: the differences between releases of vLLM.
-* `contact`: opens the namespace.
+* `identity`, `settings`: the identity of the engine. `contact`: finds its namespace.
+* `sharing`: the keys of each request, after resets and with `adapters`. `engine`: notices new weights. `probe`: the comparison.
+* `speed`: the time to compute a token.
 * `scheduler`, `worker`: the two sides of the connector. `lookups`: running lookups and their results.
 * `saves`: the blocks that are being saved.
 * `conversations`: appends finished requests to sessions. `metrics`: counters and histograms.

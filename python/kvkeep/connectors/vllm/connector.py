@@ -18,13 +18,20 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
 from vllm.platforms import current_platform
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
+import kvkeep
+
 from .. import versions
+from ..binding import unknown_weights
+from ..identity import Unknown
 from . import contact, layout
+from .engine import Engine
+from .identity import former_id_of, identity_of
 from .messages import Step, WorkerReport
 from .metrics import PromMetrics, Stats
 from .options import Options
+from .probe import value_type_of
 from .scheduler import SchedulerSide
-from .worker import QUEUES, WorkerSide
+from .worker import WorkerSide
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -57,6 +64,14 @@ def _safely(otherwise):
     return wrap
 
 
+def _check_endpoint(options: Options, engine: Engine | None) -> None:
+    if engine and kvkeep.Client(options.endpoint).endpoint.startswith("local:") and not engine.is_on_one_host():
+        log.warning(
+            "kvkeep: this engine runs on several hosts, and a local: endpoint gives each of them its own server, so no block "
+            'is ever complete. Set "endpoint" to a server or a cluster that all of them reach'
+        )
+
+
 class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
     """The KV connector. The documentation of the package describes it."""
 
@@ -70,31 +85,32 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
         self._logged, self._spent = 0, 0.0
         self._side: SchedulerSide | WorkerSide | None = None
         self._share = options.share_memory
-        weights_id = contact.weights_id_of(options, vllm_config)
-        if weights_id is None:
-            log.warning(
-                "kvkeep: the weights of %s are unknown, so its blocks are neither saved nor loaded; "
-                'set "weights_id" in kv_connector_extra_config',
-                vllm_config.model_config.model,
-            )
+        scheduler = role == KVConnectorRole.SCHEDULER
+        engine = Engine.find() if scheduler else None
+        try:
+            identity = engine.identity(options.weights_id) if engine else identity_of(vllm_config, options.weights_id)
+        except Unknown as e:
+            if scheduler:
+                log.warning("%s", unknown_weights(e))
             return
         default_name = vllm_config.model_config.model + ("/near" if options.near else "")
         name = versions.name_for_release("vllm", options.namespace or default_name)
         self._shape = layout.shape_of(vllm_config, kv_cache_config, name, options.prefill_us_per_token, options.near)
-        scheduler = role == KVConnectorRole.SCHEDULER
-        namespace = contact.namespace_of(
+        bind = functools.partial(
+            contact.bind,
             options,
             name,
             self._shape.layout,
-            weights_id,
+            identity,
+            functools.partial(former_id_of, vllm_config, options.weights_id),
             self._kv_transfer_config.engine_id or "",
             role.name.lower(),
-            1 if scheduler else QUEUES,
         )
         if scheduler:
-            self._side = SchedulerSide(options, self._shape, namespace, weights_id, vllm_config)
+            _check_endpoint(options, engine)
+            self._side = SchedulerSide(options, self._shape, bind(), engine, vllm_config)
         else:
-            self._side = WorkerSide(options, self._shape, namespace, vllm_config.parallel_config.rank)
+            self._side = WorkerSide(options, self._shape, bind, vllm_config.parallel_config.rank)
 
     def _compute_what_cannot_be_loaded(self, role: KVConnectorRole) -> None:
         """By default, vLLM fails a request whose blocks cannot be loaded. Its scheduler reads this setting after it has created the connector."""
@@ -170,7 +186,8 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
             self._vllm_config, self._kv_cache_config, kv_caches, self._shape, self._share
         )
         shared = region is not None and all(g.is_shared for g in geometries)
-        self._side.register(geometries, region, memory)
+        pages = functools.partial(layout.pages, self._kv_cache_config, dict(kv_caches), value_type_of(self._vllm_config))
+        self._side.register(geometries, region, memory, pages)
         if memory is not None:
             path = "reads and writes host memory, from and to which the GPU copies it"
         else:
@@ -219,7 +236,7 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
 
     @_safely(lambda: None)
     def wait_for_save(self) -> None:
-        self._side.start_saves(self._connector_metadata)
+        self._side.finish_step(self._connector_metadata)
 
     @_safely(KVConnectorTransferResults)
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import hashlib
+import logging
+from collections.abc import Callable
+from typing import Any
 
 import kvkeep
 
-from .. import weights
+from ..binding import Binding
+from ..identity import Identity
 from .options import Options
+
+log = logging.getLogger("vllm.kvkeep")
 
 _LIVENESS_TIMEOUT = {"scheduler": 0.1, "worker": 2.0}
 """Seconds without a sign of life after which the server counts as unreachable; ten times as long if its process still runs (a host without a
@@ -20,21 +26,29 @@ def instance_of(engine_id: str) -> bytes:
     return hashlib.blake2b(engine_id.encode(), digest_size=16, person=b"kvkeep-vllm").digest()
 
 
-def weights_id_of(options: Options, vllm_config) -> str | None:
-    """Returns the weights id of this engine. None: its weights are unknown, and it must not share blocks."""
-    if options.weights_id:
-        return options.weights_id
-    if vllm_config.load_config.load_format == "dummy":
-        # These weights are not the ones in the folder.
-        return None
-    return weights.of_weights(vllm_config.model_config.model, vllm_config.model_config.revision)
-
-
-def namespace_of(
-    options: Options, name: str, fmt: kvkeep.KvLayout, weights_id: str, engine_id: str, role: str, queues: int
-):
-    """Opens the namespace. The first call connects."""
+def bind(
+    options: Options,
+    name: str,
+    fmt: kvkeep.KvLayout,
+    identity: Identity,
+    former_id: Callable[[], str | None],
+    engine_id: str,
+    role: str,
+    **more: Any,
+) -> Binding:
+    """Starts to look for the namespace. `more`: further arguments of `Binding`."""
     client = kvkeep.Client(
         options.endpoint, name=f"vllm {role}", instance=instance_of(engine_id), liveness_timeout=_LIVENESS_TIMEOUT[role]
     )
-    return client.namespace(name, fmt, weights_id, queues=queues, max_in_flight=512)
+    return Binding(
+        client,
+        name,
+        fmt,
+        identity,
+        log,
+        former_id=former_id,
+        is_named=bool(options.weights_id),
+        update_weights=options.update_weights,
+        max_in_flight=512,
+        **more,
+    )

@@ -10,6 +10,7 @@ import time
 
 import kvkeep
 
+from ..binding import Binding
 from .metrics import Stats
 
 log = logging.getLogger("vllm.kvkeep")
@@ -24,8 +25,8 @@ _PAUSE = 0.25
 class Conversations:
     """The thread starts with the first request that has a session."""
 
-    def __init__(self, namespace: kvkeep.Namespace, stats: Stats, tokens_per_block: int, durability: str):
-        self._namespace, self._stats, self._tokens_per_block = namespace, stats, tokens_per_block
+    def __init__(self, binding: Binding, stats: Stats, tokens_per_block: int, durability: str):
+        self._binding, self._stats, self._tokens_per_block = binding, stats, tokens_per_block
         # None: a new session is `cached`, and a session that another program has made `durable` stays so.
         self._durability = None if durability == "cached" else durability
         self._waiting: queue.Queue = queue.Queue(_MAX_WAITING)
@@ -64,9 +65,13 @@ class Conversations:
                         time.sleep(_PAUSE)
 
     def _append(self, session: str, keys: bytes, key_len: int, tokens: list[int]) -> None:
-        sessions = self._namespace.sessions
+        sessions = self._binding.namespace.sessions
         info, made = sessions.open(session, durability=self._durability)
         prefix = [keys[i : i + key_len] for i in range(0, len(keys), key_len)]
+        if not info.weights_current:
+            # Its blocks were dropped. Its token ids are kept until the conversation has become another one.
+            there = sessions.tokens(session).ids
+            info = sessions.truncate(session, 0, keep_tokens=there[: len(tokens)] == tokens[: len(there)])
         have = info.blocks
         if not made and have:
             pairs = list(zip(sessions.keys(session), prefix))

@@ -6,9 +6,14 @@ import hashlib
 import time
 from dataclasses import dataclass
 
+from vllm.logger import init_logger
+
 import kvkeep
 
+from ..binding import Binding
 from .metrics import Stats
+
+log = init_logger("vllm.kvkeep")
 
 MIN_ANSWER = 0.09
 """Minimum time in seconds that a prompt waits for its lookup. An unreachable server is detected after 0.1 s without a sign of life, however long the
@@ -62,21 +67,28 @@ class Pending:
 class Lookups:
     """All lookups of the scheduler. Used by its thread only."""
 
-    def __init__(self, namespace: kvkeep.Namespace, stats: Stats, lease_seconds: float):
-        self._namespace, self._stats, self._lease = namespace, stats, lease_seconds
+    def __init__(self, binding: Binding, stats: Stats, lease_seconds: float):
+        self._binding, self._stats, self._lease = binding, stats, lease_seconds
         self._asked: dict[int, tuple[str, float]] = {}
         self._pending: dict[str, Pending] = {}
         self._found: dict[str, Found] = {}
         self._late = 0
         """Results that came too late, and that the server does not know of yet."""
-        self.has_lost_server = False
-        """A lookup did not reach the server since this was last set to False."""
+
+    @property
+    def _namespace(self) -> kvkeep.Namespace:
+        """There is one after the first lookup."""
+        return self._binding.namespace
 
     def ask(
         self, request_id: str, keys: bytes, key_len: int, info: kvkeep.RequestInfo, within: float, traceparent: str = ""
     ) -> bool:
-        """Starts a lookup. Returns False if too many are running. `within`: seconds after which it counts as a miss."""
+        """Starts a lookup. Returns False if too many are running, or if there is no namespace. `within`: seconds after which it counts as a miss."""
         self.forget(request_id)
+        if self._binding.usable is None:
+            self._stats.count("lookups")
+            self._stats.count("lookup_unreachable")
+            return False
         call = kvkeep.Call(
             request_name(request_id), deadline=ANSWER_KEPT, info=info, late_lookups=self._late, traceparent=traceparent
         )
@@ -96,7 +108,7 @@ class Lookups:
     def answer(self, request_id: str, wait: bool) -> Found | None:
         """Returns the result. None: it is not there yet, or there is no lookup. `wait`: wait at most FIRST_WAIT for it. The time limit of the lookup
         begins with the first call, not while the engine computes other prompts."""
-        self._collect(self._namespace.poll(_QUEUE, 512))
+        self.poll(idle=False)
         if wait and request_id in self._pending:
             until = time.monotonic() + FIRST_WAIT
             while request_id in self._pending and (left := until - time.monotonic()) > 0:
@@ -141,13 +153,14 @@ class Lookups:
             if prefix is None or prefix.error is not None:
                 # The call itself was wrong. It counts as a miss.
                 self._stats.count("lookup_refused")
+                log.warning_once("kvkeep: a lookup was refused: %s", str(done.error or prefix.error))
             elif prefix.reason == "late":
                 self._count_late()
             elif prefix.reason == "throttled":
                 self._stats.count("lookup_throttled")
             elif prefix.reason in _LOST:
                 self._stats.count("lookup_unreachable")
-                self.has_lost_server = True
+                self._binding.check_again()
             self._found[request_id] = Found(prefix if prefix is not None else _NOTHING, asked_at)
 
     def _count_late(self) -> None:

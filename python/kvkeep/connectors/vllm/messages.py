@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
 
+from ..comparison import Sketch
 from ..hints import SessionHints
 
 
@@ -63,6 +64,12 @@ class Step(KVConnectorMetadata):
     """Save jobs whose blocks are reused in this step. They must end before the step begins."""
     idle: bool = False
     """Nothing is computed in this step, so a worker can wait for running transfers."""
+    timed: int | None = None
+    """A number that the workers report with the result of this step. None: the step is not timed."""
+    probe: tuple[int, ...] | None = None
+    """For each group, the id of the last block of the probe, which this step completes."""
+    fail_loads: bool = False
+    """The weights have changed, so running loads bring blocks of the former ones."""
 
 
 @dataclass(slots=True)
@@ -85,6 +92,9 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """Blocks to which the server can still write, because a load was cancelled during a copy; with the number of workers."""
     settled: Counter[int] = field(default_factory=Counter)
     """Blocks that were doubtful and are safe again; with the number of workers."""
+    timed: int | None = None
+    """`Step.timed` of the step with this result."""
+    probe: Sketch | None = None
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> KVConnectorWorkerMetadata:
         assert isinstance(other, WorkerReport)
@@ -92,7 +102,10 @@ class WorkerReport(KVConnectorWorkerMetadata):
             self.saved.setdefault(job, []).extend(ends)
         self.doubtful += other.doubtful
         self.settled += other.settled
+        self.timed = self.timed or other.timed
+        if other.probe is not None:
+            self.probe = other.probe if self.probe is None else self.probe + other.probe
         return self
 
     def __bool__(self) -> bool:
-        return bool(self.saved or self.doubtful or self.settled)
+        return bool(self.saved or self.doubtful or self.settled or self.timed or self.probe)

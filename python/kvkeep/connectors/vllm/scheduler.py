@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import time
 from dataclasses import dataclass, field
 
@@ -12,16 +11,22 @@ from vllm.distributed.kv_events import BlockStored
 import kvkeep
 
 from .. import weights
+from ..binding import Binding
 from ..hints import HintReader, SessionHints
-from ..registration import Reconnection
+from .adapters import Adapters
 from .conversations import Conversations
+from .engine import Engine
 from .layout import Shape
 from .lookups import Found, Lookups, answer_within
 from .messages import Blocks, Load, Save, Step, WorkerReport
 from .metrics import Stats
 from .options import Options
+from .probe import Probe
 from .releases import may_load
 from .saves import Ended, Saves
+from .settings import adapter_settings_of
+from .sharing import Share, Sharing
+from .speed import Speed
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -29,8 +34,6 @@ NULL_BLOCK = 0
 """vLLM's placeholder for a block that a group does not need."""
 _LOAD_TRIES = 2
 """A request is computed after this number of failed loads."""
-_MEASURE_MIN = 256
-"""The time per token is measured in steps with at least this number of tokens."""
 
 
 @dataclass(slots=True)
@@ -38,8 +41,7 @@ class _Request:
     """The state of a request."""
 
     request: object
-    suffix: bytes
-    """Appended to each of its keys: identifies the adapter, and blocks that this engine must not share."""
+    share: Share
     hints: SessionHints
     key_len: int
     max_load_tokens: int | None = None
@@ -62,10 +64,10 @@ class _Request:
 class SchedulerSide:
     """Used by vLLM's scheduler thread only."""
 
-    def __init__(self, options: Options, shape: Shape, namespace: kvkeep.Namespace, weights_id: str, vllm_config):
-        self._options, self._shape = options, shape
+    def __init__(self, options: Options, shape: Shape, binding: Binding, engine: Engine | None, vllm_config):
+        self._options, self._shape, self._binding = options, shape, binding
         self.stats = Stats()
-        self._lookups = Lookups(namespace, self.stats, options.lease_seconds)
+        self._lookups = Lookups(binding, self.stats, options.lease_seconds)
         self._saves = Saves(vllm_config.parallel_config.tensor_parallel_size)
         self._requests: dict[str, _Request] = {}
         self._hints = HintReader(log)
@@ -74,32 +76,34 @@ class SchedulerSide:
         self._events: list[BlockStored] = []
         events = vllm_config.kv_events_config
         self._tell_events = bool(events and events.enable_kv_cache_events)
-        self._adapters: dict[str, bytes] = {}
-        self._salt = b""
         self._pool = None
         self._doubts: dict[int, int] = {}
-        self._us_per_token: float | None = None
-        self._measured: tuple[float, int] | None = None
-        self._conversations = Conversations(namespace, self.stats, shape.tokens_per_block, options.durability)
-        self._reconnection = Reconnection(namespace, weights_id, update_weights=options.update_weights, log=log)
-        self._reconnection.start()
+        self._speed = Speed()
+        self._conversations = Conversations(binding, self.stats, shape.tokens_per_block, options.durability)
+        named = options.adapter_weights_ids
+
+        def former_suffix(name: str, path: str) -> bytes | None:
+            former = named.get(name) or weights.of_weights(path)
+            return weights.short(former) if former else None
+
+        adapters = Adapters(binding, adapter_settings_of(vllm_config), named, "adapter_weights_ids", former_suffix)
+        self._probe = Probe(engine, binding, shape.aligned_to, options.tolerance, options.max_lookup_seconds, self.stats.count)
+        self._sharing = Sharing(adapters, self._probe, options.max_lookup_seconds, self.stats.count, self._forget_loads)
+        if engine is not None:
+            engine.watch(self._sharing)
 
     # vLLM calls these methods.
 
     def on_new_request(self, request) -> None:
         params = request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
         hints = self._hints.read(params.get("kvkeep"), request.session_id)
-        suffix = self._suffix(request)
-        if suffix is None:
-            return
         limit = params.get("max_load_tokens")
         limit = limit if isinstance(limit, int) and limit >= 0 else None
         traceparent = (request.trace_headers or {}).get("traceparent", "")
-        state = _Request(request, suffix, hints, 0, limit, traceparent)
+        state = _Request(request, self._sharing.admit(request), hints, 0, limit, traceparent)
         self._requests[request.request_id] = state
-        self._extend_keys(state)
         state.info = hints.info(request.num_tokens)
-        if self._options.load and may_load(request):
+        if self._options.load and may_load(request) and self._binding.usable is not None:
             self._ask(state)
 
     def matched_tokens(self, request, local_tokens: int) -> tuple[int | None, bool]:
@@ -107,7 +111,12 @@ class SchedulerSide:
         if state is None:
             return 0, False
         state.local_tokens, state.load_from = local_tokens, None
+        # A request that only saves waits too, because it could end before it may save.
+        if self._sharing.must_wait(state.share):
+            return None, False
         if not self._options.load or state.failures >= _LOAD_TRIES or not may_load(request):
+            return 0, False
+        if self._sharing.suffix(state.share) is None:
             return 0, False
         found = self._lookups.answer(request.request_id, wait=not state.asked_before)
         state.asked_before = True
@@ -138,7 +147,7 @@ class SchedulerSide:
                     self._blocks(state, ids, first, end),
                     state.request.num_prompt_tokens,
                     state.hints,
-                    round(self._us_per_token or 0),
+                    round(self._speed.us_per_token or 0),
                     state.traceparent,
                 )
             )
@@ -154,25 +163,22 @@ class SchedulerSide:
         for request_id, new in zip(cached.req_ids, cached.new_block_ids):
             if new is not None and request_id not in resumed:
                 self._fence(block for group in new for block in group)
-        if self._options.save and out.kv_connector_block_state is not None:
+        if out.kv_connector_block_state is not None:
+            block_ids = out.kv_connector_block_state.resolve_block_ids
             for request_id, tokens in out.num_scheduled_tokens.items():
-                self._save(request_id, tokens, out.kv_connector_block_state.resolve_block_ids)
+                if self._probe.is_request(request_id):
+                    self._read_probe(request_id, tokens, block_ids)
+                elif self._options.save:
+                    self._save(request_id, tokens, block_ids)
         step, self._step = self._step, Step()
         step.fences, self._fences = sorted(self._fences), set()
         step.idle = out.total_num_scheduled_tokens == 0
-        self._measured = (time.monotonic(), out.total_num_scheduled_tokens)
+        step.timed = self._speed.begin(out.total_num_scheduled_tokens)
         self._lookups.poll(step.idle)
-        if self._lookups.has_lost_server:
-            self._lookups.has_lost_server = False
-            # Calls reconnect by themselves. The registration also writes the log.
-            self._reconnection.start()
+        self._probe.after_step(step.idle)
         return step
 
     def update(self, output) -> None:
-        if self._measured and self._measured[1] >= _MEASURE_MIN:
-            us = (time.monotonic() - self._measured[0]) * 1e6 / self._measured[1]
-            self._us_per_token = us if self._us_per_token is None else 0.7 * self._us_per_token + 0.3 * us
-        self._measured = None
         for request_id in output.failed_recving or ():
             if state := self._requests.get(request_id):
                 state.failures += 1
@@ -183,6 +189,10 @@ class SchedulerSide:
             self._lookups.forget(request_id)
         report = output.kv_connector_worker_meta
         if isinstance(report, WorkerReport):
+            if report.timed is not None:
+                self._speed.end(report.timed)
+            if report.probe is not None:
+                self._probe.compare(report.probe)
             for ended in self._saves.end(report):
                 self._saved(ended)
             self._doubt(report)
@@ -192,7 +202,8 @@ class SchedulerSide:
         if state is None:
             return
         self._lookups.forget(request.request_id)
-        if state.hints.session and state.saved and not self._salt:
+        self._sharing.finish(state.share)
+        if state.hints.session and state.saved and self._sharing.is_public(state.share):
             self._conversations.append(
                 state.hints.session, bytes(state.keys[: state.saved * state.key_len]), state.key_len, request
             )
@@ -202,12 +213,12 @@ class SchedulerSide:
         return events
 
     def reset(self) -> None:
-        """From now on, the engine may compute other values for the same keys. vLLM does not say which. So this engine does not use the existing blocks
-        any more, and does not share its new ones. Other engines are not affected."""
-        self._salt = os.urandom(8)
-        for state in self._requests.values():
-            self._lookups.forget(state.request.request_id)
-            state.failures = _LOAD_TRIES
+        self._sharing.on_new_weights()
+
+    def _forget_loads(self) -> None:
+        self._step.fail_loads = True
+        for request_id in self._requests:
+            self._lookups.forget(request_id)
 
     def has_work(self) -> bool:
         """Returns whether vLLM should continue to run steps without requests, so that the workers can report their saves."""
@@ -217,35 +228,25 @@ class SchedulerSide:
         self._pool = pool
 
     def close(self) -> None:
-        self._reconnection.stop()
+        self._sharing.close()
         self._conversations.close()
+        self._binding.stop()
 
     # Keys.
 
-    def _suffix(self, request) -> bytes | None:
-        """Returns None if the adapter of this request is unknown, so that its blocks must not be shared."""
-        adapter = request.lora_request
-        if adapter is None:
-            return self._salt
-        name = adapter.lora_name
-        if name not in self._adapters:
-            known = self._options.adapter_weights_ids.get(name) or weights.of_weights(adapter.lora_path)
-            if known is None:
-                log.warning("kvkeep: the weights of adapter %s are unknown, so its blocks are not shared", name)
-            self._adapters[name] = b"" if known is None else weights.short(known)
-        if not self._adapters[name]:
-            return None
-        return self._adapters[name] + self._salt
-
-    def _extend_keys(self, state: _Request) -> None:
+    def _extend_keys(self, state: _Request) -> bool:
+        """Returns False if the blocks of this request cannot be shared at the moment."""
+        suffix = self._sharing.suffix(state.share)
+        if suffix is None:
+            return False
         hashes = state.request.block_hashes
         have = len(state.keys) // state.key_len if state.key_len else 0
-        if have == len(hashes):
-            return
-        for block_hash in hashes[have:]:
-            state.keys += block_hash
-            state.keys += state.suffix
-        state.key_len = len(state.keys) // len(hashes)
+        if have < len(hashes):
+            for block_hash in hashes[have:]:
+                state.keys += block_hash
+                state.keys += suffix
+            state.key_len = len(state.keys) // len(hashes)
+        return True
 
     def _key(self, state: _Request, index: int) -> bytes:
         return bytes(state.keys[index * state.key_len : (index + 1) * state.key_len])
@@ -253,14 +254,13 @@ class SchedulerSide:
     # Loading.
 
     def _ask(self, state: _Request) -> bool:
-        self._extend_keys(state)
         # The engine must compute at least one token.
         blocks = min(len(state.request.block_hashes), (state.request.num_tokens - 1) // self._shape.tokens_per_block)
-        if blocks <= 0:
+        if blocks <= 0 or not self._extend_keys(state):
             return False
         keys = bytes(state.keys[: blocks * state.key_len])
         tokens = blocks * self._shape.tokens_per_block
-        within = answer_within(tokens, self._us_per_token, self._options.max_lookup_seconds)
+        within = answer_within(tokens, self._speed.us_per_token, self._options.max_lookup_seconds)
         return self._lookups.ask(state.request.request_id, keys, state.key_len, state.info, within, state.traceparent)
 
     def _promise(self, state: _Request, found: Found) -> tuple[int, bool]:
@@ -282,9 +282,10 @@ class SchedulerSide:
 
     def _is_slower(self, prefix, tokens: int) -> bool:
         """Returns whether loading takes longer than computing, as measured so far."""
-        if prefix.load_seconds is None or self._us_per_token is None:
+        if prefix.load_seconds is None or self._speed.us_per_token is None:
             return False
-        return prefix.load_seconds > tokens * self._us_per_token / 1e6
+        # The server's estimate covers the whole prefix, of which vLLM needs only these tokens.
+        return prefix.load_seconds * tokens / prefix.prefix_tokens > tokens * self._speed.us_per_token / 1e6
 
     def _blocks(self, state: _Request, ids: tuple[list[int], ...], first: int, end: int) -> Blocks:
         """Returns the blocks with the indices `first` to `end - 1`, and their ids in vLLM's memory."""
@@ -310,9 +311,8 @@ class SchedulerSide:
         request = state.request
         computed = request.num_computed_tokens + tokens
         full = min(computed // self._shape.tokens_per_block, len(request.block_hashes))
-        if full <= state.saved:
+        if full <= state.saved or not self._extend_keys(state):
             return
-        self._extend_keys(state)
         first, state.saved = state.saved, full
         blocks = self._blocks(state, block_ids(request_id), first, full)
         parent = self._key(state, first - 1) if first else None
@@ -321,6 +321,12 @@ class SchedulerSide:
         )
         self._saves.begin(save, request)
         self._step.saves.append(save)
+
+    def _read_probe(self, request_id: str, tokens: int, block_ids) -> None:
+        done = self._requests[request_id].request.num_computed_tokens
+        if done < self._probe.tokens <= done + tokens:
+            groups = zip(block_ids(request_id), self._shape.tokens_per_part)
+            self._step.probe = tuple(ids[self._probe.tokens // size - 1] for ids, size in groups)
 
     def _fence(self, blocks) -> None:
         self._fences |= self._saves.that_read(blocks)

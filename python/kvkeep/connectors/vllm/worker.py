@@ -5,12 +5,16 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+
+import torch
 
 import kvkeep
 
+from ..binding import Binding
+from ..comparison import Sketch
 from ..gpu import GpuMemory
-from ..registration import Reconnection
 from .layout import Shape
 from .lookups import request_name
 from .messages import Blocks, Load, Save, Saved, Step, WorkerReport
@@ -40,6 +44,8 @@ class _Get:
     block_ids: list[int]
     """Block id of each item."""
     started: float
+    is_stale: bool = False
+    """The weights have changed since it started."""
 
 
 @dataclass(slots=True)
@@ -58,8 +64,11 @@ class _Put:
 class WorkerSide:
     """Used by vLLM's worker thread only."""
 
-    def __init__(self, options: Options, shape: Shape, namespace: kvkeep.Namespace, rank: int):
-        self._options, self._shape, self._namespace = options, shape, namespace
+    def __init__(self, options: Options, shape: Shape, bind: Callable[..., Binding], rank: int):
+        """`bind`: takes the further arguments of `Binding`."""
+        self._options, self._shape, self._bind = options, shape, bind
+        self._binding: Binding | None = None
+        self._pages: Callable[[Sequence[int]], list[torch.Tensor]] | None = None
         self._rank = 0 if shape.replicated else rank
         self._saves_here = not (shape.replicated and rank != 0)
         self.stats = Stats()
@@ -73,25 +82,41 @@ class WorkerSide:
         self._report = WorkerReport()
         self._doubtful: Counter[int] = Counter()
         self._looked = 0.0
-        # The registration of the scheduler writes the log.
-        self._reconnection = Reconnection(namespace, "", update_weights=False, log=log, speaks=False)
 
     def register(
-        self, geometries: list[kvkeep.Geometry], region: kvkeep.Region | None, memory: GpuMemory | None
+        self,
+        geometries: list[kvkeep.Geometry],
+        region: kvkeep.Region | None,
+        memory: GpuMemory | None,
+        pages: Callable[[Sequence[int]], list[torch.Tensor]] | None = None,
     ) -> None:
         """Sets the memory of the blocks. A thread registers it, which can take a second per gigabyte. Until then, nothing is loaded or saved, because
-        each transfer would register it again."""
-        self._geometries, self._memory = geometries, memory
-        self._reconnection.start(region=region)
+        each transfer would register it again. `pages`: returns the values of a block of each group, layer by layer."""
+        self._geometries, self._memory, self._pages = geometries, memory, pages
+        if self._binding is not None:
+            self.end_transfers()
+            self._binding.close()
+        # The scheduler writes the log.
+        self._binding = self._bind(regions=[] if region is None else [region], speaks=False, queues=QUEUES)
 
     def close(self) -> None:
-        self._reconnection.stop()
+        if self._binding is not None:
+            self._binding.stop()
+
+    @property
+    def is_ready(self) -> bool:
+        return self._binding is not None and self._binding.is_ready
+
+    @property
+    def _namespace(self) -> kvkeep.Namespace:
+        """There is one as soon as the worker was ready."""
+        return self._binding.namespace
 
     # vLLM calls these methods in this order in each step.
 
     def fence(self, step: Step) -> None:
         """Waits for saves whose blocks are reused in this step."""
-        if not step.fences:
+        if not step.fences or not self._puts:
             return
         self._collect_puts(self._namespace.poll(SAVES, 512))
         wanted = set(step.fences)
@@ -136,6 +161,9 @@ class WorkerSide:
 
     def prepare_loads(self, step: Step) -> None:
         """Runs after vLLM has submitted the last step, and before it submits this one. The copies of loads do not wait for this step."""
+        if step.fail_loads:
+            for get in self._gets.values():
+                get.is_stale = True
         if self._memory is not None:
             self._load_orders = {load.request_id: self._memory.order() for load in step.loads}
 
@@ -154,7 +182,7 @@ class WorkerSide:
 
     def _submit_load(self, load: Load) -> int | None:
         keys, parts, buffers, blocks = self._items(load.blocks, 0)
-        if not blocks or not self._reconnection.is_done():
+        if not blocks or not self.is_ready:
             return None
         order = self._load_orders.pop(load.request_id, None)
         if self._memory is not None and order is None:
@@ -176,13 +204,23 @@ class WorkerSide:
             self._gets[ticket] = _Get(load, blocks, time.monotonic())
         return ticket
 
+    def finish_step(self, step: Step) -> None:
+        """Runs after the step has written its KV cache."""
+        self._report.timed = step.timed
+        self.start_saves(step)
+        if step.probe is not None:
+            self._report.probe = Sketch.of(self._pages(step.probe), self._rank) if self._saves_here else None
+            # The first load follows, and needs the namespace in this process, too.
+            if self._binding.is_starting:
+                self._binding.wait(self._options.max_lookup_seconds)
+
     def start_saves(self, step: Step) -> None:
         for save in step.saves:
             if not self._saves_here:
                 # The first rank has the same bytes and stores them.
                 self._saved(save, len(save.blocks), False)
                 continue
-            if not self._reconnection.is_done():
+            if not self.is_ready:
                 self._saved(save, 0, False)
                 continue
             try:
@@ -262,15 +300,15 @@ class WorkerSide:
             request_id, got = get.load.request_id, done.get_result
             self._loaded.add(request_id)
             seconds = time.monotonic() - get.started
-            if got is not None and got.all_hit:
+            if got is not None and got.all_hit and not get.is_stale:
                 self.stats.observe("load_seconds", seconds)
                 self.stats.count("load_blocks", len(get.load.blocks))
                 self.stats.count("load_bytes", sum(got.lengths))
                 continue
             self._failed.add(request_id)
             if got is not None and got.reason in _LOST:
-                self._reconnection.start()
-            why = got.reason if got is not None else done.error
+                self._binding.check_again()
+            why = done.error if got is None else got.reason or "the weights have changed"
             log.info("kvkeep: a load of %d blocks failed after %.3f s: %s", len(get.block_ids), seconds, why)
             if got is not None and got.in_doubt:
                 doubtful = Counter({get.block_ids[item] for item in got.in_doubt})
@@ -292,7 +330,7 @@ class WorkerSide:
             why = done.error if done.put_result is None else done.put_result.error
             if why is not None:
                 if why.kind in _LOST:
-                    self._reconnection.start()
+                    self._binding.check_again()
                 log.info("kvkeep: %d of %d blocks were saved: %s", stored, len(put.save.blocks), why)
                 log.debug("kvkeep: %s", self._namespace.describe()["text"])
             self._saved(put.save, stored, done.cancelled or put.is_fenced)

@@ -1,0 +1,169 @@
+"""The engine around a connector or a tier.
+
+vLLM's interfaces tell neither of them about new weights or adapters, and give a tier no configuration. Both are created
+by the constructor of vLLM's `EngineCore`, so they find it on the stack. This module is the only one that touches it.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import logging
+import socket
+import uuid
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from vllm import SamplingParams
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.request import Request
+
+from ..comparison import sample_of
+from ..identity import Identity, Unknown, digest_of
+from .identity import identity_of
+
+log = logging.getLogger("vllm.kvkeep")
+
+_NEW_WEIGHTS = ("reload_weights", "reset_weights", "update_weights", "finish_weight_update", "load_model")
+"""The methods of a worker that replace weights. After any other call, a sample shows whether they have changed."""
+
+
+class Listener(Protocol):
+    """Its methods are called on the scheduler's thread, between two steps."""
+
+    def on_new_weights(self) -> None:
+        """The engine may compute other values for the same tokens from now on."""
+
+    def on_empty_cache(self) -> None:
+        """vLLM's own prefix cache was emptied."""
+
+    def on_adapter_loading(self, adapter: Any) -> None:
+        """Called before and after the workers load this `LoRARequest`, unless they have its number."""
+
+    def on_adapter_removed(self, number: int) -> None:
+        """The workers have dropped the adapter with this `lora_int_id`."""
+
+
+class Engine:
+    """vLLM's `EngineCore`, in the process of the scheduler."""
+
+    def __init__(self, core: EngineCore):
+        self._core, self.config = core, core.vllm_config
+        self._sample: list[bytes] | None = None
+        self._has_stale_cache = False
+        """vLLM's own cache can still contain blocks of the former weights."""
+
+    @classmethod
+    def find(cls) -> Engine | None:
+        """Returns the engine whose constructor is running. None: the caller is not part of one."""
+        frame = inspect.currentframe()
+        while frame is not None:
+            if frame.f_code.co_name == "__init__" and isinstance(core := frame.f_locals.get("self"), EngineCore):
+                return cls(core)
+            frame = frame.f_back
+        return None
+
+    def identity(self, weights_id: str | None) -> Identity:
+        """Asks the workers. Raises Unknown."""
+        found = self._core.model_executor.collective_rpc(_identity_of_worker, args=(weights_id,))
+        for each in found:
+            if isinstance(each, Unknown):
+                raise each
+        # The stages of a pipeline can have different attention backends.
+        distinct = {each.configuration for each in found}
+        return Identity(distinct.pop() if len(distinct) == 1 else digest_of(distinct), found[0].weights)
+
+    def is_on_one_host(self) -> bool:
+        return len(set(self._core.model_executor.collective_rpc(_host_of_worker))) == 1
+
+    def request(self, request_id: str) -> Request | None:
+        return self._core.scheduler.requests.get(request_id)
+
+    def compute(self, request_id: str, token_ids: list[int]) -> None:
+        """Adds a request that belongs to no client, and that no cache can serve. The front end ignores its result."""
+        params = SamplingParams(max_tokens=1, temperature=0.0, detokenize=False, skip_reading_prefix_cache=True)
+        hasher = self._core.request_block_hasher
+        # With priority scheduling, the lowest number goes first.
+        request = Request(
+            request_id, token_ids, params, None, cache_salt=uuid.uuid4().hex, priority=-(2**31), block_hasher=hasher
+        )
+        self._core.scheduler.add_request(request)
+
+    def watch(self, listener: Listener) -> None:
+        """Reports the calls with which a program can change the computation of a running engine."""
+        self._sample = self._sample_weights()
+
+        def call_workers(call: Callable[..., Any], method: object, *args: Any, **kwargs: Any) -> Any:
+            try:
+                return call(method, *args, **kwargs)
+            finally:
+                self._check_weights(listener, is_certain=method in _NEW_WEIGHTS)
+
+        def empty_cache(call: Callable[..., bool], *args: Any, **kwargs: Any) -> bool:
+            # A program in the same process can reach the model without a call.
+            self._check_weights(listener)
+            if is_empty := call(*args, **kwargs):
+                if self._has_stale_cache:
+                    # Blocks that were saved in the meantime can continue a stale prefix.
+                    self._has_stale_cache = False
+                    listener.on_new_weights()
+                listener.on_empty_cache()
+            return is_empty
+
+        def add_adapter(call: Callable[..., bool], lora_request: Any) -> bool:
+            listener.on_adapter_loading(lora_request)
+            is_loaded = call(lora_request)
+            # An adapter from a hub has files only now.
+            listener.on_adapter_loading(lora_request)
+            return is_loaded
+
+        def remove_adapter(call: Callable[..., bool], lora_id: int) -> bool:
+            is_removed = call(lora_id)
+            listener.on_adapter_removed(lora_id)
+            return is_removed
+
+        self._wrap("collective_rpc", call_workers)
+        self._wrap("reset_prefix_cache", empty_cache)
+        self._wrap("add_lora", add_adapter)
+        self._wrap("remove_lora", remove_adapter)
+
+    def _wrap(self, name: str, around: Callable[..., Any]) -> None:
+        method = getattr(self._core, name)
+        # vLLM decodes the arguments of a remote call by the signature of the method, which `wraps` preserves.
+        setattr(self._core, name, functools.wraps(method)(functools.partial(around, method)))
+
+    def _check_weights(self, listener: Listener, is_certain: bool = False) -> None:
+        sample = self._sample_weights()
+        if is_certain or (sample is not None and sample != self._sample):
+            self._has_stale_cache = True
+            listener.on_new_weights()
+        self._sample = sample or self._sample
+
+    def _sample_weights(self) -> list[bytes] | None:
+        """None: the weights cannot be read at the moment."""
+        executor = self._core.model_executor
+        if executor.is_sleeping:
+            return None
+        try:
+            return list(executor.collective_rpc(_sample_of_worker))
+        except Exception:
+            log.exception("kvkeep: the weights could not be sampled")
+            return None
+
+
+def _identity_of_worker(worker: Any, weights_id: str | None) -> Identity | Unknown:
+    try:
+        return identity_of(worker.vllm_config, weights_id)
+    except Unknown as e:
+        # An exception would be logged as a failure of the worker.
+        return Unknown(str(e))
+
+
+def _host_of_worker(worker: Any) -> str:
+    return socket.gethostname()
+
+
+def _sample_of_worker(worker: Any) -> bytes:
+    moves_experts = worker.vllm_config.parallel_config.enable_eplb
+    parameters = worker.get_model().named_parameters()
+    return sample_of(value for name, value in parameters if not (moves_experts and "experts" in name))

@@ -1,0 +1,138 @@
+"""Decides for each request whether its blocks are shared, and under which keys.
+
+A request is admitted under the identity that the engine has at that moment. It asks again before each load and each
+save, so that a change reaches waiting and running requests, too.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from .adapters import Adapter, Adapters
+from .probe import Probe
+
+log = logging.getLogger("vllm.kvkeep")
+
+_UNIQUE = re.compile(r"[0-9a-f]{32}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
+"""A digest or a UUID. Other ids of images, such as `image-1`, can mean another image in another engine."""
+
+
+@dataclass(slots=True, eq=False)
+class Share:
+    """The terms on which a request was admitted."""
+
+    salt: bytes | None
+    """That of the engine at the time. None: the request is never shared."""
+    adapter: Adapter | None = None
+    admitted: float = 0.0
+
+
+class Sharing:
+    """The identity of a running engine, as far as it can change. Used by the scheduler's thread only."""
+
+    def __init__(
+        self,
+        adapters: Adapters,
+        probe: Probe,
+        max_wait: float,
+        count: Callable[[str], None],
+        on_reset: Callable[[], None] = lambda: None,
+        *,
+        has_host_cache: bool = False,
+    ):
+        """`max_wait`: seconds for which a request waits for the digest of its adapter. `count`: increments a counter.
+        `has_host_cache`: vLLM keeps blocks under its own keys even after its prefix cache was emptied."""
+        self._adapters, self._probe, self._max_wait = adapters, probe, max_wait
+        self._count, self._on_reset, self._has_host_cache = count, on_reset, has_host_cache
+        self._salt = b""
+        """Random after a reset, so that no other engine finds the new blocks, and this one finds no old ones."""
+        self._with_adapter: set[Share] = set()
+        self._has_warned_of_images = False
+
+    def admit(self, request: Any) -> Share:
+        """Call this when vLLM adds a request, and `finish` when it has ended."""
+        if self._probe.is_request(request.request_id):
+            return Share(None)
+        share = Share(self._salt, None, time.monotonic())
+        if request.lora_request is not None:
+            share.adapter = self._adapters.use(request.lora_request)
+            self._with_adapter.add(share)
+        if not self._are_images_known(request) or (share.adapter is not None and not share.adapter.is_valid):
+            self._count("unshared_requests")
+            share.salt = None
+        elif request.num_tokens + request.max_tokens > self._probe.block_tokens:
+            self._probe.start()
+        return share
+
+    def admit_plain(self) -> Share:
+        """As `admit`, for a request that is known to consist of token ids only."""
+        return Share(self._salt)
+
+    def finish(self, share: Share) -> None:
+        self._with_adapter.discard(share)
+
+    def must_wait(self, share: Share) -> bool:
+        """Returns whether it will be known in a moment if this request is shared."""
+        if not self.is_current(share):
+            return False
+        is_pending = share.adapter is not None and share.adapter.is_pending
+        return (is_pending and time.monotonic() - share.admitted < self._max_wait) or self._probe.is_worth_waiting()
+
+    def suffix(self, share: Share) -> bytes | None:
+        """Returns what follows vLLM's hash in the keys of a request. None: neither load nor save at the moment."""
+        if not self.is_current(share) or not (self._salt or self._probe.has_passed):
+            return None
+        adapter = b"" if share.adapter is None else self._adapters.suffix(share.adapter)
+        return None if adapter is None else adapter + self._salt
+
+    def is_current(self, share: Share) -> bool:
+        """Returns whether the request was admitted after the last reset."""
+        return share.salt == self._salt
+
+    def is_public(self, share: Share) -> bool:
+        """Returns whether other engines can find the blocks of this request."""
+        return not self._salt and self.suffix(share) is not None
+
+    def close(self) -> None:
+        self._adapters.close()
+        self._probe.cancel()
+
+    # The engine reports these events: see `engine.Listener`.
+
+    def on_new_weights(self) -> None:
+        if not self._salt:
+            log.warning(
+                "kvkeep: the engine was reset or has new weights. Until it is restarted, it does not load the blocks "
+                "from before, and no other engine finds its new ones"
+            )
+        self._salt = os.urandom(8)
+        self._probe.cancel()
+        self._count("resets")
+        self._on_reset()
+
+    def on_empty_cache(self) -> None:
+        if not self._has_host_cache:
+            self._adapters.on_empty_cache(share.adapter for share in self._with_adapter if share.adapter)
+
+    def on_adapter_loading(self, adapter: Any) -> None:
+        self._adapters.load(adapter)
+
+    def on_adapter_removed(self, number: int) -> None:
+        self._adapters.remove(number)
+
+    def _are_images_known(self, request: Any) -> bool:
+        if all(_UNIQUE.search(feature.identifier) for feature in request.mm_features):
+            return True
+        if not self._has_warned_of_images:
+            self._has_warned_of_images = True
+            log.warning(
+                "kvkeep: requests whose images, audio or video have ids other than digests or UUIDs are not shared. "
+                "Send no `uuid` or a unique one, and start vLLM with --enable-prefix-caching"
+            )
+        return False

@@ -1,0 +1,45 @@
+"""Measures how long the engine needs to compute a token of a prompt."""
+
+from __future__ import annotations
+
+import time
+
+_MIN_TOKENS = 256
+"""Smaller steps are not timed: most of their time does not depend on their tokens."""
+_KEPT = 0.7
+"""The weight of the former steps in the estimate."""
+_MAX_RUNNING = 64
+
+
+class Speed:
+    """With asynchronous scheduling, vLLM builds a step while others are still running. Each timed step therefore has a
+    number, which the workers report with its result."""
+
+    def __init__(self) -> None:
+        self._running: dict[int, tuple[float, int]] = {}
+        self._number = 0
+        self._last_end = 0.0
+        self._seconds = self._tokens = 0.0
+
+    @property
+    def us_per_token(self) -> float | None:
+        return self._seconds * 1e6 / self._tokens if self._tokens else None
+
+    def begin(self, tokens: int) -> int | None:
+        """Returns the number of a step that was just built. None: it is not timed."""
+        if tokens < _MIN_TOKENS:
+            return None
+        self._number += 1
+        self._running[self._number] = (time.monotonic(), tokens)
+        self._running.pop(self._number - _MAX_RUNNING, None)
+        return self._number
+
+    def end(self, number: int) -> None:
+        if number not in self._running:
+            return
+        built, tokens = self._running.pop(number)
+        now = time.monotonic()
+        # The time of a small step before it counts, too: its result can be noticed long after it was computed.
+        self._seconds = _KEPT * self._seconds + now - max(built, self._last_end)
+        self._tokens = _KEPT * self._tokens + tokens
+        self._last_end = now

@@ -66,6 +66,7 @@ cluster: build ## Run a workload against three nodes, kill one of them, and comp
 test: ## Check format, structure, lints and documentation, and run all tests
 	@$(MAKE) fmt
 	@$(MAKE) structure
+	@$(MAKE) lint-python
 	@$(MAKE) clippy
 	@$(MAKE) doc
 	@$(MAKE) unit
@@ -80,6 +81,11 @@ fmt: ## Check the format of the Rust code (`cargo fmt` corrects it)
 structure: ## Check type names and imports, and count the lines of each crate
 	@printf 'kvkeep: structure\n' >&2
 	@tests/structure
+
+.PHONY: lint-python
+lint-python: ## Check format, lints and types of the Python code (`tests/lint-python --fix` corrects the format)
+	@printf 'kvkeep: lints and types of Python\n' >&2
+	@tests/lint-python
 
 .PHONY: clippy
 clippy: ## Run clippy. A warning is an error

@@ -29,6 +29,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 const MAX_FRAME_BYTES: u32 = 1 << 20;
 /// Maximum size of a message, in bytes. The largest are chunks and pages of a list.
 const MAX_MESSAGE_BYTES: usize = 32 << 20;
+/// Upper bound for the context, the handle and the other single fields of a request, in bytes.
+const REQUEST_HEAD_BYTES: usize = 4 << 10;
 /// Interval of HTTP/2 pings on an idle TCP connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// Time after which a connection without an answer to a ping is closed.
@@ -100,6 +102,10 @@ pub struct Hello {
 pub struct Limits {
     /// Keys per call.
     pub max_batch_keys: usize,
+    /// Keys per lookup or touch. The client looks up only the beginning of a longer prompt.
+    pub max_prompt_keys: usize,
+    /// Size of a request without its payload, in bytes.
+    pub max_envelope_bytes: usize,
     /// Prefixes per lookup call.
     pub max_lookup_queries: usize,
     /// Size of one part, in bytes.
@@ -110,6 +116,24 @@ pub struct Limits {
     pub max_deadline: Duration,
     /// Memory ranges per call.
     pub max_runs: u32,
+}
+
+impl Limits {
+    /// Returns how many bytes of a request can be used for its lists.
+    pub(crate) fn list_bytes(&self) -> usize {
+        self.max_envelope_bytes.saturating_sub(REQUEST_HEAD_BYTES)
+    }
+
+    /// Returns the first keys of a prompt that fit into one lookup or touch.
+    pub(crate) fn fitting<'k>(&self, keys: &'k [bytes::Bytes]) -> &'k [bytes::Bytes] {
+        let mut bytes = 0;
+        let fit = keys.iter().take(self.max_prompt_keys).take_while(|key| {
+            // With its tag and its length.
+            bytes += key.len() + 3;
+            bytes <= self.list_bytes()
+        });
+        &keys[..fit.count().max(1).min(keys.len())]
+    }
 }
 
 impl Hello {
@@ -133,6 +157,8 @@ impl Hello {
             node: reply.node,
             limits: Limits {
                 max_batch_keys: or(l.max_batch_keys, 256) as usize,
+                max_prompt_keys: or(l.max_prompt_keys, or(l.max_batch_keys, 256)) as usize,
+                max_envelope_bytes: or(l.max_envelope_bytes, 64 << 10) as usize,
                 max_lookup_queries: or(l.max_lookup_queries, 1) as usize,
                 max_part_bytes: match l.max_part_bytes {
                     0 => MAX_PART_BYTES,

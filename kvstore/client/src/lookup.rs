@@ -1,5 +1,6 @@
 //! `lookup` finds the longest cached prefix.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,6 +9,7 @@ use kvkeep_core::{MissReason, PartStatus, RequestId, Tier};
 use kvkeep_proto::v1;
 
 use crate::call::Call;
+use crate::connection::Limits;
 use crate::convert;
 use crate::error::{Error, Result};
 use crate::namespace::{Lease, Namespace};
@@ -63,7 +65,7 @@ pub struct CachedPrefix {
     pub tiers: Vec<Option<Tier>>,
     /// Size of the prefix, the time to load and to compute it, and what the server recommends.
     pub estimate: v1::LoadEstimate,
-    /// Reason why the prefix ends here. `None` if all keys were found.
+    /// Reason why the prefix ends here. `None` if all keys were found, and `refused` if the server accepts no longer prompt.
     pub reason: Option<MissReason>,
 }
 
@@ -86,18 +88,19 @@ impl CachedPrefix {
         }
     }
 
-    pub(crate) fn from_proto(result: v1::LookupResult, query: &LookupQuery) -> Result<Self> {
-        if let Some(detail) = result.error {
+    /// `limits` says how many keys of the query were sent.
+    pub(crate) fn from_proto(mut result: v1::LookupResult, query: &LookupQuery, limits: &Limits) -> Result<Self> {
+        if let Some(detail) = result.error.take() {
             return Err(Error::from_detail(detail));
         }
-        let keys = query.keys.len();
+        let keys = limits.fitting(&query.keys).len();
         let fits = |n: usize| n == keys || n == 0;
         if result.prefix_blocks as usize > keys || !fits(result.statuses.len()) || !fits(result.tiers.len()) {
             return Err(
                 Error::protocol("the answer to a lookup has another number of keys than the query").with("keys", keys)
             );
         }
-        Ok(Self {
+        let mut found = Self {
             prefix_blocks: result.prefix_blocks,
             prefix_tokens: result.prefix_tokens,
             lease: result.lease.and_then(Lease::from_proto),
@@ -105,7 +108,13 @@ impl CachedPrefix {
             tiers: convert::tiers_from_proto(&result.tiers),
             estimate: result.estimate.unwrap_or_default(),
             reason: convert::reason_opt_from_proto(result.reason),
-        })
+        };
+        if keys < query.keys.len() {
+            found.statuses.resize(query.status_count(), PartStatus::Miss);
+            found.tiers.resize(query.status_count(), None);
+            found.reason.get_or_insert(MissReason::Refused);
+        }
+        Ok(found)
     }
 }
 
@@ -144,17 +153,30 @@ impl Namespace {
                     .with("queries", queries.len())
                     .with("answers", reply.results.len()));
             }
-            results.extend(reply.results.into_iter().zip(queries).map(|(r, q)| CachedPrefix::from_proto(r, q)));
+            let limits = shared.hello().limits;
+            results
+                .extend(reply.results.into_iter().zip(queries).map(|(r, q)| CachedPrefix::from_proto(r, q, &limits)));
         }
         Ok(results)
     }
 
+    /// Call this with a connection, because the limits of the server are unknown before. A prompt is not split, because windows and
+    /// states, other nodes and the archive all need its beginning.
     pub(crate) fn query_to_proto(&self, query: &LookupQuery, call: &Call) -> v1::LookupQuery {
+        let keys = self.client.hello().limits.fitting(&query.keys);
+        if keys.len() < query.keys.len() && !self.client.shared.warned_of_long_prompt.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                blocks = query.keys.len(),
+                looked_up = keys.len(),
+                "the server accepts only the beginning of a long prompt, so the rest is a miss: update the server, or raise its \
+                 limits.max_prompt_keys and limits.max_envelope_bytes"
+            );
+        }
         let request_id = if query.request_id.as_bytes().is_empty() { &call.request_id } else { &query.request_id };
         v1::LookupQuery {
             request_id: Bytes::copy_from_slice(request_id.as_bytes()),
             handle: self.wire_handle(),
-            keys: query.keys.clone(),
+            keys: keys.to_vec(),
             lease: query.lease.map(|ttl| v1::LeaseOptions { ttl_ms: convert::millis_to_proto(ttl) }),
             promote: query.promote,
             want_statuses: query.statuses,
@@ -165,7 +187,7 @@ impl Namespace {
     }
 
     /// Splits queries by the limits of the server for queries and keys per call. A single query above the limit is sent
-    /// alone, and the server's error then names the limit.
+    /// alone.
     fn split<'q>(&self, queries: &'q [LookupQuery]) -> impl Iterator<Item = &'q [LookupQuery]> + use<'q> {
         let limits = self.client.hello().limits;
         let mut rest = queries;

@@ -11,6 +11,7 @@ use crate::call::Call;
 use crate::client::Client;
 use crate::convert;
 use crate::error::Result;
+use crate::process::fresh_instance;
 
 /// A registered namespace with the weights version at the time of its registration. Clones are cheap.
 #[derive(Clone)]
@@ -100,7 +101,33 @@ impl Namespace {
         ttl: Option<Duration>,
         call: &Call,
     ) -> Result<(Option<Lease>, Vec<PartStatus>)> {
-        self.lease_call(0, keys, ttl, call).await
+        if keys.len() <= self.batch() {
+            return self.lease_call(0, keys, ttl, call).await;
+        }
+        let mut call = call.clone();
+        if call.request_id.as_bytes().is_empty() {
+            // The calls of one request extend the same lease.
+            call.request_id = RequestId::new(&fresh_instance().0)?;
+        }
+        let (mut all, mut statuses) = (None::<Lease>, Vec::with_capacity(keys.len()));
+        for keys in keys.chunks(self.batch()) {
+            let (lease, some) = match self.lease_call(0, keys, ttl, &call).await {
+                Ok(leased) => leased,
+                // The caller must get the lease of the first blocks, to release it.
+                Err(_) if all.is_some() => break,
+                Err(e) => return Err(e),
+            };
+            if let Some(lease) = lease {
+                if all.is_some_and(|before| before.id != lease.id) {
+                    // The lease of the first blocks has ended in between.
+                    (all, statuses) = (None, vec![PartStatus::Miss; statuses.len()]);
+                }
+                all = Some(Lease { blocks: lease.blocks + all.map_or(0, |before| before.blocks), ..lease });
+            }
+            statuses.extend(some);
+        }
+        statuses.resize(keys.len(), PartStatus::Miss);
+        Ok((all, statuses))
     }
 
     /// Renews a lease. Fails with `expired` if it has ended.
@@ -135,8 +162,10 @@ impl Namespace {
 
     /// Counts as an access to each block without reading it. Returns the number of cached blocks.
     pub async fn touch(&self, keys: &[Bytes], call: &Call) -> Result<u32> {
-        let mut touched = 0;
-        for keys in keys.chunks(self.batch()) {
+        let (mut touched, mut rest) = (0, keys);
+        while !rest.is_empty() {
+            let keys = self.client.hello().limits.fitting(rest);
+            rest = &rest[keys.len()..];
             let request = |ctx| v1::TouchRequest { ctx: Some(ctx), handle: self.wire_handle(), keys: keys.to_vec() };
             let reply = self.client.shared.call(call, request).await;
             match reply {

@@ -18,6 +18,7 @@ use kvkeep_wire::frame::MAX_SUM_BYTES;
 
 use crate::block_protocol::pool::PooledConnection;
 use crate::call::Call;
+use crate::connection::Limits;
 use crate::convert::{self, Retention};
 use crate::error::{Error, Result};
 use crate::namespace::Namespace;
@@ -253,7 +254,7 @@ impl Namespace {
         let mut state = PutCall { put, call, tries: shared.begin(call), leases: Vec::new() };
         let mut done = 0;
         while done < put.blocks.len() {
-            let asked = done..put.blocks.len().min(done + self.batch());
+            let asked = done..done + blocks_of_call(&put.blocks[done..], &shared.hello().limits);
             match self.store_prefix(&mut state, asked).await {
                 Ok((blocks, some)) => {
                     done += blocks;
@@ -474,6 +475,24 @@ impl Namespace {
         refuse_unwritten(slots, written, outcomes);
         Ok(())
     }
+}
+
+/// Returns how many of these blocks fit into one call, at least one. The server counts parts and runs, not blocks.
+fn blocks_of_call<D: PutData>(blocks: &[PutBlock<D>], limits: &Limits) -> usize {
+    /// Upper bound for a part or a run in a request, and for a block without its key.
+    const ENTRY_BYTES: usize = 48;
+    /// Upper bound for a token id.
+    const TOKEN_BYTES: usize = 5;
+    let (mut parts, mut runs, mut bytes) = (0, 0, 0);
+    let fit = blocks.iter().take_while(|block| {
+        let own_runs: u64 = block.parts.iter().filter_map(|p| p.data.shared_slice()).map(MemorySlice::run_count).sum();
+        parts += block.parts.len().max(1);
+        runs += own_runs;
+        bytes += block.key.len() + TOKEN_BYTES * block.token_ids.len();
+        bytes += ENTRY_BYTES * (1 + block.parts.len() + own_runs as usize);
+        parts <= limits.max_batch_keys && runs <= u64::from(limits.max_runs) && bytes <= limits.list_bytes()
+    });
+    fit.count().max(1)
 }
 
 fn frame(call: u64, end: bool, message: Message) -> v1::Envelope {

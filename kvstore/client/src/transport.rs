@@ -72,6 +72,7 @@ pub(crate) struct ClientInner {
     next: AtomicUsize,
     /// The server had parts of the last put already, or no memory for them. The next put then asks before it sends bytes.
     pub(crate) reserve_first: AtomicBool,
+    pub(crate) warned_of_long_prompt: AtomicBool,
     pub(crate) hello: RwLock<Arc<Hello>>,
     bucket: Bucket,
     pub(crate) counts: Mutex<Counters>,
@@ -117,6 +118,7 @@ impl ClientInner {
             target,
             next: AtomicUsize::new(0),
             reserve_first: AtomicBool::new(false),
+            warned_of_long_prompt: AtomicBool::new(false),
             hello: RwLock::new(Arc::new(Hello::unknown())),
             counts: Mutex::default(),
         })

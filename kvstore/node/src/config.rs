@@ -146,7 +146,8 @@ pub struct ClusterSection {
     pub address: Option<String>,
     /// File with the certificate authority (PEM) that has signed the certificates of the nodes. Needed with `listen.tls_cert`.
     pub ca_file: Option<PathBuf>,
-    /// Longest time that a lookup waits for another node, in milliseconds. Then it returns the blocks of this node.
+    /// Longest time that a lookup waits for another node, in milliseconds. Then it returns the blocks of this node. A long prompt
+    /// gets this time for every 8192 blocks.
     pub lookup_timeout_ms: u32,
     /// Maximum number of prefixes that this node advertises to the others. Each takes 12 bytes on every other node.
     pub max_advertisements: u32,
@@ -446,12 +447,13 @@ impl Config {
     }
 
     /// Returns name, value, minimum and maximum of each number that has both.
-    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 28] {
+    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 29] {
         let Self { listen, cluster, limits, .. } = self;
         [
             ("limits.max_chunk_bytes", limits.max_chunk_bytes, 4 << 10, 4 << 20),
             ("limits.max_envelope_bytes", limits.max_envelope_bytes, 64 << 10, 64 << 20),
             ("limits.max_batch_keys", limits.max_batch_keys, 1, 65_536),
+            ("limits.max_prompt_keys", limits.max_prompt_keys, 1, 1 << 20),
             ("limits.max_lookup_queries", limits.max_lookup_queries, 1, 4_096),
             ("limits.max_leases_per_instance", limits.max_leases_per_instance, 1, 1 << 20),
             ("limits.max_leased_blocks_per_instance", limits.max_leased_blocks_per_instance, 1, 1 << 26),

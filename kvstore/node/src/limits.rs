@@ -9,8 +9,11 @@ use crate::size::ByteSize;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitsSection {
-    /// Maximum number of keys in one call. More fail with `too_large`.
+    /// Maximum number of keys in one call, other than a lookup or touch. More fail with `too_large`. The SDK splits larger calls.
     pub max_batch_keys: u32,
+    /// Maximum number of keys in one lookup or touch, which name whole prompts. More fail with `too_large`. The SDK looks up only
+    /// this many blocks of a longer prompt, or as many as fit into `limits.max_envelope_bytes`.
+    pub max_prompt_keys: u32,
     /// Maximum number of prefixes in one lookup call. More fail with `too_large`.
     pub max_lookup_queries: u32,
     /// Largest part of a block, 1KiB to 128MiB and at most 1/8 of `dram.bytes`. Larger parts fail with `too_large`.
@@ -88,6 +91,7 @@ impl Default for LimitsSection {
     fn default() -> Self {
         Self {
             max_batch_keys: 8192,
+            max_prompt_keys: 1 << 18,
             max_lookup_queries: 256,
             max_part_bytes: ByteSize(MAX_PART_BYTES),
             max_chunk_bytes: 1 << 20,
@@ -95,7 +99,7 @@ impl Default for LimitsSection {
             max_reserved_bytes: ByteSize(0),
             reservation_ms: 30_000,
             max_leases_per_instance: 16_384,
-            max_leased_blocks_per_instance: 1 << 20,
+            max_leased_blocks_per_instance: 1 << 22,
             max_lease_ttl_ms: 60_000,
             default_lease_ttl_ms: 10_000,
             max_lease_life_ms: 900_000,
@@ -117,7 +121,7 @@ impl Default for LimitsSection {
             max_runs: 65_536,
             max_mapped_bytes: ByteSize(0),
             max_calls_per_connection: 64,
-            max_envelope_bytes: 4 << 20,
+            max_envelope_bytes: 16 << 20,
         }
     }
 }

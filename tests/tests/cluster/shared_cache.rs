@@ -50,6 +50,18 @@ async fn every_node_finds_and_reads_what_another_one_has() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_prompt_of_a_million_tokens_is_found_on_another_node() {
+    let arguments = vec!["--no-nvme".into()];
+    let cluster = "lookup_timeout_ms = 1000\n".into();
+    let cluster = Cluster::start(2, Options { dram_bytes: 512 << 20, arguments, cluster, ..Options::default() });
+    let (keys, layout) = (payload::prefix(1, 62_500), layouts::plain(1024));
+    store(&namespace(&cluster.nodes[0].client().await, &layout).await, &keys, 1024, Durability::Cached).await;
+    let ns = namespace(&cluster.nodes[1].client().await, &layout).await;
+    assert_eq!(lookup_until(&ns, &keys, 62_500).await.tiers[62_499], Some(Tier::Remote));
+    assert_eq!(found(&ns, &keys[62_000..], 1024).await, 500);
+}
+
 /// The middle of each part does not compress, so a part has chunks of both kinds.
 #[tokio::test]
 async fn nodes_that_compress_their_transfers_return_the_same_bytes() {

@@ -177,13 +177,19 @@ async fn unknown_ids_are_refused_with_their_kind() {
 
 #[tokio::test]
 async fn a_batch_over_a_limit_names_the_limit() {
-    let node =
-        Node::start(Options { limits: "max_batch_keys = 64\nmax_chunk_bytes = 65536\n".into(), ..Options::default() });
+    let node = Node::start(Options {
+        limits: "max_batch_keys = 64\nmax_prompt_keys = 100\nmax_chunk_bytes = 65536\n".into(),
+        ..Options::default()
+    });
     let mut raw = Raw::connect(&node).await;
     let handle = raw.namespace("ns", &layouts::any_size(1 << 20)).await;
     let keys = payload::prefix(1, 65);
-    let touch = v1::TouchRequest { ctx: None, handle: Some(convert::handle_to_proto(handle)), keys: keys.clone() };
+    let wire_handle = Some(convert::handle_to_proto(handle));
+    let touch = v1::TouchRequest { ctx: None, handle: wire_handle, keys: payload::prefix(1, 101) };
     let refused = raw::detail(&raw.blocks.touch(touch).await.unwrap_err());
+    assert_eq!(refused.fields.get("limit").map(String::as_str), Some("limits.max_prompt_keys"), "{refused:?}");
+    let remove = v1::RemoveRequest { ctx: None, handle: wire_handle, keys: keys.clone() };
+    let refused = raw::detail(&raw.blocks.remove(remove).await.unwrap_err());
     assert_eq!(refused.kind, "too_large");
     assert_eq!(refused.fields.get("limit").map(String::as_str), Some("limits.max_batch_keys"), "{refused:?}");
     let slot = raw.slot(handle, &keys[0], 100_000).await;

@@ -75,6 +75,7 @@ impl Api {
         let l = &self.node.config.limits;
         v1::Limits {
             max_batch_keys: l.max_batch_keys,
+            max_prompt_keys: self.max_prompt_keys(),
             max_lookup_queries: l.max_lookup_queries,
             max_part_bytes: l.max_part_bytes.0,
             max_chunk_bytes: l.max_chunk_bytes,

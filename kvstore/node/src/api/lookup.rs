@@ -65,7 +65,7 @@ impl Api {
         let began = Instant::now();
         within("limits.max_lookup_queries", queries.len(), self.node.config.limits.max_lookup_queries)?;
         let keys = queries.iter().map(|q| q.keys.len() + q.digests.len() / 16).sum();
-        self.keys_within(keys)?;
+        within("limits.max_prompt_keys", keys, self.max_prompt_keys())?;
         let api = self.clone();
         let look = move || {
             let mut elsewhere = Vec::new();
@@ -347,7 +347,15 @@ impl Api {
     /// Counts an access to each block.
     pub async fn touch(&self, call: &ApiCall, request: v1::TouchRequest) -> Result<v1::TouchReply> {
         failpoint::at("touch.asked");
-        let batch = self.batch(call, request.handle, &request.keys)?;
+        if request.keys.len() <= MAX_INLINE_KEYS {
+            return self.touch_prompt(call, &request);
+        }
+        let (api, call) = (self.clone(), call.clone());
+        tokio::task::spawn_blocking(move || api.touch_prompt(&call, &request)).await.map_err(|_| cut_short())?
+    }
+
+    fn touch_prompt(&self, call: &ApiCall, request: &v1::TouchRequest) -> Result<v1::TouchReply> {
+        let batch = self.prompt(call, request.handle, &request.keys)?;
         let (request, info) = (&call.context.request_id, &call.context.info);
         self.node.session_prompts.set(batch.handle.namespace, info, &batch.digests);
         // Some connectors look up only the blocks that the engine lacks. Their touch has the whole prompt.

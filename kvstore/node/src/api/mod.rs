@@ -107,6 +107,12 @@ impl Api {
         within("limits.max_batch_keys", count, self.node.config.limits.max_batch_keys)
     }
 
+    /// A prompt can be at least as long as any other batch.
+    fn max_prompt_keys(&self) -> u32 {
+        let limits = &self.node.config.limits;
+        limits.max_prompt_keys.max(limits.max_batch_keys)
+    }
+
     /// The namespace to which a request is limited; `None`: all namespaces of the tenant.
     pub(crate) fn namespace_filter(&self, call: &ApiCall, handle: Option<v1::Handle>) -> Result<Option<NamespaceId>> {
         let Some(handle) = handle.filter(|h| h.namespace_id != 0) else { return Ok(None) };
@@ -118,6 +124,12 @@ impl Api {
     /// Checks the handle and the keys of a call.
     pub(crate) fn batch(&self, call: &ApiCall, handle: Option<v1::Handle>, keys: &[Bytes]) -> Result<KeyBatch> {
         self.keys_within(keys.len())?;
+        self.prompt(call, handle, keys)
+    }
+
+    /// Checks the handle and the keys of a call that names a whole prompt.
+    fn prompt(&self, call: &ApiCall, handle: Option<v1::Handle>, keys: &[Bytes]) -> Result<KeyBatch> {
+        within("limits.max_prompt_keys", keys.len(), self.max_prompt_keys())?;
         check_keys(keys)?;
         let handle = convert::handle_from_proto(handle)?;
         let (_, current) = self.node.blocks.namespace_of(call.caller, handle)?;

@@ -227,7 +227,14 @@ impl ConnectionReader {
         match message {
             Message::Heartbeat(beat) => Ok(Some(Message::Heartbeat(beat))),
             Message::Release(mut m) => Ok(Some(Message::ReleaseReply(api.release(&open(&mut m.ctx)?, m).await?))),
-            Message::Touch(mut m) => Ok(Some(Message::TouchReply(api.touch(&open(&mut m.ctx)?, m).await?))),
+            Message::Touch(mut m) => {
+                let call = open(&mut m.ctx)?;
+                if m.keys.len() <= MAX_INLINE_KEYS {
+                    return Ok(Some(Message::TouchReply(api.touch(&call, m).await?)));
+                }
+                let running = start(&call)?;
+                self.spawn_call(running, async move { api.touch(&call, m).await.map(Message::TouchReply) }).await
+            }
             Message::Lease(mut m) => {
                 let call = open(&mut m.ctx)?;
                 if api.node.cluster.is_none() {
@@ -265,7 +272,9 @@ impl ConnectionReader {
                 let call = open(&mut m.ctx)?;
                 // A lookup can wait for another node.
                 let is_local = api.node.cluster.is_none() || hello.is_node;
-                if is_local && m.queries.iter().map(|q| q.keys.len()).sum::<usize>() <= MAX_INLINE_KEYS {
+                if is_local
+                    && m.queries.iter().map(|q| q.keys.len() + q.digests.len() / 16).sum::<usize>() <= MAX_INLINE_KEYS
+                {
                     return Ok(Some(Message::LookupReply(api.lookup(call, m.queries, may_map).await?)));
                 }
                 let running = start(&call)?;

@@ -21,6 +21,9 @@ use super::identity::{DIAL_TIMEOUT, failed};
 use super::{Cluster, RemoteLease, RemoteNode};
 use crate::api::cut_short;
 
+/// A lookup gets `cluster.lookup_timeout_ms` for this many keys, because its work grows with their number.
+const KEYS_PER_TIMEOUT: usize = 8192;
+
 /// Maximum number of idle connections to one node.
 const MAX_IDLE: usize = 16;
 /// Longest time for a call that no engine waits for.
@@ -129,7 +132,8 @@ impl Cluster {
             lease: lookup.lease.map(|ttl| v1::LeaseOptions { ttl_ms: convert::millis_to_proto(ttl) }),
             ..Default::default()
         };
-        let ctx = Some(convert::context_to_proto(&Context { deadline: Some(self.lookup_timeout), ..context.clone() }));
+        let timeout = self.lookup_timeout * lookup.digests.len().div_ceil(KEYS_PER_TIMEOUT).max(1) as u32;
+        let ctx = Some(convert::context_to_proto(&Context { deadline: Some(timeout), ..context.clone() }));
         let message = Message::Lookup(v1::LookupRequest { ctx, queries: vec![query] });
         let (cluster, asked, tenant) = (Arc::clone(self), Arc::clone(&node), caller.tenant);
         let (done, asking) = oneshot::channel();
@@ -144,7 +148,7 @@ impl Cluster {
                 let _ = asked.call(&cluster, tenant, Message::Release(release)).await;
             }
         });
-        let answer = tokio::time::timeout(self.lookup_timeout, asking).await;
+        let answer = tokio::time::timeout(timeout, asking).await;
         let result = match answer.map(|answer| answer.unwrap_or_else(|_| Err(cut_short()))) {
             Ok(Ok(Message::LookupReply(mut reply))) => reply.results.pop(),
             Ok(Err(error)) => {

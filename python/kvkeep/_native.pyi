@@ -801,8 +801,8 @@ class Namespace:
         """Cancels all submitted calls of a request. Returns how many were still running."""
 
     def register_region(self, region: Region, *, timeout: float = 10.0) -> bool:
-        """Registers a region with the server now, so that the first call does not have to. False: the server is unreachable,
-        or the transport has no regions. Calls work in both cases; the next call that reaches the server registers the
+        """Registers a region with the server now, so that the first call does not have to. False: the server is unreachable
+        or refuses it, or the transport has no regions. Calls work in all cases; the next call that reaches the server registers the
         region. For memory of a GPU, this registers the host memory through which its blocks pass."""
     def settle(self, timeout: float = 1.0) -> bool:
         """Waits until no memory is in doubt any more. Returns whether this is so."""

@@ -67,6 +67,8 @@ pub struct Error {
     may_have_run: bool,
     /// Whether the server may still write to the memory of the call.
     pub(crate) in_doubt: bool,
+    /// Whether a region cannot be registered. Its bytes can still be sent over the connection.
+    pub(crate) is_region_refused: bool,
     context: Vec<(Cow<'static, str>, String)>,
     source: Option<Arc<dyn std::error::Error + Send + Sync>>,
 }
@@ -81,6 +83,7 @@ impl Error {
             retry_after: None,
             may_have_run: false,
             in_doubt: false,
+            is_region_refused: false,
             context: Vec::new(),
             source: None,
         }
@@ -146,6 +149,13 @@ impl Error {
     #[must_use]
     pub(crate) fn maybe_executed(mut self) -> Self {
         self.may_have_run = true;
+        self
+    }
+
+    /// Marks the error of a registration as a refusal, unless the server is unreachable.
+    #[must_use]
+    pub(crate) fn in_registration(mut self) -> Self {
+        self.is_region_refused = !self.is_unreachable();
         self
     }
 

@@ -290,9 +290,13 @@ impl Namespace {
         if let Some(buffers) = buffers.filter(|buffers| !buffers.is_empty()) {
             let borrowed = shared.connection().await?;
             if borrowed.may_register() {
-                return self.store_from_regions(state, asked, borrowed, &buffers).await;
+                match self.store_from_regions(state, asked.clone(), borrowed, &buffers).await {
+                    Err(e) if e.is_region_refused => {}
+                    stored => return stored,
+                }
+            } else {
+                borrowed.give_back_unused();
             }
-            borrowed.give_back_unused();
         }
         if let Some(stored) = self.store_whole(state, asked.clone()).await? {
             return Ok(stored);

@@ -1,6 +1,7 @@
 //! Calls on blocks without sending their bytes: into regions, from regions, and in mapped memory. See
 //! [`crate::region`].
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use kvkeep_core::ids::LeaseId;
@@ -47,7 +48,7 @@ impl Namespace {
     /// Reads parts into regions, one slice per item.
     ///
     /// On the Unix socket, the server copies each part straight into its slice, or the disk writes it there. On other
-    /// transports, and for a region that [cannot be shared](Region::from_raw_parts), the client copies the bytes from the
+    /// transports, and for a region that [cannot be shared](Region::from_raw_parts) or is refused, the client copies the bytes from the
     /// socket. If a slice is too small, its part is a miss with the reason `layout`. If the server is unreachable, all parts
     /// are misses, unless [`crate::OnUnreachable::Errors`] is configured. If the memory is on a GPU, all slices must be on the same one, and
     /// [`Call::order`] says when the GPU copies the parts.
@@ -85,7 +86,11 @@ impl Namespace {
             let batch = self.batch_of(buffers);
             let answer = match shared.connection().await {
                 Ok(borrowed) if all_shared && borrowed.may_register() => {
-                    self.get_into_once(borrowed, &rest[..batch], &buffers[..batch], lease, &tries, call).await
+                    let (items, buffers) = (&rest[..batch], &buffers[..batch]);
+                    match self.get_into_once(borrowed, items, buffers, lease, &tries, call).await {
+                        Err(e) if e.is_region_refused => self.fetch(items, lease, call, &mut RegionSink(buffers)).await,
+                        answer => answer,
+                    }
                 }
                 Ok(borrowed) => {
                     // The bytes are sent over the connection, as in any get.
@@ -213,7 +218,7 @@ impl Namespace {
 
 impl Client {
     /// Makes a call that names memory. If it fails, [`Error::in_doubt`] says whether the server may still use the
-    /// memory. `request` gets the memory and the cancel flag in the form of the protocol.
+    /// memory, and [`Error::is_region_refused`] whether the bytes must be sent instead. `request` gets the memory and the cancel flag in the form of the protocol.
     pub(crate) async fn call_with_memory<'p, Req: BlockRequest>(
         &self,
         mut borrowed: PooledConnection<'_>,
@@ -222,22 +227,33 @@ impl Client {
         request: impl FnOnce(Vec<v1::Scatter>, Option<v1::CancelFlag>) -> Req,
     ) -> Result<Req::Reply> {
         let shared = &self.shared;
+        let flag = match shared.cancel_flags.take(borrowed.conn().server.clone()) {
+            Ok(flag) => flag,
+            Err(e) => return Err(self.not_registered(borrowed, e.in_registration())),
+        };
         // Registers the regions that the server does not have yet.
         let naming = async {
+            // The flags come first: if other regions used up the limit before them, no call could use any.
+            let cancel_flag = match &flag {
+                Some(flag) => Some(v1::CancelFlag {
+                    region_id: flag.region.id(borrowed.conn()).await?,
+                    offset: flag.offset as u64,
+                }),
+                None => None,
+            };
             let mut named = Vec::with_capacity(buffers.size_hint().0);
             for buffer in buffers.clone() {
                 named.push(buffer.to_proto(borrowed.conn()).await?);
             }
-            let Some(flag) = shared.cancel_flags.take(borrowed.conn().server.clone())? else {
-                return Ok((named, None, None));
-            };
-            let region_id = flag.region.id(borrowed.conn()).await?;
-            let cancel_flag = v1::CancelFlag { region_id, offset: flag.offset as u64 };
-            Ok((named, Some(flag), Some(cancel_flag)))
+            Ok((named, cancel_flag))
         };
-        let (named, flag, cancel_flag) = match naming.await {
+        let (named, cancel_flag) = match naming.await {
             Ok(named) => named,
-            Err(e) => return shared.block_answered(borrowed, Err(e)),
+            Err(e) => {
+                // The server has not seen the flag, so the next call can use it.
+                flag.into_iter().for_each(CallCancelFlag::answered);
+                return Err(self.not_registered(borrowed, e));
+            }
         };
         let request = request(named, cancel_flag).pack();
         let answer = bounded(Req::METHOD, left, borrowed.conn().call(Req::METHOD, request)).await;
@@ -263,6 +279,19 @@ impl Client {
                 Req::unpack(answer?)
             }
         }
+    }
+
+    /// Gives back or closes the connection of a failed registration, and warns of the first refusal.
+    fn not_registered(&self, borrowed: PooledConnection<'_>, error: Error) -> Error {
+        if !error.is_region_refused {
+            let _ = self.shared.block_answered(borrowed, Err::<(), _>(error.clone()));
+            return error;
+        }
+        borrowed.give_back_unused();
+        if !self.shared.warned_of_refused_region.swap(true, Ordering::Relaxed) {
+            tracing::warn!(%error, "memory cannot be registered with the server, so its blocks go through the socket, which is slower");
+        }
+        error
     }
 
     /// Ends a lease without waiting for the answer. If the request cannot be sent, the lease ends by itself.
@@ -310,7 +339,7 @@ impl Client {
     }
 
     /// Registers a region before its first use, so that the first call is faster. Returns `false` if the transport does
-    /// not support regions or the region cannot be shared. For memory on a GPU, registers the host memory through which its blocks pass,
+    /// not support regions, or the region cannot be shared or is refused. For memory on a GPU, registers the host memory through which its blocks pass,
     /// and connects to the tier `gpu`.
     ///
     /// # Errors
@@ -321,9 +350,13 @@ impl Client {
         let region = staged.map_or(region, |staged| staged.host_memory());
         let mut borrowed = shared.connection().await?;
         let registered = if region.is_shared() && borrowed.may_register() {
-            let answer = region.id(borrowed.conn()).await;
-            shared.block_answered(borrowed, answer)?;
-            true
+            match region.id(borrowed.conn()).await {
+                Ok(_) => shared.block_answered(borrowed, Ok(true))?,
+                Err(e) => match self.not_registered(borrowed, e) {
+                    e if e.is_region_refused => false,
+                    e => return Err(e),
+                },
+            }
         } else {
             borrowed.give_back_unused();
             false

@@ -73,6 +73,7 @@ pub(crate) struct ClientInner {
     /// The server had parts of the last put already, or no memory for them. The next put then asks before it sends bytes.
     pub(crate) reserve_first: AtomicBool,
     pub(crate) warned_of_long_prompt: AtomicBool,
+    pub(crate) warned_of_refused_region: AtomicBool,
     pub(crate) hello: RwLock<Arc<Hello>>,
     bucket: Bucket,
     pub(crate) counts: Mutex<Counters>,
@@ -119,6 +120,7 @@ impl ClientInner {
             next: AtomicUsize::new(0),
             reserve_first: AtomicBool::new(false),
             warned_of_long_prompt: AtomicBool::new(false),
+            warned_of_refused_region: AtomicBool::new(false),
             hello: RwLock::new(Arc::new(Hello::unknown())),
             counts: Mutex::default(),
         })

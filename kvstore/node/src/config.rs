@@ -299,7 +299,8 @@ impl Config {
             self.dram.nvme_read_reserve_bytes = ByteSize(self.dram.bytes.0 / 64);
         }
         if self.limits.max_region_bytes.0 == 0 {
-            self.limits.max_region_bytes = ByteSize(machine::memory_for_us()?.0 / 2 / (1 << 20) * (1 << 20));
+            // The memory belongs to the engines, so neither the free memory nor the cgroup of this process matters.
+            self.limits.max_region_bytes = ByteSize(machine::memory()?.0 / (1 << 20) * (1 << 20));
         }
         if self.limits.max_mapped_bytes.0 == 0 {
             self.limits.max_mapped_bytes = ByteSize(self.dram.bytes.0 / 4);

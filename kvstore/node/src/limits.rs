@@ -71,7 +71,8 @@ pub struct LimitsSection {
     /// Memory for the parts that the gets of one engine instance have read and its client has not received yet, at most
     /// 1/32 of `dram.bytes`. At the limit, the server reads the next part when the client has received an earlier one.
     pub get_read_ahead_bytes: ByteSize,
-    /// Maximum memory that one engine instance can register. More fails with `too_large`. 0: half of the available memory.
+    /// Maximum memory that one engine instance can register. More fails with `too_large`, and the SDK then sends the blocks through
+    /// the socket. 0: the total memory of the host.
     pub max_region_bytes: ByteSize,
     /// Maximum number of memory regions that one engine instance can register. More fail with `throttled`.
     pub max_regions: u32,

@@ -197,7 +197,7 @@ impl InstanceRegions {
         if bytes.saturating_add(length) > limits.max_region_bytes.0 {
             return Err(Error::new(
                 ErrorKind::TooLarge,
-                "this instance has registered too much memory; unregister some",
+                "this instance would have too much registered memory; raise the limit, or unregister some",
             )
             .with("limits.max_region_bytes", limits.max_region_bytes)
             .with("registered_bytes", bytes)

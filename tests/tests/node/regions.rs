@@ -184,3 +184,28 @@ async fn blocks_are_read_in_place() {
     leaks::eventually(&client, "the slots are released", |s| gauge(s) == 0).await;
     leaks::nothing_is_held(&client).await;
 }
+
+#[tokio::test]
+async fn the_blocks_of_a_refused_region_go_through_the_socket() {
+    // The second limit leaves space for the cancel flags only, and the third not even for them.
+    for limits in ["max_region_bytes = \"1MiB\"", "max_regions = 1", "max_region_bytes = \"1KiB\""] {
+        let node = Node::start(Options { limits: limits.into(), ..Options::default() });
+        let client = node.client().await;
+        let ns = super::namespace(&client, &layouts::plain(BYTES as u64)).await;
+        for (prefix, place) in (1..).zip(Place::BOTH) {
+            let keys = payload::prefix(prefix, 3);
+            let (from, into) = (EngineMemory::new(place, 3 * BYTES), EngineMemory::new(place, 3 * BYTES));
+            keys.iter().enumerate().for_each(|(n, key)| from.write(n * BYTES, &payload::block(key, BYTES)));
+            let blocks =
+                keys.iter().cloned().zip(from.slices(3)).map(|(key, slice)| PutBlock::of(key, slice)).collect();
+            let outcomes = ns.put_from(&Put { blocks, ..Put::default() }, &Call::default()).await.unwrap();
+            assert!(outcomes.iter().all(|o| o.is_kept()), "{limits}, {place:?}: {outcomes:?}");
+            assert!(!client.register(&into.region).await.unwrap());
+            let items: Vec<_> = keys.iter().cloned().map(GetItem::of).collect();
+            let got = ns.get_into_region(&items, &into.slices(3), None, &Call::default()).await.unwrap();
+            assert!(got.iter().all(|got| got.is_hit()), "{limits}, {place:?}: {got:?}");
+            assert!((0..3).all(|n| block_at(&into, n) == payload::block(&keys[n], BYTES)), "{limits}, {place:?}");
+        }
+        assert_eq!(client.counters().retries, 0);
+    }
+}

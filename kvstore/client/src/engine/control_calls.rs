@@ -49,7 +49,7 @@ impl Engine {
     }
 
     /// Registers a region before its first use, so that the first call is faster. Waits at most `within`. Returns
-    /// `false` if the server is unreachable or the transport does not support regions. The region can be used in any
+    /// `false` if the server is unreachable or refuses it, or if the transport does not support regions. The region can be used in any
     /// case.
     ///
     /// # Errors

@@ -11,8 +11,8 @@
 //! the part is a miss with [`GetResult::in_doubt`](crate::GetResult::in_doubt). Its bytes can still change until
 //! [`Client::settle`](crate::Client::settle) returns `true`.
 //!
-//! The same calls work over TCP and with memory that cannot be shared ([`Region::from_raw_parts`]). The bytes are then sent
-//! over the connection.
+//! The same calls work over TCP, with memory that cannot be shared ([`Region::from_raw_parts`]), and with a region that the server
+//! refuses. The bytes are then sent over the connection.
 //!
 //! `memory` has the mappings, `sink` writes the parts that arrive over a socket. [`geometry`] converts block ids into
 //! slices, and [`maps`] finds the file of a mapping. [`mapped`] is the opposite direction: memory of the server that
@@ -35,6 +35,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use kvkeep_core::InstanceId;
@@ -52,6 +53,8 @@ pub(crate) use sink::RegionSink;
 
 /// Maximum number of servers for which a region stores its id.
 const MAX_REGISTRATIONS: usize = 64;
+/// Time after which a refused region is offered again. The server may have space for it by then.
+const REFUSAL_LIFE: Duration = Duration::from_secs(10);
 
 /// Memory that is shared with a server. Clones are cheap. It is unmapped when the last clone and the last
 /// [`MemorySlice`] are dropped.
@@ -71,9 +74,16 @@ pub(crate) struct RegionInner {
 #[derive(Debug, Default)]
 struct ProcessRegion {
     /// Id of the region on each server, by client instance and server epoch.
-    ids: Mutex<HashMap<(InstanceId, u64), u32>>,
+    ids: Mutex<HashMap<(InstanceId, u64), Registration>>,
     /// Locked during copies of this process, so that they do not overlap.
     copying: Mutex<()>,
+}
+
+/// The answer of a server to a region.
+#[derive(Debug)]
+enum Registration {
+    Accepted(u32),
+    Refused(Instant, Error),
 }
 
 /// The memory of one part.
@@ -245,7 +255,7 @@ impl Region {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    fn ids(&self) -> MutexGuard<'_, HashMap<(InstanceId, u64), u32>> {
+    fn ids(&self) -> MutexGuard<'_, HashMap<(InstanceId, u64), Registration>> {
         lock(&self.0.local.get_or_default().ids)
     }
 
@@ -257,28 +267,43 @@ impl Region {
     pub(crate) async fn id(&self, conn: &mut Conn) -> Result<u32> {
         const METHOD: &str = "register_region";
         let server = (conn.instance, conn.hello.server_epoch);
-        if let Some(id) = self.ids().get(&server).copied() {
-            return Ok(id);
+        match self.ids().get(&server) {
+            Some(Registration::Accepted(id)) => return Ok(*id),
+            Some(Registration::Refused(at, error)) if at.elapsed() < REFUSAL_LIFE => return Err(error.clone()),
+            _ => {}
         }
         let memory = &self.0.memory;
         let (descriptor, start) =
             memory.file().ok_or_else(|| Error::invalid("this memory cannot be shared with a server"))?;
         let request = v1::RegisterRegionRequest { offset: start, length: memory.len() as u64 };
         let call = conn.begin(METHOD, Message::RegisterRegion(request), Some(descriptor)).await?;
-        let Message::RegisterRegionReply(reply) = conn.answer(METHOD, call).await? else {
-            return Err(Error::protocol("the answer to a registration has the wrong type"));
+        let answer = match conn.answer(METHOD, call).await.map_err(Error::in_registration) {
+            Ok(Message::RegisterRegionReply(reply)) => Ok(reply.region_id),
+            Ok(_) => return Err(Error::protocol("the answer to a registration has the wrong type")),
+            Err(error) if error.is_region_refused => Err(error),
+            Err(error) => return Err(error),
         };
         let mut ids = self.ids();
         if ids.len() >= MAX_REGISTRATIONS {
             ids.clear(); // nearly all are from earlier starts; the others register again
         }
-        ids.insert(server, reply.region_id);
-        Ok(reply.region_id)
+        match answer {
+            Ok(id) => drop(ids.insert(server, Registration::Accepted(id))),
+            // A concurrent call may have registered it, and so have used up the limit.
+            Err(ref error) => match ids.get(&server) {
+                Some(Registration::Accepted(id)) => return Ok(*id),
+                _ => drop(ids.insert(server, Registration::Refused(Instant::now(), error.clone()))),
+            },
+        }
+        answer
     }
 
     /// Returns the id of the region on a server, if it is registered.
     pub(crate) fn registered_id(&self, instance: InstanceId, epoch: u64) -> Option<u32> {
-        self.ids().get(&(instance, epoch)).copied()
+        match self.ids().get(&(instance, epoch))? {
+            Registration::Accepted(id) => Some(*id),
+            Registration::Refused(..) => None,
+        }
     }
 
     /// Removes the stored ids, because the server does not have the region any more.

@@ -20,6 +20,7 @@ pub mod error;
 pub mod events;
 pub mod forecast;
 pub mod history;
+pub mod host_memory;
 pub mod ids;
 pub mod layout;
 pub mod part;

@@ -289,7 +289,7 @@ impl Config {
     pub fn resolve(mut self) -> Result<Self> {
         self.listen.unix = address::unix_socket(&self.listen.unix, &self.data_dir);
         if self.dram.bytes.0 == 0 {
-            let quarter = machine::memory_for_us()?.0 / 4;
+            let quarter = machine::memory()?.available / 4;
             self.dram.bytes = ByteSize(quarter / (1 << 20) * (1 << 20));
         }
         if self.dram.max_dirty_bytes.0 == 0 {
@@ -300,7 +300,7 @@ impl Config {
         }
         if self.limits.max_region_bytes.0 == 0 {
             // The memory belongs to the engines, so neither the free memory nor the cgroup of this process matters.
-            self.limits.max_region_bytes = ByteSize(machine::memory()?.0 / (1 << 20) * (1 << 20));
+            self.limits.max_region_bytes = ByteSize(machine::memory()?.total / (1 << 20) * (1 << 20));
         }
         if self.limits.max_mapped_bytes.0 == 0 {
             self.limits.max_mapped_bytes = ByteSize(self.dram.bytes.0 / 4);

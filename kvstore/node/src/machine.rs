@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
 
+use kvkeep_core::host_memory::HostMemory;
 use kvkeep_core::{Error, ErrorKind, Result};
 
 use crate::size::ByteSize;
@@ -16,46 +17,31 @@ pub fn cores() -> usize {
     *CORES
 }
 
-/// Returns the memory that this process can use: the available memory, or what the limit of the cgroup leaves if that is less.
-pub fn memory_for_us() -> Result<ByteSize> {
-    Ok(ByteSize(meminfo("MemAvailable:")?.min(cgroup_room().unwrap_or(u64::MAX))))
-}
-
-/// Returns the total memory of this machine.
-pub fn memory() -> Result<ByteSize> {
-    meminfo("MemTotal:").map(ByteSize)
-}
-
-/// Returns a warning if the DRAM tier is larger than the memory of this machine. The node starts all the same, and uses what there
-/// is.
-pub fn memory_shortage(wanted: ByteSize) -> Option<String> {
-    let memory = memory().ok()?;
-    (wanted > memory).then(|| {
-        format!(
-            "dram.bytes is {}, but this machine has only {} of memory: lower it",
-            wanted.rounded(),
-            memory.rounded()
+/// Returns the memory of this host, and what the cgroups of this process allow.
+pub fn memory() -> Result<HostMemory> {
+    HostMemory::from_files(|path| fs::read_to_string(path).ok()).ok_or_else(|| {
+        Error::new(
+            ErrorKind::Config,
+            "cannot read /proc/meminfo: set dram.bytes (--dram-bytes) and limits.max_region_bytes",
         )
     })
 }
 
-/// Returns the value of a line in /proc/meminfo, in bytes.
-fn meminfo(name: &'static str) -> Result<u64> {
-    let wrong = |what| Error::new(ErrorKind::Config, what).with("missing", name);
-    let text = fs::read_to_string("/proc/meminfo")
-        .map_err(|e| wrong("cannot read /proc/meminfo: set dram.bytes (--dram-bytes)").with("cause", e))?;
-    let value = text.lines().find_map(|line| line.strip_prefix(name));
-    let kib = value.and_then(|rest| rest.trim().trim_end_matches("kB").trim().parse::<u64>().ok());
-    kib.map(|kib| kib * 1024).ok_or_else(|| wrong("/proc/meminfo lacks a line: set dram.bytes (--dram-bytes)"))
+/// Returns a warning if the DRAM tier is larger than the memory of this machine or container. The node starts all the same.
+pub fn memory_shortage(wanted: ByteSize) -> Option<String> {
+    shortage(wanted, memory().ok()?)
 }
 
-/// Returns the memory that the cgroup (version 2) of this process still allows. `None`: no limit.
-fn cgroup_room() -> Option<u64> {
-    let own = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let path = own.lines().find_map(|l| l.strip_prefix("0::"))?.trim_start_matches('/');
-    let folder = Path::new("/sys/fs/cgroup").join(path);
-    let number = |file: &str| fs::read_to_string(folder.join(file)).ok()?.trim().parse::<u64>().ok();
-    Some(number("memory.max")?.saturating_sub(number("memory.current")?))
+fn shortage(wanted: ByteSize, memory: HostMemory) -> Option<String> {
+    let (asked, most) = (wanted.rounded(), ByteSize(memory.limit.unwrap_or(memory.total)));
+    (wanted > most).then(|| match memory.limit {
+        None => format!("dram.bytes is {asked}, but this machine has only {} of memory: lower it", most.rounded()),
+        Some(_) => format!(
+            "dram.bytes is {asked}, but the container or cgroup of this server is limited to {}, at which Linux kills one of its \
+             processes: lower dram.bytes, or raise the limit",
+            most.rounded()
+        ),
+    })
 }
 
 /// Returns the free space of the file system of `path`. If `path` does not exist, its nearest existing parent counts.
@@ -77,4 +63,18 @@ pub fn folder_bytes(path: &Path) -> u64 {
             entries.filter_map(|e| e.ok()?.metadata().ok()).filter(fs::Metadata::is_file).map(|m| m.len()).sum()
         })
         .unwrap_or(0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_dram_tier_above_the_limit_of_the_container_gets_a_warning() {
+        let host = HostMemory { total: 64 << 30, limit: None, available: 1 << 30 };
+        let container = HostMemory { limit: Some(2 << 30), ..host };
+        assert_eq!((shortage(ByteSize::gib(4), host), shortage(ByteSize::gib(2), container)), (None, None));
+        assert!(shortage(ByteSize::gib(4), container).unwrap().contains("limited to 2"));
+        assert!(shortage(ByteSize::gib(65), host).unwrap().contains("this machine has only 64"));
+    }
 }

@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
 use indicatif::BinaryBytes;
+use kvkeep_core::host_memory::HostMemory;
 use rustix::fs::OFlags;
 use rustix::process::{Resource, getrlimit};
 use serde::Serialize;
@@ -53,7 +54,7 @@ impl Check {
 
 /// Runs all checks of this machine.
 pub fn machine(data_dir: &Path, dram_dir: &Path) -> Vec<Check> {
-    let memory = available_memory();
+    let memory = HostMemory::from_files(|path| fs::read_to_string(path).ok()).map_or(0, |memory| memory.available);
     let arena = memory / 4;
     vec![
         judge_memory(memory),
@@ -65,21 +66,6 @@ pub fn machine(data_dir: &Path, dram_dir: &Path) -> Vec<Check> {
         direct(data_dir),
         judge_files(getrlimit(Resource::Nofile).current),
     ]
-}
-
-/// Returns the available memory, or the limit of the cgroup if that is less.
-fn available_memory() -> u64 {
-    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let available = meminfo_bytes(&meminfo, "MemAvailable").unwrap_or(0);
-    let group = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"]
-        .iter()
-        .find_map(|file| fs::read_to_string(file).ok()?.trim().parse::<u64>().ok());
-    available.min(group.unwrap_or(u64::MAX))
-}
-
-fn meminfo_bytes(meminfo: &str, field: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|l| l.strip_prefix(field)?.strip_prefix(':'))?;
-    line.trim().trim_end_matches("kB").trim().parse::<u64>().ok().map(|kib| kib * 1024)
 }
 
 fn judge_memory(available: u64) -> Check {
@@ -288,13 +274,6 @@ mod tests {
         assert_eq!(judge_disk("d", false, 100 * GIB).level, Severity::Ok);
         assert_eq!(judge_disk("d", false, 5 * GIB).level, Severity::Warn);
         assert_eq!(judge_disk("d", false, GIB / 2).level, Severity::Bad);
-    }
-
-    #[test]
-    fn memory_is_read_from_the_right_line() {
-        let text = "MemTotal:       24000000 kB\nMemAvailable:   12000000 kB\n";
-        assert_eq!(meminfo_bytes(text, "MemAvailable"), Some(12_000_000 * 1024));
-        assert_eq!(meminfo_bytes(text, "MemFree"), None);
     }
 
     #[test]

@@ -378,13 +378,13 @@ class CachedPrefix:
         """Bytes of the parts that the engine needs for this prefix."""
     @property
     def load_seconds(self) -> float | None:
-        """Estimated time to load the prefix. None: unknown."""
+        """Estimated time to load the prefix, from recent gets. None: one of its tiers has no recent measurement."""
     @property
     def recompute_seconds(self) -> float | None:
         """Time to compute the prefix, from the declarations in the layout. None: not declared."""
     @property
     def verdict(self) -> Literal["load", "recompute"] | None:
-        """Which one is faster. None: unknown."""
+        """Which one is faster. None: unknown, so load, which also measures the tier."""
     @property
     def reason(self) -> str | None:
         """Why the prefix is not longer. None: all keys were found."""

@@ -49,8 +49,8 @@ pub struct LookupResult {
     pub lease: Option<HeldLease>,
     /// Declared time to compute these tokens, in microseconds. 0: not declared.
     pub recompute_us: u64,
-    /// Estimated time to load them, in microseconds.
-    pub load_us: u64,
+    /// Estimated time to load them, in microseconds. `None`: a tier has no recent measurement.
+    pub load_us: Option<u64>,
 }
 
 impl BlockStore {
@@ -286,6 +286,6 @@ impl LookupResult {
             reason: Some(MissReason::Weights),
             ..LookupOutcome::default()
         };
-        Self { namespace, outcome, prefix_tokens: 0, lease: None, recompute_us: 0, load_us: 0 }
+        Self { namespace, outcome, prefix_tokens: 0, lease: None, recompute_us: 0, load_us: Some(0) }
     }
 }

@@ -7,7 +7,7 @@
 //!   durability.
 //! - `statistics` and `traffic` test the numbers in a status, the metrics and the log, `traces` the spans of calls, and
 //!   `embedded` tests private servers.
-//! - `long_prompts` tests every call with a prompt of a million tokens.
+//! - `long_prompts` tests every call with a prompt of a million tokens, and `load_estimates` the verdict "load or recompute".
 //! - `compression` tests codecs, near blocks and folded blocks.
 //! - `planning` tests the recording of a trace, and the comparison with a plan that is made from it.
 //! - `bad_input` and `block_wire` test wrong requests, `clients_die` and `slow_clients` clients that fail, and `overload` too many.
@@ -35,6 +35,7 @@ mod gpu_tier;
 mod grpc;
 mod kill_loop;
 mod leases;
+mod load_estimates;
 mod long_prompts;
 mod mapped_clients;
 mod namespaces;

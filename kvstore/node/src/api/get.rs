@@ -223,7 +223,6 @@ pub async fn serve(
             Err(reason) => return parts.miss_rest(reason, replies).await,
         }
     }
-    parts.finish();
     Ok(())
 }
 
@@ -297,11 +296,10 @@ struct PartSender {
     transfer: Option<RunningTransfer>,
     /// The parts from `next` on. `None`: no part is held.
     ahead: Option<Pin<Box<dyn Stream<Item = FetchedPart> + Send>>>,
-    began: std::time::Instant,
     /// How long the get has waited for its client.
     client_wait: Duration,
-    /// Sent bytes of each tier.
-    moved: [u64; 4],
+    /// Sent bytes.
+    moved: u64,
 }
 
 impl PartSender {
@@ -314,8 +312,7 @@ impl PartSender {
         let budget = node.read_budgets.of(get.call.caller.instance, get.call.caller.tenant);
         let source = Arc::new(Source { node: Arc::clone(node), budget, get, sizes });
         let transfer = Some(node.admission.begin(source.get.call.caller.tenant));
-        let (began, client_wait) = (std::time::Instant::now(), Duration::ZERO);
-        Self { source, next: 0, rest: None, transfer, ahead: None, began, client_wait, moved: [0; 4] }
+        Self { source, next: 0, rest: None, transfer, ahead: None, client_wait: Duration::ZERO, moved: 0 }
     }
 
     fn total(&self) -> usize {
@@ -350,7 +347,7 @@ impl PartSender {
         let began = std::time::Instant::now();
         if let Ok(done) = tokio::time::timeout(MAX_HELD, &mut step).await {
             self.client_wait += began.elapsed();
-            let moved = self.moved.iter().sum::<u64>() as f64;
+            let moved = self.moved as f64;
             if self.client_wait >= MAX_HELD && moved < self.client_wait.as_secs_f64() * SLOW_CLIENT_BYTES_PER_S {
                 self.transfer = None;
             }
@@ -406,7 +403,7 @@ impl PartSender {
                 ..Default::default()
             });
             (reply.offset, reply.last) = (chunk.start as u64, chunk.end == end);
-            self.moved[tier_index(tier)] += chunk.len() as u64;
+            self.moved += chunk.len() as u64;
             reply.frames = compressed(source.get.encoding, &part[chunk.clone()]).into();
             let (last, data) = (is_last && reply.last, reply.frames.is_empty().then_some((&part, chunk)));
             self.hold_during(replies.send(reply, data, last)).await?;
@@ -423,17 +420,6 @@ impl PartSender {
             replies.send(miss(item, reason), None, item + 1 == self.total()).await?;
         }
         Ok(())
-    }
-
-    /// Measures the speed of a get that has sent everything.
-    fn finish(self) {
-        let rates = &self.source.node.blocks.rates;
-        match self.moved {
-            [dram, 0, 0, 0] => rates.dram_moved(dram, self.began.elapsed()),
-            [0, nvme, 0, 0] => rates.nvme_moved(nvme, self.began.elapsed()),
-            [0, 0, remote, 0] => rates.remote_moved(remote, self.began.elapsed()),
-            _ => {}
-        }
     }
 }
 

@@ -17,6 +17,10 @@ use crate::loads::Loaded;
 use crate::node::Node;
 use crate::request_log::LoggedCall;
 
+/// The time for which a get waits for its socket counts for the rates only up to that of a transfer at this speed. A busy or distant
+/// client must not make all engines compute.
+const MIN_SOCKET_BYTES_PER_S: f64 = 1e9;
+
 /// Measures one get, from its start until this value is dropped. Then it adds the result to the counters, the durations and
 /// the log of the node.
 pub struct LoadMeter {
@@ -31,6 +35,10 @@ pub struct LoadMeter {
     /// Tokens from DRAM, from NVMe and from other nodes.
     tokens: [u64; 4],
     bytes: u64,
+    /// The bytes of whole parts, by tier.
+    tier_bytes: [u64; 4],
+    /// The last reply of the last part was counted.
+    is_complete: bool,
     began: Instant,
     client_wait: Duration,
     /// The slowest tier that was needed.
@@ -68,6 +76,8 @@ impl LoadMeter {
             miss: None,
             tokens: [0; 4],
             bytes: 0,
+            tier_bytes: [0; 4],
+            is_complete: false,
             began: Instant::now(),
             client_wait: Duration::ZERO,
             slowest: Tier::Dram,
@@ -82,6 +92,7 @@ impl LoadMeter {
     /// Counts a reply. Only the first one of a part has its size.
     pub fn reply(&mut self, reply: &v1::GetReply) {
         let Some(read) = self.reads.get(reply.item as usize) else { return };
+        self.is_complete = reply.last && reply.item as usize + 1 == self.reads.len();
         if let Some(reason) = convert::reason_opt_from_proto(reply.reason) {
             self.slowest = self.slowest.max(match reason {
                 MissReason::Late | MissReason::Cancelled | MissReason::Io => Tier::Nvme,
@@ -97,11 +108,23 @@ impl LoadMeter {
         self.bytes += reply.part_bytes;
         let tier = convert::tier_opt_from_proto(reply.tier).unwrap_or(Tier::Dram);
         self.slowest = self.slowest.max(tier);
+        if read.length == 0 {
+            self.tier_bytes[tier_index(tier)] += reply.part_bytes;
+        }
         let layout = &self.namespace.layout;
         let group = counted_group(layout);
         // Each rank has a part of the same tokens, so only the first one counts.
         if (read.id.group, read.id.rank) == (group, RankId(0)) {
             self.tokens[tier_index(tier)] += u64::from(layout.groups[usize::from(group.0)].tokens_per_part);
+        }
+    }
+
+    /// Records the speed of a get that has delivered all its parts, at least three quarters of the bytes from its slowest tier.
+    fn record_rate(&self, without_client: Duration) {
+        let bytes = self.tier_bytes[tier_index(self.slowest)];
+        if self.is_complete && self.hits as usize == self.reads.len() && bytes >= self.bytes / 4 * 3 {
+            let sending = sending_time(self.client_wait, self.bytes);
+            self.node.blocks.rates.record(self.slowest, bytes, without_client + sending);
         }
     }
 }
@@ -114,6 +137,7 @@ impl Drop for LoadMeter {
         let took = meter.elapsed();
         meter.waits.client = self.client_wait;
         let read = took.saturating_sub(self.client_wait);
+        self.record_rate(read);
         match self.slowest {
             // While parts are in DRAM, a get waits for the client only.
             Tier::Gpu | Tier::Dram => {}
@@ -163,8 +187,24 @@ impl Drop for LoadMeter {
     }
 }
 
+/// Returns how much of the wait for a client counts as the time to send these bytes.
+fn sending_time(client_wait: Duration, bytes: u64) -> Duration {
+    client_wait.min(Duration::from_secs_f64(bytes as f64 / MIN_SOCKET_BYTES_PER_S))
+}
+
 /// The group whose parts count for the number of tokens: the first one that needs all blocks. Other groups have the same
 /// tokens, or only some of them.
 fn counted_group(layout: &KvLayout) -> GroupId {
     GroupId(layout.groups.iter().position(|group| group.rule == Rule::All).unwrap_or(0) as u16)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_client_counts_as_one_that_reads_a_gigabyte_per_second() {
+        let ms = Duration::from_millis;
+        assert_eq!([ms(100), ms(60_000)].map(|wait| sending_time(wait, 500_000_000)), [ms(100), ms(500)]);
+    }
 }

@@ -39,8 +39,8 @@ struct LocalLookup {
 struct FurtherBlocks {
     blocks: u32,
     bytes: u64,
-    /// Estimated time to load them.
-    load_us: u64,
+    /// Estimated time to load them, if it is known.
+    load_us: Option<u64>,
     /// Why the prefix ends after them.
     reason: Option<MissReason>,
 }
@@ -55,7 +55,8 @@ impl FurtherBlocks {
         let end = (outcome.prefix_blocks as usize).min(outcome.statuses.len());
         outcome.statuses[..end].fill(PartStatus::Hit.code());
         found.prefix_tokens = u64::from(outcome.prefix_blocks) * u64::from(layout.tokens_per_block);
-        (found.load_us, found.recompute_us) = (found.load_us + self.load_us, layout.prefill_us(found.prefix_tokens));
+        found.load_us = found.load_us.zip(self.load_us).map(|(own, further)| own + further);
+        found.recompute_us = layout.prefill_us(found.prefix_tokens);
     }
 }
 
@@ -438,9 +439,9 @@ fn lookup_to_proto(found: LookupResult, remote: FurtherBlocks, archived: Further
         tiers.get_mut(start..end).unwrap_or_default().fill(tier.code());
         end = start;
     }
-    let verdict = match (found.recompute_us, outcome.prefix_blocks) {
-        (_, 0) | (0, _) => v1::load_estimate::Verdict::Unspecified,
-        (recompute, _) if found.load_us <= recompute => v1::load_estimate::Verdict::Load,
+    let verdict = match (found.recompute_us, outcome.prefix_blocks, found.load_us) {
+        (_, 0, _) | (0, ..) | (.., None) => v1::load_estimate::Verdict::Unspecified,
+        (recompute, _, Some(load)) if load <= recompute => v1::load_estimate::Verdict::Load,
         _ => v1::load_estimate::Verdict::Recompute,
     };
     v1::LookupResult {
@@ -453,7 +454,7 @@ fn lookup_to_proto(found: LookupResult, remote: FurtherBlocks, archived: Further
             nvme_bytes: outcome.lower_bytes,
             remote_bytes: remote.bytes,
             archive_bytes: archived.bytes,
-            load_us: found.load_us,
+            load_us: found.load_us.unwrap_or(0),
             recompute_us: found.recompute_us,
             verdict: verdict as i32,
         }),

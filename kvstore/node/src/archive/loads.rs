@@ -34,13 +34,11 @@ const MAX_LOADS: usize = 1024;
 const PAUSE: Duration = Duration::from_secs(5);
 /// A larger part is decoded outside of the threads of the runtime.
 const MAX_INLINE_BYTES: u32 = 8 << 20;
-/// The speed of one read that is assumed without a recent measurement.
-const ASSUMED: ReadSpeed = ReadSpeed { latency_s: 0.05, bytes_per_s: 80e6 };
 /// A measurement counts for this long. After a slow one, no engine would read again, so nothing could correct it.
 const MEASUREMENT_LIFE: Duration = Duration::from_secs(60);
 /// The weight of a new measurement.
 const NEW_WEIGHT: f64 = 0.25;
-/// Smaller objects show only the latency.
+/// Smaller objects show only the latency, so they cannot be the first measurement.
 const MIN_MEASURED_BYTES: u64 = 1 << 20;
 
 #[derive(Clone, Copy)]
@@ -105,19 +103,25 @@ impl Loads {
         self.paused_until.lock().is_some_and(|until| Instant::now() < until)
     }
 
-    fn speed(&self) -> ReadSpeed {
-        self.measured.lock().filter(|(_, at)| at.elapsed() < MEASUREMENT_LIFE).map_or(ASSUMED, |(speed, _)| speed)
+    /// Returns `None` without a recent measurement.
+    fn speed(&self) -> Option<ReadSpeed> {
+        self.measured.lock().filter(|(_, at)| at.elapsed() < MEASUREMENT_LIFE).map(|(speed, _)| speed)
     }
 
     fn measure(&self, latency: Duration, bytes: u64, took: Duration) {
-        let (old, mix) = (self.speed(), |old: f64, new: f64| old + (new - old) * NEW_WEIGHT);
-        let bytes_per_s = if bytes < MIN_MEASURED_BYTES {
-            old.bytes_per_s
-        } else {
-            1.0 / mix(1.0 / old.bytes_per_s, took.as_secs_f64() / bytes as f64)
-        };
-        *self.measured.lock() =
-            Some((ReadSpeed { latency_s: mix(old.latency_s, latency.as_secs_f64()), bytes_per_s }, Instant::now()));
+        let (latency_s, mix) = (latency.as_secs_f64(), |old: f64, new: f64| old + (new - old) * NEW_WEIGHT);
+        if bytes < MIN_MEASURED_BYTES {
+            if let Some((speed, _)) = &mut *self.measured.lock() {
+                speed.latency_s = mix(speed.latency_s, latency_s);
+            }
+            return;
+        }
+        let new = ReadSpeed { latency_s, bytes_per_s: bytes as f64 / took.as_secs_f64() };
+        let speed = self.speed().map_or(new, |old| ReadSpeed {
+            latency_s: mix(old.latency_s, new.latency_s),
+            bytes_per_s: 1.0 / mix(1.0 / old.bytes_per_s, 1.0 / new.bytes_per_s),
+        });
+        *self.measured.lock() = Some((speed, Instant::now()));
     }
 }
 
@@ -157,8 +161,9 @@ impl ArchiveTier {
         (!objects.is_empty()).then(|| ArchiveReads { handle, objects, blocks, begun: AtomicUsize::new(0) })
     }
 
-    /// Returns how many blocks the archive has after the prefix that was found, their bytes, and the time to load them in microseconds.
-    pub fn lookup(&self, lookup: &Lookup, found: &LookupResult) -> Option<(u32, u64, u64)> {
+    /// Returns how many blocks the archive has after the prefix that was found, their bytes, and the time to load them in microseconds
+    /// if it is known.
+    pub fn lookup(&self, lookup: &Lookup, found: &LookupResult) -> Option<(u32, u64, Option<u64>)> {
         let (own, layout) = (found.outcome.prefix_blocks, &found.namespace.layout);
         if own as usize >= lookup.digests.len() || found.namespace.handle() != lookup.handle || self.loads.is_paused() {
             return None;
@@ -179,11 +184,12 @@ impl ArchiveTier {
         drop(index);
         let ((end, bytes, objects), speed) = (longest?, self.loads.speed());
         let parallel = f64::from(objects.min(self.archive.config.max_reads));
-        let load_us =
-            ((f64::from(objects) * speed.latency_s + bytes as f64 / speed.bytes_per_s) / parallel * 1e6) as u64;
+        let load_us = speed.map(|speed| {
+            ((f64::from(objects) * speed.latency_s + bytes as f64 / speed.bytes_per_s) / parallel * 1e6) as u64
+        });
         // The verdict is for the whole prefix. Slow blocks must not make an engine compute the fast ones, too.
         let recompute_us = layout.prefill_us(u64::from(end) * u64::from(layout.tokens_per_block));
-        let is_slower = recompute_us > 0 && load_us > recompute_us.saturating_sub(found.recompute_us);
+        let is_slower = recompute_us > 0 && load_us > Some(recompute_us.saturating_sub(found.recompute_us));
         (own == 0 || !is_slower).then_some((end - own, bytes, load_us))
     }
 }

@@ -22,14 +22,22 @@ async fn a_lookup_reports_the_archive_with_a_verdict_and_a_get_loads_from_it() {
         let (vault, call) = (Vault::new(), Call::default());
         let layout = KvLayout { prefill_us_per_token, ..layouts::plain(BLOCK_BYTES as u64) };
         let old = Node::start(vault.options());
-        session(&namespace(&old.client().await, &layout).await, "a", 1, 20).await;
+        let ns = namespace(&old.client().await, &layout).await;
+        session(&ns, "a", 1, 20).await;
+        session(&ns, "measured", 2, 40).await;
         archived(&old).await;
         drop(old);
 
         let new = Node::start(vault.options());
         let ns = namespace(&new.client().await, &layout).await;
         eventually(&new, "the blocks are found", async || prefix_blocks(&ns, 1, 30).await == 20).await;
+        eventually(&new, "the other blocks are found", async || prefix_blocks(&ns, 2, 40).await == 40).await;
         let query = LookupQuery { statuses: true, ..LookupQuery::of(keys(1, 0..30)).leased(Duration::ZERO) };
+        let unmeasured = ns.lookup(&query, &call).await.unwrap().estimate;
+        assert_eq!((unmeasured.load_us, unmeasured.verdict()), (0, Verdict::Unspecified));
+        assert_eq!(found(&ns, &keys(2, 0..40), BLOCK_BYTES).await, 40);
+        let is_measured = async || ns.lookup(&query, &call).await.unwrap().estimate.load_us > 0;
+        eventually(&new, "the read is measured", is_measured).await;
         let prefix = ns.lookup(&query, &call).await.unwrap();
         assert_eq!((prefix.tiers[19], prefix.tiers[20]), (Some(Tier::Archive), None));
         assert_eq!((prefix.estimate.archive_bytes, prefix.estimate.verdict()), (20 * BLOCK_BYTES as u64, verdict));

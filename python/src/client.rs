@@ -10,6 +10,7 @@ use pyo3::types::PyDict;
 use crate::args::seconds;
 use crate::error::raise;
 use crate::layout::KvLayout;
+use crate::logging::forward_warnings;
 use crate::namespace::Namespace;
 
 /// Configuration of a client. Each namespace has its own connections.
@@ -88,6 +89,7 @@ impl Client {
     fn namespaces<'py>(&self, py: Python<'py>, timeout: f64) -> PyResult<Vec<Bound<'py, PyDict>>> {
         let timeout = seconds(timeout)?;
         let listed = py.detach(|| sdk::engine::namespaces(&self.0, timeout));
+        forward_warnings(py);
         let describe = |namespace: sdk::proto::NamespaceInfo| {
             let fingerprint: String = namespace.fingerprint.iter().map(|byte| format!("{byte:02x}")).collect();
             let dict = PyDict::new(py);

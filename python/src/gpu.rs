@@ -9,6 +9,7 @@ use kvkeep_client::region::staging::{CHUNK_BYTES, DeviceOrder, STAGING_BYTES, St
 use pyo3::prelude::*;
 
 use crate::error::{invalid, raise, raise_core};
+use crate::logging::forward_warnings;
 use crate::region::Region;
 
 /// A GPU of this process.
@@ -25,6 +26,7 @@ impl Gpu {
     fn new(py: Python<'_>, number: u32, staging_bytes: usize, chunk_bytes: usize) -> PyResult<Self> {
         let device = py.detach(|| CudaDevice::open(number)).map_err(raise_core)?;
         let staged = py.detach(|| StagedDevice::new(Arc::new(device), staging_bytes, chunk_bytes));
+        forward_warnings(py);
         Ok(Self { staged: staged.map_err(|e| raise(&e))?, number })
     }
 

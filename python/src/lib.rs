@@ -3,7 +3,7 @@
 //!
 //! Read the modules in this order:
 //!
-//! 1. `error`: the exception
+//! 1. `error`: the exception, `logging`: warnings
 //! 2. `held`: buffers of Python objects during a call
 //! 3. `args`, `layout`: conversion of arguments
 //! 4. `region`, `buffer`, `gpu`: memory of blocks
@@ -29,6 +29,7 @@ mod gpu;
 mod held;
 mod items;
 mod layout;
+mod logging;
 mod mapped;
 mod namespace;
 mod region;
@@ -70,6 +71,7 @@ mod _native {
 
     #[pymodule_init]
     fn init(m: &Bound<'_, PyModule>) -> PyResult<()> {
+        crate::logging::install();
         m.add("__version__", env!("CARGO_PKG_VERSION"))?;
         m.add("HIT", PartStatus::Hit.code())?;
         m.add("PENDING", PartStatus::Pending.code())?;

@@ -45,6 +45,7 @@ struct State {
 /// Invalidates all mapped blocks in a forked child. Their leases and mappings belong to the parent process.
 #[pyfunction]
 pub(crate) fn _after_fork() {
+    crate::logging::forget_warnings();
     lock(&ALL).leases.clear();
     let lookups: Vec<_> = lock(&ALL).lookups.values().filter_map(Weak::upgrade).collect();
     for lookup in lookups {

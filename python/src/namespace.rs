@@ -15,6 +15,7 @@ use crate::error::{invalid, raise};
 use crate::held::release_unused;
 use crate::items::{PutOptions, get_items, put_blocks};
 use crate::layout::KvLayout;
+use crate::logging::forward_warnings;
 use crate::region::Region;
 use crate::results::{CachedPrefix, GetResult, Lease, PutResult, codes};
 use crate::sessions::Sessions;
@@ -39,6 +40,7 @@ pub(crate) fn _close_all(py: Python<'_>) {
     let engines: Vec<_> = lock(&ALL).iter().filter_map(Weak::upgrade).filter_map(|slot| lock(&slot).take()).collect();
     py.detach(|| drop(engines));
     release_unused(py);
+    forward_warnings(py);
 }
 
 /// An open namespace with its connections, I/O thread and queues.
@@ -94,6 +96,7 @@ impl Namespace {
                 answer
             });
             release_unused(py);
+            forward_warnings(py);
             answer.map_err(|e| raise(&e))
         })
     }
@@ -311,6 +314,7 @@ impl Namespace {
         let engine = lock(&self.slot).take();
         py.detach(|| drop(engine));
         release_unused(py);
+        forward_warnings(py);
     }
 
     #[getter]

@@ -10,6 +10,7 @@ use crate::args::{self, Call, Query};
 use crate::error::raise;
 use crate::held::release_unused;
 use crate::items::{PutOptions, get_items, put_blocks};
+use crate::logging::forward_warnings;
 use crate::namespace::Namespace;
 use crate::results::Completion;
 
@@ -95,6 +96,7 @@ impl Namespace {
     fn poll(&self, py: Python<'_>, queue: usize, max: usize) -> PyResult<Vec<Completion>> {
         let done = self.engine()?.poll(queue, max).map_err(|e| raise(&e))?;
         release_unused(py);
+        forward_warnings(py);
         done.into_iter().map(|done| Completion::of(py, done)).collect()
     }
 

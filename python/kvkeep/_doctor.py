@@ -33,9 +33,8 @@ def _server(endpoint: str | None, timeout: float) -> tuple[list[tuple[str, str]]
     lines = [("endpoint", client.endpoint)]
     if client.endpoint.startswith("local:"):
         folder = client.endpoint.removeprefix("local:").split("?")[0]
-        lines.append(
-            ("folder", f"{folder}: a private server is started if none is running; its log is {folder}/kvkeepd.log")
-        )
+        log = f"kvkeepd.log in it, or in kvkeep-{os.geteuid()} if others can write to it"
+        lines.append(("folder", f"{folder}: a private server is started if none is running; its log is {log}"))
     layout = _native.KvLayout(
         "doctor",
         [_native.Group(1, 1024)],

@@ -23,6 +23,7 @@ use crate::cluster::Cluster;
 use crate::config::{Config, PolicyClock};
 use crate::connection::Instances;
 use crate::consensus::Consensus;
+use crate::data_folder;
 use crate::node::Node;
 use crate::scrape::ScrapeAccess;
 use crate::signals::handle_signals;
@@ -408,6 +409,9 @@ async fn serve(config: Config) -> anyhow::Result<()> {
         let access = (!is_loopback).then(|| ScrapeAccess { api: starting.api(), tls });
         tokio::spawn(scrape::serve(listener, recorded, access));
     }
+    // A join writes to the folder before the node is opened.
+    data_folder::prepare(&config.data_dir)?;
+    data_folder::warning(&config.data_dir).inspect(|warning| tracing::warn!("{warning}"));
     if let (Some(cluster), [_, ..]) = (&cluster, &*config.cluster.join) {
         join(cluster, &config.data_dir, &config.cluster.join).await?;
     }

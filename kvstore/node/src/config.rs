@@ -41,7 +41,8 @@ pub enum PolicyClock {
 pub struct Config {
     /// Name of this node in replies, logs and metrics, 1 to 64 bytes.
     pub node_name: String,
-    /// Folder for everything that must survive a restart of the machine: blocks on NVMe, sessions, namespaces.
+    /// Folder for everything that must survive a restart of the machine: blocks on NVMe, sessions, namespaces. A new folder
+    /// gets mode 0700. An existing one keeps its mode, and other users cannot read the server's files in it.
     pub data_dir: PathBuf,
     /// Eviction policy: `sage` learns which blocks are used again, `lru` evicts the least recently used block.
     pub policy: PolicyKind,

@@ -29,6 +29,7 @@ pub mod config;
 pub mod connection;
 mod consensus;
 mod counters;
+mod data_folder;
 mod detach;
 pub mod durations;
 mod encryption;

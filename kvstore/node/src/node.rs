@@ -4,7 +4,7 @@
 //! The blocks need the catalogue, because only blocks of known namespaces are loaded.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs::File;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -15,7 +15,6 @@ use kvkeep_store::BlockStore;
 use kvkeep_store::clock::Clock;
 use kvkeep_store::namespaces::Views;
 use kvkeep_store::recovery::{self, Background};
-use kvkeep_tiers::nvme::make_dir;
 use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use tokio::sync::Semaphore;
@@ -147,7 +146,7 @@ impl Node {
         cluster: Option<Arc<Cluster>>,
     ) -> Result<(Arc<Self>, Background)> {
         let data_dir = &config.data_dir;
-        make_private_dir(data_dir)?;
+        crate::data_folder::prepare(data_dir)?;
         let lock = lock(data_dir)?;
         let auth = Arc::new(Authenticator::open(config.auth.tokens_file.as_deref())?);
         let traces = Traces::open(&config.traces, &config.node_name)?;
@@ -329,26 +328,6 @@ impl Node {
     }
 }
 
-/// Creates the data folder, and denies all other users access to it.
-fn make_private_dir(dir: &Path) -> Result<()> {
-    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
-    let user = rustix::process::geteuid().as_raw();
-    let refused = |message: &'static str| {
-        Error::new(ErrorKind::Config, message).with("data_dir", dir.display()).with("user_id", user)
-    };
-    make_dir(dir).map_err(|e| {
-        refused("cannot create the data folder: name a folder that this user can create or write to with --data-dir")
-            .with("cause", e)
-    })?;
-    fs::set_permissions(dir, fs::Permissions::from_mode(0o700)).map_err(|e| match fs::metadata(dir) {
-        Ok(there) if there.uid() != user => refused(
-            "the data folder belongs to another user: start kvkeepd as that user, or name another folder with --data-dir",
-        )
-        .with("owner_id", there.uid()),
-        _ => refused("cannot set the mode of the data folder to 0700: name another folder with --data-dir").with("cause", e),
-    })
-}
-
 pub(crate) fn lock(data_dir: &Path) -> Result<File> {
     let path = data_dir.join("lock");
     let failed = |e: std::io::Error| {
@@ -360,17 +339,4 @@ pub(crate) fn lock(data_dir: &Path) -> Result<File> {
             .with("path", data_dir.display())
     })?;
     Ok(file)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_data_folder_that_cannot_be_created_is_named_with_the_next_step() {
-        let file = tempfile::NamedTempFile::new().unwrap();
-        let error = make_private_dir(file.path()).unwrap_err().to_string();
-        assert!(error.contains(&format!("data_dir={}", file.path().display())), "{error}");
-        assert!(error.contains("--data-dir"), "{error}");
-    }
 }

@@ -142,7 +142,9 @@ impl Starting {
     pub async fn open(mut self, node: Arc<Node>) -> anyhow::Result<Bound> {
         let config = &node.config;
         let path = &config.listen.unix;
-        let bind = || bind_unix(path).with_context(|| format!("cannot listen on the Unix socket {}", path.display()));
+        let mode = crate::data_folder::socket_mode(&config.data_dir, path);
+        let bind =
+            || bind_unix(path, mode).with_context(|| format!("cannot listen on the Unix socket {}", path.display()));
         let (unix, socket_file) = (!path.as_os_str().is_empty()).then(bind).transpose()?.unzip();
         // The path is absolute or empty, because the configuration is resolved.
         let unix_socket = path.to_string_lossy().into_owned();
@@ -228,7 +230,7 @@ async fn bind_block(config: &Config, grpc: Option<SocketAddr>) -> anyhow::Result
 }
 
 /// Binds the Unix socket. The file of a server that has ended is replaced. If a server answers on it, this fails.
-fn bind_unix(path: &std::path::Path) -> io::Result<(UnixListener, SocketFile)> {
+fn bind_unix(path: &std::path::Path, mode: u32) -> io::Result<(UnixListener, SocketFile)> {
     if path.exists() {
         if std::os::unix::net::UnixStream::connect(path).is_ok() {
             return Err(io::Error::new(io::ErrorKind::AddrInUse, "another server uses it"));
@@ -236,7 +238,7 @@ fn bind_unix(path: &std::path::Path) -> io::Result<(UnixListener, SocketFile)> {
         fs::remove_file(path)?;
     }
     let listener = UnixListener::bind(path)?;
-    fs::set_permissions(path, fs::Permissions::from_mode(0o666))?;
+    fs::set_permissions(path, fs::Permissions::from_mode(mode))?;
     Ok((listener, SocketFile::of(path)?))
 }
 

@@ -468,3 +468,30 @@ async fn a_server_without_tcp_serves_on_its_socket() {
     let found = private.client("").await;
     assert_eq!(found.server_epoch(), client.server_epoch());
 }
+
+#[tokio::test]
+async fn an_existing_folder_keeps_its_mode_and_the_files_of_the_server_are_private() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let mode_of = |path: &std::path::Path| fs::metadata(path).unwrap().permissions().mode() & 0o7777;
+    for (mode, is_shared) in [(0o755, false), (0o1777, true), (0o2770, true)] {
+        let private = Private::new();
+        let named = private.data_dir();
+        fs::create_dir(&named).unwrap();
+        fs::set_permissions(&named, fs::Permissions::from_mode(mode)).unwrap();
+        let client = private.client(&format!("{SMALL}&idle=1")).await;
+        let namespace = super::namespace(&client, &layouts::plain(4096)).await;
+        super::store(&namespace, &payload::prefix(1, 2), 4096, Durability::Durable).await;
+
+        let used = private.local(SMALL).folder().to_owned();
+        let own = named.join(format!("kvkeep-{}", rustix::process::geteuid().as_raw()));
+        assert_eq!((mode_of(&named), &used), (mode, if is_shared { &own } else { &named }));
+        assert!(used.join("nvme").is_dir());
+        for entry in fs::read_dir(&named).unwrap() {
+            let path = entry.unwrap().path();
+            assert_eq!(mode_of(&path) & 0o077, 0, "{}", path.display());
+        }
+        drop((namespace, client));
+        let has_ended = || File::open(used.join("lock")).unwrap().try_lock().is_ok();
+        wait_until("the idle server must end", has_ended).await;
+    }
+}

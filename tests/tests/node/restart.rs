@@ -268,3 +268,17 @@ async fn without_nvme_durable_is_refused_and_a_stop_forgets() {
     let found = ns.lookup(&LookupQuery::of(keys), &Call::default()).await.unwrap();
     assert!(matches!(found.reason, Some(MissReason::NeverStored | MissReason::Restart)), "{found:?}");
 }
+
+#[tokio::test]
+async fn a_data_folder_that_was_opened_for_others_stays_so_and_its_blocks_stay_private() {
+    use std::os::unix::fs::PermissionsExt as _;
+    let mut node = Node::start(Options::default());
+    let mode_of =
+        |node: &Node, name: &str| std::fs::metadata(node.data_dir().join(name)).unwrap().permissions().mode() & 0o7777;
+    assert_eq!(mode_of(&node, ""), 0o700);
+    node.terminate().await;
+    std::fs::set_permissions(node.data_dir(), std::fs::Permissions::from_mode(0o1777)).unwrap();
+    node.restart();
+    assert_eq!(["", "raft", "nvme", "kvkeepd.sock"].map(|name| mode_of(&node, name)), [0o1777, 0o700, 0o700, 0o600]);
+    assert!(node.log().contains("every user can write to the data folder"), "{}", node.log());
+}

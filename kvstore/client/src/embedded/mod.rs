@@ -14,6 +14,7 @@
 //! processes.
 
 mod binary;
+mod folder;
 mod start;
 
 use std::ffi::OsString;
@@ -28,6 +29,7 @@ use tokio::net::UnixStream;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::unix_socket;
+use folder::ServerFolder;
 
 pub use binary::KVKEEPD_VARIABLE;
 pub use start::MAX_START;
@@ -57,7 +59,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(5);
 /// it and logs the differences.
 #[derive(Clone, Debug)]
 pub struct LocalEndpoint {
-    folder: PathBuf,
+    folder: ServerFolder,
     dram: Option<ByteSize>,
     nvme: Option<Nvme>,
     idle_s: Option<u32>,
@@ -98,7 +100,8 @@ impl LocalEndpoint {
             Error::config("the path of the folder is relative, but there is no current folder: write the complete path")
                 .caused_by(e)
         })?;
-        let mut endpoint = Self { folder, dram: None, nvme: None, idle_s: None, failed: Arc::default() };
+        let mut endpoint =
+            Self { folder: ServerFolder::choose(folder), dram: None, nvme: None, idle_s: None, failed: Arc::default() };
         unix_socket::fits(&endpoint.socket())?;
         let mut seen = Vec::new();
         for parameter in parameters.split('&').filter(|p| !p.is_empty()) {
@@ -143,20 +146,21 @@ impl LocalEndpoint {
         Ok(())
     }
 
-    /// Returns the folder with the data, the socket and the log of the server.
+    /// Returns the folder with the data, the socket and the log of the server. If other users can write to the named folder,
+    /// this is its subfolder `kvkeep-UID`.
     pub fn folder(&self) -> &Path {
-        &self.folder
+        &self.folder.path
     }
 
     /// Returns the path of the Unix socket.
     pub fn socket(&self) -> PathBuf {
-        self.folder.join(SOCKET)
+        self.folder().join(SOCKET)
     }
 
     /// Returns the arguments of `kvkeepd`.
     fn arguments(&self) -> Vec<OsString> {
         let mut arguments: Vec<OsString> =
-            vec!["--data-dir".into(), (&self.folder).into(), "--unix-socket".into(), self.socket().into()];
+            vec!["--data-dir".into(), self.folder().into(), "--unix-socket".into(), self.socket().into()];
         arguments.extend(["--listen", "off", "--detached"].map(OsString::from));
         let idle_unless_named = self.idle_s.is_none().then(|| idle_flag(DEFAULT_IDLE_S));
         for (flag, value) in idle_unless_named.into_iter().chain(self.settings()) {
@@ -226,17 +230,23 @@ pub(crate) async fn dial(local: &LocalEndpoint, within: Duration) -> Result<Unix
     let socket = local.socket();
     match unix_socket::dial(&socket, within).await {
         Err(e) if e.kind() == ErrorKind::Unreachable => {}
-        result => return result,
+        result => return checked(local, result?),
     }
     ensure(local).await?;
-    unix_socket::dial(&socket, within).await
+    checked(local, unix_socket::dial(&socket, within).await?)
+}
+
+/// Returns a connection unless its server belongs to another user.
+fn checked(local: &LocalEndpoint, stream: UnixStream) -> Result<UnixStream> {
+    let server = stream.peer_cred().map_err(|e| Error::broken().caused_by(e))?;
+    local.folder.check_server(server.uid()).map(|()| stream)
 }
 
 /// Connects to the server. Returns `None` if none is running.
 async fn connect(local: &LocalEndpoint) -> Result<Option<UnixStream>> {
     use std::io::ErrorKind as Io;
     match unix_socket::dial(&local.socket(), MAX_ANSWER).await {
-        Ok(stream) => Ok(Some(stream)),
+        Ok(stream) => checked(local, stream).map(Some),
         Err(e) if matches!(e.io_cause(), Some(Io::NotFound | Io::ConnectionRefused | Io::NotADirectory)) => Ok(None),
         // The server has closed its socket before it accepted the connection, so it is ending.
         Err(e) if e.io_cause() == Some(Io::ConnectionReset) => Ok(None),
@@ -258,7 +268,7 @@ async fn warn_of_differences(local: &LocalEndpoint, stream: UnixStream) {
     let differences = local.differences(&arguments);
     if !differences.is_empty() {
         tracing::warn!(
-            folder = %local.folder.display(),
+            folder = %local.folder().display(),
             differences = differences.join("; "),
             "the private server runs with other parameters. Yours apply after its next start"
         );

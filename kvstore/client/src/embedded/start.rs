@@ -1,8 +1,8 @@
 //! Start of a private server. Only one process starts it, even if another one failed to do so before.
 
-use std::fs::{self, DirBuilder, File, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, PipeReader, Read as _, Seek as _, SeekFrom};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -36,8 +36,8 @@ const REAPER_STACK_BYTES: usize = 64 << 10;
 pub(super) async fn start(local: &LocalEndpoint) -> Result<Option<UnixStream>> {
     let until = Instant::now() + MAX_START;
     let lock = blocking({
-        let folder = local.folder().to_path_buf();
-        move || open_folder(&folder)
+        let folder = local.folder.clone();
+        move || folder.create().and_then(|()| open_start_lock(&folder.path))
     })
     .await?;
     let _turn = StartLock::wait(local, lock, until).await?;
@@ -87,17 +87,9 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + '
     })
 }
 
-/// Creates the folder with access for this user only, and opens its `start.lock`.
-fn open_folder(folder: &Path) -> Result<File> {
+/// Opens the `start.lock` of a folder.
+fn open_start_lock(folder: &Path) -> Result<File> {
     let refused = |what: &'static str, e: io::Error| Error::config(what).with("folder", folder.display()).caused_by(e);
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(folder)
-        .map_err(|e| refused("the folder of the private server cannot be created: choose another", e))?;
-    fs::set_permissions(folder, fs::Permissions::from_mode(0o700)).map_err(|e| {
-        refused("the folder of the private server cannot get mode 0700: choose one that belongs to you", e)
-    })?;
     File::options()
         .create(true)
         .truncate(false)
@@ -257,18 +249,13 @@ mod tests {
 
     fn folder() -> PathBuf {
         let folder = std::env::temp_dir().join(format!("kvkeep-start-{}", rand::random::<u32>()));
-        open_folder(&folder).unwrap();
+        fs::create_dir(&folder).unwrap();
         folder
     }
 
     #[test]
-    fn the_folder_is_for_its_user_alone_whatever_it_was_before() {
-        let folder = folder();
-        fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).unwrap();
-        open_folder(&folder).unwrap();
-        assert_eq!(fs::metadata(&folder).unwrap().permissions().mode() & 0o777, 0o700);
-        fs::remove_dir_all(&folder).unwrap();
-        let error = open_folder(Path::new("/proc/no-such-folder")).unwrap_err();
+    fn a_folder_that_cannot_be_written_to_is_an_error_with_the_next_step() {
+        let error = open_start_lock(Path::new("/proc")).unwrap_err();
         assert!(error.to_string().contains("choose another"), "{error}");
     }
 

@@ -1,64 +1,25 @@
 //! The functions of the CUDA driver that KVKeep calls. No other module calls the driver.
 //!
 //! The `unsafe` blocks are sound for these reasons:
-//! - [`load`] has checked that the driver has every function that is called here. All values here exist only after it succeeded.
+//! - [`load`] has checked that the driver has every function that is called here, except for batches. All values here exist only after it succeeded.
 //! - Handles are used only as long as their owner exists, and each owner keeps the context.
 //! - Functions that need a current context take an [`Entered`], which exists only while the context is current on this thread.
 //! - The driver allows calls from several threads at the same time.
 
-use std::ffi::{CStr, c_char, c_int, c_void};
+mod driver;
+
+use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
 use std::marker::PhantomData;
 use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
 use std::ptr::{NonNull, null_mut};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use cudarc::driver::sys::{self, CUresult};
 use kvkeep_client::region::device::CopyRun;
 use kvkeep_core::{Error, ErrorKind, Result};
 
-/// All functions that this module calls. cudarc ends the process if the driver lacks a function.
-const FUNCTIONS: [&str; 37] = [
-    "cuInit",
-    "cuDriverGetVersion",
-    "cuDeviceGetCount",
-    "cuDeviceGet",
-    "cuDeviceGetName",
-    "cuDeviceGetUuid_v2",
-    "cuDeviceTotalMem_v2",
-    "cuDevicePrimaryCtxRetain",
-    "cuDevicePrimaryCtxRelease_v2",
-    "cuCtxPushCurrent_v2",
-    "cuCtxPopCurrent_v2",
-    "cuThreadExchangeStreamCaptureMode",
-    "cuGetErrorName",
-    "cuStreamCreate",
-    "cuStreamDestroy_v2",
-    "cuStreamSynchronize",
-    "cuStreamWaitEvent",
-    "cuStreamIsCapturing",
-    "cuEventCreate",
-    "cuEventDestroy_v2",
-    "cuEventRecord",
-    "cuEventQuery",
-    "cuMemHostRegister_v2",
-    "cuMemHostUnregister",
-    "cuMemcpyAsync",
-    "cuMemsetD8Async",
-    "cuMemAlloc_v2",
-    "cuMemFree_v2",
-    "cuMemCreate",
-    "cuMemRelease",
-    "cuMemExportToShareableHandle",
-    "cuMemImportFromShareableHandle",
-    "cuMemAddressReserve",
-    "cuMemAddressFree",
-    "cuMemMap",
-    "cuMemSetAccess",
-    "cuMemUnmap",
-];
-/// After an error in this range, the process cannot use the GPU any more.
-const PERMANENT_ERRORS: std::ops::Range<u32> = 700..720;
+use self::driver::{self as sys, CudaCode, FUNCTIONS, PERMANENT_ERRORS};
+
 /// A stream that does not wait for the default stream.
 const NON_BLOCKING: u32 = 1;
 /// An event without timing, which is faster.
@@ -92,11 +53,11 @@ impl Drop for Counted {
 }
 
 /// Converts the result of a driver function.
-fn check(function: &'static str, code: CUresult) -> Result<()> {
-    if code == CUresult::CUDA_SUCCESS {
+fn check(function: &'static str, code: CudaCode) -> Result<()> {
+    if code == sys::SUCCESS {
         return Ok(());
     }
-    let (kind, message) = match PERMANENT_ERRORS.contains(&(code as u32)) {
+    let (kind, message) = match PERMANENT_ERRORS.contains(&code) {
         true => {
             (ErrorKind::Unavailable, "the GPU has failed: this process cannot use it any more, so restart the process")
         }
@@ -108,10 +69,7 @@ fn check(function: &'static str, code: CUresult) -> Result<()> {
         sys::cuGetErrorName(code, &mut name);
         if name.is_null() { c"unknown" } else { CStr::from_ptr(name) }
     };
-    Err(Error::new(kind, message)
-        .with("function", function)
-        .with("error", name.to_string_lossy())
-        .with("code", code as u32))
+    Err(Error::new(kind, message).with("function", function).with("error", name.to_string_lossy()).with("code", code))
 }
 
 /// Loads the driver. The result is the same in all later calls.
@@ -136,10 +94,10 @@ fn load_once() -> Result<()> {
     }
     // SAFETY: the function exists, and takes no pointers.
     match unsafe { sys::cuInit(0) } {
-        CUresult::CUDA_ERROR_STUB_LIBRARY => Err(failed(
+        sys::STUB_LIBRARY => Err(failed(
             "the library path contains the stub of the CUDA toolkit, not the driver: remove the folder `stubs` from LD_LIBRARY_PATH",
         )),
-        CUresult::CUDA_ERROR_NO_DEVICE => Err(failed("the CUDA driver has found no GPU")),
+        sys::NO_DEVICE => Err(failed("the CUDA driver has found no GPU")),
         code => check("cuInit", code).map_err(|error| failed("the CUDA driver does not start").with("cause", error)),
     }
 }
@@ -151,8 +109,13 @@ fn load_once() -> Result<()> {
 /// `Unavailable` if another driver is loaded.
 pub fn planned_failures() -> Result<impl Fn(u64) + Send + Sync> {
     type Fail = unsafe extern "C" fn(*const c_char, u64, c_int);
-    const CALLS: [(&CStr, c_int); 4] =
-        [(c"cuMemcpyAsync", 1), (c"cuEventCreate", 2), (c"cuStreamWaitEvent", 1), (c"cuEventRecord", 1)];
+    const CALLS: [(&CStr, c_int); 5] = [
+        (c"cuMemcpyAsync", 1),
+        (c"cuMemcpyBatchAsync_v2", 1),
+        (c"cuEventCreate", 2),
+        (c"cuStreamWaitEvent", 1),
+        (c"cuEventRecord", 1),
+    ];
     load()?;
     // SAFETY: only the driver of the tests has a function of this name, with this type.
     let fail = unsafe { sys::culib().get::<Fail>(b"fake_cuda_fail") };
@@ -225,7 +188,7 @@ fn device(number: u32) -> Result<sys::CUdevice> {
     let mut device: sys::CUdevice = 0;
     // SAFETY: see the module.
     match unsafe { sys::cuDeviceGet(&mut device, number as c_int) } {
-        CUresult::CUDA_ERROR_INVALID_DEVICE => {
+        sys::INVALID_DEVICE => {
             let message = "this process has no such GPU: `kvkeep-agent probe` lists them";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("gpu", number));
         }
@@ -268,13 +231,13 @@ impl PrimaryContext {
         // SAFETY: see the module.
         check("cuCtxPushCurrent_v2", unsafe { sys::cuCtxPushCurrent_v2(self.context) })?;
         // The context comes first. In the other order, the driver can create a second one.
-        let capture_mode = exchange_capture_mode(sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED);
+        let capture_mode = exchange_capture_mode(sys::CAPTURE_MODE_RELAXED);
         Ok(Entered { context: Arc::clone(self), capture_mode, _this_thread: PhantomData })
     }
 }
 
 /// Sets the mode for calls of this thread while another thread captures a graph. Returns the former one.
-fn exchange_capture_mode(mut mode: sys::CUstreamCaptureMode) -> sys::CUstreamCaptureMode {
+fn exchange_capture_mode(mut mode: c_uint) -> c_uint {
     // SAFETY: see the module. The function only fails for an invalid mode.
     let _ = unsafe { sys::cuThreadExchangeStreamCaptureMode(&mut mode) };
     mode
@@ -292,7 +255,7 @@ impl Drop for PrimaryContext {
 pub struct Entered {
     context: Arc<PrimaryContext>,
     /// The former mode of this thread.
-    capture_mode: sys::CUstreamCaptureMode,
+    capture_mode: c_uint,
     /// It must not be sent to another thread.
     _this_thread: PhantomData<*const ()>,
 }
@@ -320,10 +283,10 @@ impl StreamHandle {
     /// # Errors
     /// `Io` if this is not a stream, or if it is the default stream during a capture.
     pub fn is_capturing(self) -> Result<bool> {
-        let mut status = sys::CUstreamCaptureStatus::CU_STREAM_CAPTURE_STATUS_NONE;
+        let mut status = sys::CAPTURE_STATUS_NONE;
         // SAFETY: see the module. The driver refuses unknown handles.
         check("cuStreamIsCapturing", unsafe { sys::cuStreamIsCapturing(self.raw(), &mut status) })?;
-        Ok(status != sys::CUstreamCaptureStatus::CU_STREAM_CAPTURE_STATUS_NONE)
+        Ok(status != sys::CAPTURE_STATUS_NONE)
     }
 
     /// Lets everything that is submitted from now on run after the event.
@@ -340,6 +303,9 @@ impl StreamHandle {
 #[derive(Debug)]
 pub struct CudaStream {
     handle: StreamHandle,
+    driver_version: (u32, u32),
+    /// Whether the driver can submit several copies with one call.
+    has_batches: AtomicBool,
     _context: Arc<PrimaryContext>,
     _counted: Counted,
 }
@@ -350,11 +316,13 @@ impl CudaStream {
     /// # Errors
     /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
     pub fn new(entered: &Entered) -> Result<Self> {
-        let mut stream = null_mut();
+        let (mut stream, driver_version) = (null_mut(), version()?);
         // SAFETY: see the module.
         check("cuStreamCreate", unsafe { sys::cuStreamCreate(&mut stream, NON_BLOCKING) })?;
         Ok(Self {
             handle: StreamHandle(stream as u64),
+            driver_version,
+            has_batches: AtomicBool::new(driver_version >= (12, 8)),
             _context: Arc::clone(&entered.context),
             _counted: Counted::new(),
         })
@@ -375,6 +343,55 @@ impl CudaStream {
     pub unsafe fn copy(&self, _entered: &Entered, run: &CopyRun) -> Result<()> {
         // SAFETY: the caller promises it.
         check("cuMemcpyAsync", unsafe { sys::cuMemcpyAsync(run.to, run.from, run.bytes, self.handle.raw()) })
+    }
+
+    /// Submits copies that can run in any order: with one call if the driver supports that, else with one call each.
+    ///
+    /// # Safety
+    /// As for [`Self::copy`]. No run writes to memory that another one reads or writes.
+    ///
+    /// # Errors
+    /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
+    pub unsafe fn copy_batch(&self, entered: &Entered, runs: &[CopyRun]) -> Result<()> {
+        if runs.len() > 1 && self.has_batches.load(Ordering::Relaxed) {
+            // SAFETY: the caller promises it.
+            match unsafe { self.submit_batch(runs) } {
+                code if sys::UNSUPPORTED.contains(&code) => self.has_batches.store(false, Ordering::Relaxed),
+                code => return check("cuMemcpyBatchAsync", code),
+            }
+        }
+        // SAFETY: the caller promises it.
+        runs.iter().try_for_each(|run| unsafe { self.copy(entered, run) })
+    }
+
+    /// # Safety
+    /// See [`Self::copy_batch`].
+    unsafe fn submit_batch(&self, runs: &[CopyRun]) -> CudaCode {
+        let (mut to, mut from, mut bytes): (Vec<_>, Vec<_>, Vec<_>) =
+            runs.iter().map(|run| (run.to, run.from, run.bytes)).collect();
+        let (to, from, bytes, count) = (to.as_mut_ptr(), from.as_mut_ptr(), bytes.as_mut_ptr(), runs.len());
+        // SAFETY: all fields are numbers, and 0 is valid for each of them.
+        let mut attributes: sys::CUmemcpyAttributes = unsafe { std::mem::zeroed() };
+        attributes.srcAccessOrder = sys::CUmemcpySrcAccessOrder::CU_MEMCPY_SRC_ACCESS_ORDER_STREAM;
+        let (mut first_copy, mut failed_copy, stream) = (0, 0, self.handle.raw());
+        // SAFETY: the three lists have `count` entries, and the driver reads them before it returns. The caller promises the rest.
+        unsafe {
+            if self.driver_version >= (13, 0) {
+                sys::cuMemcpyBatchAsync_v2(to, from, bytes, count, &mut attributes, &mut first_copy, 1, stream)
+            } else {
+                sys::cuMemcpyBatchAsync(
+                    to,
+                    from,
+                    bytes,
+                    count,
+                    &mut attributes,
+                    &mut first_copy,
+                    1,
+                    &mut failed_copy,
+                    stream,
+                )
+            }
+        }
     }
 
     /// Fills memory on the GPU with a value.
@@ -448,7 +465,7 @@ impl CudaEvent {
     pub fn is_reached(&self) -> Result<bool> {
         // SAFETY: see the module.
         match unsafe { sys::cuEventQuery(self.event) } {
-            CUresult::CUDA_ERROR_NOT_READY => Ok(false),
+            sys::NOT_READY => Ok(false),
             code => check("cuEventQuery", code).map(|()| true),
         }
     }

@@ -5,13 +5,13 @@
 //!                         ^               stream for saves ──┤ one event after the runs of each call
 //!                         └── queries the events every 50 us ┘ (only while copies run)
 //! ```
-//! Lower bound: one call of the driver per contiguous run, and two per copy for its event.
+//! Lower bound: one call of the driver per batch of runs (before CUDA 12.8: per contiguous run), and two per copy for its event.
 //!
 //! Neither the threads of the engine nor those of tokio wait for the GPU. The driver's own callbacks are not used, because it never
 //! calls them after an error.
 
 use std::any::Any;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -217,6 +217,7 @@ impl Copier {
         }
         let runs = joined(runs);
         self.count_small(&runs);
+        let batches = batches(&runs);
         let (entered, stream) = (&self.entered, &self.streams[direction as usize]);
         let (mut result, mut is_submitted) = (Ok(CopyEnd::Copied), false);
         let passed = gate.pass(|| {
@@ -225,8 +226,12 @@ impl Copier {
                 stream.handle().wait_for(event_of(after)?)?;
             }
             is_submitted = true;
-            // SAFETY: the caller of `Device::copy` promises it, and `owner` is kept until the event.
-            result = runs.iter().try_for_each(|run| unsafe { stream.copy(entered, run) }).map(|()| CopyEnd::Copied);
+            // SAFETY: the caller of `Device::copy` promises it, `owner` is kept until the event, and the runs of a batch do not
+            // overlap.
+            result = batches
+                .iter()
+                .try_for_each(|batch| unsafe { stream.copy_batch(entered, batch) })
+                .map(|()| CopyEnd::Copied);
             // Without an event, this thread waits for the end.
             end.record(stream.handle()).or_else(|_| stream.synchronize(entered))?;
             Ok(DeviceEvent(Arc::new(end)))
@@ -309,9 +314,37 @@ fn joined(runs: Vec<CopyRun>) -> Vec<CopyRun> {
     joined
 }
 
+/// Cuts the runs into batches in which no two of them use the same memory, because the driver copies a batch in any order. For
+/// example, a get copies a block to the engine, and from there to the tier `gpu`.
+fn batches(runs: &[CopyRun]) -> Vec<&[CopyRun]> {
+    // The start and the end of each range that the current batch uses.
+    let mut used = BTreeMap::<u64, u64>::new();
+    let (mut batches, mut first) = (Vec::new(), 0);
+    for (n, run) in runs.iter().enumerate() {
+        let ranges = [run.to, run.from].map(|start| (start, start + run.bytes as u64));
+        let is_used = |(start, end): (u64, u64)| used.range(..end).next_back().is_some_and(|(_, last)| *last > start);
+        if ranges.into_iter().any(is_used) {
+            batches.push(&runs[first..n]);
+            first = n;
+            used.clear();
+        }
+        used.extend(ranges);
+    }
+    batches.push(&runs[first..]);
+    batches
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_run_that_uses_the_memory_of_an_earlier_one_begins_a_new_batch() {
+        let run = |to, from, bytes| CopyRun { to, from, bytes };
+        let runs =
+            [run(0, 100, 10), run(20, 110, 10), run(10, 120, 10), run(200, 29, 5), run(210, 0, 10), run(195, 300, 6)];
+        assert_eq!(batches(&runs), [&runs[..3], &runs[3..5], &runs[5..]]);
+    }
 
     #[test]
     fn runs_that_continue_each_other_are_one_copy() {

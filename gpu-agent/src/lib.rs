@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! device.rs     the trait `Device` of kvkeep-client: a queue, and the thread `kvkeep-gpu` that submits copies
-//!  └ cuda.rs    the functions of the CUDA driver, with all `unsafe` code
+//!  └ cuda.rs    the functions of the CUDA driver, with all `unsafe` code. cuda/driver.rs declares them
 //! tier/         the tier `gpu`: which parts are in the memory of a GPU
 //!  └ serve.rs   its server for the engines of a host
 //! probe.rs      what this host has: driver, GPUs, GPUDirect Storage

@@ -74,3 +74,36 @@ fn after_a_permanent_error_all_copies_end() {
     assert_eq!(output.status.code(), Some(1), "{text}");
     assert!(text.contains("the GPU has failed") && text.contains("CUDA_ERROR_ILLEGAL_ADDRESS"), "{text}");
 }
+
+#[test]
+fn pieces_are_copied_in_batches_where_the_driver_supports_them() {
+    let functions = ["cuMemcpyBatchAsync", "cuMemcpyBatchAsync_v2"];
+    let unsupported = "cuMemcpyBatchAsync_v2:1:801";
+    for (version, failure, used) in
+        [("12040", "", [false; 2]), ("12080", "", [true, false]), ("13000", unsupported, [false, true])]
+    {
+        let folder = tempfile::tempdir().unwrap();
+        let report = folder.path().join("report");
+        let environment = [
+            ("FAKE_CUDA_REPORT", report.to_str().unwrap()),
+            ("FAKE_CUDA_VERSION", version),
+            ("FAKE_CUDA_FAIL", failure),
+        ];
+        let (output, text) = agent(&fake_driver(), &["selftest", "--operations", "200"], &environment);
+        assert!(output.status.success(), "{version}: {text}");
+        let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(report).unwrap()).unwrap();
+        assert_eq!(functions.map(|function| report["calls"][function].is_u64()), used, "{version}: {report}");
+    }
+}
+
+#[test]
+fn only_the_fatal_errors_of_cuda_end_the_use_of_a_gpu() {
+    // No version of CUDA has the last code.
+    for (code, is_fatal) in [(226, true), (721, true), (810, true), (911, true), (712, false), (4242, false)] {
+        let failure = format!("cuMemHostRegister_v2:1:{code}");
+        let (output, text) =
+            agent(&fake_driver(), &["selftest", "--operations", "10"], &[("FAKE_CUDA_FAIL", &failure)]);
+        assert!(!output.status.success() && text.contains(&format!("code={code}")), "{text}");
+        assert_eq!(text.contains("the GPU has failed"), is_fatal, "{text}");
+    }
+}

@@ -4,6 +4,7 @@
 //! - The CPU cannot access device memory: its pages have no access rights, and copies use a second mapping of the same memory.
 //! - Each stream runs its copies on its own thread, after a random pause. If a copy does not wait for an event that it needs, its bytes
 //!   are wrong.
+//! - The copies of a batch run in reverse order, so bytes are wrong if one depends on another.
 //! - If memory is freed or unregistered before a copy of it has run, all later calls fail, as after error 700 of a GPU.
 //! - While a graph is captured, unsafe calls fail on threads that have not relaxed their capture mode.
 //!
@@ -12,6 +13,7 @@
 //! | `FAKE_CUDA_REPORT=FILE` | At exit, the driver appends a JSON object with calls, copied bytes, copies of unregistered memory, and leaks |
 //! | `FAKE_CUDA_FAIL=function:n:code,...` | The n-th call of a function fails with this code. The function `copy` is a copy on its stream |
 //! | `FAKE_CUDA_DELAY_US=200` | The longest pause before a copy |
+//! | `FAKE_CUDA_VERSION=13000` | The version that the driver reports |
 //! | `FAKE_CUDA_SEED=1` | The seed of the pauses |
 //! | `FAKE_CUDA_MBPS=0` | The speed of copies between host and device, in MB/s. 0 is the speed of the memory |
 //! | `FAKE_CUDA_JOURNAL=FILE` | The driver lists copies to shared memory that have not ended in this file, see [`journal`] |
@@ -55,8 +57,8 @@ pub(crate) const ALREADY_REGISTERED: c_int = 712;
 pub(crate) const NOT_REGISTERED: c_int = 713;
 const CAPTURE_UNSUPPORTED: c_int = 900;
 
-/// After an error in this range, a GPU accepts no call any more.
-const PERMANENT_ERRORS: std::ops::Range<c_int> = 700..720;
+/// After one of these errors, a GPU accepts no call any more.
+const PERMANENT_ERRORS: [c_int; 13] = [226, 700, 702, 710, 714, 715, 716, 717, 718, 719, 721, 810, 911];
 
 /// The context of device 0. The others follow.
 const FIRST_CONTEXT: usize = 0xc0de_0000;
@@ -238,7 +240,7 @@ api! {
         if !DRIVER.is_initialized.swap(true, SeqCst) { libc::atexit(write_report); }
         Ok(())
     }
-    cuDriverGetVersion(version: *mut c_int) { *version = 13000; Ok(()) }
+    cuDriverGetVersion(version: *mut c_int) { *version = env("FAKE_CUDA_VERSION", 13000) as c_int; Ok(()) }
     cuDeviceGetCount(count: *mut c_int) { *count = devices(); Ok(()) }
     cuDeviceGet(device: *mut c_int, ordinal: c_int) {
         if !(0..devices()).contains(&ordinal) { return Err(INVALID_DEVICE); }

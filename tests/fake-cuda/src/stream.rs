@@ -252,7 +252,36 @@ fn submit(to: usize, from: usize, bytes: usize, stream: usize) -> CudaResult {
     Ok(())
 }
 
+/// The first field of `attributes` is the order in which the sources are read.
+unsafe fn submit_batch(
+    lists: [*const usize; 3],
+    count: usize,
+    attributes: (*const c_uint, *const usize, usize),
+    stream: usize,
+) -> CudaResult {
+    const IN_STREAM_ORDER: c_uint = 1;
+    let (order, first_copies, attribute_count) = attributes;
+    if stream == 0 || count == 0 || attribute_count != 1 || unsafe { (*order, *first_copies) } != (IN_STREAM_ORDER, 0) {
+        return Err(INVALID_VALUE);
+    }
+    let [to, from, bytes] = lists.map(|list| unsafe { std::slice::from_raw_parts(list, count) });
+    (0..count).rev().try_for_each(|n| submit(to[n], from[n], bytes[n], stream))
+}
+
 api! {
+    cuMemcpyBatchAsync(
+        to: *const usize, from: *const usize, bytes: *const usize, count: usize, attributes: *const c_uint,
+        first_copies: *const usize, attribute_count: usize, failed_copy: *mut usize, stream: usize
+    ) {
+        *failed_copy = usize::MAX;
+        submit_batch([to, from, bytes], count, (attributes, first_copies, attribute_count), stream)
+    }
+    cuMemcpyBatchAsync_v2(
+        to: *const usize, from: *const usize, bytes: *const usize, count: usize, attributes: *const c_uint,
+        first_copies: *const usize, attribute_count: usize, stream: usize
+    ) {
+        submit_batch([to, from, bytes], count, (attributes, first_copies, attribute_count), stream)
+    }
     cuMemcpyAsync(to: usize, from: usize, bytes: usize, stream: usize) { submit(to, from, bytes, stream) }
     cuMemsetD8Async(to: usize, value: u8, bytes: usize, stream: usize) {
         Stream::of(stream)?.push(Operation::Fill { to, value, bytes });

@@ -1,0 +1,106 @@
+//! Declarations of the driver's functions, with the types of cudarc.
+//!
+//! Everything that the driver returns is an integer here. cudarc declares enums, and a newer driver can return a value that they
+//! lack, which would be undefined behaviour.
+
+#![expect(non_snake_case, clippy::too_many_arguments, reason = "names and arguments are those of the CUDA driver")]
+
+use std::ffi::{c_char, c_int, c_uint, c_void};
+use std::sync::LazyLock;
+
+pub(super) use cudarc::driver::sys::{
+    CUcontext, CUdevice, CUevent, CUmemAccess_flags, CUmemAccessDesc, CUmemAllocationHandleType, CUmemAllocationProp,
+    CUmemAllocationType, CUmemLocation, CUmemLocationType, CUmemcpyAttributes, CUmemcpySrcAccessOrder, CUstream,
+    CUuuid_st, culib, is_culib_present,
+};
+
+/// `CUresult` of `cuda.h`.
+pub(super) type CudaCode = c_uint;
+
+pub(super) const SUCCESS: CudaCode = 0;
+pub(super) const STUB_LIBRARY: CudaCode = 34;
+pub(super) const NO_DEVICE: CudaCode = 100;
+pub(super) const INVALID_DEVICE: CudaCode = 101;
+const NOT_FOUND: CudaCode = 500;
+pub(super) const NOT_READY: CudaCode = 600;
+/// The driver has a function, but the GPU or the module in the kernel does not support it.
+pub(super) const UNSUPPORTED: [CudaCode; 3] = [36, NOT_FOUND, 801];
+/// The errors after which, according to `cuda.h`, the process cannot use the GPU any more.
+pub(super) const PERMANENT_ERRORS: [CudaCode; 13] = [226, 700, 702, 710, 714, 715, 716, 717, 718, 719, 721, 810, 911];
+
+pub(super) const CAPTURE_MODE_RELAXED: c_uint = 2;
+pub(super) const CAPTURE_STATUS_NONE: c_uint = 0;
+
+/// Declares functions, and a list of the names in the first group. A function that the driver lacks returns [`NOT_FOUND`].
+macro_rules! functions {
+    (required { $($name:ident $arguments:tt;)+ } optional { $($optional:tt)+ }) => {
+        /// The functions that every supported driver has.
+        pub(super) const FUNCTIONS: &[&str] = &[$(stringify!($name)),+];
+        functions! { $($name $arguments;)+ $($optional)+ }
+    };
+    ($($name:ident($($argument:ident: $type:ty),*);)+) => {
+        $(pub(super) unsafe fn $name($($argument: $type),*) -> CudaCode {
+            type Function = unsafe extern "C" fn($($type),*) -> CudaCode;
+            static FUNCTION: LazyLock<Option<Function>> = LazyLock::new(|| {
+                // SAFETY: the type is that of `cuda.h`, and the library is never unloaded.
+                unsafe { culib().get::<Function>(stringify!($name).as_bytes()) }.ok().map(|symbol| *symbol)
+            });
+            // SAFETY: the caller follows the rules of the function.
+            FUNCTION.map_or(NOT_FOUND, |function| unsafe { function($($argument),*) })
+        })+
+    };
+}
+
+functions! {
+    required {
+        cuInit(flags: c_uint);
+        cuDriverGetVersion(version: *mut c_int);
+        cuDeviceGetCount(count: *mut c_int);
+        cuDeviceGet(device: *mut CUdevice, ordinal: c_int);
+        cuDeviceGetName(name: *mut c_char, len: c_int, device: CUdevice);
+        cuDeviceGetUuid_v2(uuid: *mut CUuuid_st, device: CUdevice);
+        cuDeviceTotalMem_v2(bytes: *mut usize, device: CUdevice);
+        cuDevicePrimaryCtxRetain(context: *mut CUcontext, device: CUdevice);
+        cuDevicePrimaryCtxRelease_v2(device: CUdevice);
+        cuCtxPushCurrent_v2(context: CUcontext);
+        cuCtxPopCurrent_v2(context: *mut CUcontext);
+        cuThreadExchangeStreamCaptureMode(mode: *mut c_uint);
+        cuGetErrorName(code: CudaCode, name: *mut *const c_char);
+        cuStreamCreate(stream: *mut CUstream, flags: c_uint);
+        cuStreamDestroy_v2(stream: CUstream);
+        cuStreamSynchronize(stream: CUstream);
+        cuStreamWaitEvent(stream: CUstream, event: CUevent, flags: c_uint);
+        cuStreamIsCapturing(stream: CUstream, status: *mut c_uint);
+        cuEventCreate(event: *mut CUevent, flags: c_uint);
+        cuEventDestroy_v2(event: CUevent);
+        cuEventRecord(event: CUevent, stream: CUstream);
+        cuEventQuery(event: CUevent);
+        cuMemHostRegister_v2(base: *mut c_void, bytes: usize, flags: c_uint);
+        cuMemHostUnregister(base: *mut c_void);
+        cuMemcpyAsync(to: u64, from: u64, bytes: usize, stream: CUstream);
+        cuMemsetD8Async(to: u64, value: u8, bytes: usize, stream: CUstream);
+        cuMemAlloc_v2(address: *mut u64, bytes: usize);
+        cuMemFree_v2(address: u64);
+        cuMemCreate(handle: *mut u64, bytes: usize, properties: *const CUmemAllocationProp, flags: u64);
+        cuMemRelease(handle: u64);
+        cuMemExportToShareableHandle(exported: *mut c_void, handle: u64, kind: CUmemAllocationHandleType, flags: u64);
+        cuMemImportFromShareableHandle(handle: *mut u64, exported: *mut c_void, kind: CUmemAllocationHandleType);
+        cuMemAddressReserve(address: *mut u64, bytes: usize, alignment: usize, wanted: u64, flags: u64);
+        cuMemAddressFree(address: u64, bytes: usize);
+        cuMemMap(address: u64, bytes: usize, offset: usize, handle: u64, flags: u64);
+        cuMemSetAccess(address: u64, bytes: usize, access: *const CUmemAccessDesc, count: usize);
+        cuMemUnmap(address: u64, bytes: usize);
+    }
+    optional {
+        // From CUDA 12.8 on.
+        cuMemcpyBatchAsync(
+            to: *mut u64, from: *mut u64, bytes: *mut usize, count: usize, attributes: *mut CUmemcpyAttributes,
+            first_copies: *mut usize, attribute_count: usize, failed_copy: *mut usize, stream: CUstream
+        );
+        // From CUDA 13.0 on.
+        cuMemcpyBatchAsync_v2(
+            to: *mut u64, from: *mut u64, bytes: *mut usize, count: usize, attributes: *mut CUmemcpyAttributes,
+            first_copies: *mut usize, attribute_count: usize, stream: CUstream
+        );
+    }
+}

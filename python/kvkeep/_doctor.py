@@ -1,8 +1,12 @@
 """Checks the installation and the server: `python -m kvkeep doctor [ENDPOINT]`."""
 
+import ctypes
+import importlib.util
 import os
 import platform
+import re
 import sys
+from pathlib import Path
 from typing import TextIO
 
 from . import _native, _programs
@@ -25,6 +29,40 @@ def _program(name: str) -> str:
     if found is None:
         return f"not found: install the wheel that includes it, add it to the PATH, or set {_programs.VARIABLE}"
     return found if os.access(found, os.X_OK) else f"{found} is not executable"
+
+
+def _driver_cuda() -> tuple[int, int] | None:
+    """Returns the newest version of CUDA that the driver supports. This does not initialize a GPU."""
+    version = ctypes.c_int()
+    try:
+        failed = ctypes.CDLL("libcuda.so.1").cuDriverGetVersion(ctypes.byref(version))
+    except (OSError, AttributeError):
+        return None
+    return None if failed or not version.value else (version.value // 1000, version.value % 1000 // 10)
+
+
+def _torch_cuda() -> tuple[int, int] | None:
+    """Returns the version of CUDA for which PyTorch was built. Importing it would take seconds."""
+    try:
+        spec = importlib.util.find_spec("torch")
+        text = Path(spec.origin).with_name("version.py").read_text() if spec and spec.origin else ""
+    except (OSError, ValueError):
+        return None
+    found = re.search(r"""^cuda\b[^=\n]*= *["'](\d+)\.(\d+)""", text, re.MULTILINE)
+    return (int(found[1]), int(found[2])) if found else None
+
+
+def _cuda() -> list[tuple[str, str]]:
+    """Returns lines about the driver and PyTorch, if both exist. A driver runs all programs of its major version."""
+    driver, torch = _driver_cuda(), _torch_cuda()
+    if driver is None or torch is None:
+        return []
+    found = f"the driver supports CUDA {driver[0]}.{driver[1]}, and PyTorch is built for {torch[0]}.{torch[1]}"
+    if driver[0] >= torch[0]:
+        return [("CUDA", found)]
+    needed = {12: "driver 525 or later", 13: "driver 580 or later"}.get(torch[0], "a newer driver")
+    advice = f"install {needed}, or builds of PyTorch and the engine for CUDA {driver[0]}"
+    return [("CUDA", f"{found}: the engine cannot use the GPU"), ("to do", advice)]
 
 
 def _server(endpoint: str | None, timeout: float) -> tuple[list[tuple[str, str]], bool]:
@@ -71,6 +109,7 @@ def doctor(endpoint: str | None = None, *, timeout: float = 5.0, file: TextIO | 
         ("kvkeepd", _program("kvkeepd")),
         ("kvkeepctl", _program("kvkeepctl")),
         ("/dev/shm", _free_space("/dev/shm")),
+        *_cuda(),
     ]
     try:
         more, replies = _server(endpoint, timeout)

@@ -4,6 +4,7 @@ use futures_util::future::join_all;
 use kvkeep_client::sessions::ListSessions;
 use kvkeep_client::{Call, Namespace};
 use kvkeep_core::ErrorKind;
+use kvkeep_tests::powercut::{Cut, PowerCut};
 use kvkeep_tests::{Node, Options, layouts};
 
 async fn namespace(node: &Node) -> Namespace {
@@ -67,4 +68,18 @@ async fn a_note_is_no_session_and_ends_with_its_weights_or_its_namespace() {
 
     back.client().remove_namespace(back.handle.namespace, false, &call).await.unwrap();
     assert_eq!(note(&namespace(&node).await, "owner", None).await, None);
+}
+
+#[tokio::test]
+async fn a_note_survives_a_power_cut() {
+    let mut node = Node::new(Options::default());
+    let power = match PowerCut::under(&mut node) {
+        Ok(power) => power,
+        Err(why) => return kvkeep_tests::skipped("a_note_survives_a_power_cut", why),
+    };
+    node.restart();
+    note(&namespace(&node).await, "owner", Some("a")).await;
+    power.cut(&mut node, Cut::Everything);
+    node.restart();
+    assert_eq!(note(&namespace(&node).await, "owner", Some("b")).await.as_deref(), Some("a"));
 }

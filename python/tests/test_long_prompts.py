@@ -1,8 +1,7 @@
 """The calls of the connectors with a prompt of a million tokens."""
 
-from conftest import TOKENS, Server, collect, layout, prefix
-
 import kvkeep
+from conftest import TOKENS, Server, collect, layout, prefix
 
 
 def test_a_prompt_of_a_million_tokens_is_found_at_once_and_in_a_queue(own: Server) -> None:

@@ -4,10 +4,9 @@ import os
 import uuid
 from pathlib import Path
 
+import kvkeep
 import pytest
 from conftest import Server, layout
-
-import kvkeep
 
 
 def test_namespaces_are_listed_without_registering_one(own: Server) -> None:

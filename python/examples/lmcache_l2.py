@@ -24,7 +24,7 @@ def main() -> None:
             "type": "plugin",
             "module_path": "kvkeep.connectors.lmcache",
             "class_name": "KVKeepAdapter",
-            # For a real model, pass "model_path" instead: the weights id is computed from it.
+            # There is no engine here. A vLLM with KVKeepLMCacheConnector sends its identity by itself.
             "adapter_params": {"endpoint": sys.argv[1] if len(sys.argv) > 1 else ENDPOINT, "weights_id": "example"},
         }
     )

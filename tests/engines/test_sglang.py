@@ -332,13 +332,18 @@ def test_what_was_found_outlives_what_others_store(tmp_path, made):
         small.close()
 
 
-def test_clear_leaves_the_store_alone(made):
+def test_clear_separates_this_engine_from_the_others(made):
     pool = mha_pool("page_first")
     fill(pool, 16)
     store, keys = made(pool), page_keys(4)
     assert all(store.batch_set_v1(keys, indices(pool, range(4))))
     store.clear()
-    assert store.batch_exists(keys) == 4
+    assert store.batch_exists(keys) == 0
+    assert store.batch_get_v1(keys, indices(pool, range(20, 24))) == [False] * 4
+    other, later = made(pool), page_keys(4)
+    assert other.batch_exists(keys) == 4
+    assert all(store.batch_set_v1(later, indices(pool, range(4))))
+    assert (store.batch_exists(later), other.batch_exists(later)) == (4, 0)
 
 
 def test_other_weights_see_nothing(own_server, made):
@@ -372,10 +377,10 @@ def test_a_draft_model_has_weights_of_its_own(made):
     fill(draft, 19)
     keys = page_keys(2)
 
-    def drafts(weights_id, is_current=True):
+    def drafts(weights_id):
         store = made(pool, draft_weights_id=weights_id)
         store.register_mem_host_pool_v2(draft, PoolName.DRAFT)
-        assert store.wait_ready(30 if is_current else 2) == is_current
+        assert store.wait_ready(30)
         return store
 
     def transfer(*pages):
@@ -385,8 +390,7 @@ def test_a_draft_model_has_weights_of_its_own(made):
     store = drafts("draft 1")
     assert store.batch_set_v2(transfer(1, 2)) == {"draft": [True, True]}
     assert store.batch_get_v2(transfer(3, 4)) == {"draft": [True, True]} and same(draft, [1, 2], draft, [3, 4])
-    # The namespace has blocks of other weights.
-    assert drafts("draft 2", is_current=False).batch_get_v2(transfer(3, 4)) == {"draft": [False, False]}
+    assert drafts("draft 2").batch_get_v2(transfer(3, 4)) == {"draft": [False, False]}
 
 
 def test_wrong_configurations_are_refused(server):

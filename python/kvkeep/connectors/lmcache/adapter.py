@@ -20,12 +20,14 @@ from lmcache.v1.memory_management import MemoryObj
 import kvkeep
 
 from .. import versions
+from ..comparison import Comparison
 from ..hints import HintReader
 from ..leases import look_up
 from ..memory import shared_at
+from ..spot_checks import Block
 from ..store import Calls
 from .accounts import Accounts
-from .spaces import Options, Space, Spaces, rank_of
+from .spaces import Options, Space, Spaces, is_probe, label_of, rank_of
 
 # LMCache gives each logger its own handler. Without one, messages below the level "warning" are lost.
 log = init_logger("lmcache.kvkeep")
@@ -103,6 +105,9 @@ class KVKeepAdapter(L2AdapterInterface):
         super().__init__(max_capacity_bytes=0)
         self._options = Options.of(adapter_params or {})
         versions.check("lmcache", log, any_version=self._options.any_version)
+        if self._options.tolerance is not None:
+            # Refuses a wrong value now. Later, the error would only be logged.
+            Comparison(self._options.tolerance, log)
         shared = []
         if self._options.share_memory and l1_memory_desc is not None and l1_memory_desc.size > 0:
             shared = shared_at(l1_memory_desc.ptr, l1_memory_desc.size, log)
@@ -140,10 +145,16 @@ class KVKeepAdapter(L2AdapterInterface):
         spaces = [self._spaces.of_object(key, obj) for key, obj in zip(keys, objects, strict=True)]
         whole = None not in spaces
         for space, items in _grouped(keys, spaces):
+            namespace = space.usable(self._options.max_save_seconds)
+            if is_probe(keys[items[0]]):
+                self._compare_probe(space, namespace, [(keys[n], objects[n]) for n in items])
+                continue
+            if namespace is None:
+                whole = False
+                continue
             blocks, parts, order = _blocks(space, keys, items)
             buffers = [(objects[n].data_ptr, objects[n].get_size()) for n in order]
-            space.wait_for_start()
-            stored = space.namespace.put_from(
+            stored = namespace.put_from(
                 blocks,
                 buffers,
                 parts=parts,
@@ -158,6 +169,10 @@ class KVKeepAdapter(L2AdapterInterface):
                 # An object that another client is writing counts as stored.
                 elif outcome not in (kvkeep.ALREADY_PRESENT, kvkeep.IN_PROGRESS):
                     whole = False
+            present = [n for n, outcome in zip(order, stored.outcomes) if outcome == kvkeep.ALREADY_PRESENT]
+            if space.checks is not None and present:
+                last = [_block(space, keys[n], objects[n]) for n in present[-space.checks.blocks_needed :]]
+                space.checks.compare(namespace, last, self._call(self._options.max_load_seconds, keys[items[0]]))
         sizes = [objects[n].get_size() for n in fresh]
         new, forgotten = self._accounts.add((keys[n], size) for n, size in zip(fresh, sizes))
         if new:
@@ -165,6 +180,20 @@ class KVKeepAdapter(L2AdapterInterface):
         if forgotten:
             self._notify_keys_deleted(list(forgotten), list(forgotten.values()))
         return L2StoreResult(whole, sum(sizes))
+
+    def _compare_probe(
+        self, space: Space, namespace: kvkeep.Namespace | None, ranks: list[tuple[ObjectKey, MemoryObj]]
+    ) -> None:
+        try:
+            if namespace is not None and space.checks is not None:
+                for key, obj in ranks:
+                    space.checks.compare_probe(
+                        namespace, _block(space, key, obj), self._call(self._options.max_save_seconds, key)
+                    )
+        except kvkeep.Error as e:
+            self._calls.failed("probe", e)
+        finally:
+            space.end_probe()
 
     # Lookup and lock. A lock is a lease.
 
@@ -181,10 +210,13 @@ class KVKeepAdapter(L2AdapterInterface):
         found = Bitmap(len(keys))
         spaces = [self._spaces.of_lookup(key, layouts) for key in keys]
         for space, items in _grouped(keys, spaces):
+            space.wait_for_probe(self._options.max_lookup_seconds)
+            if (namespace := space.usable(self._options.max_lookup_seconds)) is None:
+                continue
             # A block is a hit if the objects of all ranks are stored, so one lookup is enough for all ranks.
             blocks = list(dict.fromkeys(space.block_of(keys[n]) for n in items))
             call = self._call(self._options.max_lookup_seconds, keys[items[0]])
-            there, lease = look_up(space.namespace, blocks, self._options.lease_seconds, call)
+            there, lease = look_up(namespace, blocks, self._options.lease_seconds, call)
             here = {block for block, is_there in zip(blocks, there) if is_there}
             locked = [n for n in items if space.block_of(keys[n]) in here]
             if lease is None or not locked:
@@ -220,8 +252,10 @@ class KVKeepAdapter(L2AdapterInterface):
         done = []
         spaces = [self._spaces.of_object(key, obj) for key, obj in zip(keys, objects, strict=True)]
         for space, items in _grouped(keys, spaces):
+            if (namespace := space.usable(self._options.max_lookup_seconds)) is None:
+                continue
             blocks, parts, order = _blocks(space, keys, items)
-            got = space.namespace.get_into(
+            got = namespace.get_into(
                 blocks,
                 [(objects[n].data_ptr, objects[n].get_size()) for n in order],
                 parts=parts,
@@ -257,9 +291,9 @@ class KVKeepAdapter(L2AdapterInterface):
         """Removes an object if this is allowed. Returns whether it was stored before."""
         removed = 0
         for space in self._spaces.of_kind(key):
-            if self._options.allow_delete or space.is_private:
+            if (self._options.allow_delete or space.is_private) and (namespace := space.usable()):
                 call = self._call(self._options.max_lookup_seconds, key)
-                removed += space.namespace.remove([space.block_of(key)], call=call)[0]
+                removed += namespace.remove([space.block_of(key)], call=call)[0]
         return removed > 0
 
     # The rest.
@@ -273,8 +307,9 @@ class KVKeepAdapter(L2AdapterInterface):
             tasks.close()
 
     def report_status(self) -> dict:
-        """The adapter is always healthy, because its tasks always end. `namespaces` shows whether the server is reachable."""
-        namespaces = {space.namespace.name: space.namespace.describe() for space in self._spaces.all()}
+        """The adapter is always healthy, because its tasks always end. `namespaces` shows whether the server is reachable, and counts the
+        `comparisons` and `mismatches`."""
+        namespaces = {(space.namespace or space.binding).name: space.describe() for space in self._spaces.all()}
         return {"is_healthy": True, "type": "KVKeepAdapter", "shared_memory": self.is_shared, "namespaces": namespaces}
 
     def get_memory_tags(self):
@@ -288,7 +323,7 @@ class KVKeepAdapter(L2AdapterInterface):
     def _call(self, deadline: float, key: ObjectKey) -> kvkeep.Call:
         # Since 0.5.7, keys have the settings of their request.
         settings = getattr(key, "extra_attributes", None) or {}
-        return self._calls.new(deadline, info=self._hints.read(settings.get(HINT_SETTING)).info(), label=key.cache_salt)
+        return self._calls.new(deadline, info=self._hints.read(settings.get(HINT_SETTING)).info(), label=label_of(key))
 
 
 def _grouped(keys: Sequence[ObjectKey], spaces: Sequence[Space | None]) -> Iterator[tuple[Space, list[int]]]:
@@ -310,6 +345,10 @@ def _blocks(
         by_block.setdefault(space.block_of(keys[n]), []).append(n)
     parts = [[(0, rank_of(keys[n])) for n in of_one] for of_one in by_block.values()]
     return list(by_block), parts, [n for of_one in by_block.values() for n in of_one]
+
+
+def _block(space: Space, key: ObjectKey, obj: MemoryObj) -> Block:
+    return Block(space.block_of(key), rank_of(key), [(obj.data_ptr, obj.get_size())])
 
 
 def _fits(space: Space, obj: MemoryObj, length: int) -> bool:

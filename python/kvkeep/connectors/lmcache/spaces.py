@@ -2,17 +2,18 @@
 
 | LMCache | KVKeep |
 |---|---|
-| model, object group, world size, shapes and types of an object | namespace; each combination has its own |
-| chunk hash and cache salt | key of a block: the hash, followed by a digest of the salt |
+| model, identity, node, object group, world size, shapes and types of an object | namespace; each combination has its own |
+| chunk hash and cache salt | key of a block: the hash, followed by a digest of the salt, and by the suffix for an adapter or a reset |
 | rank (in `kv_rank`) | rank: a block is a hit when all ranks have stored their parts |
 | cache salt | also the label of calls, for accounting |
 
-LMCache's keys have neither the weights nor the byte format of the objects. If one of them is unknown, the namespace is private: its keys end
-with random bytes of this adapter, so no other process finds them.
+The identity comes from the engine (`tags`), or else from the options (`models`). If the weights or the byte format of the objects are unknown,
+the namespace is private: its keys end with random bytes of this adapter, so no other process finds them.
 """
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import logging
 import os
@@ -27,17 +28,24 @@ from lmcache.v1.memory_management import MemoryObj
 
 import kvkeep
 
-from .. import versions, weights
+from .. import versions
+from ..comparison import tolerance_of
+from ..identity import Identity, Named, digest_of
 from ..options import StoreOptions
+from ..spot_checks import Values
 from ..store import Store
+from .models import Models
+from .tags import PRIVATE, PROBE, Contents, ModelTag, SaltTag, digest_of_salt
 
 log = logging.getLogger("lmcache.kvkeep")
 
 MAX_OBJECT_BYTES = 128 << 20
 """Maximum size of a part. Larger objects are not stored."""
 _MAX_HASH_BYTES = 96
-_PRIVATE = "private"
-"""Weights id of private namespaces, and the end of their names."""
+MAX_SPACES = 256
+"""Maximum number of open namespaces. For another one, the one that was unused for the longest time is dropped."""
+_NOBODY = Identity(digest_of(PRIVATE), (Named(PRIVATE),))
+"""The identity of private namespaces."""
 
 
 @dataclass(frozen=True)
@@ -63,10 +71,40 @@ class Kind:
     model: str
     group: int
     world: int
+    engine: ModelTag | None = None
+    """None: the engine uses LMCache's own connector."""
+    weights: str = PRIVATE
+    """The digest that the engine has sent."""
 
     @classmethod
     def of(cls, key: ObjectKey) -> Kind:
-        return cls(key.model_name, key.object_group_id, max(1, ObjectKey.WorldSizeFromKVRank(key.kv_rank)))
+        engine, salt = _tags(key.model_name, key.cache_salt)
+        world = max(1, ObjectKey.WorldSizeFromKVRank(key.kv_rank))
+        return cls(
+            engine.model if engine else key.model_name,
+            key.object_group_id,
+            world,
+            engine,
+            salt.weights if salt else PRIVATE,
+        )
+
+
+@functools.lru_cache(maxsize=1024)
+def _tags(model_name: str, cache_salt: str) -> tuple[ModelTag | None, SaltTag | None]:
+    """With LMCache's own connector, the salt is the user's, whatever it looks like."""
+    engine = ModelTag.parse(model_name)
+    return engine, engine and SaltTag.parse(cache_salt)
+
+
+def label_of(key: ObjectKey) -> str:
+    """Returns the user's salt."""
+    salt = _tags(key.model_name, key.cache_salt)[1]
+    return salt.label if salt else key.cache_salt
+
+
+def is_probe(key: ObjectKey) -> bool:
+    salt = _tags(key.model_name, key.cache_salt)[1]
+    return salt is not None and salt.user == PROBE
 
 
 def rank_of(key: ObjectKey) -> int:
@@ -78,8 +116,11 @@ def block_of(key: ObjectKey) -> bytes:
     chunk = key.chunk_hash
     if len(chunk) > _MAX_HASH_BYTES:
         chunk = hashlib.blake2b(chunk, digest_size=64).digest()
-    salt = hashlib.blake2b(key.cache_salt.encode(), digest_size=16, person=b"kvkeep-salt")
-    return chunk + salt.digest()
+    salt = _tags(key.model_name, key.cache_salt)[1]
+    end = salt.key_end if salt else digest_of_salt(key.cache_salt)
+    if salt and salt.suffix and len(chunk) > _MAX_HASH_BYTES - len(salt.suffix):
+        chunk = hashlib.blake2b(chunk, digest_size=64).digest()
+    return chunk + end
 
 
 @dataclass(frozen=True)
@@ -93,6 +134,8 @@ class Layout:
     """False: the objects consist of bytes of an unknown type."""
     is_fixed: bool = True
     """All objects have `max_bytes`. False: serialized objects are smaller than the memory that LMCache allocates for them."""
+    value_type: torch.dtype | None = None
+    """The type of an object that is a single tensor of floats."""
 
     @classmethod
     def of(cls, shapes: Sequence, dtypes: Sequence) -> Layout:
@@ -100,7 +143,8 @@ class Layout:
         parts = (f"{str(dtype).removeprefix('torch.')}{list(shape)}" for shape, dtype in zip(shapes, dtypes))
         # 8-bit floats of different types and serialized objects all look like bytes.
         is_known = not any(dtype in (torch.uint8, torch.int8) for dtype in dtypes)
-        return cls("+".join(parts).replace(" ", ""), size, is_known, is_fixed=is_known)
+        value_type = dtypes[0] if len(dtypes) == 1 and dtypes[0].is_floating_point else None
+        return cls("+".join(parts).replace(" ", ""), size, is_known, is_known, value_type)
 
     @classmethod
     def of_object(cls, obj: MemoryObj) -> Layout:
@@ -111,21 +155,28 @@ class Layout:
 class Space(Store):
     """A namespace. Its leases are LMCache's locks."""
 
-    def __init__(self, *store, layout: Layout, private: bytes, max_start_seconds: float):
-        super().__init__(*store, log)
-        self.layout, self._private = layout, private
-        self._started_by = time.monotonic() + max_start_seconds
-
-    @property
-    def is_private(self) -> bool:
-        return bool(self._private)
-
-    def wait_for_start(self) -> None:
-        """Waits for a private server that is starting. If it does not start, only the first calls wait."""
-        self.registration.join(max(0.0, self._started_by - time.monotonic()))
+    def __init__(self, *store, layout: Layout, is_private: bool, expects_probe: bool, **more):
+        super().__init__(*store, log, **more)
+        self.layout, self.is_private, self.used = layout, is_private, time.monotonic()
+        self._private, self._process = os.urandom(8), os.getpid()
+        self._probed = threading.Event()
+        if not expects_probe:
+            self._probed.set()
 
     def block_of(self, key: ObjectKey) -> bytes:
+        if not self.is_private:
+            return block_of(key)
+        if self._process != os.getpid():
+            self._private, self._process = os.urandom(8), os.getpid()
         return block_of(key) + self._private
+
+    def wait_for_probe(self, seconds: float) -> None:
+        """An engine sends its probe just before its first lookup, which must not overtake it. Only the first lookups wait."""
+        self._probed.wait(seconds)
+        self._probed.set()
+
+    def end_probe(self) -> None:
+        self._probed.set()
 
 
 class Spaces:
@@ -134,13 +185,13 @@ class Spaces:
     def __init__(self, client: kvkeep.Client, options: Options, regions: Iterable[kvkeep.Region]):
         self._client, self._options, self._regions = client, options, list(regions)
         self._making = threading.Lock()
-        """Held while a namespace is opened, which can read weight files. LMCache's own threads never wait for it."""
+        """Held while a namespace is opened. LMCache's own threads never wait for it."""
         self._lock = threading.Lock()
-        self._spaces: dict[Kind, dict[str, Space]] = {}
+        self._spaces: dict[Kind, dict[tuple[str, bool], Space]] = {}
+        """By the text of the layout, and by whether they are private."""
         self._latest: dict[Kind, Layout] = {}
-        self._weights_ids: dict[str, str | None] = {}
+        self._models = Models(options.weights_ids, options.weights_id, options.model_path)
         self._warned: set[tuple[Kind, str]] = set()
-        self._private = os.urandom(8)
         self._closed = False
 
     def of_object(self, key: ObjectKey, obj: MemoryObj) -> Space | None:
@@ -187,28 +238,47 @@ class Spaces:
         if layout.max_bytes > MAX_OBJECT_BYTES:
             self._warn_once(kind, f"are not stored: {layout.max_bytes} bytes are more than {MAX_OBJECT_BYTES}")
             return None
+        identity = self._identity(kind, layout)
+        which = layout.text, identity is None
         with self._lock:
             self._latest[kind] = layout
-            space = self._spaces.get(kind, {}).get(layout.text)
+            space = self._spaces.get(kind, {}).get(which)
         if space is not None:
+            space.used = time.monotonic()
             return space
         with self._making:
             # Another thread may have opened it in the meantime.
-            space = self._spaces.get(kind, {}).get(layout.text)
+            space = self._spaces.get(kind, {}).get(which)
             if space is None and not self._closed:
-                space = self._open(kind, layout)
+                space = self._open(kind, layout, identity)
                 with self._lock:
-                    self._spaces.setdefault(kind, {})[layout.text] = space
+                    self._spaces.setdefault(kind, {})[which] = space
+                    self._drop_unused()
         return space
+
+    def _drop_unused(self) -> None:
+        spaces = [(space, kind, which) for kind, of_kind in self._spaces.items() for which, space in of_kind.items()]
+        if len(spaces) <= MAX_SPACES:
+            return
+        space, kind, which = min(spaces, key=lambda each: each[0].used)
+        # Not `close`, because a task may still use it.
+        space.binding.stop()
+        del self._spaces[kind][which]
+        if not self._spaces[kind]:
+            del self._spaces[kind], self._latest[kind]
+            self._warned = {each for each in self._warned if each[0] != kind}
+            if all(other.model != kind.model for other in self._spaces):
+                self._models.forget(kind.model)
 
     def _warn_once(self, kind: Kind, what: str) -> None:
         if (kind, what) not in self._warned:
             self._warned.add((kind, what))
             log.warning("kvkeep: objects of %s, group %d, %s", kind.model, kind.group, what)
 
-    def _open(self, kind: Kind, layout: Layout) -> Space:
+    def _open(self, kind: Kind, layout: Layout, identity: Identity | None) -> Space:
         options = self._options
-        weights_id = self._shared_weights_id(kind, layout)
+        # The nodes of an engine have different heads under the same ranks.
+        node = f"-node{kind.engine.node}" if kind.engine and kind.engine.node != "all" else ""
         fmt = kvkeep.KvLayout(
             kind.model[-200:],
             [
@@ -219,41 +289,47 @@ class Spaces:
                 )
             ],
             dtype="bytes" if options.layout else layout.text.split("[")[0],
-            memory_layout=f"lmcache-{kind.group}-{hashlib.blake2b(layout.text.encode(), digest_size=16).hexdigest()}",
+            memory_layout=f"lmcache-{kind.group}-{hashlib.blake2b(layout.text.encode(), digest_size=16).hexdigest()}{node}",
             hash_algorithm="lmcache",
             tokens_per_block=options.chunk_tokens,
             tp=kind.world,
         )
         begin = options.namespace or f"lmcache/{kind.model[-120:]}"
         name = versions.name_for_release("lmcache", f"{begin}/{kind.group}/{fmt.fingerprint[:12]}")
-        if weights_id is None:
-            name = f"{name}/{_PRIVATE}"
+        values = identity and self._values(kind, layout)
         return Space(
             self._client,
-            name,
+            name if identity else f"{name}/{PRIVATE}",
             fmt,
-            weights_id or _PRIVATE,
+            identity or _NOBODY,
             options,
             self._regions,
+            former_id=functools.partial(self._models.former_id, kind.model) if identity else lambda: PRIVATE,
+            is_named=identity is None or (kind.engine is None and self._models.name_of(kind.model) is not None),
+            values=values,
             layout=layout,
-            private=b"" if weights_id else self._private,
-            # The first call starts a private server, which takes seconds.
-            max_start_seconds=options.max_save_seconds if self._client.endpoint.startswith("local:") else 0.0,
+            is_private=identity is None,
+            expects_probe=bool(values and kind.engine),
         )
 
-    def _shared_weights_id(self, kind: Kind, layout: Layout) -> str | None:
-        """The weights id. None: objects are private; a warning says why."""
-        weights_id = self._weights_id(kind.model) if layout.is_known else None
-        if weights_id is None:
-            missing = 'the weights ("weights_id" or "model_path")' if layout.is_known else 'the bytes ("layout")'
+    def _identity(self, kind: Kind, layout: Layout) -> Identity | None:
+        """None: objects are private. A warning, here or in the engine's log, says why."""
+        if not layout.is_known:
             self._warn_once(
-                kind, f"can only be found by this process, until it ends: adapter_params do not name {missing}"
+                kind,
+                'can only be found by this process, until it ends: adapter_params do not name the bytes ("layout")',
             )
-        return weights_id
+            return None
+        if kind.engine is None:
+            return self._models.identity(kind.model)
+        return None if kind.weights == PRIVATE else Identity(kind.engine.configuration, (Named(kind.weights),))
 
-    def _weights_id(self, model: str) -> str | None:
-        if model not in self._weights_ids:
-            options = self._options
-            said = options.weights_ids.get(model) or options.weights_id
-            self._weights_ids[model] = said or weights.of_weights(options.model_path or model)
-        return self._weights_ids[model]
+    def _values(self, kind: Kind, layout: Layout) -> Values | None:
+        """Describes the objects for a comparison. None: they can contain more than the values of their tokens."""
+        contents = kind.engine and kind.engine.contents
+        # Only hybrid models have several groups, and their first group can be any kind of layer.
+        is_hybrid = kind.group > 0 or any(other.model == kind.model and other.group > 0 for other in list(self._latest))
+        if layout.value_type is None or contents is Contents.OPAQUE or (contents is None and is_hybrid):
+            return None
+        tolerance = tolerance_of(layout.value_type, quantized=contents is not Contents.EXACT)
+        return Values(layout.value_type, tolerance, self._options.chunk_tokens, may_have_gaps=contents is None)

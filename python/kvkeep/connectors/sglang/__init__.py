@@ -6,6 +6,8 @@
         "kvkeep": {"endpoint": "local:/var/lib/kvkeep?dram=16GiB&nvme=200GiB"}}'
 
 * `storage`: SGLang's interface. It raises no exceptions on the engine's threads.
+* `options`: the options in `"kvkeep"`.
+* `identity`, `settings`, `adapters`: what the engine computes. `engine`, `sharing`: what happens if that changes while it runs.
 * `pools`: a host pool, its namespace, and its memory.
 * `hits`: how much of a prefix can be used, by the hit policies of the second version of the interface.
 

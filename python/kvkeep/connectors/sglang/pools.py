@@ -5,23 +5,31 @@ from __future__ import annotations
 import ctypes
 import hashlib
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import torch
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, PoolName
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
+from sglang.srt.runtime_context import get_flags
 
 import kvkeep
 
 from .. import versions
+from ..comparison import tolerance_of
+from ..identity import Identity
 from ..options import StoreOptions
+from ..spot_checks import Block, Values
 from ..store import Store
 
 log = logging.getLogger("sglang.kvkeep")
 
 KEY_BYTES = 32
 """Length of the hash of a page (SHA-256)."""
+_PLAIN_POOLS = ("MHATokenToKVPoolHost", "MLATokenToKVPoolHost")
+_PLAIN_LAYOUTS = ("page_first", "page_first_direct", "layer_first")
+"""The pages of these pools and layouts contain nothing but values."""
+_EIGHT_BITS = {"fp8_e4m3": torch.float8_e4m3fn, "fp8_e5m2": torch.float8_e5m2}
 
 
 class Unsupported(ValueError):
@@ -44,8 +52,11 @@ def rank_of(config: HiCacheStorageConfig, name: str, host_pool) -> Rank:
     # Since 1.0, SGLang says whether all ranks have the same bytes. This is not so for all MLA models.
     is_replicated = getattr(config, "is_rank_replicated", config.is_mla_model)
     replicated = is_replicated and not split_anyway
-    tp_rank, tp_size = (0, 1) if replicated else (config.tp_rank, config.tp_size)
     cp = config.attn_cp_size
+    if not get_flags().dp.enabled and config.tp_size % cp == 0:
+        # Without data-parallel attention, the tensor-parallel ranks include the context-parallel ones.
+        return Rank(0, 1, True) if replicated else Rank(config.tp_rank, config.tp_size, False)
+    tp_rank, tp_size = (0, 1) if replicated else (config.tp_rank, config.tp_size)
     return Rank(tp_rank * cp + config.attn_cp_rank, tp_size * cp, replicated and cp == 1)
 
 
@@ -63,9 +74,13 @@ class Pool(Store):
         *,
         page_tokens: int,
         dtype: str,
-        weights_id: str,
+        identity: Identity,
+        former_id: Callable[[], str | None],
+        is_named: bool,
+        computed_in: torch.dtype | None,
     ):
-        """Raises Unsupported with the reason if the pool cannot be stored."""
+        """`computed_in`: the type of the model's computation, None if it is quantized. Raises Unsupported with the reason if the pool cannot
+        be stored."""
         self.name, self.host_pool = str(name), host_pool
         self._rows = getattr(host_pool, "logical_page_size", None) or host_pool.page_size or 1
         rank = rank_of(config, name, host_pool)
@@ -91,7 +106,37 @@ class Pool(Store):
         # Each layout (memory layout, page size, pipeline stage) has its own namespace, so that it is not rejected.
         begin = options.namespace or f"sglang/{model[-120:]}"
         full = versions.name_for_release("sglang", f"{begin}/{self.name}/{fmt.fingerprint[:12]}")
-        super().__init__(client, full, fmt, weights_id, options, self._regions, log)
+        values = self._values(dtype, page_tokens, computed_in)
+        super().__init__(
+            client,
+            full,
+            fmt,
+            identity,
+            options,
+            self._regions,
+            log,
+            former_id=former_id,
+            is_named=is_named,
+            values=values,
+        )
+
+    def _values(self, dtype: str, page_tokens: int, computed_in: torch.dtype | None) -> Values | None:
+        """Describes the pages for a comparison. None: they can contain scales, padding, or state that is not a function of the prompt."""
+        pool = self.host_pool
+        if (
+            self.name != PoolName.KV.value
+            or type(pool).__name__ not in _PLAIN_POOLS
+            or pool.layout not in _PLAIN_LAYOUTS
+        ):
+            return None
+        # The 8-bit pages of MLA models contain their scales.
+        value_type = _EIGHT_BITS.get(dtype) if isinstance(pool, MHATokenToKVPoolHost) else None
+        value_type = pool.dtype if pool.dtype.is_floating_point and pool.dtype.itemsize > 1 else value_type
+        if value_type is None or has_draft_layers(pool):
+            return None
+        tolerance = tolerance_of(value_type, computed_in or value_type, quantized=computed_in is None)
+        rows = len(self._sizes) * self._rows if pool.layout == "page_first" else 1
+        return Values(value_type, tolerance, page_tokens, rows)
 
     @property
     def is_shared(self) -> bool:
@@ -108,9 +153,11 @@ class Pool(Store):
     def get(self, keys: Sequence[bytes], host_indices: torch.Tensor, call: kvkeep.Call) -> list[bool]:
         """Loads pages and releases their leases. The content of a page with the result False is undefined, but nobody writes to it any more."""
         try:
+            if (namespace := self.usable()) is None:
+                return [False] * len(keys)
             buffers, blocks = self._buffers(host_indices, len(keys))
             lease = self.leases.over(keys)
-            got = self.namespace.get_into(keys, buffers, blocks, parts=self._parts, lease=lease, call=call)
+            got = namespace.get_into(keys, buffers, blocks, parts=self._parts, lease=lease, call=call)
             self.settle(got)
             return [status == kvkeep.HIT for status in got.statuses]
         finally:
@@ -121,13 +168,16 @@ class Pool(Store):
         keys: Sequence[bytes],
         host_indices: torch.Tensor,
         before: Sequence[str] | None,
+        salt: bytes,
         durability: str,
         call: kvkeep.Call,
     ) -> list[bool]:
-        """Saves pages. The result is also True for pages that another engine is saving."""
+        """Saves pages. The result is also True for pages that another engine is saving. `salt` follows the hashes in `before`."""
+        if (namespace := self.usable()) is None:
+            return [False] * len(keys)
         buffers, blocks = self._buffers(host_indices, len(keys))
-        parent = key_of(before[-1]) if before else None
-        stored = self.namespace.put_from(
+        parent = key_of(before[-1]) + salt if before else None
+        stored = namespace.put_from(
             keys,
             buffers,
             blocks,
@@ -137,9 +187,18 @@ class Pool(Store):
             durability=durability,
             call=call,
         )
+        if self.checks is not None:
+            present = [n for n, outcome in enumerate(stored.outcomes) if outcome == kvkeep.ALREADY_PRESENT]
+            # Later tokens depend more on the model's settings.
+            last = [self._block(keys[n], host_indices, n) for n in present[-self.checks.blocks_needed :]]
+            self.checks.compare(namespace, last, call)
         return [outcome in (kvkeep.STORED, kvkeep.ALREADY_PRESENT, kvkeep.IN_PROGRESS) for outcome in stored.outcomes]
 
     # Memory of the pages.
+
+    def _block(self, key: bytes, host_indices: torch.Tensor, n: int) -> Block:
+        addresses, sizes = self._pieces(host_indices[n * self._rows : (n + 1) * self._rows].cpu())
+        return Block(key, self._parts[0][1], list(zip(addresses, sizes)))
 
     def _pieces_of_page(self, page: int) -> tuple[list[int], list[int]]:
         """Returns the addresses and sizes of the pieces of a page, in SGLang's order."""
@@ -185,6 +244,12 @@ class Pool(Store):
             raise ValueError(f"the pages of pool {self.name} have another shape than before")
         each = len(self._sizes)
         return [_place(addresses[n * each : (n + 1) * each], self._sizes) for n in range(count)], None
+
+
+def has_draft_layers(host_pool) -> bool:
+    """Returns whether the pages of the model also contain the layers of a draft model."""
+    layers = getattr(host_pool, "layer_num", 0)
+    return layers > (getattr(host_pool, "target_layer_num", None) or layers)
 
 
 def _place(addresses: list[int], sizes: list[int]) -> kvkeep.MemorySlice:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import functools
 import logging
+import os
 import time
-from dataclasses import dataclass
 from typing import Any
 
+import torch
 from sglang.srt.mem_cache.hicache_storage import (
     HiCacheStorage,
     HiCacheStorageConfig,
@@ -17,29 +18,28 @@ from sglang.srt.mem_cache.hicache_storage import (
     PoolTransfer,
     PoolTransferResult,
 )
+from sglang.srt.runtime_context import process_model_config
 
 import kvkeep
 
-from .. import versions, weights
+from .. import versions
+from ..binding import unknown_weights
+from ..comparison import Comparison
 from ..hints import HintReader
+from ..identity import Identity, Unknown
 from ..leases import look_up
-from ..options import StoreOptions
 from ..store import Calls
 from . import hits
-from .pools import Pool, Unsupported, key_of
+from .engine import Engine
+from .identity import former_id_of, identity_of, resolved, typed_arguments, with_draft, with_draft_if_known
+from .options import Options
+from .pools import Pool, Unsupported, has_draft_layers, key_of
+from .sharing import Sharing
 
 log = logging.getLogger("sglang.kvkeep")
 
 HINT_ACTION = "kvkeep.session"
 """Type of the action with our hints in the `kv_hints` of a request."""
-
-
-@dataclass(frozen=True)
-class Options(StoreOptions):
-    """The options in `"kvkeep"` (docs/engines/sglang.md)."""
-
-    draft_weights_id: str | None = None
-    """Digest of the weights of the draft model. None: computed from its folder."""
 
 
 def _misses(of):
@@ -83,13 +83,19 @@ class KVKeepStorage(HiCacheStorage):
         if storage_config.dcp_size > 1:
             raise ValueError("kvkeep does not support decode context parallelism")
         self._config = storage_config
-        self._weights_id = self._options.weights_id or self._weights()
-        if self._weights_id is None:
-            log.warning(
-                "kvkeep: the weights of model %s are unknown, so its pages are not shared: set "
-                '"kvkeep": {"weights_id": ...} or {"model_path": ...}',
-                storage_config.model_name,
-            )
+        if self._options.tolerance is not None:
+            # Refuses a wrong value now. Later, the error would only be logged.
+            Comparison(self._options.tolerance, log)
+        self._engine = Engine.find(self._options.adapter_weights_ids, storage_config.dp_rank)
+        self._sharing = self._engine.sharing if self._engine else Sharing(os.urandom(16).hex())
+        self._started_ns = self._engine and self._engine.started_ns
+        self._identity: Identity | None = None
+        try:
+            self._identity = identity_of(self._options, storage_config.model_name or "", self._started_ns)
+        except Unknown as e:
+            log.warning("%s", unknown_weights(e))
+        if self._engine is None and typed_arguments() is not None:
+            log.warning("kvkeep: SGLang's scheduler was not found, so new weights and adapters are not noticed")
         rank = f"sglang {storage_config.tp_rank}/{storage_config.tp_size}"
         self._client = kvkeep.Client(
             self._options.endpoint, name=rank, liveness_timeout=self._options.liveness_timeout_seconds
@@ -117,12 +123,15 @@ class KVKeepStorage(HiCacheStorage):
             self._add(host_pool_name, host_pool)
 
     def _add(self, name: str, host_pool) -> None:
-        if self._weights_id is None:
+        if self._identity is None:
             return
         name = str(name)
         if old := self._pools.pop(name, None):
             old.close()
+        options, is_draft = self._options, name.startswith(PoolName.DRAFT.value)
         try:
+            if any(map(resolved, ("enable_kv_cache_sharding", "enable_dsa_cache_layer_split", "cp_kv_layout"))):
+                raise Unsupported("each context-parallel rank has only a share of the KV cache")
             pool = Pool(
                 self._client,
                 self._options,
@@ -131,12 +140,17 @@ class KVKeepStorage(HiCacheStorage):
                 host_pool,
                 page_tokens=self.mem_pool_host.page_size,
                 dtype=self._dtype(host_pool),
-                weights_id=self._weights_id_of(name),
+                identity=self._identity_of(host_pool, is_draft),
+                former_id=functools.partial(former_id_of, options, self._config.model_name or "", is_draft),
+                is_named=bool(options.weights_id and (options.draft_weights_id or not is_draft)),
+                computed_in=_computed_in(),
             )
         except (Unsupported, kvkeep.Error) as e:
             log.warning("kvkeep: pages of pool %s are not stored: %s", name, e)
             return
         self._pools[name] = pool
+        if self._engine is not None and pool is next(iter(self._pools.values())):
+            self._engine.adapters.binding = pool.binding
         how = "directly" if pool.is_shared else 'through the socket ("allocator": "shm" saves a copy)'
         log.info("kvkeep: pool %s: pages of %d bytes, read and written %s", name, pool.page_bytes, how)
 
@@ -233,38 +247,52 @@ class KVKeepStorage(HiCacheStorage):
 
     # Helpers of both versions.
 
-    def _matched(self, name: str, keys: list[bytes], extra_info) -> int:
+    def _usable(self, name: str, keys: list, max_start_seconds: float) -> tuple[Pool, bytes] | None:
+        """Returns the pool and the salt for a call that starts now. None: it is a miss."""
         pool = self._pools.get(str(name))
-        if pool is None or not keys:
+        if pool is None or not keys or pool.usable(max_start_seconds) is None:
+            return None
+        salt = self._sharing.salt
+        return None if salt is None or any(each.has_mismatch for each in list(self._pools.values())) else (pool, salt)
+
+    def _matched(self, name: str, keys: list[bytes], extra_info) -> int:
+        if not (usable := self._usable(name, keys, self._options.max_lookup_seconds)):
             return 0
+        pool, salt = usable
+        keys = [key + salt for key in keys]
         call = self._call(self._options.max_lookup_seconds, extra_info)
         found = pool.namespace.lookup(keys, lease=self._options.lease_seconds, promote=True, call=call)
         pool.hold(found.lease, keys[: found.prefix_blocks])
         return found.prefix_blocks
 
     def _there(self, name: str, keys: list[bytes], extra_info) -> list[bool]:
-        pool = self._pools.get(str(name))
-        if pool is None or not keys:
+        if not (usable := self._usable(name, keys, self._options.max_lookup_seconds)):
             return [False] * len(keys)
+        pool, salt = usable
+        keys = [key + salt for key in keys]
         call = self._call(self._options.max_lookup_seconds, extra_info)
         there, lease = look_up(pool.namespace, keys, self._options.lease_seconds, call)
         pool.hold(lease, [key for key, is_there in zip(keys, there) if is_there])
         return there
 
     def _got(self, name: str, keys: list[str], host_indices, extra_info) -> list[bool]:
-        pool = self._pools.get(str(name))
-        if pool is None or not keys:
+        if not (usable := self._usable(name, keys, self._options.max_lookup_seconds)):
             return [False] * len(keys)
+        pool, salt = usable
         call = self._call(self._options.max_load_seconds, extra_info)
-        return pool.get([key_of(key) for key in keys], host_indices, call)
+        got = pool.get([key_of(key) + salt for key in keys], host_indices, call)
+        # The weights can have changed during the load.
+        return got if self._sharing.salt == salt else [False] * len(keys)
 
     def _put(self, name: str, keys: list[str], host_indices, extra_info) -> list[bool]:
-        pool = self._pools.get(str(name))
-        if pool is None or not keys:
+        if not (usable := self._usable(name, keys, self._options.max_save_seconds)):
             return [False] * len(keys)
+        pool, salt = usable
         before = extra_info.prefix_keys if extra_info else None
         call = self._call(self._options.max_save_seconds, extra_info)
-        return pool.put([key_of(key) for key in keys], host_indices, before, self._options.durability, call)
+        # No process can find salted pages after the end of this one.
+        durability = "cached" if salt else self._options.durability
+        return pool.put([key_of(key) + salt for key in keys], host_indices, before, salt, durability, call)
 
     def _call(self, deadline: float, extra_info: HiCacheStorageExtraInfo | None) -> kvkeep.Call:
         envelope = (extra_info.extra_info or {}).get("kv_hints") if extra_info else None
@@ -275,9 +303,11 @@ class KVKeepStorage(HiCacheStorage):
     # The rest.
 
     def clear(self) -> bool:
-        """Releases all leases of this engine. The blocks in KVKeep stay, because other engines share them."""
+        """Makes all stored pages invisible to this engine, and its later pages to all others. The blocks in KVKeep stay, because other
+        engines share them."""
+        self._sharing.on_clear()
         for pool in self._pools.values():
-            pool.namespace.release(pool.leases.give_up())
+            pool.give_up()
         return True
 
     def close(self) -> None:
@@ -296,8 +326,8 @@ class KVKeepStorage(HiCacheStorage):
         return sum(len(pool.leases) for pool in self._pools.values())
 
     def describe(self) -> dict[str, Any]:
-        """Returns the state of the namespace of each pool."""
-        return {name: pool.namespace.describe() for name, pool in self._pools.items()}
+        """Returns the state of the namespace of each pool, with its `comparisons` and `mismatches`, and the engine's `resets`."""
+        return {name: pool.describe() | {"resets": self._sharing.resets} for name, pool in self._pools.items()}
 
     # The old interface, which copies pages in another byte order. "interface_v1" disables it, so it finds and stores nothing.
 
@@ -315,17 +345,15 @@ class KVKeepStorage(HiCacheStorage):
 
     # Information from the running engine.
 
-    def _weights(self) -> str | None:
-        """Returns the weights id of the model that the running engine uses."""
-        args = _server_args()
-        if self._options.model_path:
-            return weights.of_weights(self._options.model_path)
-        if args is None:
-            return weights.of_weights(self._config.model_name or "")
-        if getattr(args, "load_format", None) == "dummy":
-            # These weights are not the ones in the folder.
-            return None
-        return weights.of_weights(args.model_path, getattr(args, "revision", None))
+    def _identity_of(self, host_pool, is_draft: bool) -> Identity:
+        """Returns the identity of a pool. A draft model has its own weights."""
+        if not is_draft:
+            is_mixed = has_draft_layers(host_pool)
+            return with_draft_if_known(self._identity, self._options, self._started_ns) if is_mixed else self._identity
+        try:
+            return with_draft(self._identity, self._options, self._started_ns)
+        except Unknown as e:
+            raise Unsupported(f'the weights of the draft model are unknown ({e}): set "draft_weights_id"') from e
 
     def _dtype(self, host_pool) -> str:
         """Returns the type of the values. SGLang keeps all 8-bit floats as bytes, so their type is in its configuration."""
@@ -333,40 +361,25 @@ class KVKeepStorage(HiCacheStorage):
         stored = "+".join(str(t).removeprefix("torch.") for t in types if t is not None)
         if "int8" not in stored:
             return stored
-        declared = getattr(_server_args(), "kv_cache_dtype", None)
-        if declared in (None, "auto"):
-            raise Unsupported("its values are bytes, and --kv-cache-dtype does not say of which type")
-        return declared
+        if (typed := typed_arguments()) is None:
+            raise Unsupported("its values are bytes, and there is no engine that says of which type")
+        # With "auto", the type follows from the model's configuration, which is part of the identity.
+        return next(
+            (name for name in (typed.kv_cache_dtype, resolved("kv_cache_dtype")) if name not in (None, "auto")), stored
+        )
 
-    def _weights_id_of(self, name: str) -> str:
-        """Returns the weights id of a pool. A draft model has its own weights."""
-        if not name.startswith(PoolName.DRAFT.value):
-            return self._weights_id
-        args = _server_args()
-        model = getattr(args, "speculative_draft_model_path", None) or ""
-        hub_revision = getattr(args, "speculative_draft_model_revision", None)
-        draft = self._options.draft_weights_id or weights.of_weights(model, hub_revision)
-        if draft is None:
-            raise Unsupported('the weights of the draft model are unknown: set "draft_weights_id"')
-        return f"{self._weights_id}+{draft}"
+
+def _computed_in() -> torch.dtype | None:
+    """Returns the type in which the model computes. None: it is quantized, or unknown."""
+    model = typed_arguments() and process_model_config()
+    return model.dtype if model and model.quantization is None else None
 
 
 def _reached(pool: Pool, seconds: float) -> bool:
     until = time.monotonic() + seconds
-    while (left := until - time.monotonic()) > 0:
-        try:
-            return pool.namespace.ready(left)
-        except kvkeep.Error:
-            # The namespace has other weights, and the registration updates them.
-            time.sleep(0.05)
-    return False
-
-
-def _server_args():
-    """Returns the arguments of the engine in this process. None: there is no engine."""
     try:
-        from sglang.srt.runtime_context import get_server_args
-
-        return get_server_args()
-    except Exception:
-        return None
+        return pool.binding.wait(max(seconds, 0.0)) is not None and pool.namespace.ready(
+            max(until - time.monotonic(), 0.01)
+        )
+    except kvkeep.Error:
+        return False

@@ -1,0 +1,152 @@
+"""The engine around the backend.
+
+SGLang tells a backend nothing about new weights or adapters. Each rank's `Scheduler` creates its backend, which
+therefore finds it on the stack. This module is the only one that touches it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import logging
+import os
+import sys
+import time
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+import torch
+from sglang.srt.runtime_context import get_context
+
+from ..comparison import sample_of
+from ..identity import digest_of
+from .adapters import Adapters
+from .identity import resolved
+from .sharing import Sharing
+
+log = logging.getLogger("sglang.kvkeep")
+
+NEW_WEIGHTS = frozenset(
+    ["UpdateWeightFromDiskReqInput", "UpdateWeightsFromDistributedReqInput", "UpdateWeightsFromTensorReqInput", "UpdateWeightsFromIPCReqInput", "BeginWeightUpdateReqInput", "PluginWeightUpdateReqInput"]
+)
+"""The requests that replace weights."""
+LAST_OF_UPDATE = "EndWeightUpdateReqInput"
+MAY_CHANGE_WEIGHTS = (
+    "RpcReqInput",
+    "CheckWeightsReqInput",
+    "ResumeMemoryOccupationReqInput",
+    "UpdateWeightVersionReqInput",
+)
+"""After these requests and after each flush, a sample shows whether the weights have changed."""
+_NEW_ADAPTER = ("LoadLoRAAdapterReqInput", "LoadLoRAAdapterFromTensorsReqInput")
+
+
+class Engine:
+    """Watches the `Scheduler` of one rank for the rest of its life, also while no backend is attached."""
+
+    def __init__(self, scheduler: Any, adapter_ids: Mapping[str, str], dp_rank: int):
+        """All tensor-parallel ranks must call this together."""
+        self._scheduler, self._sample, self.started_ns = scheduler, b"", _start_of_process()
+        secret = digest_of([_agree_on_secret(scheduler.tp_cpu_group), dp_rank])
+        self.sharing, self.adapters = Sharing(secret), Adapters(adapter_ids, self.started_ns, secret)
+        _wrap(scheduler, "_maybe_namespace_elastic_radix_cache", self._name_adapter)
+        if hasattr(scheduler, "_request_dispatcher"):
+            self._watch()
+            if any({"model_path", "weight_version"} & set(fields) for _, fields in get_context().overrides_log()):
+                # The backend is attached to an engine whose weights were replaced earlier.
+                self.sharing.on_new_weights()
+        else:
+            _wrap(scheduler, "init_request_dispatcher", self._watch_afterwards)
+
+    @classmethod
+    def find(cls, adapter_ids: Mapping[str, str], dp_rank: int) -> Engine | None:
+        """Returns the engine whose scheduler is calling. None: the caller is not part of one."""
+        kind = getattr(sys.modules.get("sglang.srt.managers.scheduler"), "Scheduler", ())
+        frame = inspect.currentframe()
+        while frame is not None:
+            if isinstance(scheduler := frame.f_locals.get("self"), kind):
+                known = vars(scheduler)
+                if "_kvkeep_engine" not in known:
+                    known["_kvkeep_engine"] = cls(scheduler, adapter_ids, dp_rank)
+                engine: Engine = known["_kvkeep_engine"]
+                return engine
+            frame = frame.f_back
+        return None
+
+    def _watch_afterwards(self, call: Callable[[], None]) -> None:
+        call()
+        self._watch()
+
+    def _watch(self) -> None:
+        _wrap(self._scheduler, "_request_dispatcher", self._dispatch)
+        # Several components keep their own reference to `flush_cache`, but all of them end here.
+        _wrap(self._scheduler.tree_cache, "reset", self._empty_cache)
+
+    def _dispatch(self, call: Callable[[Any], Any], request: Any) -> Any:
+        kind = type(request).__name__
+        if not self._sample:
+            # Not earlier, because SGLang can finish loading the weights after it has created the backend.
+            self._check_weights()
+        if kind in NEW_WEIGHTS:
+            self.sharing.on_new_weights()
+        elif kind in _NEW_ADAPTER:
+            self.adapters.on_loading(request.lora_id)
+        try:
+            return call(request)
+        finally:
+            if kind in MAY_CHANGE_WEIGHTS:
+                self._check_weights()
+            elif kind == LAST_OF_UPDATE:
+                # It only packs the weights again. If the cache was flushed before, no further flush follows.
+                self._sample = self._sample_weights() or self._sample
+
+    def _empty_cache(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        result = call(*args, **kwargs)
+        self._check_weights()
+        self.sharing.on_empty_cache()
+        return result
+
+    def _name_adapter(self, call: Callable[[Any], None], request: Any) -> None:
+        if suffix := self.adapters.suffix(request.lora_id):
+            request.extra_key = (request.extra_key or "") + suffix
+        call(request)
+
+    def _check_weights(self) -> None:
+        sample = self._sample_weights()
+        if sample and self._sample and sample != self._sample:
+            self.sharing.on_new_weights()
+        self._sample = sample or self._sample
+
+    def _sample_weights(self) -> bytes:
+        """Empty: the weights cannot be read at the moment."""
+        try:
+            if self._scheduler.weight_updater.offload_tags:
+                return b""
+            moves_experts = any(map(resolved, ("enable_eplb", "enable_paged_experts", "elastic_ep_backend")))
+            parameters = self._scheduler.tp_worker.model_runner.model.named_parameters()
+            return sample_of(value for name, value in parameters if not (moves_experts and "experts" in name))
+        except Exception:
+            log.exception("kvkeep: the weights could not be sampled")
+            return self._sample or b"unreadable"
+
+
+def _wrap(owner: object, name: str, around: Callable[..., Any]) -> None:
+    setattr(owner, name, functools.partial(around, getattr(owner, name)))
+
+
+def _agree_on_secret(group: Any) -> str:
+    secret = [os.urandom(16).hex()]
+    if torch.distributed.get_world_size(group) > 1:
+        torch.distributed.broadcast_object_list(secret, torch.distributed.get_global_rank(group, 0), group)
+    return secret[0]
+
+
+def _start_of_process() -> int | None:
+    """Returns the time at which this process started, in nanoseconds. None: the kernel does not say."""
+    with contextlib.suppress(OSError, ValueError, IndexError):
+        if ticks := int(Path("/proc/self/stat").read_text().rpartition(")")[2].split()[19]):
+            since_boot = (ticks + 1) * 1_000_000_000 // os.sysconf("SC_CLK_TCK")
+            return time.time_ns() - time.clock_gettime_ns(time.CLOCK_BOOTTIME) + since_boot
+    return None

@@ -13,8 +13,11 @@ from __future__ import annotations
 import hashlib
 import itertools
 import logging
+import os
 import threading
-from collections.abc import Iterator, Sequence
+import weakref
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from transformers import Cache, DynamicCache, PreTrainedConfig, PreTrainedModel
@@ -23,8 +26,12 @@ from transformers.cache_utils import DynamicLayer
 import kvkeep
 
 from . import gpu, versions
-from .registration import Registration
+from .comparison import Sketch, tolerance_of
 from .store import Calls
+from .transformers_inputs import Prompt, Unsupported
+from .transformers_probe import Probe, sketch_of
+from .transformers_sharing import Admission, Sharing, Target
+from .transformers_watcher import Watcher, mark
 
 log = logging.getLogger("kvkeep.transformers")
 
@@ -36,14 +43,11 @@ _SAMPLE = 1024
 """Elements that are read at the start, in the middle and at the end of a tensor."""
 _LENGTH_DEPENDENT = ("dynamic", "longrope")
 """Kinds of rope whose keys depend on the length of the prompt."""
-
-
-class Unsupported(ValueError):
-    """The cache of this model, or this cache, cannot be stored in blocks of tokens."""
+_STORES: weakref.WeakSet[PrefixStore] = weakref.WeakSet()
 
 
 class PrefixStore:
-    """The caches of one model in KVKeep. Thread safe, but only one call runs at a time."""
+    """The caches of one model in KVKeep. Thread safe, but only one call runs at a time. A forked child can use it."""
 
     def __init__(
         self,
@@ -61,11 +65,12 @@ class PrefixStore:
         liveness_timeout: float = 0.3,
         durability: str = "cached",
         any_version: bool = False,
+        tolerance: float | None = None,
     ):
         """Times are seconds. `endpoint` None: `KVKEEP_ENDPOINT`, else a server on this host. `weights_id`: digest of the weights. None: computed
-        from the parameters in memory, so create a new store when they or the adapters change. `dtype` None: the model's. `salt`: caches that
+        at first use from the parameters in memory, and again when they change. `dtype` None: the model's. `salt`: caches that
         were saved with another salt are not found. `liveness_timeout`: time without a sign of life after which the server counts as
-        unreachable.
+        unreachable. `tolerance`: by how much the KV cache may differ from the stored one. None: by the rounding of its type.
 
         Raises Unsupported if the cache of the model does not have keys and values of every token, ValueError for a configuration without
         `weights_id` and `dtype`, and versions.UnknownVersion.
@@ -76,7 +81,7 @@ class PrefixStore:
             if weights_id is None or dtype is None:
                 raise ValueError("a configuration has no weights: also pass weights_id and dtype, or pass the model")
         else:
-            weights_id, dtype = weights_id or of_parameters(model), dtype or model.dtype
+            weights_id, dtype = weights_id or None, dtype or model.dtype
         self._dtype, self._block_tokens, self._durability = dtype, block_tokens, durability
         self._layers, self._heads, self._dim = _shape(self._config)
         self._block_bytes = self._layers * 2 * self._heads * block_tokens * self._dim * dtype.itemsize
@@ -93,70 +98,135 @@ class PrefixStore:
         )
         client = kvkeep.Client(endpoint, name="transformers", deadline=deadline, liveness_timeout=liveness_timeout)
         full = namespace or f"transformers/{name}/{fmt.fingerprint[:12]}"
-        self._namespace = client.namespace(full, fmt, weights_id)
-        self._registration = Registration(self._namespace, weights_id, update_weights=update_weights, log=log)
-        self._registration.start()
+        if tolerance is None:
+            is_quantized = getattr(self._config, "quantization_config", None) is not None
+            tolerance = tolerance_of(dtype, getattr(model, "dtype", None) or dtype, quantized=is_quantized)
+        self._probe = Probe(tolerance, deadline)
+        self._target = Target(client, full, fmt, dtype, weights_id, update_weights, deadline, liveness_timeout)
+        self._sharing: Sharing | None = Sharing(
+            Watcher.of(model), self._target, self._probe, lambda: of_parameters(model)
+        )
+        # This checks the name, without connecting. After `close`, it stands for the namespace and raises its errors.
+        self._closed = client.namespace(full, fmt, weights_id or "closed")
+        self._closed.close()
         self._staging: _Staging | None = None
         self._lock = threading.Lock()
         self._calls = Calls(log)
+        _STORES.add(self)
 
     @property
     def namespace(self) -> kvkeep.Namespace:
-        return self._namespace
+        """The first use identifies the model. Until the server has answered, this is a stand-in with the same methods."""
+        with self._lock:
+            return self._closed if self._sharing is None else self._sharing.namespace()
+
+    @property
+    def mismatches(self) -> int:
+        """Comparisons in which the model computed another KV cache than the stored one. After the first, nothing is loaded or saved."""
+        return self._probe.comparison.mismatches
 
     def restore(
-        self, token_ids: Sequence[int] | torch.Tensor, *, device: torch.device | str = "cpu", session: str = ""
+        self,
+        token_ids: Sequence[int] | torch.Tensor,
+        *,
+        device: torch.device | str = "cpu",
+        session: str = "",
+        inputs: Mapping[str, Any] | None = None,
     ) -> tuple[Cache, int]:
         """Returns a new cache with the longest saved prefix, and its number of tokens. The prefix consists of whole blocks, and at least one
-        token of the prompt remains to be computed. `session`: identifies the conversation, for the eviction policy."""
-        ids = _ids(token_ids)
+        token of the prompt remains to be computed. `session`: identifies the conversation, for the eviction policy. `inputs`: what the
+        processor returned for a prompt with images, video or audio. The prefix contains all of them or none: see `remaining_inputs`."""
+        ids, sharing = _ids(token_ids), self._open()
         cache = DynamicCache(config=self._config)
-        keys = self._keys(ids, (len(ids) - 1) // self._block_tokens)
-        if not keys:
-            return cache, 0
+        prompt, watcher = sharing.watcher.inputs.of_prompt(ids, inputs), sharing.watcher
+
+        def resumable(blocks: int) -> int:
+            return watcher.inputs.resumable(prompt, blocks * self._block_tokens, self._block_tokens)
+
         with self._lock:
-            found = self._namespace.lookup(keys, lease=self._lease_seconds, promote=True, call=self._call(session))
-            keys, tokens = keys[: found.prefix_blocks], 0
+            if prompt.why:
+                sharing.say_once(prompt.why)
+            blocks = resumable(min(len(ids) - 1, prompt.shared) // self._block_tokens) // self._block_tokens
+            if blocks <= 0 or (admission := sharing.admit()) is None:
+                mark(cache, watcher.origin_now(watcher.look(thoroughly=False)))
+                return cache, 0
+            namespace, keys = admission.namespace, self._keys(ids, blocks, admission.suffix, prompt)
+            found = namespace.lookup(keys, lease=self._lease_seconds, promote=True, call=self._call(session))
+            usable = resumable(found.prefix_blocks) if self._probe.allows(namespace) else 0
+            keys, tokens = keys[: usable // self._block_tokens], 0
             # For each layer, keys and values with the dimensions heads, tokens, width.
             shape = (2 * self._layers, self._heads, len(keys) * self._block_tokens, self._dim)
             states = torch.empty(shape, dtype=self._dtype, device=device)
             try:
-                for blocks in self._got(keys, states.device, found.lease_id, session):
+                for blocks in self._got(namespace, keys, states.device, found.lease_id, session):
                     size = len(blocks) * self._block_tokens
                     into = states[:, :, tokens : tokens + size].unflatten(2, (len(blocks), self._block_tokens))
                     into.copy_(blocks.flatten(1, 2).permute(1, 2, 0, 3, 4))
                     tokens += size
             finally:
                 if found.lease_id is not None:
-                    self._namespace.release(found.lease_id)
-        if tokens:
+                    namespace.release(found.lease_id)
+        if tokens := resumable(tokens // self._block_tokens):
+            watcher.inputs.resume(ids, prompt, inputs)
             for layer in range(self._layers):
                 k, v = states[2 * layer : 2 * layer + 2, :, :tokens]
                 # `update` copies the tensors: the cache grows by allocating new ones, and releases the old ones.
                 cache.update(k.unsqueeze(0), v.unsqueeze(0), layer)
+        origin = watcher.origin_now(admission.state)
+        mark(cache, origin._replace(restored=tokens, has_media=0 < prompt.media.stop <= tokens))
         return cache, tokens
 
-    def save(self, token_ids: Sequence[int] | torch.Tensor, cache: Cache, *, session: str = "") -> int:
+    def remaining_inputs(self, inputs: Mapping[str, Any], tokens: int) -> dict[str, Any]:
+        """Returns the inputs for `generate` after `restore` has returned `tokens`: without the images, video and audio if the cache
+        contains them, and otherwise all."""
+        return self._open().watcher.inputs.remaining(inputs, tokens)
+
+    def save(
+        self,
+        token_ids: Sequence[int] | torch.Tensor,
+        cache: Cache,
+        *,
+        session: str = "",
+        inputs: Mapping[str, Any] | None = None,
+    ) -> int:
         """Stores the whole blocks of a cache that the server does not have yet. Returns how many tokens from the start are stored now.
 
-        `token_ids`: the tokens from which the cache was computed. Further tokens at the end are allowed. Raises Unsupported if the cache
-        belongs to another model.
+        `token_ids`: the tokens from which the cache was computed. Further tokens at the end are allowed. `inputs`: as for `restore`.
+        Raises Unsupported if the cache belongs to another model.
         """
-        ids = _ids(token_ids)
+        ids, sharing = _ids(token_ids), self._open()
         held = self._check(cache)
         if held > len(ids):
             raise ValueError(f"the cache has {held} tokens, but only {len(ids)} are named in token_ids")
-        keys = self._keys(ids, held // self._block_tokens)
-        if not keys:
-            return 0
+        prompt = sharing.watcher.inputs.of_prompt(ids, inputs)
         with self._lock:
-            here = self._namespace.lookup(keys, call=self._call(session)).prefix_blocks
+            if held < self._block_tokens or (admission := sharing.admit()) is None:
+                return 0
+            origin = sharing.origin_of(cache, admission.state)
+            limits = [(held, ""), (prompt.shared, prompt.why)]
+            if origin.regular is not None:
+                limits.append((origin.regular, origin.why))
+            if origin.has_media and not prompt.media:
+                limits.append((0, "a cache with further inputs but without placeholder tokens is not saved"))
+            tokens, why = min(limits)
+            if why:
+                sharing.say_once(why)
+            namespace = admission.namespace
+            keys = self._keys(ids, tokens // self._block_tokens, admission.suffix, prompt)
+            if not keys:
+                return 0
+            here = namespace.lookup(keys, call=self._call(session)).prefix_blocks
+            if not self._probe.allows(namespace):
+                return 0
+            is_due = here * self._block_tokens > origin.restored and self._probe.wants_block(not admission.suffix)
+            if is_due and not self._matches(admission, keys[:here], cache, session):
+                return 0
             if here < len(keys):
                 staging = self._staging_memory(cache.layers[0].keys.device, len(keys) - here)
             while here < len(keys):
                 count = min(staging.blocks, len(keys) - here)
                 self._fill(staging.view(self, count), cache, here * self._block_tokens)
-                stored = self._namespace.put_from(
+                stored = namespace.put_from(
                     keys[here : here + count],
                     staging.geometry,
                     list(range(count)),
@@ -172,8 +242,9 @@ class PrefixStore:
 
     def close(self) -> None:
         """Closes the connection. Idempotent."""
-        self._registration.stop()
-        self._namespace.close()
+        sharing, self._sharing = self._sharing, None
+        if sharing is not None:
+            sharing.close()
 
     def __enter__(self) -> PrefixStore:
         return self
@@ -181,19 +252,44 @@ class PrefixStore:
     def __exit__(self, *args: object) -> None:
         self.close()
 
+    def _open(self) -> Sharing:
+        """Raises kvkeep.Error after `close`."""
+        if (sharing := self._sharing) is None:
+            self._closed.ready(0)
+        return sharing
+
+    def _after_fork(self) -> None:
+        """The parent keeps using the staging memory, and one of its other threads can have held the lock."""
+        self._staging, self._lock = None, threading.Lock()
+        if self._sharing is not None:
+            self._sharing.has_waited = False
+
+    def _matches(self, admission: Admission, keys: list[bytes], cache: Cache, session: str) -> bool:
+        """Compares the last of these blocks with the stored one."""
+        namespace, end = admission.namespace, len(keys) * self._block_tokens
+        for blocks in self._got(namespace, keys[-1:], cache.layers[0].keys.device, None, session):
+            computed = sketch_of(cache, slice(end - self._block_tokens, end))
+            stored = Sketch.of(blocks[0].flatten(0, 1))
+            self._probe.comparison.with_stored(namespace, computed, stored, "a block of a prompt")
+        return not self.mismatches
+
     # Keys.
 
-    def _keys(self, ids: list[int], blocks: int) -> list[bytes]:
-        """The key of a block depends on all tokens up to its end, and on the salt."""
-        keys, before = [], self._seed
+    def _keys(self, ids: list[int], blocks: int, suffix: bytes = b"", prompt: Prompt | None = None) -> list[bytes]:
+        """The key of a block depends on all tokens and media up to its end, on the salt, and on changes of the model."""
+        keys, before = [], hashlib.sha256(self._seed + suffix).digest() if suffix else self._seed
         for at in range(0, blocks * self._block_tokens, self._block_tokens):
             tokens = b"".join(t.to_bytes(4, "little") for t in ids[at : at + self._block_tokens])
+            if prompt is not None and at <= prompt.media.start < at + self._block_tokens:
+                tokens += prompt.digest
             keys.append(before := hashlib.sha256(before + tokens).digest())
         return keys
 
     # Bytes.
 
-    def _got(self, keys: list[bytes], device: torch.device, lease: int | None, session: str) -> Iterator[torch.Tensor]:
+    def _got(
+        self, namespace: kvkeep.Namespace, keys: list[bytes], device: torch.device, lease: int | None, session: str
+    ) -> Iterator[torch.Tensor]:
         """Yields blocks in order, up to the first missing one. Each tensor is valid until the next one is requested."""
         if not keys:
             return
@@ -202,12 +298,12 @@ class PrefixStore:
             count = min(staging.blocks, len(keys) - at)
             # On a GPU, the copies wait until PyTorch has read the blocks before.
             call = self._call(session, staging.order())
-            got = self._namespace.get_into(
+            got = namespace.get_into(
                 keys[at : at + count], staging.geometry, list(range(count)), lease=lease, call=call
             )
             if got.hits:
                 yield staging.view(self, got.hits)
-            if got.in_doubt and not self._namespace.settle(1.0):
+            if got.in_doubt and not namespace.settle(1.0):
                 # The server can still write to this memory, so it is not used again.
                 self._staging = None
             if got.hits < count:
@@ -253,6 +349,14 @@ class PrefixStore:
 
     def _call(self, session: str, order: kvkeep.GpuOrder | None = None) -> kvkeep.Call:
         return self._calls.new(self._deadline, info=kvkeep.RequestInfo(session=session), order=order)
+
+
+def _after_fork() -> None:
+    for store in _STORES:
+        store._after_fork()
+
+
+os.register_at_fork(after_in_child=_after_fork)
 
 
 class _Staging:
@@ -305,9 +409,11 @@ def _shape(config: PreTrainedConfig) -> tuple[int, int, int]:
             f"{text.model_type} does not keep keys and values of every token: {', '.join(others) or 'no layers'}"
         )
     rope = getattr(text, "rope_parameters", None) or getattr(text, "rope_scaling", None) or {}
-    kind = rope.get("rope_type", rope.get("type", "default"))
-    if kind in _LENGTH_DEPENDENT:
-        raise Unsupported(f"rope of type {kind} gives a token other keys in a longer prompt")
+    # A model can have one rope for each type of layer.
+    for each in (rope, *(value for value in rope.values() if isinstance(value, dict))):
+        kind = each.get("rope_type", each.get("type", "default"))
+        if kind in _LENGTH_DEPENDENT:
+            raise Unsupported(f"rope of type {kind} gives a token other keys in a longer prompt")
     heads = getattr(text, "num_key_value_heads", None) or text.num_attention_heads
     return len(layers), heads, getattr(text, "head_dim", None) or text.hidden_size // text.num_attention_heads
 

@@ -1,0 +1,183 @@
+"""The inputs of a model of transformers other than token ids: which tokens depend on them, and which are refused."""
+
+from __future__ import annotations
+
+import hashlib
+import inspect
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from transformers import PreTrainedConfig
+
+from .identity import digest_of
+from .transformers_digest import bytes_of
+
+_PLACEHOLDER = re.compile(r".*(image|img|video|audio|speech|vision|media).*token_(id|index)")
+_ENCODER = re.compile(r"(vision|visual|image|video|audio|speech).*config")
+_NOT_MEDIA_NAMES = """input_ids inputs_embeds attention_mask position_ids cache_position token_type_ids
+    mm_token_type_ids labels shift_labels num_items_in_batch logits_to_keep past_key_values offset_mapping
+    special_tokens_mask length"""
+_NOT_MEDIA = frozenset(_NOT_MEDIA_NAMES.split())
+"""Inputs that `irregularity` checks, that follow from the token ids, or that do not affect the KV cache."""
+_NOT_CAUSAL = ("git", "paligemma", "pi0")
+_CROSS_ATTENTION = ("is_encoder_decoder", "add_cross_attention", "cross_attention_layers", "cross_layer_interval")
+_ARGUMENT = "pass what the processor returned as `inputs=` to restore and save"
+
+
+class Unsupported(ValueError):
+    """The cache of this model, or this cache, cannot be stored in blocks of tokens."""
+
+
+class Prompt(NamedTuple):
+    """What the further inputs of a prompt mean for its blocks."""
+
+    shared: int
+    """Only this many tokens can be identified."""
+    why: str = ""
+    """Why the others cannot."""
+    media: range = range(0)
+    """From the first placeholder to the last one."""
+    digest: bytes = b""
+    """Of the inputs that replace the placeholders."""
+
+
+class Inputs:
+    """The inputs of one model."""
+
+    def __init__(self, config: PreTrainedConfig, model: torch.nn.Module | None):
+        """Raises Unsupported if the KV cache of a token depends on more than the inputs up to this token."""
+        text = config.get_text_config(decoder=True)
+        for each in (config, text):
+            if any(getattr(each, name, None) for name in _CROSS_ATTENTION):
+                raise Unsupported(f"{config.model_type} has cross-attention, so its cache depends on more than tokens")
+            if (
+                each.model_type in _NOT_CAUSAL
+                or getattr(each, "is_causal", True) is False
+                or getattr(each, "prefix_lm", False)
+                or getattr(each, "use_bidirectional_attention", None) in (True, "all")
+            ):
+                raise Unsupported(f"in {config.model_type}, the keys of a token depend on the tokens after it")
+        settings = list(_settings(config))
+        self._placeholders = frozenset(v for name, v in settings if _PLACEHOLDER.fullmatch(name) and type(v) is int)
+        self._has_encoder = any(_ENCODER.fullmatch(name) and value for name, value in settings)
+        modules = model.modules() if model is not None else ()
+        self.positioned: list[Any] = [module for module in modules if "rope_deltas" in vars(module)]
+        """Modules with M-RoPE. They remember by how much the images of the latest prompt shift all later positions."""
+        if model is None and self._has_encoder and "mrope_section" in (getattr(text, "rope_parameters", None) or {}):
+            raise Unsupported(f"{config.model_type} keeps positions outside its cache: pass the model itself")
+
+    def of_prompt(self, ids: list[int], inputs: Mapping[str, Any] | None) -> Prompt:
+        """Raises Unsupported for inputs that are refused, and ValueError for those of another prompt."""
+        described = len(ids)
+        if inputs is not None:
+            if why := self.irregularity(inputs, 0, check_positions=True):
+                raise Unsupported(f"a cache with {why} is not shared: compute this prompt without the store")
+            if inputs.get("input_ids") is not None:
+                own = torch.as_tensor(inputs["input_ids"]).flatten().tolist()
+                if own[: len(ids)] != ids[: len(own)]:
+                    raise ValueError("inputs must describe the prompt from its start, but its input_ids are others")
+                described = len(own)
+        places = [n for n, token in enumerate(ids) if token in self._placeholders] if self._placeholders else []
+        media = range(places[0], places[-1] + 1) if places else range(0)
+        if inputs is None and self._has_encoder and not self._placeholders:
+            return Prompt(0, f"it is unknown which prompts of this model contain images or audio: {_ARGUMENT}")
+        if inputs is None or not has_media(inputs):
+            if not places:
+                return Prompt(len(ids))
+            return Prompt(places[0], f"nothing from the first image, video or audio on is shared: {_ARGUMENT}", media)
+        further = {name: _content(value) for name, value in inputs.items() if name not in _NOT_MEDIA}
+        if not places:
+            return Prompt(0, f"a prompt with {', '.join(further)} but without placeholder tokens is not shared")
+        shared = next((n for n in places if n >= described), len(ids))
+        why = "nothing from a placeholder token on that `inputs` does not describe is shared"
+        return Prompt(shared, why if shared < len(ids) else "", media, bytes.fromhex(digest_of(further)))
+
+    def resumable(self, prompt: Prompt, tokens: int, block_tokens: int) -> int:
+        """Shortens a prefix to one from which the model can continue. It takes all media or none of them, and with
+        M-RoPE it only positions them at the start of a sequence."""
+        if tokens >= prompt.media.stop:
+            return tokens
+        return 0 if self.positioned else min(tokens, prompt.media.start // block_tokens * block_tokens)
+
+    def remaining(self, inputs: Mapping[str, Any], tokens: int) -> dict[str, Any]:
+        """Returns the inputs without the media, if those are among the first `tokens` tokens."""
+        if self._placeholders.isdisjoint(torch.as_tensor(inputs["input_ids"]).flatten()[:tokens].tolist()):
+            return dict(inputs)
+        return {name: value for name, value in inputs.items() if name in _NOT_MEDIA}
+
+    def resume(self, ids: list[int], prompt: Prompt, inputs: Mapping[str, Any] | None) -> None:
+        """Leaves the model in the state in which computing the restored prefix would have left it."""
+        for module in self.positioned:
+            device = next(module.parameters()).device
+            deltas = torch.zeros(1, 1, dtype=torch.long)
+            if prompt.media and inputs is not None:
+                names = inspect.signature(module.get_rope_index).parameters
+                given = {"input_ids": torch.tensor([ids], device=device)} | dict(inputs)
+                deltas = module.get_rope_index(**{name: given[name] for name in names if name in given})[1]
+            module.rope_deltas = deltas.to(device)
+
+    def irregularity(self, inputs: Mapping[str, Any], past: int, *, check_positions: bool) -> str:
+        """Names the input that makes the KV cache differ from that of the token ids. `past`: tokens before these."""
+        if inputs.get("inputs_embeds") is not None:
+            return "inputs_embeds"
+        if inputs.get("adapter_names") is not None:
+            return "adapter_names"
+        if inputs.get("is_causal") is False:
+            return "is_causal=False"
+        mask = inputs.get("attention_mask")
+        if mask is not None and (
+            isinstance(mask, Mapping) or (mask := torch.as_tensor(mask)).dim() > 2 or not mask.all()
+        ):
+            return "padding or a custom attention_mask"
+        if check_positions and inputs.get("position_ids") is not None:
+            positions = torch.as_tensor(inputs["position_ids"])
+            if (positions != torch.arange(past, past + positions.shape[-1], device=positions.device)).any():
+                return "custom position_ids"
+        if inputs.get("token_type_ids") is not None and (typed := torch.as_tensor(inputs["token_type_ids"]) != 0).any():
+            ids = inputs.get("input_ids")
+            if ids is None or not self._placeholders.issuperset(torch.as_tensor(ids)[typed].tolist()):
+                return "token_type_ids"
+        return ""
+
+    def lacks_media(self, inputs: Mapping[str, Any]) -> bool:
+        """Returns whether a forward pass got placeholders, but nothing that replaces them."""
+        if not self._placeholders or has_media(inputs):
+            return False
+        return not self._placeholders.isdisjoint(inputs["input_ids"].flatten().tolist())
+
+
+def has_media(inputs: Mapping[str, Any]) -> bool:
+    return any(_is_data(value) for name, value in inputs.items() if name not in _NOT_MEDIA)
+
+
+def _is_data(value: object) -> bool:
+    if isinstance(value, Mapping):
+        return any(map(_is_data, value.values()))
+    if isinstance(value, list | tuple):
+        return len(value) > 0
+    return isinstance(value, torch.Tensor | np.ndarray)
+
+
+def _content(value: object) -> object:
+    """Returns a description of all values of an input."""
+    if isinstance(value, np.ndarray):
+        value = torch.tensor(value)
+    if isinstance(value, torch.Tensor):
+        return [list(value.shape), str(value.dtype), hashlib.sha256(bytes_of(value.cpu()).numpy().data).hexdigest()]
+    if isinstance(value, Mapping):
+        return {name: _content(each) for name, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_content(each) for each in value]
+    if value is None or isinstance(value, bool | int | float | str | bytes | np.generic):
+        return value
+    raise Unsupported(f"inputs contains a {type(value).__name__}: pass what the processor returned")
+
+
+def _settings(config: PreTrainedConfig) -> Iterator[tuple[str, Any]]:
+    for name, value in vars(config).items():
+        yield name, value
+        if isinstance(value, PreTrainedConfig):
+            yield from _settings(value)

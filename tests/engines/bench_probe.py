@@ -1,0 +1,156 @@
+#!/usr/bin/env python3
+"""Measures by how much the probe differs through rounding alone, and through real changes (docs/identity.md).
+
+    bench_probe.py [SOURCE ...]        in the environment of tests/engines, with SmolLM2-135M-Instruct downloaded
+
+A source is an engine that computes sketches. It yields a `Series` for each model and type, and SOURCES lists them.
+"""
+
+import argparse
+import contextlib
+import copy
+import random
+import statistics
+from collections.abc import Iterator
+from typing import NamedTuple
+
+import torch
+from kvkeep.connectors.comparison import PROBE_TOKENS, Sketch, probe_ids, tolerance_of
+
+SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+
+
+class Series(NamedTuple):
+    """The sketches of one model with one type."""
+
+    name: str
+    dtype: torch.dtype
+    reference: Sketch
+    unchanged: list[Sketch]
+    """The same computation in other ways. Each one above the tolerance is a false alarm."""
+    changed: dict[str, Sketch]
+    """By the name of the change."""
+
+
+def from_transformers() -> Iterator[Series]:
+    import transformers
+    from kvkeep.connectors.transformers_probe import compute
+
+    def experts(dtype):
+        torch.manual_seed(1)
+        config = transformers.Qwen3MoeConfig(
+            vocab_size=4096,
+            hidden_size=128,
+            head_dim=32,
+            num_attention_heads=4,
+            num_key_value_heads=2,
+            num_hidden_layers=6,
+            num_experts=16,
+            num_experts_per_tok=4,
+            moe_intermediate_size=64,
+            norm_topk_prob=True,
+            initializer_range=0.05,
+        )
+        return transformers.AutoModelForCausalLM.from_config(config, dtype=dtype).eval()
+
+    def smol(dtype):
+        return transformers.AutoModelForCausalLM.from_pretrained(SMOL, dtype=dtype)
+
+    transformers.logging.disable_progress_bar()
+    for name, load, counts in (("SmolLM2-135M", smol, (120, 60, 20)), ("random MoE", experts, (400, 350, 100))):
+        for dtype, count in zip((torch.bfloat16, torch.float32, torch.float16), counts, strict=True):
+            model, numbers = load(dtype), random.Random(1)
+            reference, changed = compute(model), {}
+            for change, applied in changes_of(model):
+                with applied:
+                    changed[change] = compute(model)
+            yield Series(name, dtype, reference, [in_another_way(model, numbers) for _ in range(count)], changed)
+
+
+@torch.no_grad()
+def in_another_way(model, numbers: random.Random) -> Sketch:
+    """Computes the probe among other sequences, in chunks, and with other threads and kernels."""
+    from kvkeep.connectors.transformers_probe import sketch_of
+    from transformers import DynamicCache
+
+    torch.set_num_threads(numbers.choice((1, 1, 2)))
+    model.set_attn_implementation(numbers.choice(("sdpa", "eager")))
+    if hasattr(model.config, "num_experts"):
+        model.set_experts_implementation(numbers.choice(("eager", "grouped_mm")))
+    vocabulary, batch = model.config.vocab_size, numbers.choice((1, 1, 2, 3, 5, 8))
+    rows = [numbers.choices(range(vocabulary), k=PROBE_TOKENS) for _ in range(batch)]
+    rows[place := numbers.randrange(batch)] = probe_ids(PROBE_TOKENS, vocabulary)
+    cuts = sorted(numbers.sample(range(1, PROBE_TOKENS), numbers.randrange(4)))
+    cache = DynamicCache(config=model.config)
+    for chunk in torch.tensor(rows).tensor_split(cuts, dim=1):
+        model.model(chunk, past_key_values=cache, use_cache=True)
+    return sketch_of(cache, sequence=place)
+
+
+def changes_of(model):
+    """Yields the name of each change, and a context in which the model has it."""
+    layers, theta = model.model.layers, model.config.rope_parameters["rope_theta"]
+    context = model.config.max_position_embeddings
+
+    @contextlib.contextmanager
+    def rope(**parameters):
+        before, config = model.model.rotary_emb, copy.deepcopy(model.config)
+        config.rope_parameters |= parameters
+        config.max_position_embeddings = int(context * parameters.get("factor", 1))
+        model.model.rotary_emb = type(before)(config)
+        yield
+        model.model.rotary_emb = before
+
+    @contextlib.contextmanager
+    def weights(parameters, change):
+        before = [parameter.data for parameter in parameters]
+        for parameter in parameters:
+            parameter.data = change(parameter.data.float()).to(parameter.dtype)
+        yield
+        for parameter, data in zip(parameters, before, strict=True):
+            parameter.data = data
+
+    yield "YaRN, factor 4", rope(rope_type="yarn", factor=4.0, original_max_position_embeddings=context)
+    same_scale = {"original_max_position_embeddings": context, "attention_factor": 1.0}
+    yield "YaRN without its attention factor", rope(rope_type="yarn", factor=4.0, **same_scale)
+    for factor in (10, 2):
+        yield f"rope theta times {factor}", rope(rope_theta=theta * factor)
+    for name in ("k_proj", "v_proj"):
+        for where, layer in (("middle", layers[len(layers) // 2]), ("last", layers[-1])):
+            yield f"{name} of the {where} layer negated", weights([getattr(layer.self_attn, name).weight], torch.neg)
+    attention = [each for layer in layers for each in layer.self_attn.parameters() if each.dim() == 2]
+    for percent in (0.1, 1, 10):
+        torch.manual_seed(2)
+        noisy = weights(attention, lambda w, percent=percent: w + torch.randn_like(w) * w.std() * percent / 100)
+        yield f"noise of {percent} % on the attention weights", noisy
+
+
+SOURCES = {"transformers": from_transformers}
+
+
+def table(*rows) -> None:
+    print()
+    for row in (rows[0], ["---"] * len(rows[0]), *rows[1:]):
+        print("|", " | ".join(map(str, row)), "|")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("sources", nargs="*", metavar="SOURCE", help=f"default: {' '.join(SOURCES)}")
+    noise, changes, titles = [], {}, []
+    for source in parser.parse_args().sources or SOURCES:
+        for series in SOURCES[source]():
+            stored, tolerance = Sketch.decode(series.reference.encode()), tolerance_of(series.dtype)
+            distances = [sketch.distance(stored) for sketch in series.unchanged]
+            titles.append(title := f"{source}, {series.name}, {str(series.dtype).removeprefix('torch.')}")
+            figures = (f"{each:.2g}" for each in (statistics.median(distances), max(distances), tolerance))
+            noise.append([title, len(distances), *figures, sum(each > tolerance for each in distances)])
+            for change, sketch in series.changed.items():
+                distance = sketch.distance(stored)
+                changes.setdefault(change, {})[title] = f"{distance:.2g}" + " (missed)" * (distance <= tolerance)
+    table(["unchanged", "comparisons", "median", "largest", "tolerance", "false alarms"], *noise)
+    table(["change", *titles], *([change, *(row.get(t, "") for t in titles)] for change, row in changes.items()))
+
+
+if __name__ == "__main__":
+    main()

@@ -132,13 +132,13 @@ def _files_in(folder: Path, formats: Sequence[str], settings: Sequence[str]) -> 
 
 
 def _check_older(folder: Path, files: Sequence[tuple[Path, _Stamp]], than_ns: int) -> None:
-    """Raises Unknown if a file was written after this time, or if a link or a folder above it was exchanged."""
+    """Raises Unknown if a file was written after this time, or if the folder or a link to it was exchanged."""
     changed = [path for path, stamp in files if stamp.changed > than_ns and not _sha256_from_hub(path, stamp)]
-    for path in (folder.absolute(), *folder.absolute().parents):
-        stat = path.lstat()
-        # A new entry gives a folder two equal times, whereas a rename changes only one of them.
-        if stat.st_ctime_ns > than_ns and (path.is_symlink() or stat.st_ctime_ns != stat.st_mtime_ns):
-            changed.append(path)
+    links = [path for path in (folder.absolute(), *folder.absolute().parents) if path.is_symlink()]
+    changed += [link for link in links if link.lstat().st_ctime_ns > than_ns]
+    # A new entry gives a folder two equal times, whereas a rename changes only one of them.
+    if (stat := folder.stat()).st_ctime_ns > than_ns and stat.st_ctime_ns != stat.st_mtime_ns:
+        changed.append(folder)
     if changed:
         raise Unknown(f"{changed[0]} changed while the engine was starting")
 

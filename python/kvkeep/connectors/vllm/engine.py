@@ -105,10 +105,15 @@ class Engine:
             if is_empty := call(*args, **kwargs):
                 if self._has_stale_cache:
                     # Blocks that were saved in the meantime can continue a stale prefix.
-                    self._has_stale_cache = False
+                    self._has_stale_cache, self._sample = False, self._sample_weights()
                     listener.on_new_weights()
                 listener.on_empty_cache()
             return is_empty
+
+        def wake_up(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            result = call(*args, **kwargs)
+            self._check_weights(listener)
+            return result
 
         def add_adapter(call: Callable[..., bool], lora_request: Any) -> bool:
             listener.on_adapter_loading(lora_request)
@@ -124,6 +129,7 @@ class Engine:
 
         self._wrap("collective_rpc", call_workers)
         self._wrap("reset_prefix_cache", empty_cache)
+        self._wrap("wake_up", wake_up)
         self._wrap("add_lora", add_adapter)
         self._wrap("remove_lora", remove_adapter)
 
@@ -133,11 +139,10 @@ class Engine:
         setattr(self._core, name, functools.wraps(method)(functools.partial(around, method)))
 
     def _check_weights(self, listener: Listener, is_certain: bool = False) -> None:
-        sample = self._sample_weights()
-        if is_certain or (sample is not None and sample != self._sample):
+        # An update can consist of hundreds of calls, and the first one has ended the sharing.
+        if is_certain or (not self._has_stale_cache and self._sample_weights() not in (None, self._sample)):
             self._has_stale_cache = True
             listener.on_new_weights()
-        self._sample = sample or self._sample
 
     def _sample_weights(self) -> list[bytes] | None:
         """None: the weights cannot be read at the moment."""

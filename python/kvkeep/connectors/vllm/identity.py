@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import platform
 from typing import Any
+
+import torch
+from vllm.config import set_current_vllm_config
+from vllm.platforms import current_platform
 
 from .. import weights
 from ..checkpoint import SETTINGS, WEIGHTS, Checkpoint
@@ -24,6 +29,8 @@ _FORMATS = {
 }
 """The files that each `--load-format` reads. The other formats get their weights from somewhere else."""
 _PROCESSORS = ("preprocessor_config.json", "video_preprocessor_config.json", "processor_config.json")
+_configurations: dict[str, str] = {}
+"""By engine, so that a worker gives its own connector and the scheduler the same answer."""
 
 
 def identity_of(vllm_config: Any, weights_id: str | None) -> Identity:
@@ -43,13 +50,21 @@ def former_id_of(vllm_config: Any, weights_id: str | None) -> str | None:
 
 
 def _configuration(vllm_config: Any) -> str:
-    """It is remembered, so that a worker gives its own connector and the scheduler the same answer."""
-    known = vars(vllm_config.model_config)
-    if "_kvkeep_configuration" not in known:
-        layers = vllm_config.compilation_config.static_forward_context.values()
-        backends = {layer.get_attn_backend() for layer in layers if hasattr(layer, "get_attn_backend")}
-        known["_kvkeep_configuration"] = digest_of([settings_of(vllm_config), backends])
-    return str(known["_kvkeep_configuration"])
+    if vllm_config.instance_id not in _configurations:
+        _configurations[vllm_config.instance_id] = digest_of([settings_of(vllm_config), _byte_order(vllm_config)])
+    return _configurations[vllm_config.instance_id]
+
+
+def _byte_order(vllm_config: Any) -> object:
+    """Returns what decides the order of the bytes in a page, under the same name of a layout."""
+    layers = vllm_config.compilation_config.static_forward_context.values()
+    backends = {layer.get_attn_backend() for layer in layers if hasattr(layer, "get_attn_backend")}
+    with set_current_vllm_config(vllm_config):
+        found = {"backends": {backend: backend.get_supported_kernel_block_sizes() for backend in backends}}
+    if current_platform.is_cpu():
+        # The one backend for CPUs packs its pages for the instruction set.
+        return found | {"processor": [platform.machine(), torch.cpu._is_amx_tile_supported()]}
+    return found | {"fp8": current_platform.fp8_dtype()}
 
 
 def _checkpoint(vllm_config: Any, model: Any) -> Checkpoint:

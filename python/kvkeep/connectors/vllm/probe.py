@@ -102,15 +102,19 @@ class Probe:
 
     def start(self) -> None:
         """Adds the request to the engine if it is due. vLLM must not be walking through its waiting requests."""
-        if self._state is not _State.DUE or self._engine is None:
+        if self._state is not _State.DUE:
             return
         if self._tries == _TRIES:
             self.skip(f"the probe was lost {_TRIES} times")
             return
         self._tries += 1
         self._state, self._since, self._request_id = _State.COMPUTING, time.monotonic(), f"{self._prefix}-{self._tries}"
-        vocabulary = self._engine.config.model_config.get_vocab_size()
-        self._engine.compute(self._request_id, probe_ids(self.tokens + _EXTRA_TOKENS, vocabulary))
+        self._add_request(self._request_id)
+
+    def _add_request(self, request_id: str) -> None:
+        if self._engine is not None:
+            vocabulary = self._engine.config.model_config.get_vocab_size()
+            self._engine.compute(request_id, probe_ids(self.tokens + _EXTRA_TOKENS, vocabulary))
 
     def after_step(self, is_idle: bool) -> None:
         now = time.monotonic()

@@ -3,11 +3,14 @@
 Each setting is either part of the identity or declared harmless, and a test fails for any other. A setting of a newer
 release counts as part of the identity. Harmless settings change at most the rounding: they decide where, when and with
 which kernel a token is computed. The layout has the block sizes, the order of the dimensions, and the parallelism.
+
+Stored namespaces are found by the digest of these settings. Counting another one empties the caches of all users.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import os
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -71,7 +74,7 @@ SECTIONS = {
             enable_prefix_caching prefix_cache_retention_interval mamba_cache_mode enable_mamba_shared_prefix_checkpoint
             num_gpu_blocks num_cpu_blocks effective_attention_block_size kv_cache_size_tokens kv_cache_max_concurrency
             hash_block_size cache_hit_alignment_tokens kv_cache_memory_bytes kv_offloading_size kv_offloading_backend
-            enable_extensible_kv_cache""",
+            enable_extensible_kv_cache simple_cpu_offload_num_blocks""",
     ),
     "ParallelConfig": Section(
         identity="dcp_kv_cache_interleave_size cp_kv_cache_interleave_size",
@@ -105,7 +108,7 @@ SECTIONS = {
             mla_prefill_backend indexer_sparse_logits indexer_decode_cp hisparse_config sparse_mla_shard_q
             sparse_mla_shard_q_mode sparse_mla_shard_q_min_tokens minimax_m3_indexer_cp
             sparse_mla_prefill_workspace_factor flex_attn_block_m flex_attn_block_n flex_attn_q_block_size
-            flex_attn_kv_block_size""",
+            flex_attn_kv_block_size indexer_tp_shard_min_rows""",
     ),
     "MambaConfig": Section(
         identity="backend prefill_backend",
@@ -118,7 +121,8 @@ SECTIONS = {
             specialize_active_lora enable_mixed_moe_lora_format enable_moe_shared_loras max_lora_cls_labels""",
     ),
     "SpeculativeConfig": Section(
-        identity="method custom_method kv_cache_dtype parallel_drafting prefill_context_kv_only speculator_options",
+        identity="""method custom_method kv_cache_dtype parallel_drafting prefill_context_kv_only speculator_options
+            disable_lookahead_block_hashes""",
         derived="model subfolder revision code_revision quantization attention_backend draft_model_config",
         harmless="""enforce_eager num_speculative_tokens draft_tensor_parallel_size tensor_parallel_size moe_backend
             max_model_len index_share_for_mtp_iteration disable_padded_drafter_batch disable_eagle_block_drop
@@ -131,6 +135,13 @@ SECTIONS = {
             draft_sample_method dspark_draft_topk xpress_topc fly_window_size fly_entropy_threshold fly_entropy_top_k""",
     ),
 }
+
+VARIABLES = """VLLM_ROCM_SHUFFLE_KV_CACHE_LAYOUT VLLM_SSM_CONV_STATE_LAYOUT VLLM_MLA_DISABLE VLLM_VIDEO_LOADER_BACKEND
+    VLLM_MOE_ROUTING_SIMULATION_STRATEGY VLLM_HUMMING_INPUT_QUANT_CONFIG VLLM_HUMMING_ONLINE_QUANT_CONFIG
+    VLLM_MARLIN_INPUT_DTYPE VLLM_FP8_MOE_REQUANT VLLM_FP8_MOE_REQUANT_ACT VLLM_ROCM_MUSE_MOE_ONLINE_QUANT
+    VLLM_ROCM_QUICK_REDUCE_QUANTIZATION VLLM_DEEPEPLL_NVFP4_DISPATCH VLLM_B12X_MOE_FP4_FORCE_A16 VLLM_CPU_INT4_W4A8
+    VLLM_FLOAT32_MATMUL_PRECISION"""
+"""The environment variables that reorder bytes, quantize, or change inputs. The others are left to the probe."""
 
 
 def settings_of(vllm_config: Any) -> dict[str, object]:
@@ -148,6 +159,7 @@ def settings_of(vllm_config: Any) -> dict[str, object]:
         )
     }
     found["model"] = _model(vllm_config.model_config)
+    found["environment"] = {name: os.environ[name] for name in VARIABLES.split() if name in os.environ}
     if vllm_config.load_config.load_format == "dummy":
         found["dummy"] = {"seed": vllm_config.model_config.seed}
     if (draft := draft_of(vllm_config)) is not None:

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures by how much the probe differs through rounding alone, and through real changes (docs/identity.md).
 
-    bench_probe.py [SOURCE ...]        in the environment of tests/engines, with SmolLM2-135M-Instruct downloaded
+    tests/engines/run bench_probe.py [SOURCE ...]
 
 A source is an engine that computes sketches. It yields a `Series` for each model and type, and SOURCES lists them.
 """
@@ -125,7 +125,19 @@ def changes_of(model):
         yield f"noise of {percent} % on the attention weights", noisy
 
 
-SOURCES = {"transformers": from_transformers}
+def from_vllm() -> Iterator[Series]:
+    from probe_in_vllm import sketches
+
+    for dtype, count, cache in (
+        (torch.bfloat16, 500, "auto"),
+        (torch.float32, 500, "auto"),
+        (torch.bfloat16, 100, "fp8"),
+    ):
+        reference, others = sketches(SMOL, count, dtype=str(dtype).removeprefix("torch."), kv_cache_dtype=cache)
+        yield Series("SmolLM2-135M", dtype if cache == "auto" else torch.float8_e4m3fn, reference, others, {})
+
+
+SOURCES = {"transformers": from_transformers, "vllm": from_vllm}
 
 
 def table(*rows) -> None:

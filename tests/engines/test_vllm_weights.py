@@ -1,4 +1,4 @@
-"""The weights in a folder are replaced while an engine continues with the old ones. No engine may load blocks of the other weights. The old engine keeps its cache until
+"""The weights in a folder are replaced while an engine continues with the old ones. No engine may load blocks of the other weights. Both keep a cache until
 the new weights are made the current ones."""
 
 import shutil
@@ -32,8 +32,9 @@ def test_weights_are_swapped_in_place_with_two_engines(server, folder):
         try:
             expected_new = said(canary, 1)["tokens"]
             assert expected_new != expected_old, "the weights are the same: the test shows nothing"
+            server.wait_quiet()
             again = said(canary, 1)
-            assert (again["cached"], again["tokens"]) == (0, expected_new), "it runs without external cache"
+            assert (again["cached"], again["tokens"]) == (RESTORED, expected_new), "it has no cache of its own"
             kept = said(old, 1)
             assert (kept["cached"], kept["tokens"]) == (RESTORED, expected_old), "the other engine lost its cache"
             assert '"update_weights"' in canary.log.read_text(), "the log names the setting"

@@ -1,0 +1,176 @@
+"""Each identity gets a namespace of its own, and the same one again."""
+
+import logging
+import os
+import subprocess
+import uuid
+from pathlib import Path
+
+import kvkeep
+import pytest
+from conftest import BLOCK, blocks, eventually, layout
+from kvkeep.connectors import binding
+from kvkeep.connectors.binding import Binding
+from kvkeep.connectors.identity import Identity, Named, Unknown, digest_of
+
+log = logging.getLogger("kvkeep.test")
+KEYS = [b"first", b"second"]
+
+
+class Engines:
+    """Starts engines that use the same name."""
+
+    def __init__(self, server):
+        self.server, self.name, self._bound = server, uuid.uuid4().hex, []
+
+    def start(self, settings="plain", weights="v1", *, block=BLOCK, former=None, **more):
+        identity = Identity(digest_of(settings), (Named(weights) if isinstance(weights, str) else weights,))
+        client = self.server.client(liveness_timeout=5.0)
+        bound = Binding(client, self.name, layout(block), identity, log, former_id=lambda: former, **more)
+        self._bound.append(bound)
+        return bound
+
+    def namespace(self, *arguments, **more):
+        bound = self.start(*arguments, **more)
+        namespace = bound.wait(60)
+        assert namespace is not None, bound.problem
+        return namespace
+
+    def released(self, weights_id):
+        """Opens the namespace as a connector of 0.2 or a program of the user does."""
+        namespace = self.server.client(liveness_timeout=5.0).namespace(self.name, layout(), weights_id)
+        assert namespace.ready(30)
+        return namespace
+
+    def close(self):
+        for bound in self._bound:
+            bound.close()
+
+
+@pytest.fixture
+def engines(server):
+    engines = Engines(server)
+    yield engines
+    engines.close()
+
+
+def fill(namespace, block=BLOCK):
+    assert namespace.put_from(KEYS, blocks(2, block)).all_kept
+    return namespace
+
+
+def found(namespace):
+    return namespace.lookup(KEYS).prefix_blocks
+
+
+def with_session(namespace):
+    fill(namespace).sessions.open("chat")
+    namespace.sessions.append("chat", KEYS, from_block=0, token_ids=list(range(32)))
+    return namespace
+
+
+def test_other_settings_layouts_and_weights_each_keep_a_cache(engines):
+    kinds = [{}, {"settings": "yarn"}, {"block": 2 * BLOCK}, {"weights": "v2"}, {"weights": "v3"}]
+    names = []
+    for kind in kinds:
+        namespace = engines.namespace(**kind)
+        assert found(namespace) == 0
+        names.append(fill(namespace, kind.get("block", BLOCK)).name)
+    assert names[0] == engines.name and len(set(names)) == len(kinds)
+    again = [engines.namespace(**kind) for kind in reversed(kinds)]
+    assert [(namespace.name, found(namespace)) for namespace in again] == [(name, 2) for name in reversed(names)]
+
+
+def test_processes_that_start_at_once_agree(engines):
+    started = [(n % 3, engines.start(settings=n % 3)) for n in range(9)]
+    chosen = {(settings, bound.wait(60).name) for settings, bound in started}
+    assert len(chosen) == len({name for _, name in chosen}) == 3
+
+
+def test_update_weights_retires_only_other_weights_of_the_same_configuration(engines, caplog, monkeypatch):
+    monkeypatch.setattr(binding, "_CHECK_EVERY", 0.05)
+    old, canary = with_session(engines.namespace()), fill(engines.namespace(weights="v2"))
+    yarn = fill(engines.namespace("yarn"))
+    new = engines.namespace(weights="v3", update_weights=True)
+    assert [found(each) for each in (old, canary, yarn, new)] == [0, 0, 2, 0]
+    assert new.name == engines.name and new.sessions.tokens("chat").ids == list(range(32))
+    eventually(lambda: sum("Restart the engine" in message for message in caplog.messages) == 2)
+    fill(new)
+    assert found(engines.namespace(weights="v3", update_weights=True)) == 2
+    assert found(engines.namespace()) == 0
+
+
+def test_an_unchanged_engine_inherits_its_blocks_and_sessions_and_no_other_does(engines):
+    with_session(engines.released("samples"))
+    assert found(engines.namespace(weights="v2", former="other samples")) == 0
+    heir = engines.namespace(former="samples")
+    assert (heir.name, found(heir), heir.sessions.get("chat").blocks) == (engines.name, 2, 2)
+    assert found(engines.namespace("yarn", former="samples")) == 0
+    assert found(engines.namespace(weights="three other rows", former="samples")) == 0
+    assert found(engines.namespace(former="samples")) == found(engines.released("samples")) == 2
+
+
+def test_a_program_opens_the_namespace_with_the_weights_id_of_the_engine(engines):
+    with_session(engines.namespace(weights="mine", former="mine", is_named=True))
+    assert engines.released("mine").sessions.get("chat").blocks == 2
+    assert found(engines.namespace("yarn", "mine", former="mine", is_named=True)) == 0
+    engines.namespace(weights="next", former="next", is_named=True, update_weights=True)
+    assert engines.released("next").sessions.tokens("chat").total == 32
+
+
+def test_engines_return_to_their_sessions_after_the_blocks_were_dropped(engines):
+    with_session(engines.released("samples"))
+    names = [engines.namespace(former="samples").name, with_session(engines.namespace("yarn")).name]
+    ctl = Path(os.environ["KVKEEP_KVKEEPD"]).with_name("kvkeepctl")
+    for name in names:
+        subprocess.run(
+            [ctl, "--endpoint", engines.server.endpoint, "namespace", "drop-blocks", "--yes", name], check=True
+        )
+    yarn, plain = engines.namespace("yarn"), engines.namespace(former="samples")
+    assert [plain.name, yarn.name] == names
+    for namespace in (plain, yarn):
+        assert (found(namespace), namespace.sessions.tokens("chat").ids) == (0, list(range(32)))
+    fill(plain)
+    assert found(engines.namespace(former="samples")) == 2
+
+
+def test_the_longest_name_leaves_room_for_a_second_configuration(engines):
+    engines.name += "ä" * 112
+    assert engines.namespace().name != engines.namespace("yarn").name
+
+
+def test_unknown_weights_share_nothing_and_name_the_option(engines, caplog):
+    class Replaced:
+        def digest(self):
+            raise Unknown("the file has changed")
+
+    assert engines.start(weights=Replaced()).wait(60) is None
+    assert 'the file has changed. The option "weights_id"' in caplog.text
+
+
+def test_a_server_that_starts_later_is_named_and_then_used(own, caplog):
+    caplog.set_level(logging.INFO)
+    own.kill()
+    engines = Engines(own)
+    bound = engines.start()
+    eventually(lambda: f"no KVKeep server at {own.endpoint}" in caplog.text and not bound.is_starting)
+    assert bound.usable is None
+    own.start()
+    assert found(fill(bound.wait(60))) == 2
+    assert f"kvkeepctl --endpoint {own.endpoint} status" in caplog.text
+    engines.close()
+
+
+def test_a_child_that_is_forked_before_the_choice_makes_it_itself(own):
+    own.stop()
+    engines = Engines(own)
+    bound = engines.start()
+    child = os.fork()
+    if child == 0:
+        try:
+            os._exit(int(found(fill(bound.wait(60))) != 2))
+        except (kvkeep.Error, AssertionError, AttributeError):
+            os._exit(2)
+    own.go_on()
+    assert os.waitpid(child, 0)[1] == 0
+    engines.close()

@@ -1,0 +1,163 @@
+"""The digest of weight files covers every byte, is computed once, and belongs to the files that the engine loaded."""
+
+import hashlib
+import os
+import shutil
+import time
+
+import pytest
+from kvkeep.connectors import checkpoint
+from kvkeep.connectors.checkpoint import Checkpoint
+from kvkeep.connectors.identity import Unknown
+
+SIZE = 1 << 20
+
+
+@pytest.fixture(autouse=True)
+def remembered(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(checkpoint, "_SETTLED_NS", -1)
+    return tmp_path / "cache/kvkeep/digests"
+
+
+@pytest.fixture
+def model(tmp_path):
+    folder = tmp_path / "model"
+    folder.mkdir()
+    for shard in range(6):
+        (folder / f"model-{shard}.safetensors").write_bytes(bytes([shard]) * SIZE)
+    return folder
+
+
+@pytest.fixture
+def reads(monkeypatch):
+    """Has an entry for each file that was hashed."""
+    seen, sha256 = [], hashlib.sha256
+    monkeypatch.setattr(hashlib, "sha256", lambda *data: seen.append(data) or sha256(*data))
+    return seen
+
+
+def digest(model, **more):
+    return Checkpoint.find(model, **more).digest()
+
+
+def change_byte(path, at):
+    """Keeps the size and the time of modification, as `rsync --inplace --times` does."""
+    before = path.stat()
+    tick()
+    with path.open("r+b") as file:
+        file.seek(at)
+        file.write(b"\xff")
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def tick():
+    """Returns a time that lies between those of earlier and later changes of files, whose clock is coarse."""
+    time.sleep(0.02)
+    now = time.time_ns()
+    time.sleep(0.02)
+    return now
+
+
+def download(model, hub):
+    """Copies a model in the way huggingface_hub stores a download."""
+    snapshot = hub / "snapshots" / ("a" * 40)
+    snapshot.mkdir(parents=True)
+    (hub / "blobs").mkdir()
+    for path in model.iterdir():
+        name = hashlib.sha256(path.read_bytes()).hexdigest()
+        shutil.copy(path, hub / "blobs" / name)
+        (snapshot / path.name).symlink_to(f"../../blobs/{name}")
+    return snapshot
+
+
+@pytest.mark.parametrize("at", [0, 123_457, SIZE - 1])
+def test_any_changed_byte_changes_the_digest(model, at):
+    before = digest(model)
+    change_byte(model / "model-3.safetensors", at)
+    assert digest(model) != before
+
+
+def test_files_are_read_once(model, reads):
+    first = digest(model)
+    assert len(reads) == 6
+    assert digest(model) == first
+    assert len(reads) == 6
+
+
+def test_a_download_is_not_read_and_equals_its_copy(model, tmp_path, reads):
+    snapshot = download(model, tmp_path / "hub")
+    reads.clear()
+    from_hub = digest(snapshot)
+    assert reads == []
+    assert from_hub == digest(model)
+
+
+def test_a_download_that_was_overwritten_is_read(model, tmp_path):
+    snapshot = download(model, tmp_path / "hub")
+    tick()
+    (snapshot / "model-1.safetensors").write_bytes(b"\x07" * SIZE)
+    assert digest(snapshot) != digest(model)
+
+
+@pytest.mark.parametrize("damage", ["garbage", "empty", "no folder"])
+def test_a_damaged_memory_of_digests_costs_only_time(model, remembered, damage):
+    first = digest(model)
+    for entry in remembered.iterdir():
+        entry.write_bytes(b"\xff" * 70 if damage == "garbage" else b"")
+    if damage == "no folder":
+        shutil.rmtree(remembered)
+        remembered.write_text("a file")
+    assert digest(model) == first
+
+
+def test_the_memory_of_digests_is_bounded(model, remembered, monkeypatch):
+    monkeypatch.setattr(checkpoint, "_MAX_REMEMBERED", 8)
+    for at in range(12):
+        change_byte(model / "model-0.safetensors", at)
+        digest(model / "model-0.safetensors")
+    assert len(list(remembered.iterdir())) <= 8
+
+
+def test_only_files_that_an_engine_loads_count(model):
+    first = digest(model)
+    for name in ("pytorch_model.bin", "optimizer.pt", "README.md"):
+        (model / name).write_text("not loaded")
+    assert digest(model) == first
+    assert digest(model, formats=["*.bin"]) != first
+    (model / "adapter_config.json").write_text('{"lora_alpha": 32}')
+    assert digest(model) != first
+
+
+def test_files_that_change_after_they_were_listed_are_unknown(model):
+    found = Checkpoint.find(model)
+    change_byte(model / "model-2.safetensors", 5)
+    with pytest.raises(Unknown, match="model-2.safetensors changed"):
+        found.digest()
+
+
+@pytest.mark.parametrize("how", ["written", "folder renamed", "link moved"])
+def test_files_that_change_while_the_engine_starts_are_unknown(model, tmp_path, how):
+    other, link = shutil.copytree(model, tmp_path / "other"), tmp_path / "current"
+    link.symlink_to(model)
+    started = tick()
+    (model / "engine.log").write_text("other files do not matter")
+    Checkpoint.find(link, loaded_after_ns=started)
+    if how == "written":
+        change_byte(model / "model-2.safetensors", 5)
+    elif how == "folder renamed":
+        model.rename(tmp_path / "former")
+        other.rename(model)
+    else:
+        link.unlink()
+        link.symlink_to(other)
+    with pytest.raises(Unknown, match="while the engine was starting"):
+        Checkpoint.find(link, loaded_after_ns=started)
+
+
+@pytest.mark.parametrize("name", ["", "nobody/nothing", "empty"])
+def test_the_error_says_that_there_are_no_weights(tmp_path, monkeypatch, name):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "empty").mkdir()
+    with pytest.raises(Unknown, match="contains no file named|neither a folder nor a downloaded model"):
+        Checkpoint.find(name)

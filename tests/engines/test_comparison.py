@@ -1,0 +1,46 @@
+"""A sketch estimates the difference between two KV caches, and fits into a note."""
+
+import math
+
+import pytest
+import torch
+from kvkeep.connectors.comparison import Sketch, sample_of
+
+MAX_NOTE_BYTES = 960
+
+
+def cache(seed, layers=80, scale=1.0):
+    return list(torch.randn(layers, 2048, generator=torch.Generator().manual_seed(seed)) * scale)
+
+
+@pytest.mark.parametrize("scale", [1e-6, 1.0, 1e6])
+@pytest.mark.parametrize("difference", [0.003, 0.03, 0.3])
+def test_the_distance_is_the_relative_difference(scale, difference):
+    stored = Sketch.decode(Sketch.of(cache(0, scale=scale)).encode())
+    for seed in range(1, 11):
+        noisy = [a + difference * b for a, b in zip(cache(0, scale=scale), cache(seed, scale=scale), strict=True)]
+        assert difference / 2 < Sketch.of(noisy).distance(stored) < difference * 2
+
+
+@pytest.mark.parametrize("change", [torch.neg, torch.zeros_like, lambda t: t.flip(0), lambda t: t * math.nan])
+def test_a_change_of_one_layer_is_far_above_rounding(change):
+    changed = cache(0)
+    changed[57] = change(changed[57])
+    assert Sketch.of(changed).distance(Sketch.of(cache(0))) > 0.25
+
+
+def test_exchanged_ranks_differ():
+    one, other = cache(1), cache(2)
+    assert (Sketch.of(one, 0) + Sketch.of(other, 1)).distance(Sketch.of(other, 0) + Sketch.of(one, 1)) > 0.25
+
+
+def test_the_sketch_of_any_model_fits_into_a_note():
+    assert len(Sketch.of(cache(0, layers=300)).encode()) <= MAX_NOTE_BYTES
+
+
+def test_a_sample_takes_tensors_of_every_shape():
+    tensors = [torch.ones(()), torch.ones(0, 4), torch.ones(6, 5).t(), torch.ones(2, 3, 4).to(torch.float8_e4m3fn)]
+    before = sample_of(tensors)
+    assert sample_of(tensors) == before
+    tensors[2].mul_(2)
+    assert sample_of(tensors) != before

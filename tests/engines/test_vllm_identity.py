@@ -1,0 +1,260 @@
+"""What the table in test_changes.py does not show of vLLM's connector and tier: warnings, counters, sessions, adapters."""
+
+import functools
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+from changes import MISMATCH, in_vllm, released_package, variants, ways_of_vllm
+from changes.in_vllm import LENGTH, ask, counters, empty_own_cache, settle
+from changes.with_vllm import LORA, VISION
+from connector_pair import ConnectorPair, request_of
+from harness import BLOCK, MODELS, Server, connector, prompt, wait_until
+from quick_engine import QuickEngine
+
+STORED = LENGTH // BLOCK * BLOCK
+both_ways = pytest.mark.parametrize("way", [connector, ways_of_vllm.tier], ids=["connector", "tier"])
+
+
+class Engines:
+    def __init__(self, folder):
+        self.folder, self._count = folder, 0
+        self.server = Server(folder / "kvkeep", dram="256MiB", nvme="256MiB").start()
+
+    def start(self, way=connector, options=None, **settings):
+        self._count += 1
+        return QuickEngine(self.folder / f"{self._count}.log", way(self.server.endpoint, **options or {}), **settings)
+
+    def saved(self, engine, **asked):
+        """Returns what the engine answers, after it has saved the blocks."""
+        answer = engine.call(ask, **asked)
+        engine.call(settle)
+        self.server.wait_quiet()
+        return answer
+
+
+@pytest.fixture
+def engines(folder):
+    engines = Engines(Path(tempfile.mkdtemp(dir=folder)))
+    yield engines
+    engines.server.close()
+
+
+def count(engine, name):
+    found = engine.call(counters)
+    return found.get(name, 0) + found.get(f"tier_{name}", 0)
+
+
+def load_adapter(llm, *adapter, **more):
+    from vllm.lora.request import LoRARequest
+
+    assert llm.llm_engine.add_lora(LoRARequest(*adapter, **more))
+
+
+def look_at_the_model(llm):
+    return llm.apply_model(type)
+
+
+def change_weights_during_a_load(llm):
+    """Returns the tokens of a request whose blocks were on their way."""
+    engine = llm.llm_engine
+    engine.add_request("loading", {"prompt_token_ids": prompt(1, LENGTH)}, in_vllm.params())
+    core = engine.engine_core.engine_core
+    namespace = core.scheduler.connector._side._binding.namespace
+    from vllm.distributed.kv_transfer import get_kv_transfer_group
+
+    worker = get_kv_transfer_group()._side
+    # The result of the load stays in its queue.
+    collect, worker._wait = worker._wait, lambda *_: []
+    while not worker._gets:
+        assert not engine.step(), namespace.describe()["text"]
+    in_vllm.change_weights(llm)
+    worker._wait = collect
+    while not (done := [out for out in engine.step() if out.finished]):
+        pass
+    return list(done[0].outputs[0].token_ids)
+
+
+@both_ways
+def test_a_mismatch_is_counted_and_nothing_is_saved(engines, way):
+    with engines.start(way) as engine:
+        right = engines.saved(engine)[1]
+    blocks = engines.server.status()["blocks"]
+    with engines.start(way, before=in_vllm.load_changed_weights) as engine:
+        assert [engines.saved(engine, seed=seed)[0] for seed in (1, 2)] == [0, 0]
+        assert count(engine, "probe_mismatches") == 1
+    assert engine.log.read_text().count(MISMATCH) == 1
+    assert engines.server.status()["blocks"] == blocks
+    with engines.start(way) as engine:
+        assert engine.call(ask) == (STORED, right)
+
+
+def test_dropping_the_blocks_helps_if_the_first_engine_was_the_wrong_one(engines):
+    with engines.start(before=in_vllm.load_changed_weights) as engine:
+        engines.saved(engine)
+    engines.server.ctl("namespace", "drop-blocks", "--all", "--yes")
+    with engines.start() as engine:
+        cached, right = engines.saved(engine)
+        engine.call(empty_own_cache)
+        assert (cached, engine.call(ask)) == (0, (STORED, right))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"tensor_parallel_size": 2, "distributed_executor_backend": "mp"},
+        {"model": str(MODELS / "window")},
+        {"dtype": "bfloat16", "kv_cache_dtype": "fp8"},
+        {"max_num_batched_tokens": 24},
+        {"speculative_config": {"method": "ngram", "num_speculative_tokens": 3, "prompt_lookup_max": 3}},
+    ],
+    ids=["two ranks", "window", "fp8", "chunked", "speculation"],
+)
+@both_ways
+def test_the_probe_passes_and_fails_in_other_deployments(engines, way, settings):
+    if way is not connector and "model" in settings:
+        pytest.skip("cpu_offload.py copies one group only")
+    with engines.start(way, **settings) as engine:
+        engines.saved(engine)
+    with engines.start(way, **settings) as engine:
+        assert engine.call(ask)[0] == STORED
+    with engines.start(way, before=in_vllm.load_changed_weights, **settings) as engine:
+        assert (engine.call(ask)[0], count(engine, "probe_mismatches")) == (0, 1)
+
+
+@both_ways
+def test_two_configurations_run_side_by_side(engines, way):
+    yarn = {"hf_overrides": {"rope_parameters": variants.YARN}}
+    with engines.start(way) as one, engines.start(way, **yarn) as other:
+        first = [engines.saved(engine) for engine in (one, other)]
+    assert [cached for cached, _ in first] == [0, 0] and first[0] != first[1]
+    with engines.start(way, **yarn) as other, engines.start(way) as one:
+        assert [engine.call(ask) for engine in (one, other)] == [(STORED, tokens) for _, tokens in first]
+
+
+def test_a_session_survives_the_upgrade_and_the_dropping_of_its_blocks(engines, folder):
+    def session_has(blocks):
+        found = engines.server.ctl("session", "list")["sessions"]
+        return [(each["session_id"], each["blocks"], each["tokens"]) for each in found] == [
+            ("s", blocks, blocks * BLOCK)
+        ]
+
+    with engines.start(package=released_package(folder)) as engine:
+        wait_until(lambda: "connected to" in engine.log.read_text(), 30, "the release is registered")
+        engines.saved(engine, session="s")
+        wait_until(lambda: session_has(STORED // BLOCK), 30, "the release has stored the session")
+    with engines.start() as engine:
+        assert engines.saved(engine, session="s", length=LENGTH + 2 * BLOCK)[0] == STORED
+        wait_until(lambda: session_has(STORED // BLOCK + 2), 30, "the session continues")
+    engines.server.ctl("namespace", "drop-blocks", "--all", "--yes")
+    assert session_has(STORED // BLOCK + 2)
+    with engines.start() as engine:
+        assert engines.saved(engine, session="s", length=LENGTH + 3 * BLOCK)[0] == 0
+        wait_until(lambda: session_has(STORED // BLOCK + 3), 30, "the session is computed again")
+    assert engines.server.ctl("session", "restore", "s")["blocks"] == STORED // BLOCK + 3
+
+
+@both_ways
+def test_an_adapter_keeps_its_blocks_through_the_upgrade_until_its_files_change(engines, folder, way):
+    adapter = ("a", 1, str(variants.write_adapter(engines.folder / "adapter", 1)))
+    with engines.start(way, package=released_package(folder), **LORA) as engine:
+        wait_until(lambda: "connected to" in engine.log.read_text(), 30, "the release is registered")
+        engines.saved(engine, adapter=adapter)
+    for seed, cached in ((1, STORED), (2, 0)):
+        variants.write_adapter(engines.folder / "adapter", seed)
+        with engines.start(way, **LORA) as engine:
+            assert engine.call(ask, adapter=adapter)[0] == cached
+
+
+def test_an_adapter_is_shared_only_while_the_workers_are_known_to_have_its_files(engines):
+    path = str(variants.write_adapter(engines.folder / "adapter", 1))
+    adapter = ("a", 1, path)
+    with engines.start(**LORA) as engine:
+
+        def is_cached(seed):
+            engines.saved(engine, seed=seed, adapter=adapter)
+            engine.call(empty_own_cache)
+            return engine.call(ask, seed, adapter=adapter)[0] > 0
+
+        engine.call(load_adapter, *adapter)
+        assert is_cached(1)
+        variants.write_adapter(engines.folder / "adapter", 2)
+        assert not is_cached(2) and not is_cached(1), "the workers still have version 1, or have just read version 2"
+        assert engine.log.read_text().count("Unload it and load it again") == 1
+        engine.call(load_adapter, *adapter, load_inplace=True)
+        blocks = engines.server.status()["blocks"]
+        engines.saved(engine, adapter=adapter, length=LENGTH + 4 * BLOCK)
+        assert engines.server.status()["blocks"] == blocks, "these blocks continue those of version 1 in vLLM's cache"
+        engine.call(empty_own_cache)
+        assert engines.saved(engine, adapter=adapter)[0] == 0
+        assert is_cached(1)
+        assert count(engine, "errors") == 0
+
+
+@both_ways
+def test_an_image_with_an_id_that_is_not_unique_is_not_shared(engines, folder, way):
+    with engines.start(way, model=str(variants.vision_model(folder)), **VISION) as engine:
+        for seed in (1, 2):
+            engines.saved(engine, seed=seed, image="red", image_id="image-1")
+        assert (engines.server.status()["blocks"], count(engine, "unshared_requests")) == (0, 2)
+    assert engine.log.read_text().count("Send no `uuid` or a unique one") == 1
+
+
+@both_ways
+def test_only_calls_that_change_weights_end_the_sharing(engines, way):
+    with engines.start(way) as engine:
+        engines.saved(engine)
+    with engines.start(way, distributed_executor_backend="mp") as engine:
+        engine.call(look_at_the_model)
+        engine.call(empty_own_cache)
+        assert (engine.call(ask)[0], count(engine, "resets")) == (STORED, 0)
+        engine.call(in_vllm.change_weights)
+        assert count(engine, "resets") == 1
+
+
+def test_a_load_that_is_running_when_the_weights_change_is_discarded(engines):
+    with QuickEngine(engines.folder / "plain.log") as engine:
+        engine.call(in_vllm.change_weights)
+        right = engine.call(ask)[1]
+    with engines.start() as engine:
+        assert engines.saved(engine)[1] != right
+        engine.call(empty_own_cache)
+        assert engine.call(change_weights_during_a_load) == right
+
+
+@both_ways
+def test_dummy_weights_name_the_option_once(engines, way):
+    with engines.start(way, load_format="dummy") as engine:
+        engines.saved(engine)
+    assert engine.log.read_text().count('The option "weights_id" names them') == 1
+    assert engines.server.status()["blocks"] == 0
+
+
+@pytest.fixture(scope="module")
+def download(folder):
+    """A model whose repository also has weights in formats that engines do not download."""
+    name, cache = "distilbert/distilgpt2", folder / "hub"
+    program = f"import huggingface_hub as h; h.snapshot_download('{name}', cache_dir='{cache}', allow_patterns=['config.json', 'model.safetensors'])"
+    online = {key: value for key, value in os.environ.items() if not key.endswith("_OFFLINE")}
+    if subprocess.run([sys.executable, "-c", program], env=online | {"DO_NOT_TRACK": "1"}, check=False).returncode:
+        pytest.skip(f"{name} cannot be downloaded")
+    return {"model": name, "before": functools.partial(in_vllm.use_hub_cache, cache), "max_model_len": 1024}
+
+
+@both_ways
+def test_a_download_from_the_hub_is_cached(engines, way, download):
+    with engines.start(way, **download) as engine:
+        right = engines.saved(engine)[1]
+    with engines.start(way, **download) as engine:
+        assert engine.call(ask) == (STORED, right)
+
+
+def test_a_prompt_of_a_million_tokens_is_found(engines):
+    blocks = 1_000_000 // 16
+    keys = [n.to_bytes(32, "little") for n in range(blocks)]
+    pair = ConnectorPair(engines.server.endpoint, part_bytes=256, tokens_per_block=16, max_blocks=blocks)
+    assert [pair.serve(request_of(name, 1_000_001, keys)) for name in ("first", "second")] == [0, 1_000_000]
+    pair.close()

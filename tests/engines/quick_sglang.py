@@ -15,6 +15,7 @@ import logging
 import multiprocessing
 import os
 import pickle
+import re
 import signal
 import subprocess
 import sys
@@ -240,6 +241,9 @@ def _serve(pipe):
         sys.modules["kvkeep"].__path__.insert(0, str(Path(package) / "kvkeep"))
     try:
         scheduler = _start(*pipe.recv())
+        # The engine is killed, so it cannot remove the file in which it publishes its load.
+        for path in set(re.findall(r"/dev/shm/sglang_loads_\S+", Path("/proc/self/maps").read_text())):
+            Path(path).unlink(missing_ok=True)
         pipe.send((None, None))
         while True:
             function, arguments, more = pipe.recv()

@@ -49,7 +49,13 @@ def test_every_argument_is_in_the_identity_or_declared_harmless(version):
 
 @pytest.mark.parametrize("version", versions.TESTED["sglang"])
 def test_every_request_about_weights_is_watched_or_declared_harmless(version):
-    harmless = ["InitWeightsSendGroupForRemoteInstanceReqInput", "SendWeightsToRemoteInstanceReqInput", "InitWeightsUpdateGroupReqInput", "DestroyWeightsUpdateGroupReqInput", "GetWeightsByNameReqInput"]
+    harmless = [
+        "InitWeightsSendGroupForRemoteInstanceReqInput",
+        "SendWeightsToRemoteInstanceReqInput",
+        "InitWeightsUpdateGroupReqInput",
+        "DestroyWeightsUpdateGroupReqInput",
+        "GetWeightsByNameReqInput",
+    ]
     requests = [each.name for each in classes_in(source_of("sglang", version) / "sglang/srt/managers/io_struct.py")]
     found = {name for name in requests if "Weight" in name and name.endswith("ReqInput")}
     assert "UpdateWeightsFromTensorReqInput" in found

@@ -29,7 +29,14 @@ from .sharing import Sharing
 log = logging.getLogger("sglang.kvkeep")
 
 NEW_WEIGHTS = frozenset(
-    ["UpdateWeightFromDiskReqInput", "UpdateWeightsFromDistributedReqInput", "UpdateWeightsFromTensorReqInput", "UpdateWeightsFromIPCReqInput", "BeginWeightUpdateReqInput", "PluginWeightUpdateReqInput"]
+    [
+        "UpdateWeightFromDiskReqInput",
+        "UpdateWeightsFromDistributedReqInput",
+        "UpdateWeightsFromTensorReqInput",
+        "UpdateWeightsFromIPCReqInput",
+        "BeginWeightUpdateReqInput",
+        "PluginWeightUpdateReqInput",
+    ]
 )
 """The requests that replace weights."""
 LAST_OF_UPDATE = "EndWeightUpdateReqInput"

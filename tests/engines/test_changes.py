@@ -29,7 +29,7 @@ WAYS = {
     "lmcache": with_lmcache.TRIALS,
     "transformers": with_transformers.TRIALS,
 }
-PEERS = {"peer_lmcache": ways_of_vllm.LMCACHE.trials(), "peer_fs": ways_of_vllm.FILES.trials()}
+PEERS = {"peer_lmcache": with_lmcache.ALONE.trials(), "peer_fs": ways_of_vllm.FILES.trials()}
 """With WAYS, the columns of the table in their order."""
 
 
@@ -51,8 +51,10 @@ def documented():
 
 def expected(way, change):
     if change in UNCHANGED:
-        return (HIT,)
-    return (WARNED, NOTICED) if change == "untraceable" else (MISS,)
+        return HIT
+    if change == "untraceable":
+        return NOTICED if way == "sglang" else WARNED
+    return MISS
 
 
 @pytest.fixture
@@ -69,9 +71,7 @@ def bench(folder, request):
 @pytest.mark.parametrize(("way", "change"), cells(WAYS))
 def test_a_change_gives_the_right_tokens_and_only_a_change_costs_the_hit(way, change, bench):
     found = WAYS[way][change](bench)
-    assert found in expected(way, change)
-    if (HERE.parents[1] / "docs/identity.md").exists():
-        assert found == documented()[way, change]
+    assert found == expected(way, change) == documented()[way, change]
 
 
 @pytest.mark.skipif(not os.environ.get("KVKEEP_TEST_PEERS"), reason="measures other projects: set KVKEEP_TEST_PEERS=1")

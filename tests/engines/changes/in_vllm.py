@@ -105,10 +105,37 @@ def use_mirrored_backend():
     register_backend(AttentionBackendEnum.CPU_ATTN, f"{__name__}.MirroredBackend")
 
 
-def use_hub_cache(folder):
-    """For `before`."""
-    import huggingface_hub.constants
+def add_quantization():
+    """For `before`. vLLM's own methods for load time have no kernels for CPUs, so this adds one that rounds to 3 bits."""
+    import torch
+    from vllm.model_executor.layers.linear import LinearBase, UnquantizedLinearMethod
+    from vllm.model_executor.layers.quantization import register_quantization_config
+    from vllm.model_executor.layers.quantization.base_config import QuantizationConfig
 
+    class RoundedMethod(UnquantizedLinearMethod):
+        def process_weights_after_loading(self, layer):
+            step = layer.weight.abs().max() / 4
+            layer.weight.data = (layer.weight / step).round() * step
+            super().process_weights_after_loading(layer)
+
+    @register_quantization_config("rounded")
+    class Rounded(QuantizationConfig):
+        get_name = staticmethod(lambda: "rounded")
+        get_supported_act_dtypes = staticmethod(lambda: [torch.float32])
+        get_min_capability = staticmethod(lambda: 0)
+        get_config_filenames = staticmethod(list)
+        from_config = classmethod(lambda cls, _: cls())
+
+        def get_quant_method(self, layer, prefix):
+            return RoundedMethod() if isinstance(layer, LinearBase) else None
+
+
+def use_hub_cache(folder):
+    """For `before`. Without a network, vLLM would replace the model's name with the folder of its revision."""
+    import huggingface_hub.constants
+    from vllm.engine import arg_utils
+
+    arg_utils.get_model_path = lambda model, revision=None: model
     huggingface_hub.constants.HF_HUB_CACHE = str(folder)
 
 

@@ -1,8 +1,6 @@
-"""vLLM's connector and tier, and two peers that keep their blocks in files."""
+"""vLLM's connector and tier, and its own tier for files."""
 
-import json
-
-from harness import ENVIRONMENT, connector
+from harness import connector
 from quick_engine import QuickEngine
 
 from .with_vllm import Way
@@ -35,20 +33,4 @@ def _with_files(bench, log, **settings):
     return QuickEngine(log, offloading({"type": "fs", "root_dir": str(bench.folder / "files")}), **settings)
 
 
-def _with_lmcache(bench, log, **settings):
-    """LMCache in the process of vLLM, with its connector for file systems, which outlives a restart."""
-    (bench.folder / "files").mkdir(exist_ok=True)
-    transfer = {"kv_connector": "LMCacheConnectorV1", "kv_connector_module_path": "cpu_lmcache", "kv_role": "kv_both"}
-    environment = {
-        "LMCACHE_LOCAL_CPU": "False",
-        "LMCACHE_MAX_LOCAL_CPU_SIZE": "0.1",
-        "LMCACHE_REMOTE_URL": f"fs://localhost:0{bench.folder}/files/",
-        "LMCACHE_EXTRA_CONFIG": json.dumps({"save_chunk_meta": True}),
-        "LMCACHE_TRACK_USAGE": "false",
-    }
-    more = {"package": ENVIRONMENT / "in_process", "environment": environment, "disable_hybrid_kv_cache_manager": True}
-    return QuickEngine(log, transfer, **more, **settings)
-
-
-CONNECTOR, TIER = Way(_with_connector), Way(_with_tier)
-FILES, LMCACHE = Way(_with_files, is_kvkeep=False), Way(_with_lmcache, is_kvkeep=False)
+CONNECTOR, TIER, FILES = Way(_with_connector), Way(_with_tier), Way(_with_files, is_kvkeep=False)

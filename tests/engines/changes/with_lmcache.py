@@ -26,16 +26,20 @@ def free_port():
         return listener.getsockname()[1]
 
 
-def serve(port, adapter_params):
+def adapter(params):
+    plugin = {"type": "plugin", "module_path": "kvkeep.connectors.lmcache", "class_name": "KVKeepAdapter"}
+    return plugin | {"adapter_params": params}
+
+
+def serve(port, l2):
     """Runs LMCache's server, without its HTTP interface and its metrics."""
     os.environ.update(ENVIRONMENT)
     from lmcache.v1.multiprocess import server
 
-    plugin = {"type": "plugin", "module_path": "kvkeep.connectors.lmcache", "class_name": "KVKeepAdapter"}
     sys.argv = ["lmcache", "--host", "127.0.0.1", "--port", str(port), "--disable-observability"]
     sys.argv += ["--l1-size-gb", "0.125", "--no-l1-use-lazy", "--eviction-policy", "LRU"]
     sys.argv += ["--supported-transfer-mode", "engine_driven"]
-    sys.argv += ["--l2-adapter", json.dumps(plugin | {"adapter_params": adapter_params})]
+    sys.argv += ["--l2-adapter", json.dumps(l2)]
     given = server.parse_args()
     server.run_cache_server(
         server.parse_args_to_mp_server_config(given),
@@ -67,10 +71,10 @@ def prepare():
     type(current_platform).register_triton_kernel_overrides = classmethod(lambda _: None)
 
 
-def _start_servers(ports, adapter_params, before):
+def _start_servers(ports, l2, before):
     """Runs in the process of the engine, with which the servers are killed."""
     for port in ports:
-        process = multiprocessing.get_context("fork").Process(target=serve, args=(port, adapter_params))
+        process = multiprocessing.get_context("fork").Process(target=serve, args=(port, l2))
         process.start()
         wait_for(port, process)
     prepare()
@@ -78,10 +82,10 @@ def _start_servers(ports, adapter_params, before):
         before()
 
 
-def engine(bench, log, *, connector=OURS, servers=1, adapter_params=None, before=None, **settings):
+def engine(bench, log, *, connector=OURS, servers=1, adapter_params=None, l2=None, before=None, **settings):
     ports = [free_port() for _ in range(servers)]
     adapter_params = {"endpoint": bench.server.endpoint} | (adapter_params or {})
-    before = functools.partial(_start_servers, ports, adapter_params, before)
+    before = functools.partial(_start_servers, ports, l2 or adapter(adapter_params), before)
     # The last release has no connector of its own.
     connector = THEIRS if "package" in settings else connector
     return QuickEngine(log, transfer(ports, connector), before=before, environment=ENVIRONMENT, **settings)
@@ -101,5 +105,11 @@ class _WithLMCache(Way):
         engine.call(_free_blocks)
 
 
-WAY = _WithLMCache(engine)
+def _alone(bench, log, **settings):
+    """LMCache with its own connector and its own adapter for files."""
+    files = {"type": "fs_native", "base_path": str(bench.folder / "files")}
+    return engine(bench, log, connector=THEIRS, l2=files, **settings)
+
+
+WAY, ALONE = _WithLMCache(engine), _WithLMCache(_alone, is_kvkeep=False)
 TRIALS = WAY.trials()

@@ -4,7 +4,7 @@ import functools
 import itertools
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from harness import prompt
 from quick_engine import QuickEngine
@@ -28,10 +28,9 @@ class Way:
     """Takes the bench, the log, and the further arguments of a `QuickEngine`."""
     is_kvkeep: bool = True
     """False: a peer, which has no release of KVKeep to upgrade from, and no duty to cache a second configuration."""
-    skipped: tuple[str, ...] = field(default=())
 
     def trials(self):
-        names = [name for name in _TRIALS if name not in self.skipped and (self.is_kvkeep or name != "upgrade")]
+        names = [name for name in _TRIALS if self.is_kvkeep or name != "upgrade"]
         return {name: functools.partial(_TRIALS[name], self) for name in names}
 
     def engine(self, bench: Bench, **settings) -> QuickEngine:
@@ -169,6 +168,7 @@ _TRIALS = {
     "upgrade": _upgrade,
     "yarn": _setting("yarn", hf_overrides={"rope_parameters": variants.YARN}),
     "dtype": _setting("dtype", dtype="bfloat16"),
+    "quantization": _setting("quantization", before=in_vllm.add_quantization, quantization="rounded"),
     "backend": _setting("backend", before=in_vllm.use_mirrored_backend),
     "dummy": _dummy,
     "revision": _revision,

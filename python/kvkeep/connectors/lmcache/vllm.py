@@ -150,7 +150,7 @@ class _Request:
     """The salt for LMCache. None: the request has neither been looked up nor stored."""
 
 
-class KVKeepLMCacheConnector(LMCacheMPConnector):  # type: ignore[misc]
+class KVKeepLMCacheConnector(LMCacheMPConnector):
     """vLLM creates one in its scheduler and one in each worker."""
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any = None):

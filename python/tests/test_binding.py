@@ -134,6 +134,14 @@ def test_engines_return_to_their_sessions_after_the_blocks_were_dropped(engines)
     assert found(engines.namespace(former="samples")) == 2
 
 
+def test_engines_that_want_one_retired_namespace_at_once_each_keep_their_own(engines):
+    engines.released("samples").update_weights("retired")
+    started = [engines.start(settings=n) for n in range(6)]
+    chosen = [bound.wait(60) for bound in started]
+    assert len({namespace.name for namespace in chosen}) == 6
+    assert [found(fill(namespace)) for namespace in chosen] == [2] * 6
+
+
 def test_the_longest_name_leaves_room_for_a_second_configuration(engines):
     engines.name += "ä" * 112
     assert engines.namespace().name != engines.namespace("yarn").name

@@ -39,6 +39,7 @@ def _repeat(llm, count, threads):
             tokens = prompt(numbers.random(), numbers.randrange(1, 24))
             engine.add_request(f"{turn}-{other}", {"prompt_token_ids": tokens}, params(numbers.randrange(1, 3)))
         probe._add_request(f"{probe._prefix}-{turn}")
+        core.scheduler.add_request(probe._engine._own.pop())
         while core.scheduler.has_unfinished_requests():
             engine.step()
     assert len(found) == count

@@ -1,10 +1,12 @@
 """A sketch estimates the difference between two KV caches, and fits into a note."""
 
 import math
+from types import SimpleNamespace
 
 import pytest
 import torch
 from kvkeep.connectors.comparison import Sketch, sample_of
+from kvkeep.connectors.vllm import values
 
 MAX_NOTE_BYTES = 960
 
@@ -27,6 +29,23 @@ def test_a_change_of_one_layer_is_far_above_rounding(change):
     changed = cache(0)
     changed[57] = change(changed[57])
     assert Sketch.of(changed).distance(Sketch.of(cache(0))) > 0.25
+
+
+def test_extreme_values_equal_their_own_note():
+    extreme = Sketch.of([torch.tensor([3e38, -3e38, math.inf, math.nan] * 64)])
+    assert extreme.distance(Sketch.decode(extreme.encode())) < 0.001
+
+
+def test_pages_that_mix_values_and_scales_are_left_out():
+    """Sparse attention keeps such an index beside its plain KV cache."""
+    caches = {"plain": torch.ones(4, 8, dtype=torch.bfloat16)}
+    caches |= {name: torch.full((4, 8), 0x38, dtype=torch.uint8) for name in ("index", "packed", "fp8")}
+    layers = {name: SimpleNamespace(get_attn_backend=None, kv_cache=cache) for name, cache in caches.items()}
+    layers["packed"].kv_cache_dtype, layers["fp8"].kv_cache_dtype = "fp8_ds_mla", "fp8"
+    config = SimpleNamespace(compilation_config=SimpleNamespace(static_forward_context=layers))
+    placed = SimpleNamespace(kv_cache_groups=[SimpleNamespace(layer_names=list(caches))], num_blocks=4)
+    found = values.pages(config, placed, caches, [2])
+    assert [(page.dtype, page.float().sum()) for page in found] == [(torch.bfloat16, 8), (torch.float8_e4m3fn, 8)]
 
 
 def test_exchanged_ranks_differ():

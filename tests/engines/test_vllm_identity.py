@@ -5,6 +5,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import threading
 from pathlib import Path
 
 import pytest
@@ -76,6 +77,37 @@ def change_weights_during_a_load(llm):
     while not (done := [out for out in engine.step() if out.finished]):
         pass
     return list(done[0].outputs[0].token_ids)
+
+
+def add_requests_as_newer_releases_do():
+    """For `before`. From 0.33, a tier is called under a lock. From 0.34, the scheduler lists a request afterwards."""
+    from vllm.v1.core.sched.scheduler import Scheduler
+
+    construct, lock = Scheduler.__init__, threading.Lock()
+
+    def constructed(self, *arguments, **more):
+        construct(self, *arguments, **more)
+        notify = self.connector.on_new_request
+
+        def notify_first(request):
+            del self.requests[request.request_id]
+            assert lock.acquire(blocking=False), "this would be a deadlock"
+            notify(request)
+            lock.release()
+            self.requests[request.request_id] = request
+
+        self.connector.on_new_request = notify_first
+
+    Scheduler.__init__ = constructed
+
+
+@both_ways
+def test_the_probe_runs_in_the_order_of_newer_releases(engines, way):
+    with engines.start(way, before=add_requests_as_newer_releases_do) as engine:
+        right = engines.saved(engine)[1]
+    with engines.start(way, before=add_requests_as_newer_releases_do) as engine:
+        assert engine.call(ask) == (STORED, right)
+    assert "WARNING" not in "".join(line for line in engine.log.read_text().splitlines() if "kvkeep:" in line)
 
 
 @both_ways

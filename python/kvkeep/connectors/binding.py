@@ -82,7 +82,7 @@ class Binding:
         namespace = self.namespace
         return None if self._is_refused else namespace
 
-    def wait(self, seconds: float) -> kvkeep.Namespace | None:
+    def wait(self, seconds: float | None) -> kvkeep.Namespace | None:
         """Returns the namespace as soon as it is chosen, or None after this time or if there will be none."""
         if self.namespace is None:
             self._decided.wait(seconds)

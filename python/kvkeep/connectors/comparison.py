@@ -23,6 +23,8 @@ MAX_BANDS = 20
 """Layers are compared in at most this many groups, so that a sketch fits into a note."""
 _SUMS = 16
 """Sums per band. They estimate a difference to within about a third."""
+_LARGEST = 1e30
+"""Larger values count as this one, so that a norm fits into a float32."""
 _TOLERANCES = {torch.float32: 0.005, torch.float16: 0.03, torch.bfloat16: 0.1}
 _QUANTIZED_TOLERANCE = 0.25
 _NOTE = "probe 1"
@@ -57,7 +59,7 @@ class Sketch:
         sums, norms = [], []
         for band in np.array_split(np.arange(len(layers)), min(len(layers), MAX_BANDS)):
             flat = torch.cat([layers[n].detach().cpu().float().flatten() for n in band])
-            values = np.nan_to_num(flat.numpy().astype(np.float64), posinf=0.0, neginf=0.0)
+            values = np.nan_to_num(flat.numpy().astype(np.float64)).clip(-_LARGEST, _LARGEST)
             values = np.pad(values, (0, -len(values) % _SUMS))
             bits = np.frombuffer(hashlib.shake_128(b"kvkeep %d" % rank).digest(len(values) // 8), np.uint8)
             sums.append(np.where(np.unpackbits(bits), values, -values).reshape(-1, _SUMS).sum(axis=0))

@@ -50,7 +50,7 @@ USES = {
             "vllm.sampling_params.SamplingParams": "detokenize skip_reading_prefix_cache",
             "vllm.v1.attention.backend.AttentionBackend": "get_supported_kernel_block_sizes",
             "vllm.v1.core.sched.scheduler.Scheduler": "requests add_request",
-            "vllm.v1.engine.core.EngineCore": "vllm_config model_executor scheduler request_block_hasher collective_rpc "
+            "vllm.v1.engine.core.EngineCore": "vllm_config model_executor request_block_hasher collective_rpc "
             "reset_prefix_cache wake_up add_lora remove_lora",
             "vllm.v1.executor.abstract.Executor": "collective_rpc is_sleeping",
             "vllm.v1.worker.worker_base.WorkerBase": "vllm_config get_model",

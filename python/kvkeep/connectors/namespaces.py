@@ -86,9 +86,9 @@ class Chooser:
                 elif mine:
                     weights_id = existing[mine[0]]["weights_id"]
                     return Choice(mine[0], weights_id, not _OWNER.fullmatch(weights_id), retired, rivals)
-                elif free := [name for name in names if owners.get(name) == RETIRED]:
+                elif free := next((n for n in reversed(names) if owners.get(n) == RETIRED and self._reserve(n)), None):
                     # The version keeps an archive from returning the dropped blocks of the same identity.
-                    self._set_weights(free[-1], f"{self.owner}+{existing[free[-1]]['weights_version']}")
+                    self._set_weights(free, f"{self.owner}+{existing[free]['weights_version']}")
                 elif new := [name for name in names if name not in existing]:
                     with self.client.namespace(new[0], self.layout, self._new_id(new[0])) as namespace:
                         namespace.ready(_WAIT)
@@ -105,7 +105,15 @@ class Chooser:
         if described := _OWNER.fullmatch(weights_id):
             return described[1]
         claim = self.owner if weights_id == self.former_id() else None
-        with self.client.namespace(listed["name"], self.layout, weights_id) as namespace:
+        return self._claim(listed["name"], weights_id, claim)
+
+    def _reserve(self, name: str) -> bool:
+        """Returns whether this identity is the first one that wants a retired namespace."""
+        return self._claim(name, RETIRED, self.owner) == self.owner
+
+    def _claim(self, name: str, weights_id: str, claim: str | None) -> str | None:
+        """Returns the first claim on a namespace."""
+        with self.client.namespace(name, self.layout, weights_id) as namespace:
             try:
                 # A token that may only read stores no claim. Its engine cannot spoil the namespace either.
                 return namespace.note("owner", claim, call=kvkeep.Call(deadline=_WAIT)) or claim

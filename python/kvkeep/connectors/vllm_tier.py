@@ -157,8 +157,8 @@ class KVKeepTier(SecondaryTierManager):
         self._probe = Probe(engine, binding, self._tokens_per_chunk[0], tolerance, _MAX_LOOKUP, count)
         if access_mode == "read":
             self._probe.skip("vLLM gives no blocks to a tier that may only read")
-        elif len({len(group.layer_names) for group in config.groups}) > 1 or (engine and engine.config.model_config.is_hybrid):
-            self._probe.skip("its chunks contain padding or recurrent state")
+        elif len({len(group.layer_names) for group in config.groups}) > 1 or len(self._probe.value_types) > 1:
+            self._probe.skip("its chunks contain padding, or values of several types")
         named = {name: what for name, what in adapters.items() if not os.path.isdir(what)}
         known = Adapters(binding, engine and adapter_settings_of(engine.config), named, "adapters", lambda *_: b"")
         self._sharing = Sharing(known, self._probe, _MAX_LOOKUP, count, has_host_cache=True)

@@ -15,7 +15,7 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 * `options`: the options in `kv_connector_extra_config`.
 * `layout`: the layout of vLLM's KV cache, and its memory. `releases`: the differences between releases of vLLM.
 * `identity`, `settings`: the identity of the engine. `contact`: finds its namespace.
-* `sharing`: the keys of each request, after resets and with `adapters`. `engine`: notices new weights. `probe`: the comparison.
+* `sharing`: the keys of each request, after resets and with `adapters`. `engine`: notices new weights. `probe`, `values`: the comparison.
 * `speed`: the time to compute a token.
 * `scheduler`, `worker`: the two sides of the connector. `lookups`: running lookups and their results.
 * `saves`: the blocks that are being saved.

@@ -3,10 +3,10 @@ the keys of its requests get a suffix that depends on them."""
 
 from __future__ import annotations
 
-import contextlib
 import logging
 import queue
 import threading
+import time
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -22,7 +22,7 @@ log = logging.getLogger("vllm.kvkeep")
 
 _MAX_ADAPTERS = 65_536
 """Further adapters are not shared. Forgetting one would not be safe, because the workers may still have it."""
-_CLAIM_WAIT = 10.0
+_CLAIM_PAUSE = 0.5
 
 
 @dataclass(slots=True, eq=False)
@@ -107,6 +107,10 @@ class Adapters:
             self._refuse(adapter, "its files have changed. Unload it and load it again")
         return adapter.suffix if adapter.is_valid and self._enter_own_cache(adapter) else None
 
+    def is_worth_waiting(self, adapter: Adapter) -> bool:
+        """Returns whether only the digest of the adapter is missing, and not the namespace."""
+        return adapter.is_pending and (self._binding is None or self._binding.is_ready)
+
     def remove(self, number: int) -> None:
         if adapter := self._loaded.pop(number, None):
             adapter.is_valid = False
@@ -157,14 +161,23 @@ class Adapters:
     def _suffix(self, adapter: Adapter) -> bytes:
         named = self._named.get(adapter.name)
         digest = digest_of([named or (adapter.files and adapter.files.digest()), self._settings])
-        namespace = self._binding and self._binding.wait(_CLAIM_WAIT)
-        if namespace and self._binding and self._binding.is_inherited:
-            former = self._former_suffix(adapter.name, adapter.path)
-            with contextlib.suppress(kvkeep.Error):
-                note = f"adapter {digest_of([adapter.name, adapter.path, former])}"
-                if former is not None and namespace.note(note, digest) == digest:
-                    return former
-        return weights.short(digest)
+        former = self._inherited_suffix(adapter, digest)
+        return weights.short(digest) if former is None else former
+
+    def _inherited_suffix(self, adapter: Adapter, digest: str) -> bytes | None:
+        """Returns the suffix of KVKeep 0.2 if these weights are the first to claim it. Waits for the server."""
+        if self._binding is None or (namespace := self._binding.wait(None)) is None or not self._binding.is_inherited:
+            return None
+        former = self._former_suffix(adapter.name, adapter.path)
+        while former is not None:
+            try:
+                noted = namespace.note(f"adapter {digest_of([adapter.name, adapter.path, former])}", digest)
+                return former if noted == digest else None
+            except kvkeep.Error as e:
+                if not e.retryable:
+                    break
+                time.sleep(_CLAIM_PAUSE)
+        return None
 
 
 def _files(path: str) -> Checkpoint | None:

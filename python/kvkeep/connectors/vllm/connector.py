@@ -23,13 +23,12 @@ import kvkeep
 from .. import versions
 from ..binding import unknown_weights
 from ..identity import Unknown
-from . import contact, layout
+from . import contact, layout, values
 from .engine import Engine
 from .identity import former_id_of, identity_of
 from .messages import Step, WorkerReport
 from .metrics import PromMetrics, Stats
 from .options import Options
-from .probe import value_type_of
 from .scheduler import SchedulerSide
 from .worker import WorkerSide
 
@@ -186,7 +185,7 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
             self._vllm_config, self._kv_cache_config, kv_caches, self._shape, self._share
         )
         shared = region is not None and all(g.is_shared for g in geometries)
-        pages = functools.partial(layout.pages, self._kv_cache_config, dict(kv_caches), value_type_of(self._vllm_config))
+        pages = functools.partial(values.pages, self._vllm_config, self._kv_cache_config, dict(kv_caches))
         self._side.register(geometries, region, memory, pages)
         if memory is not None:
             path = "reads and writes host memory, from and to which the GPU copies it"

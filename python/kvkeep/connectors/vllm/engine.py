@@ -14,13 +14,16 @@ import uuid
 from collections.abc import Callable
 from typing import Any, Protocol
 
+import torch
 from vllm import SamplingParams
+from vllm.v1.core.sched.interface import SchedulerInterface
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.request import Request
 
 from ..comparison import sample_of
 from ..identity import Identity, Unknown, digest_of
 from .identity import identity_of
+from .values import value_types_of
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -47,8 +50,12 @@ class Listener(Protocol):
 class Engine:
     """vLLM's `EngineCore`, in the process of the scheduler."""
 
-    def __init__(self, core: EngineCore):
-        self._core, self.config = core, core.vllm_config
+    def __init__(self, core: EngineCore, scheduler: SchedulerInterface):
+        self._core, self._scheduler, self.config = core, scheduler, core.vllm_config
+        self._arriving: dict[str, Request] = {}
+        """Newer releases show a request to the connector before the scheduler lists it."""
+        self._own: list[Request] = []
+        """Requests that are added as soon as the arriving one has been."""
         self._sample: list[bytes] | None = None
         self._has_stale_cache = False
         """vLLM's own cache can still contain blocks of the former weights."""
@@ -56,10 +63,13 @@ class Engine:
     @classmethod
     def find(cls) -> Engine | None:
         """Returns the engine whose constructor is running. None: the caller is not part of one."""
-        frame = inspect.currentframe()
+        frame, scheduler = inspect.currentframe(), None
         while frame is not None:
-            if frame.f_code.co_name == "__init__" and isinstance(core := frame.f_locals.get("self"), EngineCore):
-                return cls(core)
+            constructed = frame.f_locals.get("self") if frame.f_code.co_name == "__init__" else None
+            if isinstance(constructed, SchedulerInterface):
+                scheduler = constructed
+            elif isinstance(constructed, EngineCore) and scheduler is not None:
+                return cls(constructed, scheduler)
             frame = frame.f_back
         return None
 
@@ -73,25 +83,41 @@ class Engine:
         distinct = {each.configuration for each in found}
         return Identity(distinct.pop() if len(distinct) == 1 else digest_of(distinct), found[0].weights)
 
+    def value_types(self) -> set[torch.dtype | None]:
+        """Returns the types in the KV cache. Only workers know them, because layers can choose their own."""
+        return set().union(*self._core.model_executor.collective_rpc(_value_types_of_worker))
+
     def is_on_one_host(self) -> bool:
         return len(set(self._core.model_executor.collective_rpc(_host_of_worker))) == 1
 
     def request(self, request_id: str) -> Request | None:
-        return self._core.scheduler.requests.get(request_id)
+        return self._arriving.get(request_id) or self._scheduler.requests.get(request_id)
 
     def compute(self, request_id: str, token_ids: list[int]) -> None:
-        """Adds a request that belongs to no client, and that no cache can serve. The front end ignores its result."""
+        """Adds a request that belongs to no client, and that no cache can serve. The front end ignores its result.
+
+        Call this while another request arrives. It is added after that one, because vLLM can hold a lock until then.
+        """
         params = SamplingParams(max_tokens=1, temperature=0.0, detokenize=False, skip_reading_prefix_cache=True)
         hasher = self._core.request_block_hasher
         # With priority scheduling, the lowest number goes first.
         request = Request(
             request_id, token_ids, params, None, cache_salt=uuid.uuid4().hex, priority=-(2**31), block_hasher=hasher
         )
-        self._core.scheduler.add_request(request)
+        self._own.append(request)
 
     def watch(self, listener: Listener) -> None:
         """Reports the calls with which a program can change the computation of a running engine."""
         self._sample = self._sample_weights()
+
+        def add_request(call: Callable[..., None], request: Request) -> None:
+            self._arriving[request.request_id] = request
+            try:
+                call(request)
+            finally:
+                del self._arriving[request.request_id]
+            while self._own:
+                self._scheduler.add_request(self._own.pop())
 
         def call_workers(call: Callable[..., Any], method: object, *args: Any, **kwargs: Any) -> Any:
             try:
@@ -127,16 +153,12 @@ class Engine:
             listener.on_adapter_removed(lora_id)
             return is_removed
 
-        self._wrap("collective_rpc", call_workers)
-        self._wrap("reset_prefix_cache", empty_cache)
-        self._wrap("wake_up", wake_up)
-        self._wrap("add_lora", add_adapter)
-        self._wrap("remove_lora", remove_adapter)
-
-    def _wrap(self, name: str, around: Callable[..., Any]) -> None:
-        method = getattr(self._core, name)
-        # vLLM decodes the arguments of a remote call by the signature of the method, which `wraps` preserves.
-        setattr(self._core, name, functools.wraps(method)(functools.partial(around, method)))
+        _wrap(self._scheduler, "add_request", add_request)
+        _wrap(self._core, "collective_rpc", call_workers)
+        _wrap(self._core, "reset_prefix_cache", empty_cache)
+        _wrap(self._core, "wake_up", wake_up)
+        _wrap(self._core, "add_lora", add_adapter)
+        _wrap(self._core, "remove_lora", remove_adapter)
 
     def _check_weights(self, listener: Listener, is_certain: bool = False) -> None:
         # An update can consist of hundreds of calls, and the first one has ended the sharing.
@@ -156,12 +178,22 @@ class Engine:
             return None
 
 
+def _wrap(owner: object, name: str, around: Callable[..., Any]) -> None:
+    method = getattr(owner, name)
+    # vLLM decodes the arguments of a remote call by the signature of the method, which `wraps` preserves.
+    setattr(owner, name, functools.wraps(method)(functools.partial(around, method)))
+
+
 def _identity_of_worker(worker: Any, weights_id: str | None) -> Identity | Unknown:
     try:
         return identity_of(worker.vllm_config, weights_id)
     except Unknown as e:
         # An exception would be logged as a failure of the worker.
         return Unknown(str(e))
+
+
+def _value_types_of_worker(worker: Any) -> set[torch.dtype | None]:
+    return set(value_types_of(worker.vllm_config).values())
 
 
 def _host_of_worker(worker: Any) -> str:

@@ -15,10 +15,8 @@ import fcntl
 import math
 import mmap
 import os
-from collections.abc import Sequence
 from dataclasses import dataclass
 
-import torch
 from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes, resolve_none_hash_seed
 from vllm.v1.kv_cache_interface import MLAAttentionSpec
@@ -151,17 +149,6 @@ def geometries(vllm_config, kv_cache_config, kv_caches: dict, shape: Shape, shar
             raise Unsupported(f"a block has {at} bytes, not {expected}")
         out.append(kvkeep.Geometry(areas, kv_cache_config.num_blocks))
     return out, region, memory
-
-
-def pages(kv_cache_config, kv_caches: dict, value_type: torch.dtype, blocks: Sequence[int]) -> list[torch.Tensor]:
-    """Returns the values in a block of each group, layer by layer."""
-    found = []
-    for group, block in zip(kv_cache_config.kv_cache_groups, blocks):
-        for layer in group.layer_names:
-            # A kernel can divide each block into smaller ones.
-            split = max(1, len(kv_caches[layer]) // kv_cache_config.num_blocks)
-            found.append(kv_caches[layer][block * split : (block + 1) * split].contiguous().view(value_type))
-    return found
 
 
 def _check_gpu(vllm_config, kv_cache_config) -> None:

@@ -11,7 +11,6 @@ import threading
 import time
 import uuid
 from collections.abc import Callable
-from typing import Any
 
 import torch
 
@@ -23,7 +22,6 @@ from .engine import Engine
 
 log = logging.getLogger("vllm.kvkeep")
 
-_EIGHT_BITS = {"fp8": torch.float8_e4m3fn, "fp8_e4m3": torch.float8_e4m3fn, "fp8_e5m2": torch.float8_e5m2}
 _EXTRA_TOKENS = 2
 """A draft model computes its KV cache of a token from the following one, which must not be a generated one."""
 _TRIES = 3
@@ -40,16 +38,6 @@ class _State(enum.Enum):
     COMPARING = enum.auto()
     PASSED = enum.auto()
     FAILED = enum.auto()
-
-
-def value_type_of(vllm_config: Any) -> torch.dtype | None:
-    """Returns the type of the values in the KV cache. None: its bytes are a mixture of values and scales."""
-    model, cache = vllm_config.model_config, vllm_config.cache_config
-    if cache.cache_dtype == "auto":
-        return model.dtype
-    if cache.cache_dtype in _EIGHT_BITS:
-        return None if cache.kv_cache_dtype_skip_layers else _EIGHT_BITS[cache.cache_dtype]
-    return {"float16": torch.float16, "bfloat16": torch.bfloat16}.get(cache.cache_dtype)
 
 
 class Probe:
@@ -72,19 +60,20 @@ class Probe:
         self._state, self._since, self._tries = _State.DUE, 0.0, 0
         self._first_wait: float | None = None
         self._compared = threading.Event()
+        self.value_types: set[torch.dtype | None] = set()
         if engine is None:
             self.skip("vLLM's engine was not found, so new weights are not noticed either")
             return
-        model, value_type = engine.config.model_config, value_type_of(engine.config)
-        if value_type is None:
+        model, self.value_types = engine.config.model_config, engine.value_types()
+        known = [each for each in self.value_types if each is not None]
+        if not known:
             self.skip("the values of its KV cache are packed with their scales")
         elif model.runner_type != "generate" or getattr(model, "is_diffusion", False):
             self.skip("its model does not generate token by token")
         elif model.max_model_len <= self.tokens + _EXTRA_TOKENS:
             self.skip("its context is shorter than the probe")
         else:
-            self._value_type = value_type
-            usual = tolerance_of(model.dtype, value_type, quantized=model.quantization is not None)
+            usual = tolerance_of(model.dtype, *known, quantized=model.quantization is not None)
             self._comparison = Comparison(usual if tolerance is None else tolerance, log)
 
     @property
@@ -101,7 +90,7 @@ class Probe:
             self._state = _State.PASSED
 
     def start(self) -> None:
-        """Adds the request to the engine if it is due. vLLM must not be walking through its waiting requests."""
+        """Adds the request to the engine if it is due. Call this while another request arrives."""
         if self._state is not _State.DUE:
             return
         if self._tries == _TRIES:
@@ -141,9 +130,10 @@ class Probe:
         return self._binding.is_ready and self._state is _State.COMPUTING
 
     def compare_bytes(self, memory: bytearray) -> None:
-        """Takes the probe's KV cache in the order in which vLLM offloads it."""
+        """Takes the probe's KV cache in the order in which vLLM offloads it. All its values must have one type."""
         if self._state in (_State.DUE, _State.COMPUTING):
-            self.compare(Sketch.of(torch.frombuffer(memory, dtype=self._value_type).chunk(MAX_BANDS)))
+            (value_type,) = self.value_types
+            self.compare(Sketch.of(torch.frombuffer(memory, dtype=value_type).chunk(MAX_BANDS)))
 
     def compare(self, computed: Sketch) -> None:
         """Takes the probe's KV cache. Never waits."""

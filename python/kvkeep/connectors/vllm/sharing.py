@@ -81,7 +81,7 @@ class Sharing:
         """Returns whether it will be known in a moment if this request is shared."""
         if not self.is_current(share):
             return False
-        is_pending = share.adapter is not None and share.adapter.is_pending
+        is_pending = share.adapter is not None and self._adapters.is_worth_waiting(share.adapter)
         return (is_pending and time.monotonic() - share.admitted < self._max_wait) or self._probe.is_worth_waiting()
 
     def suffix(self, share: Share) -> bytes | None:

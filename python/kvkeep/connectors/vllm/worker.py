@@ -161,6 +161,7 @@ class WorkerSide:
 
     def prepare_loads(self, step: Step) -> None:
         """Runs after vLLM has submitted the last step, and before it submits this one. The copies of loads do not wait for this step."""
+        self._report.timed = step.timed
         if step.fail_loads:
             for get in self._gets.values():
                 get.is_stale = True
@@ -206,7 +207,6 @@ class WorkerSide:
 
     def finish_step(self, step: Step) -> None:
         """Runs after the step has written its KV cache."""
-        self._report.timed = step.timed
         self.start_saves(step)
         if step.probe is not None:
             self._report.probe = Sketch.of(self._pages(step.probe), self._rank) if self._saves_here else None

@@ -124,6 +124,16 @@ def test_a_mismatch_is_counted_and_nothing_is_saved(engines, way):
         assert engine.call(ask) == (STORED, right)
 
 
+def test_prompts_are_counted_while_the_server_has_never_answered(engines):
+    engines.server.kill()
+    with engines.start() as engine:
+        right, _ = (engine.call(ask, seed) for seed in (1, 2))
+        assert count(engine, "lookup_unreachable") == 2
+        engines.server.start()
+        wait_until(lambda: "connected to" in engine.log.read_text(), 30, "the engine finds the server")
+        wait_until(lambda: engine.call(empty_own_cache) or engines.saved(engine) == (STORED, right[1]), 60, "a hit")
+
+
 def test_dropping_the_blocks_helps_if_the_first_engine_was_the_wrong_one(engines):
     with engines.start(before=in_vllm.load_changed_weights) as engine:
         engines.saved(engine)

@@ -224,19 +224,22 @@ class Binding:
             )
 
     def _log_ready(self, namespace: kvkeep.Namespace) -> None:
-        about = namespace.describe()
-        endpoint, route = about["endpoint"], about["route"]
-        if route is not None and route["transport"] == "socket":
-            endpoint = f"unix:{route['to']}"
         self._say(
             logging.INFO,
             f"kvkeep: connected to the KVKeep server, namespace {namespace.name}. To see how much it helps: "
-            f"kvkeepctl --endpoint {shlex.quote(endpoint)} status",
+            f"kvkeepctl --endpoint {shlex.quote(endpoint_of(namespace))} status",
         )
 
     def _say(self, level: int, message: str) -> None:
         if self._speaks and not self._is_stopped:
             self._log.log(level, "%s", message)
+
+
+def endpoint_of(namespace: kvkeep.Namespace) -> str:
+    """Returns the endpoint at which `kvkeepctl` finds the server of a namespace."""
+    about = namespace.describe()
+    route = about["route"]
+    return f"unix:{route['to']}" if route is not None and route["transport"] == "socket" else str(about["endpoint"])
 
 
 def unknown_weights(error: Unknown) -> str:

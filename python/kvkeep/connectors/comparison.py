@@ -17,6 +17,8 @@ import torch
 
 import kvkeep
 
+from .binding import endpoint_of
+
 PROBE_TOKENS = 32
 """The least length of the probe."""
 MAX_BANDS = 20
@@ -117,12 +119,14 @@ class Comparison:
         self._log.warning(
             "kvkeep: this engine computes another KV cache than namespace %s contains, although its settings and "
             "weights seem to be the same: %s differs by %.3g, and the tolerance is %.3g. The engine neither loads nor "
-            'saves. If the difference is intended, give it another "namespace". If the stored blocks are the wrong '
-            "ones, run `kvkeepctl namespace drop-blocks %s` and restart the engine",
+            'saves. If the difference is intended, give it another "namespace". If it is only rounding, raise the '
+            'option "tolerance". If the stored blocks are the wrong ones, run `kvkeepctl --endpoint %s namespace '
+            "drop-blocks %s` and restart the engine",
             namespace.name,
             what,
             distance,
             self._tolerance,
+            shlex.quote(endpoint_of(namespace)),
             shlex.quote(namespace.name),
         )
         return False

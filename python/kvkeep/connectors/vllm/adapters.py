@@ -22,6 +22,10 @@ log = logging.getLogger("vllm.kvkeep")
 
 _MAX_ADAPTERS = 65_536
 """Further adapters are not shared. Forgetting one would not be safe, because the workers may still have it."""
+_STALE = (
+    "vLLM's own cache can contain blocks of its former weights, which give wrong answers. Load it under a new name, "
+    "or reset the prefix cache"
+)
 _CLAIM_PAUSE = 0.5
 
 
@@ -129,7 +133,7 @@ class Adapters:
         key = (adapter.name, adapter.path)
         other = self._in_own_cache.setdefault(key, adapter)
         if other is not None and other.files != adapter.files:
-            self._warn(adapter, "vLLM's own cache can contain blocks of its former weights. Give it a new name")
+            self._warn(adapter, _STALE)
         if other is None or other.files != adapter.files or not adapter.is_valid:
             self._in_own_cache[key] = None
         return self._in_own_cache[key] is not None

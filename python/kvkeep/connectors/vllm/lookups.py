@@ -83,12 +83,8 @@ class Lookups:
     def ask(
         self, request_id: str, keys: bytes, key_len: int, info: kvkeep.RequestInfo, within: float, traceparent: str = ""
     ) -> bool:
-        """Starts a lookup. Returns False if too many are running, or if there is no namespace. `within`: seconds after which it counts as a miss."""
+        """Starts a lookup. Returns False if too many are running. `within`: seconds after which it counts as a miss."""
         self.forget(request_id)
-        if self._binding.usable is None:
-            self._stats.count("lookups")
-            self._stats.count("lookup_unreachable")
-            return False
         call = kvkeep.Call(
             request_name(request_id), deadline=ANSWER_KEPT, info=info, late_lookups=self._late, traceparent=traceparent
         )

@@ -116,7 +116,8 @@ class SchedulerSide:
             return None, False
         if not self._options.load or state.failures >= _LOAD_TRIES or not may_load(request):
             return 0, False
-        if self._sharing.suffix(state.share) is None:
+        if self._binding.usable is None or self._sharing.suffix(state.share) is None:
+            self._count_unshared(state)
             return 0, False
         found = self._lookups.answer(request.request_id, wait=not state.asked_before)
         state.asked_before = True
@@ -203,7 +204,7 @@ class SchedulerSide:
             return
         self._lookups.forget(request.request_id)
         self._sharing.finish(state.share)
-        if state.hints.session and state.saved and self._sharing.is_public(state.share):
+        if state.hints.session and state.saved and self._binding.usable is not None and self._sharing.is_public(state.share):
             self._conversations.append(
                 state.hints.session, bytes(state.keys[: state.saved * state.key_len]), state.key_len, request
             )
@@ -262,6 +263,16 @@ class SchedulerSide:
         tokens = blocks * self._shape.tokens_per_block
         within = answer_within(tokens, self._speed.us_per_token, self._options.max_lookup_seconds)
         return self._lookups.ask(state.request.request_id, keys, state.key_len, state.info, within, state.traceparent)
+
+    def _count_unshared(self, state: _Request) -> None:
+        # Requests that were refused when they arrived are counted already.
+        if not state.asked_before and state.share.salt is not None and state.request.num_tokens > self._shape.tokens_per_block:
+            if self._binding.usable is None:
+                self.stats.count("lookups")
+                self.stats.count("lookup_unreachable")
+            else:
+                self.stats.count("unshared_requests")
+        state.asked_before = True
 
     def _promise(self, state: _Request, found: Found) -> tuple[int, bool]:
         prefix, per_block = found.prefix, self._shape.tokens_per_block

@@ -56,7 +56,13 @@ async fn a_prompt_of_a_million_tokens_is_found_on_another_node() {
     let cluster = "lookup_timeout_ms = 1000\n".into();
     let cluster = Cluster::start(2, Options { dram_bytes: 512 << 20, arguments, cluster, ..Options::default() });
     let (keys, layout) = (payload::prefix(1, 62_500), layouts::plain(1024));
-    store(&namespace(&cluster.nodes[0].client().await, &layout).await, &keys, 1024, Durability::Cached).await;
+    let holder = namespace(&cluster.nodes[0].client().await, &layout).await;
+    // On a busy machine, a debug build needs more than the default deadline for so many blocks.
+    let (put, patient) = (
+        kvkeep_tests::blocks::put_of(&keys, 1024, Durability::Cached),
+        Call::default().within(Duration::from_secs(120)),
+    );
+    assert!(holder.put(&put, &patient).await.unwrap().iter().all(kvkeep_client::PartOutcome::is_kept));
     let ns = namespace(&cluster.nodes[1].client().await, &layout).await;
     assert_eq!(lookup_until(&ns, &keys, 62_500).await.tiers[62_499], Some(Tier::Remote));
     assert_eq!(found(&ns, &keys[62_000..], 1024).await, 500);

@@ -149,7 +149,7 @@ docs-check: build wheel ## Run the commands of README.md and docs/, and compare 
 	@tests/docs
 
 .PHONY: test-engines
-test-engines: build wheel ## Test with vLLM, SGLang and LMCache (installs 7 GB, takes 50 minutes)
+test-engines: build wheel ## Test with vLLM, SGLang and LMCache (installs 7 GB, takes 90 minutes)
 	@tests/engines/run $(ENGINES)
 	@$(if $(ENGINES),,KVKEEP_TEST_GPU=1 tests/engines/run $(GPU_ENGINES))
 

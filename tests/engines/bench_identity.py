@@ -49,6 +49,9 @@ def start(server, folder):
                     assert cached or kind != "current"
                     if cached:
                         seconds[kind].append(engine.start_seconds + answer)
+                    print(
+                        f"  {name} {kind}: start {engine.start_seconds:.2f} s, first token {answer:.2f} s", flush=True
+                    )
                     probes.append(engine.call(first_token, 100 + turn, 31)[0])
         before, after = (statistics.median(each) for each in seconds.values())
         print(

@@ -294,9 +294,9 @@ def test_a_download_from_the_hub_is_cached(engines, way, download):
         assert engine.call(ask) == (STORED, right)
 
 
-def test_a_prompt_of_a_million_tokens_is_found(engines):
+def test_a_prompt_of_a_million_tokens_is_found(server):
     blocks = 1_000_000 // 16
     keys = [n.to_bytes(32, "little") for n in range(blocks)]
-    pair = ConnectorPair(engines.server.endpoint, part_bytes=256, tokens_per_block=16, max_blocks=blocks)
+    pair = ConnectorPair(server.endpoint, part_bytes=256, tokens_per_block=16, max_blocks=blocks)
     assert [pair.serve(request_of(name, 1_000_001, keys)) for name in ("first", "second")] == [0, 1_000_000]
     pair.close()

@@ -62,7 +62,7 @@ impl Admin {
 
     /// Checks that the blocks of all sessions are stored. `sweep` collects garbage first.
     pub async fn fsck(&self, sweep: bool, call: &Call) -> Result<v1::FsckReply> {
-        self.client.shared.unary(call, |_| v1::FsckRequest { collect_garbage: sweep }).await
+        self.client.shared.unary(call, |_| v1::FsckRequest { collect_garbage: sweep, ..Default::default() }).await
     }
 
     /// Returns the nodes of the cluster. Empty if the server has no cluster.

@@ -156,6 +156,7 @@ impl Api {
             traffic: node.models().into_iter().map(traffic_to_proto).collect(),
             plan: node.plan_comparison(),
             compression: self.compression(),
+            session_problems: Vec::new(),
         })
     }
 

@@ -39,6 +39,7 @@ impl Api {
                 is_this,
                 votes: members.iter().any(|member| member.votes && member.node.number() == record.id.0),
                 leads: leader == Some(record.id),
+                ..Default::default()
             }
         };
         Ok(v1::ListNodesReply { nodes: self.node.catalogue.members().borrow().iter().map(info).collect() })
@@ -58,7 +59,7 @@ impl Api {
             false => cluster.status_of(member).await,
         };
         let (sessions, incomplete_sessions) = group.replica_counts(member);
-        Ok(v1::ShowNodeReply { info: Some(info), status, sessions, incomplete_sessions })
+        Ok(v1::ShowNodeReply { info: Some(info), status, sessions, incomplete_sessions, ..Default::default() })
     }
 
     /// Returns whether the cluster keeps its promises.

@@ -148,6 +148,7 @@ pub(crate) async fn cluster_status(node: &Node, nodes: Vec<v1::NodeInfo>) -> Res
         repair_bytes_per_s: own + others.iter().flatten().filter_map(rate).sum::<u64>(),
         refusals: cluster.refusals(),
         nodes,
+        problems: Vec::new(),
     })
 }
 

@@ -167,6 +167,13 @@ test-archive: ## Test the archive with a real S3 server and injected faults (ins
 test-plan: plan ## Compare the planner with an independent simulator, and test its report with Chromium (installs both)
 	@tests/plan/run
 
+# Number of sequences of `make test-procedures`. ARGS='--old-programs FOLDER' adds upgrades from an older release.
+SEEDS ?= 1000
+
+.PHONY: test-procedures
+test-procedures: build wheel ## Draw sequences of backups, restores, lost disks and other actions of an operator, and compare every byte
+	@tests/procedures/run --seeds $(SEEDS) $(ARGS)
+
 # Duration of `make soak` in minutes.
 MINUTES ?= 60
 

@@ -1,0 +1,84 @@
+"""Runs seeded sequences of an operator's actions against a real server, and compares it with a model after each."""
+
+import argparse
+import os
+import shlex
+import sys
+import time
+from collections import Counter, defaultdict
+from concurrent.futures import ProcessPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import sequence
+
+MAX_REPORTS_PER_PROMISE = 2
+
+
+def folder_with_programs(text):
+    if not all((Path(text) / program).is_file() for program in ("kvkeepd", "kvkeepctl")):
+        raise argparse.ArgumentTypeError(f"{text} must be a folder with kvkeepd and kvkeepctl")
+    return Path(text).resolve()
+
+
+def parse_options():
+    parser = argparse.ArgumentParser(prog="tests/procedures/run", description=__doc__)
+    add, programs = parser.add_argument, {"type": folder_with_programs, "metavar": "FOLDER"}
+    add("--seed", type=int, default=1, help="first seed (default: 1)")
+    add("--seeds", type=int, default=1, help="number of sequences (default: 1)")
+    add("--jobs", type=int, default=2 * os.cpu_count(), help="sequences at a time (default: 2 for each processor)")
+    add("--programs", default="target/release", help="programs to test (default: target/release)", **programs)
+    add("--old-programs", help="programs of an older release, with which a quarter of the sequences begin", **programs)
+    add("--without", nargs="+", default=[], metavar="ACTION", help="never draw these actions, named as in the summary")
+    add("--wait-s", type=float, default=30, help="longest wait for background work of the server (default: 30)")
+    add("--keep", action="store_true", help="keep the folders and the server's log of a sequence that fails")
+    return parser.parse_args()
+
+
+def command_for(seed, options):
+    words = ["tests/procedures/run", "--seed", seed, "--keep", "--programs", options.programs]
+    words += ["--old-programs", options.old_programs] if options.old_programs else []
+    words += ["--without", *options.without] if options.without else []
+    package = f"PYTHONPATH={shlex.quote(os.environ['PYTHONPATH'])} " if "PYTHONPATH" in os.environ else ""
+    return package + shlex.join(map(str, words))
+
+
+def print_summary(actions, seconds, outcomes):
+    print(f"\n{'action':28}{'count':>7}{'CPU s':>9}{'wall s':>9}")
+    for name, count in sorted(actions.items()):
+        print(f"{name:28}{count:7}{seconds[name, 'cpu']:9.1f}{seconds[name, 'wall']:9.1f}")
+    print(f"\n{'count':>7}  outcome")
+    for outcome, count in sorted(outcomes.items()):
+        print(f"{count:7}  {outcome}")
+    print()
+
+
+def main():
+    options, began = parse_options(), time.monotonic()
+    actions, seconds, outcomes, failures = Counter(), Counter(), Counter(), defaultdict(list)
+    seeds = range(options.seed, options.seed + options.seeds)
+    with ProcessPoolExecutor(min(options.jobs, options.seeds)) as pool:
+        for done, result in enumerate(pool.map(partial(sequence.run, options=options), seeds), 1):
+            actions.update(result.actions)
+            seconds.update(result.seconds)
+            outcomes.update(result.outcomes)
+            if promise := result.broken_promise:
+                failures[promise].append(result.seed)
+            if options.seeds == 1 or (promise and len(failures[promise]) <= MAX_REPORTS_PER_PROMISE):
+                print(f"\nseed {result.seed}\n{result.report}\nrepeat: {command_for(result.seed, options)}", flush=True)
+            if done % 100 == 0:
+                print(f"{done} sequences, {sum(map(len, failures.values()))} failed", flush=True)
+
+    print_summary(actions, seconds, outcomes)
+    if not options.old_programs:
+        print("Upgrades were left out: --old-programs names the programs of an older release.")
+    for promise, failed in failures.items():
+        print(f"BROKEN: {promise}. Seeds: {' '.join(map(str, failed))}")
+    cpu = sum(value for (_, kind), value in seconds.items() if kind == "cpu")
+    failed = sum(map(len, failures.values()))
+    print(f"{options.seeds} sequences, {failed} failed, in {time.monotonic() - began:.0f} s with {cpu:.0f} s of CPU")
+    return bool(failures)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

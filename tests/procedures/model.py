@@ -1,0 +1,135 @@
+"""What the documentation promises about each session. Nothing here talks to a server."""
+
+import itertools
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+
+TOKENS_PER_BLOCK = 16
+ANY_PIN = "any"  # Neither the archive nor the session files of an old release promise to keep a pin.
+
+
+@dataclass(frozen=True, eq=False, repr=False)
+class State:
+    """An acknowledged state of a session. The bytes of a block follow from its key."""
+
+    keys: tuple = ()
+    tokens: tuple = ()
+    parent: "State | None" = None
+    serial: int = field(default_factory=itertools.count().__next__)
+
+    def __repr__(self):
+        return f"{len(self.keys)} blocks and {len(self.tokens)} tokens"
+
+    def extended(self, keys, tokens):
+        return State(self.keys + keys, self.tokens + tokens, self)
+
+    def cut(self, blocks):
+        return State(self.keys[:blocks], self.tokens[: blocks * TOKENS_PER_BLOCK], self)
+
+    def copy(self):
+        """The same content as another session, without the history."""
+        return State(self.keys, self.tokens)
+
+    def follows(self, other):
+        """Whether clients have made this state out of `other`."""
+        return self is other or (self.parent is not None and self.parent.follows(other))
+
+    def contains(self, other):
+        return self.keys[: len(other.keys)] == other.keys and self.tokens[: len(other.tokens)] == other.tokens
+
+    def equals(self, other):
+        return (self.keys, self.tokens) == (other.keys, other.tokens)
+
+    def supersedes(self, other):
+        """Whether `other` may be dropped for this state."""
+        return self.follows(other) or self.contains(other)
+
+
+@dataclass(frozen=True)
+class Stored:
+    """A session in a data folder. A damaged one has lost its disk, and was not seen whole since."""
+
+    state: State
+    pin: str | None = None
+    is_damaged: bool = False
+
+
+@dataclass(frozen=True)
+class Backup:
+    folder: Path
+    sessions: dict
+    master_keys: tuple
+    nvme_mib: int
+
+
+@dataclass(frozen=True)
+class SessionFile:
+    path: Path
+    name: str
+    session: Stored
+    master_key: str | None
+
+
+class Model:
+    def __init__(self):
+        self.stored = {}  # name -> Stored
+        self.archived = {}  # name -> the states that the archive has acknowledged, and must keep
+        self.private = set()
+        self.backups = []
+        self.files = []
+
+    def whole(self):
+        return [name for name, session in self.stored.items() if not session.is_damaged]
+
+    def damaged(self):
+        return [name for name, session in self.stored.items() if session.is_damaged]
+
+    def only_archived(self):
+        return [name for name in self.archived if name not in self.stored]
+
+    def copies(self, name):
+        return self.archived.get(name, [])
+
+    def newer_copies(self, name):
+        """The archived states that continue the stored one."""
+        state = self.stored[name].state
+        return [copy for copy in self.copies(name) if copy is not state and copy.follows(state)]
+
+    def behind(self):
+        """The sessions whose archived copy continues them with further data."""
+        return [n for n, s in self.stored.items() if not all(map(s.state.contains, self.newer_copies(n)))]
+
+    def repairable(self):
+        """The damaged sessions whose data is all in the archive."""
+        states = {name: self.stored[name].state for name in self.damaged()}
+        return [n for n, s in states.items() if any(c.follows(s) and c.contains(s) for c in self.copies(n))]
+
+    def unique_copies(self, name):
+        """The archived states with data that the server cannot give."""
+        if name not in self.whole():
+            return self.copies(name)
+        return [copy for copy in self.copies(name) if not self.stored[name].state.supersedes(copy)]
+
+    def is_all_well(self):
+        return not self.damaged() and all(s.state.follows(c) for n, s in self.stored.items() for c in self.copies(n))
+
+    def restored(self, name):
+        """What a restore from the archive can make of a session."""
+        return [Stored(copy, ANY_PIN) for copy in self.copies(name)]
+
+    def allowed(self, name):
+        """What the server can have under this name if nobody acts: it may fetch a newer state by itself."""
+        if name not in self.stored:
+            return self.restored(name)
+        return [self.stored[name], *(Stored(copy, ANY_PIN) for copy in self.newer_copies(name))]
+
+    def change(self, name, **fields):
+        self.stored[name] = replace(self.stored[name], **fields)
+
+    def upload(self, name):
+        state = self.stored[name].state
+        self.archived[name] = [copy for copy in self.copies(name) if not state.supersedes(copy)] + [state]
+
+    def lose_nvme(self):
+        for name, session in self.stored.items():
+            self.change(name, is_damaged=bool(session.state.tokens))

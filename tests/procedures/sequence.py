@@ -1,0 +1,107 @@
+"""Draws the actions of one seed, and ends with the proof that nothing was lost and nothing is left."""
+
+import resource
+import time
+import traceback
+from collections import Counter
+from dataclasses import dataclass, replace
+
+import clients
+import operations
+from checks import await_archive, check, check_nothing_is_left
+from promises import Broken, require
+from world import World
+
+
+@dataclass
+class Result:
+    seed: int
+    actions: Counter
+    seconds: Counter
+    outcomes: Counter
+    broken_promise: str | None = None
+    report: str = ""
+
+
+def run(seed, options):
+    world = World(seed, options)
+    result = Result(seed, Counter(), Counter(), world.outcomes)
+
+    def perform(action):
+        world.story.append(action.__name__)
+        began = cpu_and_wall_seconds(world)
+        if action(world) is False:
+            world.story.pop()
+            return
+        result.actions[action.__name__] += 1
+        result.seconds.update({(action.__name__, k): s - began[k] for k, s in cpu_and_wall_seconds(world).items()})
+
+    def draw(weights):
+        weights = {action: weight for action, weight in weights.items() if action.__name__ not in options.without}
+        return world.random.choices(list(weights), list(weights.values()))[0]
+
+    try:
+        perform(begin)
+        for _ in range(world.random.randint(6, 10)):
+            for _ in range(world.random.randint(0, 2)):
+                perform(draw(clients.WEIGHTS))
+            perform(draw(operations.weights(world)))
+        if world.settings.programs != world.programs:
+            perform(operations.upgrade)
+        perform(recover_everything)
+        perform(delete_everything)
+    except Exception as error:  # noqa: BLE001 - whatever ends a sequence is reported with its seed
+        is_promise = isinstance(error, Broken)
+        result.broken_promise = error.promise if is_promise else f"no unexpected {type(error).__name__}"
+        world.story.append(f"BROKEN: {error if is_promise else traceback.format_exc()}")
+    finally:
+        world.engine.disconnect()
+        keep_folder = options.keep and result.broken_promise
+        world.host.close(keep_folder)
+    result.report = "\n".join(world.story + ([f"folders and log: {world.host.folder}"] if keep_folder else []))
+    return result
+
+
+def cpu_and_wall_seconds(world):
+    """The time of the processor includes the children that have ended, and the running server."""
+    cpu = sum(sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return {"cpu": cpu + world.host.cpu_seconds(), "wall": time.monotonic()}
+
+
+def begin(world):
+    settings = world.first_settings
+    world.tell(f"blocks of {world.block_bytes} bytes, {replace(settings, master_keys=len(settings.master_keys))}")
+    world.host.settings = settings
+    world.start()
+    for _ in range(4 if world.is_large else 2):
+        clients.open_session(world)
+
+
+def recover_everything(world):
+    """Reads every state that only the archive has."""
+    model = world.model
+    check(world)
+    await_archive(world)
+    if world.is_tight():
+        operations.stop(world)
+        world.start(nvme_mib=2048)
+    for name in list(model.archived):
+        if name not in model.whole():
+            operations.restore_from_archive(world, name)
+        wanted = model.unique_copies(name)
+        while wanted:
+            state = model.stored[operations.restore_under_new_id(world, name)].state
+            left = [copy for copy in wanted if not state.supersedes(copy)]
+            require(left != wanted, "a newer archived state stays reachable", f"{name} with {left}")
+            world.count("a state that only the archive had was read under another id")
+            wanted = left
+
+
+def delete_everything(world):
+    model = world.model
+    for name in list(model.stored):
+        operations.delete(world, name)
+    for name in model.only_archived():
+        operations.delete(world, name)
+    require(not model.stored, "every session can be deleted", model.stored)
+    check_nothing_is_left(world)

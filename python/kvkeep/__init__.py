@@ -13,6 +13,7 @@ import atexit as _atexit
 import os as _os
 
 from . import _native, _programs
+from ._appended import Appended as Appended
 from ._doctor import doctor as doctor
 from ._native import *  # noqa: F403
 

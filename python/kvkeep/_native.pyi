@@ -39,6 +39,8 @@ from typing import Any, Literal, Self, TypeAlias, final
 
 from typing_extensions import Buffer  # collections.abc.Buffer since Python 3.12
 
+from ._appended import Appended
+
 __all__ = [
     "ALREADY_PRESENT",
     "HIT",
@@ -74,6 +76,7 @@ __all__ = [
     "Region",
     "RequestInfo",
     "Restored",
+    "Saved",
     "SessionInfo",
     "Sessions",
     "Tokens",
@@ -905,6 +908,29 @@ class SessionInfo:
         """False: its blocks were computed with other weights and cannot be used. Its token ids can."""
     @property
     def uid(self) -> int: ...
+    @property
+    def replicas(self) -> list[int]:
+        """Numbers of the nodes that have all its durable blocks and token ids."""
+
+@final
+class Saved:
+    """The result of `Sessions.save`."""
+
+    @property
+    def session(self) -> SessionInfo:
+        """The session afterwards. It has another conversation if another client has saved one at the same time."""
+    @property
+    def appended(self) -> Appended | None:
+        """The result of the last append. None: the session had everything already."""
+    @property
+    def missing_blocks(self) -> int:
+        """Number of blocks at the end that were left out, because the first of them is not stored on this node."""
+    @property
+    def branch(self) -> str | None:
+        """The id of the new branch with the former conversation, if there is one."""
+    @property
+    def dropped(self) -> list[SessionInfo]:
+        """The branches that were deleted because the session had too many."""
 
 @final
 class Restored:
@@ -998,10 +1024,26 @@ class Sessions:
         from_token: int = 0,
         content: Sequence[tuple[int, int, bytes]] = (),
         call: Call | None = None,
-    ) -> tuple[int, int, bool]:
+    ) -> Appended:
         """Appends blocks and token ids. `from_block` and `from_token` are the expected lengths; other lengths raise
-        `conflict`. Returns the new lengths, and whether this append was done before: (blocks, tokens, repeated). `token_ids`:
-        ints, or a buffer of uint32, int32 or int64."""
+        `conflict`. Returns the new lengths, and whether this append was done before: (blocks, tokens, repeated), with the
+        attributes `copies` and `wanted_copies`. `token_ids`: ints, or a buffer of uint32, int32 or int64."""
+    def save(
+        self,
+        id: str,
+        token_ids: Sequence[int] | Buffer,
+        keys: Keys = (),
+        *,
+        key_len: int | None = None,
+        durability: Durability | None = None,
+        replace: bool = False,
+        call: Call | None = None,
+    ) -> Saved:
+        """Stores a whole conversation: all its token ids, and the keys of its first blocks. Opens the session, and appends what it
+        does not have yet. If the conversation diverges from a durable session, the former one is kept as a branch, unless `replace`
+        is set. Several clients can save to one session at the same time. After an error, repeat the call."""
+    def branches(self, id: str, *, call: Call | None = None) -> builtins.list[SessionInfo]:
+        """The former branches of a session, the newest one first."""
     def get(self, id: str, *, call: Call | None = None) -> SessionInfo: ...
     def list(
         self,
@@ -1047,4 +1089,4 @@ class Sessions:
         recent request has named it. Returns the number of blocks to which this applies."""
     def close(self, id: str, *, call: Call | None = None) -> SessionInfo: ...
     def delete(self, id: str, *, call: Call | None = None) -> bool:
-        """Returns whether the session existed."""
+        """Deletes a session with its branches. Returns whether it existed."""

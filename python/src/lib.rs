@@ -60,7 +60,7 @@ mod _native {
         namespace::{_close_all, Namespace},
         region::Region,
         results::{CachedPrefix, Completion, GetResult, Lease, PutResult},
-        session_info::{Restored, SessionInfo, Tokens},
+        session_info::{Restored, Saved, SessionInfo, Tokens},
         sessions::Sessions,
     };
 

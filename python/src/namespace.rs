@@ -47,7 +47,7 @@ pub(crate) fn _close_all(py: Python<'_>) {
 #[pyclass(frozen, weakref, module = "kvkeep")]
 pub(crate) struct Namespace {
     slot: Arc<Slot>,
-    layout: Py<KvLayout>,
+    pub(crate) layout: Py<KvLayout>,
 }
 
 impl Namespace {

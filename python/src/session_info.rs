@@ -9,6 +9,7 @@ use pyo3::prelude::*;
 
 /// Properties of a session.
 #[pyclass(frozen, get_all, module = "kvkeep")]
+#[derive(Clone)]
 pub(crate) struct SessionInfo {
     id: String,
     state: &'static str,
@@ -27,6 +28,7 @@ pub(crate) struct SessionInfo {
     appends: u64,
     weights_current: bool,
     uid: u64,
+    replicas: Vec<u64>,
 }
 
 impl From<sdk::SessionInfo> for SessionInfo {
@@ -49,6 +51,7 @@ impl From<sdk::SessionInfo> for SessionInfo {
             appends: info.appends,
             weights_current: info.weights_current,
             uid: info.uid,
+            replicas: info.replicas,
         }
     }
 }
@@ -57,6 +60,44 @@ impl From<sdk::SessionInfo> for SessionInfo {
 impl SessionInfo {
     fn __repr__(&self) -> String {
         format!("SessionInfo(id={:?}, blocks={}, tokens={})", self.id, self.blocks, self.tokens)
+    }
+}
+
+/// Returns the result of an append as a `kvkeep.Appended`.
+pub(crate) fn appended(py: Python<'_>, result: sdk::sessions::Appended) -> PyResult<Py<PyAny>> {
+    let class = py.import("kvkeep._appended")?.getattr("Appended")?;
+    let tuple = class.call1(((result.blocks, result.tokens, result.repeated),))?;
+    tuple.setattr("copies", result.copies)?;
+    tuple.setattr("wanted_copies", result.wanted_copies)?;
+    Ok(tuple.unbind())
+}
+
+/// Result of saving a conversation.
+#[pyclass(frozen, get_all, module = "kvkeep")]
+pub(crate) struct Saved {
+    session: SessionInfo,
+    appended: Option<Py<PyAny>>,
+    missing_blocks: u64,
+    branch: Option<String>,
+    dropped: Vec<SessionInfo>,
+}
+
+impl Saved {
+    pub(crate) fn new(py: Python<'_>, saved: sdk::sessions::Saved) -> PyResult<Self> {
+        Ok(Self {
+            session: saved.session.into(),
+            appended: saved.appended.map(|result| appended(py, result)).transpose()?,
+            missing_blocks: saved.missing_blocks,
+            branch: saved.branch,
+            dropped: saved.dropped.into_iter().map(SessionInfo::from).collect(),
+        })
+    }
+}
+
+#[pymethods]
+impl Saved {
+    fn __repr__(&self) -> String {
+        format!("Saved({})", self.session.__repr__())
     }
 }
 

@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use kvkeep_client::sessions::{Append, ContentPart, ForkOrigin, ListSessions, OpenSession, Restore};
+use kvkeep_client::sessions::{
+    Append, ContentPart, Conversation, ForkOrigin, ListSessions, OpenSession, Restore, SaveOptions,
+};
 use kvkeep_client::{self as sdk, SessionHint, SessionState};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -11,7 +13,7 @@ use pyo3::types::PyBytes;
 use crate::args::{self, Call, opt_seconds, seconds};
 use crate::buffer::ids;
 use crate::namespace::Namespace;
-use crate::session_info::{Restored, SessionInfo, Tokens};
+use crate::session_info::{Restored, Saved, SessionInfo, Tokens, appended};
 
 /// The sessions of a namespace.
 #[pyclass(frozen, module = "kvkeep")]
@@ -72,6 +74,7 @@ impl Sessions {
     ))]
     fn append(
         &self,
+        py: Python<'_>,
         id: String,
         keys: Option<&Bound<'_, PyAny>>,
         key_len: Option<usize>,
@@ -80,7 +83,7 @@ impl Sessions {
         from_token: u64,
         content: Vec<(u64, u32, Vec<u8>)>,
         call: Option<&Call>,
-    ) -> PyResult<(u64, u64, bool)> {
+    ) -> PyResult<Py<PyAny>> {
         let content = content.into_iter().map(|(first_token, tokens, content_id)| ContentPart {
             first_token,
             tokens,
@@ -94,7 +97,38 @@ impl Sessions {
             content: content.collect(),
         };
         let all = self.0.get().run(call, async move |ns, call| ns.sessions().append(&id, &append, &call).await)?;
-        Ok((all.blocks, all.tokens, all.repeated))
+        appended(py, all)
+    }
+
+    #[pyo3(signature = (id, token_ids, keys = None, *, key_len = None, durability = None, replace = false, call = None))]
+    fn save(
+        &self,
+        py: Python<'_>,
+        id: String,
+        token_ids: &Bound<'_, PyAny>,
+        keys: Option<&Bound<'_, PyAny>>,
+        key_len: Option<usize>,
+        durability: Option<&str>,
+        replace: bool,
+        call: Option<&Call>,
+    ) -> PyResult<Saved> {
+        let conversation = Conversation {
+            token_ids: ids(token_ids)?,
+            keys: keys.map_or_else(|| Ok(Vec::new()), |keys| args::keys(keys, key_len))?,
+            tokens_per_block: self.0.get().layout.get().0.tokens_per_block,
+        };
+        let open = OpenSession { durability: args::durability(durability)?, ..OpenSession::default() };
+        let options = SaveOptions { open, replace };
+        let method = async move |ns: sdk::Namespace, call: sdk::Call| {
+            ns.sessions().save(&id, &conversation, &options, &call).await
+        };
+        Saved::new(py, self.0.get().run(call, method)?)
+    }
+
+    #[pyo3(signature = (id, *, call = None))]
+    fn branches(&self, id: String, call: Option<&Call>) -> PyResult<Vec<SessionInfo>> {
+        let all = self.0.get().run(call, async move |ns, call| ns.sessions().branches(&id, &call).await)?;
+        Ok(all.into_iter().map(SessionInfo::from).collect())
     }
 
     #[pyo3(signature = (id, *, call = None))]

@@ -16,6 +16,7 @@ from kvkeep.connectors.hints import HintReader, SessionHints
         ({"session": "a", "kind": "tool", "due_in_s": 30}, SessionHints("a", "tool", 30.0)),
         ({"session": "a", "finished": True}, SessionHints("a", next="finished")),
         ({"paused": True, "finished": False}, SessionHints(next="paused")),
+        ({"session": "a", "replace": True}, SessionHints("a", replace=True)),
         # The field that says most counts.
         ({"finished": True, "due_in_s": 3, "paused": True}, SessionHints(next="finished")),
         ({"due_in_s": 0, "paused": True}, SessionHints(next=0.0)),
@@ -37,6 +38,7 @@ def test_hints_are_read(given, hints, caplog):
         {"due_in_s": float("inf")},
         {"due_in_s": float("nan")},
         {"finished": "yes"},
+        {"replace": "false"},
         {"kind": "poem"},
         {"ends": True},
         {"session": 7},

@@ -178,24 +178,30 @@ def test_two_configurations_run_side_by_side(engines, way):
 
 
 def test_a_session_survives_the_upgrade_and_the_dropping_of_its_blocks(engines, folder):
-    def session_has(blocks):
+    def session_has(blocks, tokens):
         found = engines.server.ctl("session", "list")["sessions"]
-        return [(each["session_id"], each["blocks"], each["tokens"]) for each in found] == [
-            ("s", blocks, blocks * BLOCK)
-        ]
+        return [(each["session_id"], each["blocks"], each["tokens"]) for each in found] == [("s", blocks, tokens)]
 
     with engines.start(package=released_package(folder)) as engine:
         wait_until(lambda: "connected to" in engine.log.read_text(), 30, "the release is registered")
         engines.saved(engine, session="s")
-        wait_until(lambda: session_has(STORED // BLOCK), 30, "the release has stored the session")
+        wait_until(lambda: session_has(STORED // BLOCK, STORED), 30, "the release has stored the session")
     with engines.start() as engine:
         assert engines.saved(engine, session="s", length=LENGTH + 2 * BLOCK)[0] == STORED
-        wait_until(lambda: session_has(STORED // BLOCK + 2), 30, "the session continues")
+        wait_until(
+            lambda: session_has(STORED // BLOCK + 2, LENGTH + 2 * BLOCK + in_vllm.NEW_TOKENS),
+            30,
+            "the session continues",
+        )
     engines.server.ctl("namespace", "drop-blocks", "--all", "--yes")
-    assert session_has(STORED // BLOCK + 2)
+    assert session_has(STORED // BLOCK + 2, LENGTH + 2 * BLOCK + in_vllm.NEW_TOKENS)
     with engines.start() as engine:
         assert engines.saved(engine, session="s", length=LENGTH + 3 * BLOCK)[0] == 0
-        wait_until(lambda: session_has(STORED // BLOCK + 3), 30, "the session is computed again")
+        wait_until(
+            lambda: session_has(STORED // BLOCK + 3, LENGTH + 3 * BLOCK + in_vllm.NEW_TOKENS),
+            30,
+            "the session is computed again",
+        )
     assert engines.server.ctl("session", "restore", "s")["blocks"] == STORED // BLOCK + 3
 
 

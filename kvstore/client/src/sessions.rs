@@ -22,12 +22,16 @@
 //! # Ok(()) }
 //! ```
 //!
+//! A caller that has the whole conversation uses [`Sessions::save`] instead, which also handles one that diverges from the session.
+//!
 //! If the server is unreachable, these calls fail, whatever [`crate::OnUnreachable`] is configured. An engine then
 //! continues without the session.
 
 mod append;
+mod branches;
 mod info;
 mod restore;
+mod save;
 mod walk;
 
 use bytes::Bytes;
@@ -41,8 +45,10 @@ use crate::namespace::Namespace;
 use crate::transport::ControlRequest;
 
 pub use append::{Append, Appended};
+pub use branches::MAX_BRANCHES;
 pub use info::{ForkOrigin, ListSessions, ManifestBlock, ManifestPage, OpenSession, SessionInfo, SessionPage, Tokens};
 pub use restore::{MissingRun, Progress, Restore, Restored, Restoring};
+pub use save::{Conversation, SaveOptions, Saved};
 pub use walk::ManifestWalk;
 
 pub use crate::convert::{SessionHint, SessionState};
@@ -243,8 +249,8 @@ impl Sessions {
         SessionInfo::from_proto(reply.session)
     }
 
-    /// Deletes a session and the data that only it uses. Returns whether it existed. If the call was repeated, this can
-    /// be `false` although the first attempt deleted it.
+    /// Deletes a session, its branches, and the data that only they use. Returns whether it existed. If the call was repeated,
+    /// this can be `false` although the first attempt deleted it.
     pub async fn delete(&self, id: &str, call: &Call) -> Result<bool> {
         let reply = self.ask(call, |ctx| v1::DeleteSessionRequest { ctx: Some(ctx), name: self.name(id) }).await?;
         Ok(reply.deleted)

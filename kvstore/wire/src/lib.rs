@@ -4,8 +4,10 @@
 //! the block protocol, in this order: [`frame`] (lengths, envelope, payload) -> [`stream`] (both halves of a connection) ->
 //! [`reader`] (frames from a stream) -> [`calls`] (makes calls) -> [`peer_process`] (timeouts that distinguish a busy peer from a
 //! dead one).
-//! [`mapped_table`] encodes the locations of parts in memory that a client has mapped.
+//! [`mapped_table`] encodes the locations of parts in memory that a client has mapped. [`branch_ids`] has the ids of the former
+//! branches of a session.
 
+pub mod branch_ids;
 pub mod calls;
 pub mod convert;
 pub mod frame;

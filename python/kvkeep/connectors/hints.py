@@ -21,7 +21,7 @@ import kvkeep
 MAX_SESSION_BYTES = 256
 MAX_DUE_SECONDS = 365 * 86_400
 KINDS = ("unspecified", "chat", "user", "tool", "subagent", "batch")
-FIELDS = ("session", "kind", "paused", "due_in_s", "finished")
+FIELDS = ("session", "kind", "replace", "paused", "due_in_s", "finished")
 """If several fields describe the next request, the last one in this order counts."""
 _WARN_EVERY = 60.0
 
@@ -34,6 +34,8 @@ class SessionHints:
     kind: str = "unspecified"
     next: str | float | None = None
     """When the next request comes: "finished" (never), "paused" (at an unknown time), or in this number of seconds."""
+    replace: bool = False
+    """The request replaces the stored conversation, which is not kept as a branch."""
 
     def info(self, input_tokens: int = 0) -> kvkeep.RequestInfo:
         return kvkeep.RequestInfo(self.kind, input_tokens=input_tokens, session=self.session, hint=self.next)
@@ -74,6 +76,8 @@ def _parsed(field: str, value: Any) -> dict[str, Any]:
             return {"session": value}
         case "kind", str() if value in KINDS:
             return {"kind": value}
+        case "replace", bool():
+            return {"replace": value}
         case "paused" | "finished", bool():
             return {"next": field} if value else {}
         case "due_in_s", int() | float() if not isinstance(value, bool) and 0 <= value <= MAX_DUE_SECONDS:

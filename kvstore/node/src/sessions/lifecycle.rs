@@ -8,9 +8,10 @@ use kvkeep_core::session::{
 };
 use kvkeep_core::{Durability, Error, ErrorKind, Handle, Result};
 use kvkeep_store::Caller;
+use kvkeep_wire::branch_ids;
 
 use super::private::{is_owner, is_private};
-use super::unexpected_outcome;
+use super::{branches, unexpected_outcome};
 use crate::api::cut_short;
 use crate::node::Node;
 
@@ -74,7 +75,8 @@ impl Node {
             let message = "durable sessions need an NVMe tier, and this node has none";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
-        if is_private(&namespace.name) && !is_owner(&namespace.name, &id) && id.as_internal().is_none() {
+        let is_branch = from.as_ref().is_some_and(|(parent, _)| branch_ids::is_branch_of(id.as_str(), parent.as_str()));
+        if is_private(&namespace.name) && !is_owner(&namespace.name, &id) && !is_branch && id.as_internal().is_none() {
             let message = "the namespace of a private session has no other session, so it cannot be forked or renamed";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
@@ -83,18 +85,22 @@ impl Node {
             let tokens = blocks.map_or(u64::MAX, |blocks| blocks.saturating_mul(tokens_per_block));
             (id, SessionCut { blocks, tokens })
         });
+        let (name, ttl_ms) = (SessionName { namespace: handle.namespace, id }, declared.ttl_ms);
         let open = SessionCommand::Open {
-            name: SessionName { namespace: handle.namespace, id },
+            name: name.clone(),
             tenant: caller.tenant,
             weights_version: handle.weights_version,
             uid: rand::random::<u64>().max(1),
             declared,
             from,
         };
-        match self.sessions.group.change(&open).await? {
-            SessionOutcome::Opened { created } => Ok(created),
-            _ => Err(unexpected_outcome()),
+        let SessionOutcome::Opened { created } = self.sessions.group.change(&open).await? else {
+            return Err(unexpected_outcome());
+        };
+        if ttl_ms != 0 {
+            branches::share_ttl(&self.sessions.group, &name, ttl_ms).await?;
         }
+        Ok(created)
     }
 
     /// Changes a property of a session.
@@ -107,25 +113,31 @@ impl Node {
         Ok(())
     }
 
-    /// Deletes a session, and returns whether it existed. The next garbage collection releases the blocks that only this
-    /// session needs.
+    /// Deletes a session with its branches, and returns whether it existed. The next garbage collection releases the blocks that
+    /// only they need.
     ///
     /// # Errors
     /// `UnknownNamespace`.
     pub async fn delete_session(self: &Arc<Self>, caller: Caller, name: &SessionName) -> Result<bool> {
         let namespace = self.blocks.views.get(caller.tenant, name.namespace)?;
-        if self.archive.is_none() && !is_private(&namespace.name) {
-            return self.drop_session(name).await;
+        if let Some(tier) = &self.archive {
+            branches::wait_for_listing(tier, &name.id).await;
         }
         let exists = self.sessions.group.get(name).await?.is_some();
         // This comes first, so that no crash leaves a copy of a deleted session.
         let had_copies = self.delete_copies(&namespace, &name.id, exists).await?;
-        Ok(self.drop_session(name).await? || exists || had_copies)
+        let dropped = self.drop_session(name).await?;
+        if dropped && !is_owner(&namespace.name, &name.id) {
+            // A client may have made another branch in the meantime.
+            branches::delete(self, &namespace, &name.id).await?;
+        }
+        Ok(dropped || exists || had_copies)
     }
 
-    /// Deletes the archived copy of a session, and the namespace of a private one. Returns whether the archive had a copy.
+    /// Deletes the branches and the archived copy of a session, or the namespace of a private one. Returns whether there was a copy
+    /// or a branch.
     pub(crate) async fn delete_copies(
-        &self,
+        self: &Arc<Self>,
         namespace: &NamespaceRecord,
         id: &SessionId,
         existed: bool,
@@ -133,7 +145,8 @@ impl Node {
         if is_owner(&namespace.name, id) {
             return self.remove_namespace(namespace.tenant, namespace.id, true).await.map(|()| false);
         }
-        self.delete_archived_session(namespace, id, existed).await
+        let had_branches = branches::delete(self, namespace, id).await?;
+        Ok(self.delete_archived_session(namespace, id, existed).await? || had_branches)
     }
 
     /// Deletes a session of any tenant from the cluster, and not from the archive.

@@ -8,7 +8,7 @@
 //! ```
 //! Read in this order: `machine` (the state machine) -> `group` (requests to it) -> `lifecycle` (open, change, delete) ->
 //! `append` -> `token_blocks` -> `replicate` -> `manifest` -> `api/restore.rs` -> `pins` -> `priority` -> `due` ->
-//! `gc` -> `fsck` -> `orphans` (sessions of removed namespaces) -> `private` -> `maintenance` (the background work).
+//! `gc` -> `fsck` -> `orphans` (sessions of removed namespaces) -> `private` -> `branches` -> `maintenance` (the background work).
 //! `notes` and `dropped_blocks` keep facts about namespaces in the same group.
 //!
 //! `kvkeep_cluster::sessions` has the steps of an append, a garbage collection and a repair, which involve several nodes.
@@ -16,6 +16,7 @@
 //! Put, get and lookup never use this module.
 
 mod append;
+mod branches;
 pub(crate) mod dropped_blocks;
 mod due;
 mod fsck;
@@ -47,13 +48,20 @@ pub(crate) struct SessionStore {
     pins: pins::Pins,
     due: due::Due,
     gc: GcState,
+    archived_branches: branches::ArchivedBranches,
 }
 
 impl SessionStore {
     /// Opens the raft group. Blocks.
     pub(crate) fn open(consensus: &Consensus) -> Result<Self> {
         let group = group::SessionGroup::open(consensus)?;
-        Ok(Self { group, pins: Default::default(), due: Default::default(), gc: Default::default() })
+        Ok(Self {
+            group,
+            pins: Default::default(),
+            due: Default::default(),
+            gc: Default::default(),
+            archived_branches: Default::default(),
+        })
     }
 }
 

@@ -19,7 +19,7 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 * `speed`: the time to compute a token.
 * `scheduler`, `worker`: the two sides of the connector. `lookups`: running lookups and their results.
 * `saves`: the blocks that are being saved.
-* `conversations`: appends finished requests to sessions. `metrics`: counters and histograms.
+* `metrics`: counters and histograms.
 
 docs/engines/vllm.md has the options, the table of keys, and the tested releases.
 """

@@ -32,6 +32,9 @@ COUNTERS = {
     "errors": "Exceptions in the connector on the engine's threads. Each is a bug, and logged.",
     "sessions_appended": "Finished requests that were appended to their session.",
     "sessions_failed": "Finished requests that could not be appended to their session.",
+    "sessions_incomplete": "Appended requests whose last blocks are not in their session; all token ids are.",
+    "session_branches": "Requests that diverged from their durable session, whose former conversation was kept as a branch.",
+    "session_branches_dropped": "Branches that were deleted because their session had too many.",
 }
 """Descriptions of the counters by name. In Prometheus: `vllm:kvkeep_<name>_total`."""
 HISTOGRAMS = {

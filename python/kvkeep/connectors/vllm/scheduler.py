@@ -12,9 +12,9 @@ import kvkeep
 
 from .. import weights
 from ..binding import Binding
+from ..conversations import Conversations
 from ..hints import HintReader, SessionHints
 from .adapters import Adapters
-from .conversations import Conversations
 from .engine import Engine
 from .layout import Shape
 from .lookups import Found, Lookups, answer_within
@@ -79,7 +79,9 @@ class SchedulerSide:
         self._pool = None
         self._doubts: dict[int, int] = {}
         self._speed = Speed()
-        self._conversations = Conversations(binding, self.stats, shape.tokens_per_block, options.durability)
+        self._conversations = Conversations(
+            lambda: binding.usable, self.stats.count, log, durability=options.durability, max_save_seconds=options.max_save_seconds
+        )
         named = options.adapter_weights_ids
 
         def former_suffix(name: str, path: str) -> bytes | None:
@@ -204,10 +206,11 @@ class SchedulerSide:
             return
         self._lookups.forget(request.request_id)
         self._sharing.finish(state.share)
-        if state.hints.session and state.saved and self._binding.usable is not None and self._sharing.is_public(state.share):
-            self._conversations.append(
-                state.hints.session, bytes(state.keys[: state.saved * state.key_len]), state.key_len, request
-            )
+        if state.hints.session and (self._options.save or state.saved):
+            # If no other engine can find the blocks, the session still gets the token ids.
+            blocks = state.saved if self._sharing.is_public(state.share) else 0
+            keys = bytes(state.keys[: blocks * state.key_len])
+            self._conversations.append(state.hints, request.all_token_ids, keys, state.key_len)
 
     def take_events(self) -> list[BlockStored]:
         events, self._events = self._events, []

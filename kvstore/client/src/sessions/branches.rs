@@ -1,0 +1,165 @@
+//! The former branches of a session: which of them are duplicates, and which one is dropped if there are too many.
+
+use kvkeep_core::ErrorKind as CoreKind;
+use kvkeep_wire::branch_ids;
+
+use crate::call::Call;
+use crate::error::{ErrorKind, Result};
+use crate::sessions::{ListSessions, ManifestBlock, SessionInfo, SessionState, Sessions};
+
+/// Maximum number of former branches of a session, without pinned ones.
+pub const MAX_BRANCHES: usize = 8;
+/// This many of the newest branches are never dropped.
+const NEWEST_KEPT: usize = 3;
+/// A branch that is still open after this many milliseconds belongs to a client that has crashed.
+pub(super) const MAX_PENDING_MS: u64 = 300_000;
+
+/// A session with its token ids.
+pub(super) struct Transcript {
+    pub(super) info: SessionInfo,
+    /// Fewer than the session has if some are lost.
+    pub(super) ids: Vec<u32>,
+}
+
+impl Transcript {
+    fn usable_blocks(&self) -> u64 {
+        if self.info.weights_current { self.info.blocks } else { 0 }
+    }
+
+    fn lengths(&self) -> (u64, u64) {
+        (self.info.tokens, self.usable_blocks())
+    }
+
+    /// Whether `other` has all token ids of this session, and at least as many blocks and copies.
+    fn is_beginning_of(&self, other: &Self) -> bool {
+        self.ids.len() as u64 == self.info.tokens
+            && other.ids.starts_with(&self.ids)
+            && self.usable_blocks() <= other.usable_blocks()
+            && self.info.replicas.len() <= other.info.replicas.len()
+    }
+}
+
+/// The branches of a session at one moment, the newest one first.
+pub(super) struct BranchList {
+    pub(super) all: Vec<SessionInfo>,
+    /// The last time that is known to have passed on the server's clock.
+    now_ms: u64,
+}
+
+impl BranchList {
+    pub(super) async fn read(sessions: &Sessions, session: &SessionInfo, call: &Call) -> Result<Self> {
+        let all = sessions.branches(&session.id, call).await?;
+        let now_ms = all.first().map_or(0, |newest| newest.created_unix_ms).max(session.changed_unix_ms);
+        Ok(Self { all, now_ms })
+    }
+
+    fn is_pending(&self, branch: &SessionInfo) -> bool {
+        branch.state == SessionState::Open && self.now_ms.saturating_sub(branch.created_unix_ms) < MAX_PENDING_MS
+    }
+
+    /// Whether a client has forked the session, and may still truncate it.
+    pub(super) fn has_pending(&self) -> bool {
+        self.all.iter().any(|branch| self.is_pending(branch))
+    }
+
+    /// Deletes the branches that the session or another branch continues, and then those beyond [`MAX_BRANCHES`]. Returns both.
+    /// The session must have had the state `current`, with these blocks, when the list was read.
+    pub(super) async fn prune(
+        &self,
+        sessions: &Sessions,
+        (current, current_blocks): (&Transcript, &[ManifestBlock]),
+        call: &Call,
+    ) -> Result<(Vec<SessionInfo>, Vec<SessionInfo>)> {
+        let mut kept = Vec::new();
+        for info in &self.all {
+            let tokens = if_exists(sessions.tokens_all(&info.id, call).await)?;
+            kept.extend(tokens.map(|tokens| Transcript { info: info.clone(), ids: tokens.ids }));
+        }
+        let may_delete = |branch: &Transcript| branch.info.pinned.is_none() && !self.is_pending(&branch.info);
+        let (mut duplicates, mut dropped) = (Vec::new(), Vec::new());
+        for at in (0..kept.len()).rev() {
+            let branch = &kept[at];
+            // Of two equal branches, all clients keep the newer one. So they never delete both.
+            let others = kept.iter().enumerate().filter(|(n, other)| *n < at || other.lengths() != branch.lengths());
+            let mut longer = others.map(|(_, other)| other).chain((!self.has_pending()).then_some(current));
+            let mut is_duplicate = false;
+            while may_delete(branch)
+                && !is_duplicate
+                && let Some(other) = longer.find(|other| branch.is_beginning_of(other))
+            {
+                let known = (other.info.id == current.info.id).then_some(current_blocks);
+                is_duplicate = if_exists(has_blocks_of(sessions, other, known, branch, call).await)? == Some(true);
+            }
+            if is_duplicate {
+                sessions.delete(&branch.info.id, call).await?;
+                duplicates.push(kept.remove(at).info);
+            }
+        }
+        kept.retain(may_delete);
+        while kept.len() > MAX_BRANCHES {
+            let ids: Vec<_> = kept.iter().map(|branch| &branch.ids[..]).collect();
+            let branch = kept.remove(least_valuable(&current.ids, &ids)).info;
+            sessions.delete(&branch.id, call).await?;
+            dropped.push(branch);
+        }
+        Ok((duplicates, dropped))
+    }
+}
+
+/// Whether `other` begins with the blocks of `branch`. Equal token ids can have other blocks, for example with another image.
+async fn has_blocks_of(
+    sessions: &Sessions,
+    other: &Transcript,
+    known: Option<&[ManifestBlock]>,
+    branch: &Transcript,
+    call: &Call,
+) -> Result<bool> {
+    if branch.usable_blocks() == 0 {
+        return Ok(true);
+    }
+    let digests = |blocks: &[ManifestBlock]| blocks.iter().map(|block| block.digest).collect::<Vec<_>>();
+    let theirs = match known {
+        Some(blocks) => digests(blocks),
+        None => digests(&sessions.manifest_all(&other.info.id, call).await?),
+    };
+    Ok(theirs.starts_with(&digests(&sessions.manifest_all(&branch.info.id, call).await?)))
+}
+
+/// Returns the index of the branch with the fewest token ids that neither the session nor a newer branch has. The branches are
+/// sorted from the newest to the oldest.
+fn least_valuable(current: &[u32], branches: &[&[u32]]) -> usize {
+    let shared = |at: usize, others: &[&[u32]]| {
+        others.iter().map(|other| common_length(branches[at], other)).max().unwrap_or_default()
+    };
+    let with_newer = |at| shared(at, &branches[..at]).max(shared(at, &[current]));
+    // The last turn of a conversation can be shorter than earlier ones, whose reasoning the chat template has dropped. It is the branch
+    // that repeats most of an older one, beyond what newer ones repeat.
+    let repeated = |at: &usize| shared(*at, &branches[at + 1..]).saturating_sub(with_newer(*at));
+    let last_turn = (0..branches.len()).max_by_key(repeated).filter(|at| repeated(at) > 0);
+    let oldest_first = (NEWEST_KEPT..branches.len()).rev().filter(|at| Some(*at) != last_turn);
+    oldest_first.min_by_key(|at| branches[*at].len() - with_newer(*at)).unwrap_or(branches.len() - 1)
+}
+
+/// Returns the length of the beginning that two lists have in common.
+pub(super) fn common_length(a: &[u32], b: &[u32]) -> usize {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+}
+
+/// `None`: another client has deleted the session.
+pub(super) fn if_exists<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::Refused(CoreKind::UnknownSession) => Ok(None),
+        result => result.map(Some),
+    }
+}
+
+impl Sessions {
+    /// Returns the former branches that [`Self::save`] has kept of a session, the newest one first.
+    pub async fn branches(&self, id: &str, call: &Call) -> Result<Vec<SessionInfo>> {
+        let which = ListSessions { id_prefix: branch_ids::prefix(id), ..ListSessions::default() };
+        let (mut all, _) = self.list(&which, usize::MAX, call).await?;
+        all.retain(|session| branch_ids::is_branch_of(&session.id, id));
+        all.sort_by(|a, b| (b.created_unix_ms, &b.id).cmp(&(a.created_unix_ms, &a.id)));
+        Ok(all)
+    }
+}

@@ -1,12 +1,13 @@
 //! Tests of `kvkeepctl session`, `fsck` and `namespace remove` with a real server.
 
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Command, Output};
 
 use bytes::Bytes;
 use kvkeep_client::sessions::{Append, OpenSession};
 use kvkeep_client::{Call, GetItem, Namespace, Put, PutBlock};
-use kvkeep_core::Durability;
+use kvkeep_core::{Durability, Tier};
 use kvkeep_tests::blocks::{found, store};
 use kvkeep_tests::node::{Node, Options};
 use kvkeep_tests::{layouts, leaks, payload};
@@ -249,7 +250,7 @@ fn damage(folder: &Path, bytes: &[u8]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_import_that_cannot_repair_token_ids_gives_the_commands_that_can() {
+async fn an_import_repairs_lost_token_ids() {
     // The test looks for the token ids in the files.
     let mut node = Node::start(Options { nvme: "codec = \"raw\"\n".into(), ..Options::default() });
     let ns = a_session(&node, "a").await;
@@ -269,16 +270,157 @@ async fn an_import_that_cannot_repair_token_ids_gives_the_commands_that_can() {
     assert_eq!((output.status.code(), &bad["missing"][0]["session_id"]), (Some(4), &"a".into()), "{bad}");
     assert_eq!(bad["missing"][0]["lost"], "token ids");
 
-    let (code, error) = fails(&node, &["session", "import", &file]);
-    let advice = error["advice"].as_str().expect("an advice");
-    assert_eq!(code, 1);
-    let start = format!("kvkeepctl --endpoint {} ", node.endpoint());
-    let commands: Vec<_> = advice.lines().filter_map(|line| line.trim().strip_prefix(&start)).collect();
-    assert_eq!(commands.len(), 2, "{advice}");
-    for command in commands {
-        read(&node, &command.split(' ').collect::<Vec<_>>());
-    }
+    assert_eq!(ask(&node, "session_import", &["session", "import", &file])["created"], false);
+    let tokens = namespace(&node).await.sessions().tokens_all("a", &Call::default()).await.unwrap();
+    assert_eq!(tokens.ids, Vec::from_iter((0..643).chain([7; 20])));
     assert!(read(&node, &["fsck"]).contains("OK: "));
+}
+
+/// Exports a session, and returns the path of its file.
+fn export(node: &Node, id: &str, flags: &[&str]) -> String {
+    let file = node.beside(&format!("{id}.kvsession")).display().to_string();
+    ask(node, "session_export", &[&["session", "export", id, &file], flags].concat());
+    file
+}
+
+/// Returns the number of durable parts after garbage collections.
+fn durable_parts(node: &Node) -> Value {
+    ask(node, "fsck", &["fsck", "--collect-garbage"]);
+    ask(node, "fsck", &["fsck", "--collect-garbage"])["durable_parts"].clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_repairs_its_own_session_after_a_lost_disk_and_no_other() {
+    let mut node = Node::start(Options::default());
+    let (ns, call) = (a_session(&node, "a").await, Call::default());
+    let file = export(&node, "a", &[]);
+    // "other" has the same lengths and token ids, and "longer" has grown.
+    let (keys, open) = (
+        payload::prefix(PREFIX + 1, BLOCKS),
+        OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() },
+    );
+    store(&ns, &keys, BLOCK_BYTES, Durability::Cached).await;
+    ns.sessions().open("other", &open, &call).await.unwrap();
+    ns.sessions()
+        .append("other", &Append { keys, token_ids: (0..643).collect(), ..Append::default() }, &call)
+        .await
+        .unwrap();
+    ns.sessions().fork("a", "longer", None, &call).await.unwrap();
+    let more = Append { from_block: BLOCKS, from_token: 643, token_ids: vec![7; 20], ..Append::default() };
+    ns.sessions().append("longer", &more, &call).await.unwrap();
+    let import = |node: &Node, id| ctl(node, &["session", "import", &file, "--id", id]);
+    assert!(String::from_utf8_lossy(&import(&node, "longer").stderr).contains("has grown"));
+    ns.remove(&[payload::key(PREFIX, 5)], &call).await.unwrap();
+    assert!(import(&node, "longer").status.success());
+    assert_eq!(found(&ns, &payload::prefix(PREFIX, BLOCKS), BLOCK_BYTES).await, BLOCKS as usize);
+
+    let uid = ns.sessions().close("a", &call).await.unwrap().uid;
+    node.terminate().await;
+    std::fs::remove_dir_all(node.data_dir().join("nvme")).unwrap();
+    node.options_mut().arguments = vec!["--forget-lost-blocks".into()];
+    node.restart();
+    let ns = namespace(&node).await;
+    for (id, reason, tokens) in [("other", "another session", 643), ("longer", "has grown", 663)] {
+        let error = String::from_utf8_lossy(&import(&node, id).stderr).into_owned();
+        assert!(error.contains(reason), "{id}: {error}");
+        let session = ns.sessions().get(id, &call).await.unwrap();
+        assert_eq!((session.blocks, session.tokens), (BLOCKS, tokens));
+    }
+    assert!(import(&node, "a").status.success());
+    assert_eq!(ns.sessions().get("a", &call).await.unwrap().uid, uid, "the session must not have been deleted");
+    assert_eq!(ns.sessions().tokens_all("a", &call).await.unwrap().ids, Vec::from_iter(0..643));
+    let blocks = ns.sessions().manifest_all("a", &call).await.unwrap();
+    assert_eq!(blocks.iter().filter(|b| b.is_here() && b.durability == Durability::Durable).count(), BLOCKS as usize);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_import_that_is_larger_than_dram_and_is_interrupted_leaks_nothing() {
+    const BYTES: usize = 1 << 20;
+    let (here, call) = (Node::start(Options::default()), Call::default());
+    let (layout, keys) = (layouts::plain(BYTES as u64), payload::prefix(PREFIX, 70));
+    let ns = here.client().await.register_namespace("chat", &layout, "weights-1").await.unwrap();
+    store(&ns, &keys, BYTES, Durability::Durable).await;
+    let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
+    ns.sessions().open("a", &open, &call).await.unwrap();
+    let append = Append { keys: keys.clone(), token_ids: (0..70 * 16).collect(), ..Append::default() };
+    ns.sessions().append("a", &append, &call).await.unwrap();
+    let file = export(&here, "a", &[]);
+    let import = ["session", "import", &file, "--register"];
+
+    let mut there = Node::start(Options { dram_bytes: 64 << 20, nvme_bytes: 64 << 20, ..Options::default() });
+    assert_eq!(fails(&there, &import).1["kind"], "full");
+    assert_eq!(durable_parts(&there), 0);
+    there.terminate().await;
+    there.options_mut().nvme_bytes = 96 << 20;
+    there.options_mut().environment = vec![("KVKEEP_FAILPOINT".into(), "session.append.ready:3".into())];
+    there.restart();
+    fails(&there, &[&["--timeout-ms", "5000"], &import[..]].concat());
+    there.kill();
+    there.options_mut().environment.clear();
+    there.restart();
+    assert_eq!(ask(&there, "session", &["session", "show", "a"])["blocks"], 32);
+    assert_eq!(ask(&there, "session_import", &import)["blocks"], 70);
+    assert_eq!(durable_parts(&there), 71);
+    let ns = there.client().await.register_namespace("chat", &layout, "weights-1").await.unwrap();
+    assert_eq!(found(&ns, &keys, BYTES).await, keys.len());
+    ask(&there, "session_delete", &["session", "delete", "a", "--yes"]);
+    assert_eq!(durable_parts(&there), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_imported_session_has_the_properties_of_its_original() {
+    let (here, there) = (Node::start(Options::default()), Node::start(Options::default()));
+    let (sessions, call) = (a_session(&here, "a").await.sessions(), Call::default());
+    let open = OpenSession { ttl: Some(std::time::Duration::from_secs(3600)), ..OpenSession::default() };
+    sessions.open("a", &open, &call).await.unwrap();
+    sessions.pin("a", Tier::Dram, &call).await.unwrap();
+    ask(&here, "session_hint", &["session", "hint", "a", "--finished"]);
+    let original = sessions.close("a", &call).await.unwrap();
+    ask(&there, "session_import", &["session", "import", &export(&here, "a", &[]), "--register"]);
+    let copy = namespace(&there).await.sessions().get("a", &call).await.unwrap();
+    let properties =
+        |s: kvkeep_client::SessionInfo| (s.state, s.durability, s.ttl, s.priority, s.attributes, s.pinned, s.finished);
+    assert_eq!(properties(copy), properties(original));
+}
+
+fn encrypted_node() -> Node {
+    let mut node = Node::new(Options::default());
+    let key_file = node.beside("key");
+    std::fs::write(&key_file, "7".repeat(64)).unwrap();
+    std::fs::set_permissions(&key_file, std::fs::Permissions::from_mode(0o600)).unwrap();
+    node.options_mut().arguments = vec!["--key-file".into(), key_file.display().to_string()];
+    node.restart();
+    node
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_file_of_a_private_session_gives_a_private_session() {
+    let (here, there, call) = (encrypted_node(), encrypted_node(), Call::default());
+    let (keys, open) =
+        (payload::prefix(PREFIX, 4), OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() });
+    let (own, ..) = namespace(&here).await.sessions().open_private("a", &open, &call).await.unwrap();
+    store(&own, &keys, BLOCK_BYTES, Durability::Cached).await;
+    let append = Append { keys: keys.clone(), token_ids: (0..64).collect(), ..Append::default() };
+    own.sessions().append("a", &append, &call).await.unwrap();
+    let file = export(&here, "a", &["--unencrypted", "--namespace", &own.handle.namespace.0.to_string()]);
+
+    let (_, error) = fails(&Node::start(Options::default()), &["session", "import", &file, "--register"]);
+    assert!(error["message"].to_string().contains("no encryption"), "{error}");
+
+    let data_keys = || leaks::names(&there.data_dir().join("nvme/keys")).len();
+    assert_eq!(ask(&there, "session_import", &["session", "import", &file, "--register"])["created"], true);
+    assert_eq!(ask(&there, "session_import", &["session", "import", &file])["created"], false);
+    assert_eq!(data_keys(), 1);
+    ask(&there, "session_import", &["session", "import", &file, "--namespace", "chat", "--id", "b"]);
+    assert_eq!(data_keys(), 2);
+    let shared = namespace(&there).await;
+    assert_eq!(found(&shared, &keys, BLOCK_BYTES).await, 0);
+    for id in ["a", "b"] {
+        let (own, session, created) = shared.sessions().open_private(id, &open, &call).await.unwrap();
+        assert_eq!((created, session.tokens, found(&own, &keys, BLOCK_BYTES).await), (false, 64, 4));
+        own.sessions().delete(id, &call).await.unwrap();
+    }
+    assert_eq!(data_keys(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

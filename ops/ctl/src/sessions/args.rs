@@ -67,7 +67,7 @@ pub enum SessionSubcommand {
     },
     /// Write a session to a file: its attributes, token ids, and all blocks that are cached
     Export(ExportArgs),
-    /// Read a session from a file. Nothing is changed if the file is damaged
+    /// Read a session from a file, or repair the session that it was exported from. Nothing is changed if the file is damaged
     Import(ImportArgs),
     /// Show the tier of each block of a session, or why it is missing
     Explain(SessionArg),

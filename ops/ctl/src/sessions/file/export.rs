@@ -23,7 +23,7 @@ const MAX_TRIES: u32 = 10;
 pub async fn export(
     sessions: &Sessions,
     id: &str,
-    namespace: proto::NamespaceInfo,
+    (namespace, shared_namespace): (proto::NamespaceInfo, Option<String>),
     allow_missing: bool,
     (to, masters): (File, Option<&MasterKeys>),
     call: &Call,
@@ -34,6 +34,7 @@ pub async fn export(
     let mut writer = Writer::new(to, session.changed_unix_ms / 1000, masters)?;
     let mut manifest =
         Manifest::new(namespace.name, layout_from_proto(namespace.layout)?, namespace.weights_id, describe(&session));
+    manifest.shared_namespace = shared_namespace;
 
     let mut tokens = sessions.tokens_all(id, call).await?;
     tokens.ids.truncate(session.tokens as usize);
@@ -169,6 +170,8 @@ fn describe(session: &SessionInfo) -> Session {
         closed: session.state == SessionState::Closed,
         ttl_ms: session.ttl.map_or(0, |ttl| ttl.as_millis() as u64),
         priority: session.priority,
+        pinned: session.pinned,
+        finished: session.finished,
         attributes: session.attributes.clone(),
         tokens: session.tokens,
         created_unix_ms: session.created_unix_ms,

@@ -1,13 +1,19 @@
 //! Reads a session from a file and stores it on the server.
+//!
+//! ```text
+//! verify the file -> open the session -> append all token ids -> for each window: put the blocks as `cached`, append them
+//! ```
+//! As with an engine, only the appends make blocks durable, so they are released with the session. An interrupted import leaves
+//! the beginning of the session, from which the next one continues.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvkeep_client::Retention;
 use kvkeep_client::put::PartOutcome;
-use kvkeep_client::sessions::{Append, ContentPart};
+use kvkeep_client::sessions::{Append, ContentPart, Tokens};
 use kvkeep_client::{
-    Call, ErrorKind as ClientErrorKind, Namespace, OpenSession, Put, PutBlock, PutPart, SessionInfo, Sessions,
+    Call, ErrorKind as ClientErrorKind, Namespace, OpenSession, Put, PutBlock, PutPart, Retention, SessionHint,
+    SessionInfo, Sessions,
 };
 use kvkeep_core::ids::{GroupId, RankId};
 use kvkeep_core::{Error, ErrorKind, KvLayout};
@@ -19,9 +25,8 @@ use crate::sessions::bar::Bar;
 
 /// Maximum number of tries for a put if the server has no memory, or another client writes the same block.
 const MAX_TRIES: u32 = 20;
-
-/// Kind of the failure if a session must be deleted before its import.
-pub const NEEDS_DELETION: &str = "needs_deletion";
+/// Maximum number of tries for a window whose blocks are evicted between their put and their append.
+const MAX_WINDOW_TRIES: u32 = 3;
 
 /// The result of an import.
 #[derive(Debug)]
@@ -32,6 +37,14 @@ pub struct Imported {
     pub created: bool,
     /// Number of imported blocks: those before the first one that is not complete in the file.
     pub blocks: usize,
+}
+
+/// Where a session is imported.
+pub enum Destination {
+    /// Among these sessions.
+    Among(Sessions),
+    /// As a private session that is opened through these, and has no namespace yet.
+    NewPrivate(Sessions),
 }
 
 /// Fails if the blocks of the file cannot be used in a namespace with this layout and these weights.
@@ -52,18 +65,34 @@ pub fn fits(file: &Reader, layout: &KvLayout, weights_id: &str) -> Result<(), Er
     Ok(())
 }
 
-/// Imports a session from a file. Before any change, it verifies the whole file. Then it puts the blocks, opens the session
-/// and appends to it. After the first incomplete block, it imports only token ids, and with `tokens_only` it imports no
-/// blocks. If the session `id` exists, it must be empty or the same. Then the import repairs it: it puts the blocks that are
-/// missing. After an error there is no incomplete session, only blocks that no session refers to.
+/// Imports a session from a file. Before any change, it verifies the whole file. After the first incomplete block, it imports
+/// only token ids, and with `tokens_only` it imports no blocks. If the session `id` exists and is the one of the file, the
+/// import stores what it lacks. After an error, a session that the import has created is deleted again.
 pub async fn import(
-    sessions: &Sessions,
+    to: &Destination,
     id: &str,
     file: &Reader,
     tokens_only: bool,
     call: &Call,
     bar: &Bar,
 ) -> Outcome<Imported> {
+    let content = verified_content(file, tokens_only, bar)?;
+    let (sessions, before, created) = find_or_create(to, id, file, call).await?;
+    let import = Import { sessions: &sessions, id, file, content: &content, call, bar };
+    let failure = match import.complete(&before).await {
+        Ok(session) => return Ok(Imported { session, created, blocks: content.keys.len() }),
+        Err(failure) => failure,
+    };
+    if created && let Err(undo) = sessions.delete(id, call).await {
+        let advice =
+            format!("the session {id} is incomplete and could not be removed ({undo}): import it again, or delete it");
+        return Err(failure.advise(advice));
+    }
+    Err(failure)
+}
+
+/// Verifies all entries of the file, and returns what the session is to contain.
+fn verified_content(file: &Reader, tokens_only: bool, bar: &Bar) -> Outcome<Append> {
     let manifest = &file.manifest;
     let token_ids = file.tokens()?;
     let (mut bytes, total) = (0, manifest.blocks.len() as u64);
@@ -74,85 +103,219 @@ pub async fn import(
         bar.at("check", u64::from(index) + 1, total, bytes);
     }
     let usable = if tokens_only { 0 } else { manifest.usable() };
-    let mut append = Append {
-        from_block: 0,
-        keys: manifest.blocks[..usable].iter().filter_map(|block| block.key.clone()).map(|key| key.0).collect(),
-        from_token: 0,
-        token_ids,
-        content: manifest
-            .content
-            .iter()
-            .map(|c| ContentPart { first_token: c.first_token, tokens: c.tokens, content_id: c.id.0.clone() })
-            .collect(),
-    };
-    if has_tokens(sessions, id, &append, call).await? {
-        // The server compares token ids only with those of one earlier append, and the session may have had several.
-        (append.token_ids, append.content) = (Vec::new(), Vec::new());
-    }
-    put_blocks(sessions.namespace(), file, &append.keys, call, bar).await?;
-    let (session, created) = fill(sessions, id, file, &append, call).await?;
-    Ok(Imported { session, created, blocks: usable })
+    let keys = manifest.blocks[..usable].iter().filter_map(|block| block.key.clone()).map(|key| key.0).collect();
+    let content = manifest.content.iter();
+    let content =
+        content.map(|c| ContentPart { first_token: c.first_token, tokens: c.tokens, content_id: c.id.0.clone() });
+    Ok(Append { keys, token_ids, content: content.collect(), ..Append::default() })
 }
 
-/// Returns true if the session has the token ids of the file, and false if it is empty, does not exist, or lost token ids.
-/// Fails if the session has other content.
-async fn has_tokens(sessions: &Sessions, id: &str, append: &Append, call: &Call) -> Outcome<bool> {
-    let there = match sessions.get(id, call).await {
-        Err(e) if e.kind() == ClientErrorKind::Refused(ErrorKind::UnknownSession) => return Ok(false),
-        there => there?,
-    };
-    if there.blocks == 0 && there.tokens == 0 {
-        return Ok(false);
-    }
-    let lengths = (append.keys.len() as u64, append.token_ids.len() as u64);
-    let mut is_same = (there.blocks, there.tokens) == lengths && there.weights_current;
-    let mut has_tokens = false;
-    if is_same {
-        let tokens = sessions.tokens_all(id, call).await?;
-        has_tokens = tokens.ids == append.token_ids && tokens.content == append.content;
-        is_same = tokens.damaged || has_tokens;
-        let parts = sessions.manifest_all(id, call).await?;
-        // A lost block has no key to compare, but the append compares its digest.
-        is_same &= parts.iter().zip(&append.keys).all(|(there, key)| there.key.as_ref().is_none_or(|k| k == key));
-    }
-    if is_same {
-        return Ok(has_tokens);
-    }
-    let message =
-        "the server has another session with this id: choose another id with --id, or delete that session first";
-    let error = Error::new(ErrorKind::Conflict, message).with("session_id", id);
-    let error = error.with("blocks", there.blocks).with("tokens", there.tokens);
-    Err(error.with("file_blocks", lengths.0).with("file_tokens", lengths.1).into())
-}
-
-/// Puts the blocks with these keys.
-async fn put_blocks(ns: &Namespace, file: &Reader, keys: &[Bytes], call: &Call, bar: &Bar) -> Outcome {
-    let parts = (0u32..).zip(&file.manifest.blocks[..keys.len()]);
-    let parts: Vec<(u32, Part)> = parts.flat_map(|(i, part)| part.parts.iter().map(move |part| (i, *part))).collect();
-    let mut bytes = 0;
-    for window in windows(&parts, |(_, part)| part.bytes) {
-        let (first, last) = (window[0].0, window[window.len() - 1].0);
-        let blocks = keys[first as usize..=last as usize].iter();
-        let mut blocks: Vec<_> = blocks.map(|key| PutBlock { key: key.clone(), ..PutBlock::default() }).collect();
-        for (index, part) in window {
-            let data = Bytes::from(file.part(*index, part)?);
-            bytes += part.bytes;
-            let part = PutPart { group: GroupId(part.group), rank: RankId(part.rank), data };
-            blocks[(index - first) as usize].parts.push(part);
+/// Returns the session, the sessions of its namespace, and whether it is new.
+async fn find_or_create(
+    to: &Destination,
+    id: &str,
+    file: &Reader,
+    call: &Call,
+) -> Outcome<(Sessions, SessionInfo, bool)> {
+    // An open can also bring another session back from the archive, which must keep its properties.
+    let open = OpenSession { durability: Some(file.manifest.session.durability), ..OpenSession::default() };
+    match to {
+        Destination::NewPrivate(shared) => {
+            let (own, session, created) = shared.open_private(id, &open, call).await?;
+            Ok((own.sessions(), session, created))
         }
-        let put = Put {
-            parent: first.checked_sub(1).map(|parent| keys[parent as usize].clone()),
-            first_block: first,
-            blocks,
-            durability: Some(file.manifest.session.durability),
-            retention: Retention::Keep,
-            priority: file.manifest.session.priority,
-            ..Put::default()
-        };
-        put_window(ns, &put, call).await?;
-        bar.at("put", u64::from(last) + 1, keys.len() as u64, bytes);
+        Destination::Among(sessions) => {
+            let (session, created) = match sessions.get(id, call).await {
+                Err(e) if e.kind() == ClientErrorKind::Refused(ErrorKind::UnknownSession) => {
+                    sessions.open(id, &open, call).await?
+                }
+                session => (session?, false),
+            };
+            Ok((sessions.clone(), session, created))
+        }
     }
-    Ok(())
+}
+
+/// The import of a verified file into a session that exists.
+struct Import<'a> {
+    sessions: &'a Sessions,
+    id: &'a str,
+    file: &'a Reader,
+    /// All keys and token ids.
+    content: &'a Append,
+    call: &'a Call,
+    bar: &'a Bar,
+}
+
+impl Import<'_> {
+    /// Gives the session everything of the file that it lacks, if it is the same session.
+    async fn complete(&self, before: &SessionInfo) -> Outcome<SessionInfo> {
+        let Self { sessions, id, content, call, .. } = *self;
+        let tokens = sessions.tokens_all(id, call).await?;
+        let lacks_blocks = self.compare(before, &tokens).await?;
+        let (blocks, all_tokens) = (content.keys.len() as u64, content.token_ids.len() as u64);
+        let has_grown = before.blocks > blocks || before.tokens > all_tokens;
+        if has_grown && !lacks_blocks && !tokens.damaged {
+            let message = "the session has grown since its export, and lacks nothing that the file has: import the file under \
+                           another id with --id";
+            return Err(self.conflict(message, before));
+        }
+        // A repeated append changes nothing in the session, but makes its blocks durable again. It also compares the digests of
+        // lost blocks, which have no key.
+        self.store_blocks(0, before.blocks.min(blocks) as usize).await?;
+        if has_grown && tokens.damaged {
+            let message = "the blocks of the file are stored, but the session also lost token ids, and has grown since its \
+                           export: import a newer file, or this one under another id with --id";
+            return Err(self.conflict(message, before));
+        }
+        if has_grown {
+            return Ok(sessions.get(id, call).await?);
+        }
+        let kept = if tokens.damaged { self.clear(before).await? } else { before.clone() };
+        self.declare().await?;
+        self.append_tokens(kept.tokens).await?;
+        self.store_blocks(kept.blocks as usize, content.keys.len()).await?;
+        let session = &self.file.manifest.session;
+        if session.finished {
+            sessions.hint(id, &[SessionHint::Finished], call).await?;
+        }
+        Ok(if session.closed { sessions.close(id, call).await? } else { sessions.get(id, call).await? })
+    }
+
+    /// Fails unless the session is that of the file, a later state of it, or what an interrupted import leaves. Returns whether it
+    /// lacks blocks that the file has.
+    async fn compare(&self, there: &SessionInfo, tokens: &Tokens) -> Outcome<bool> {
+        let content = self.content;
+        let blocks = self.sessions.manifest_all(self.id, self.call).await?;
+        let common = tokens.ids.len().min(content.token_ids.len());
+        let is_common = |part: &&ContentPart| part.first_token < common as u64;
+        let is_same = there.durability == self.file.manifest.session.durability
+            && (there.weights_current || (there.blocks, there.tokens) == (0, 0))
+            && (there.tokens >= content.token_ids.len() as u64 || there.blocks == 0 && !tokens.damaged)
+            && tokens.ids[..common] == content.token_ids[..common]
+            && tokens.content.iter().filter(is_common).eq(content.content.iter().filter(is_common))
+            && blocks.iter().zip(&content.keys).all(|(block, key)| block.key.as_ref().is_none_or(|own| own == key));
+        if !is_same {
+            return Err(self.other_session(there));
+        }
+        Ok(blocks.iter().take(content.keys.len()).any(|block| !block.is_here() || block.durability < there.durability))
+    }
+
+    fn other_session(&self, there: &SessionInfo) -> Failure {
+        let message =
+            "the server has another session with this id: choose another id with --id, or delete that session first";
+        self.conflict(message, there)
+    }
+
+    fn conflict(&self, message: &'static str, there: &SessionInfo) -> Failure {
+        let error = Error::new(ErrorKind::Conflict, message).with("session_id", self.id);
+        let error = error.with("blocks", there.blocks).with("tokens", there.tokens);
+        error.with("file_blocks", self.content.keys.len()).with("file_tokens", self.content.token_ids.len()).into()
+    }
+
+    /// Empties a session of which the file has everything, because lost token ids cannot be replaced in their place.
+    async fn clear(&self, before: &SessionInfo) -> Outcome<SessionInfo> {
+        let now = self.sessions.get(self.id, self.call).await?;
+        if (now.uid, now.blocks, now.tokens) != (before.uid, before.blocks, before.tokens) {
+            return Err(self.conflict("another client has changed the session during the import: try again", &now));
+        }
+        Ok(self.sessions.truncate(self.id, 0, false, self.call).await?)
+    }
+
+    /// Opens the session with the properties of the file. The pin precedes the blocks, so that it protects them on arrival.
+    async fn declare(&self) -> Outcome {
+        let session = &self.file.manifest.session;
+        let open = OpenSession {
+            parent: None,
+            durability: Some(session.durability),
+            ttl: (session.ttl_ms > 0).then(|| Duration::from_millis(session.ttl_ms)),
+            priority: session.priority,
+            attributes: session.attributes.clone(),
+        };
+        self.sessions.open(self.id, &open, self.call).await?;
+        if let Some(tier) = session.pinned {
+            self.sessions.pin(self.id, tier, self.call).await?;
+        }
+        Ok(())
+    }
+
+    /// Appends the token ids from `from_token` on to a session without blocks, if there are any.
+    async fn append_tokens(&self, from_token: u64) -> Outcome {
+        let token_ids = self.content.token_ids[from_token as usize..].to_vec();
+        let content: Vec<_> =
+            self.content.content.iter().filter(|part| part.first_token >= from_token).cloned().collect();
+        if !token_ids.is_empty() {
+            let append = Append { from_token, token_ids, content, ..Append::default() };
+            self.sessions.append(self.id, &append, self.call).await?;
+        }
+        Ok(())
+    }
+
+    /// Puts and appends the blocks from `first` up to `end`, in windows that fit into the smallest DRAM tier.
+    async fn store_blocks(&self, mut first: usize, end: usize) -> Outcome {
+        let (blocks, keys) = (&self.file.manifest.blocks, &self.content.keys);
+        let mut bytes = blocks[..first].iter().map(|block| block.bytes()).sum();
+        for window in windows(&blocks[first..end], |block| block.bytes()) {
+            let next = first + window.len();
+            let append = Append { from_block: first as u64, keys: keys[first..next].to_vec(), ..Append::default() };
+            for tries in 1.. {
+                self.put_blocks(first, next).await?;
+                let error = match self.sessions.append(self.id, &append, self.call).await {
+                    Ok(_) => break,
+                    Err(error) if error.kind() == ClientErrorKind::Refused(ErrorKind::Conflict) => error,
+                    Err(error) => return Err(error.into()),
+                };
+                if tries == MAX_WINDOW_TRIES {
+                    return Err(self.explain_conflict(error, first).await?);
+                }
+            }
+            (first, bytes) = (next, bytes + window.iter().map(|block| block.bytes()).sum::<u64>());
+            self.bar.at("put", next as u64, keys.len() as u64, bytes);
+        }
+        Ok(())
+    }
+
+    /// Finds the reason why the blocks from `first` on cannot be appended.
+    async fn explain_conflict(&self, error: kvkeep_client::Error, first: usize) -> Outcome<Failure> {
+        let there = self.sessions.get(self.id, self.call).await?;
+        Ok(if error.to_string().contains("index_in_append") {
+            let message = "the tiers are full, and blocks were evicted before the session had them: delete sessions, or raise \
+                           nvme.bytes";
+            Error::new(ErrorKind::Full, message).with("block", first).into()
+        } else if there.blocks > first as u64 {
+            self.other_session(&there)
+        } else {
+            error.into()
+        })
+    }
+
+    async fn put_blocks(&self, first: usize, end: usize) -> Outcome {
+        let (manifest, keys) = (&self.file.manifest, &self.content.keys);
+        let parts = (first as u32..).zip(&manifest.blocks[first..end]);
+        let parts: Vec<(u32, Part)> =
+            parts.flat_map(|(i, block)| block.parts.iter().map(move |part| (i, *part))).collect();
+        // A single block can be larger than a window.
+        for window in windows(&parts, |(_, part)| part.bytes) {
+            let (first, last) = (window[0].0, window[window.len() - 1].0);
+            let blocks = keys[first as usize..=last as usize].iter();
+            let mut blocks: Vec<_> = blocks.map(|key| PutBlock { key: key.clone(), ..PutBlock::default() }).collect();
+            for (index, part) in window {
+                let data = Bytes::from(self.file.part(*index, part)?);
+                let part = PutPart { group: GroupId(part.group), rank: RankId(part.rank), data };
+                blocks[(index - first) as usize].parts.push(part);
+            }
+            let put = Put {
+                parent: first.checked_sub(1).map(|parent| keys[parent as usize].clone()),
+                first_block: first,
+                blocks,
+                retention: Retention::Keep,
+                priority: manifest.session.priority,
+                ..Put::default()
+            };
+            put_window(self.sessions.namespace(), &put, self.call).await?;
+        }
+        Ok(())
+    }
 }
 
 async fn put_window(ns: &Namespace, put: &Put, call: &Call) -> Outcome {
@@ -179,53 +342,4 @@ async fn put_window(ns: &Namespace, put: &Put, call: &Call) -> Outcome {
         }
     }
     Ok(())
-}
-
-/// Opens the session and appends everything. If this fails, restores the former state of the session.
-async fn fill(
-    sessions: &Sessions,
-    id: &str,
-    file: &Reader,
-    append: &Append,
-    call: &Call,
-) -> Outcome<(SessionInfo, bool)> {
-    let session = &file.manifest.session;
-    let open = OpenSession {
-        parent: None,
-        durability: Some(session.durability),
-        ttl: (session.ttl_ms > 0).then(|| Duration::from_millis(session.ttl_ms)),
-        priority: session.priority,
-        attributes: session.attributes.clone(),
-    };
-    let (opened, created) = sessions.open(id, &open, call).await?;
-    let filled = async {
-        if !append.keys.is_empty() || !append.token_ids.is_empty() {
-            sessions.append(id, append, call).await?;
-        }
-        if session.closed { sessions.close(id, call).await } else { sessions.get(id, call).await }
-    };
-    let error = match filled.await {
-        Ok(session) => return Ok((session, created)),
-        Err(e) => e,
-    };
-    let has_other_appends = error.kind() == ClientErrorKind::Refused(ErrorKind::Conflict) && opened.tokens > 0;
-    let is_damaged = has_other_appends && !append.token_ids.is_empty();
-    let undone = if created {
-        sessions.delete(id, call).await.map(drop)
-    } else if opened.blocks == 0 && opened.tokens == 0 {
-        sessions.truncate(id, 0, false, call).await.map(drop)
-    } else {
-        Ok(())
-    };
-    let failure = Failure::from(error);
-    Err(match undone {
-        Ok(()) if is_damaged => Failure {
-            kind: NEEDS_DELETION,
-            ..Failure::failed(format!("the session {id} lost token ids, and an import cannot repair them"))
-        },
-        Ok(()) => failure,
-        Err(undo) => {
-            failure.advise(format!("the session {id} is incomplete and could not be removed ({undo}): delete it"))
-        }
-    })
 }

@@ -2,6 +2,7 @@
 
 mod export;
 mod import;
+mod private;
 mod tar_file;
 #[cfg(test)]
 mod tests;
@@ -12,9 +13,10 @@ use std::time::Duration;
 
 use kvkeep_client::convert::layout_from_proto;
 use kvkeep_client::{Sessions, proto};
+use kvkeep_core::reserved_names::is_private;
+use kvkeep_core::{Error, ErrorKind};
 use serde_json::{Value, json};
 
-use crate::discovery::quoted;
 use crate::encryption::MasterKeyArgs;
 use crate::failure::{Failure, Outcome};
 use crate::output::Output;
@@ -22,6 +24,7 @@ use crate::server::Server;
 use crate::sessions::args::{ExportArgs, ImportArgs};
 use crate::sessions::bar::Bar;
 use crate::show;
+use import::Destination;
 use tar_file::{Manifest, Reader};
 
 /// Maximum size of the parts that are in memory at the same time, in bytes. A single part can be larger.
@@ -66,11 +69,12 @@ pub async fn export(
     let folder = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     // The file gets its name when it is complete.
     let part = tempfile::Builder::new().prefix(".kvkeep-export-").tempfile_in(folder)?;
+    let shared = if is_private(&namespace.name) { private::shared_name(server, &namespace.name).await? } else { None };
     let bar = Bar::new(server.out);
     let (manifest, file_bytes) = export::export(
         sessions,
         id,
-        namespace,
+        (namespace, shared),
         args.allow_missing,
         (part.reopen()?, masters.as_ref()),
         &server.call,
@@ -107,26 +111,15 @@ pub async fn import(server: &Server, args: &ImportArgs) -> Outcome {
         File::open(&args.file).map_err(|e| Failure::failed(format!("cannot read {}: {e}", args.file.display())))?;
     let file = Reader::open(file, args.keys.open()?.as_ref()).map_err(|e| e.with("file", args.file.display()))?;
     let manifest = &file.manifest;
-    let (namespace, sessions) = destination(server, args, manifest).await?;
-    if !args.tokens_only {
-        import::fits(&file, &layout_from_proto(namespace.layout.clone())?, &namespace.weights_id)?;
-    }
     let id = args.id.as_ref().unwrap_or(&manifest.session.id);
+    let (namespace, to) = destination(server, args, manifest, id).await?;
+    if !args.tokens_only {
+        import::fits(&file, &layout_from_proto(namespace.layout)?, &namespace.weights_id)?;
+    }
     let bar = Bar::new(server.out);
-    let imported = import::import(&sessions, id, &file, args.tokens_only, &server.call, &bar).await;
-    let imported = imported.map_err(|e| match e.kind {
-        import::NEEDS_DELETION => {
-            let session = format!("kvkeepctl --endpoint {} session", quoted(&server.client.config().endpoint));
-            let (id, file, namespace) = (quoted(id), quoted(&args.file.to_string_lossy()), namespace.namespace_id);
-            e.advise(format!(
-                "delete the session, then import it again:\n  {session} delete {id} --namespace {namespace} --yes\n  \
-                 {session} import {file} --id {id} --namespace {namespace}",
-            ))
-        }
-        _ => e,
-    })?;
+    let imported = import::import(&to, id, &file, args.tokens_only, &server.call, &bar).await?;
     drop(bar);
-    let mut fields = show::session(&imported.session, &[namespace]);
+    let mut fields = show::session(&imported.session, &server.namespaces().await?);
     fields["created"] = imported.created.into();
     fields["imported_blocks"] = imported.blocks.into();
     fields["imported_tokens"] = manifest.tokens.into();
@@ -142,13 +135,29 @@ pub async fn import(server: &Server, args: &ImportArgs) -> Outcome {
 }
 
 /// Returns the namespace for the import: the one of `--namespace`, or the one with the name in the file. `--register` creates
-/// it.
+/// it. A private session gets a namespace of its own, with the layout and the weights of that one.
 async fn destination(
     server: &Server,
     args: &ImportArgs,
     manifest: &Manifest,
-) -> Outcome<(proto::NamespaceInfo, Sessions)> {
-    let mut name = args.namespace.as_ref().unwrap_or(&manifest.namespace).clone();
+    id: &str,
+) -> Outcome<(proto::NamespaceInfo, Destination)> {
+    let is_private_file = is_private(&manifest.namespace);
+    if is_private_file && !server.has("encryption") {
+        let message =
+            "the file has a private session, which needs a data key of its own, and this server has no encryption";
+        return Err(Failure::from(Error::new(ErrorKind::Config, message)).advise("start the server with --key-file"));
+    }
+    let mut name = match args.namespace.as_ref().or(manifest.shared_namespace.as_ref()) {
+        Some(name) => name.clone(),
+        None if is_private_file => private::shared_name(server, &manifest.namespace).await?.ok_or_else(|| {
+            Failure::failed(
+                "the file has a private session, and does not name the namespace through which it was opened",
+            )
+            .advise("name it with --namespace")
+        })?,
+        None => manifest.namespace.clone(),
+    };
     if args.register {
         // If the namespace exists with another layout, the error names the fields that differ.
         let ns = server.client.register_namespace(&name, &manifest.layout, &manifest.weights_id).await?;
@@ -158,7 +167,14 @@ async fn destination(
         Some(_) => e,
         None => e.advise("add --register to create the namespace as the file describes it"),
     });
-    found.map(|(info, ns)| (info, ns.sessions()))
+    let (mut info, mut ns) = found?;
+    if is_private_file && !is_private(&info.name) {
+        let Some(own) = private::own_namespace(server, &info.name, id).await? else {
+            return Ok((info, Destination::NewPrivate(ns.sessions())));
+        };
+        (info, ns) = server.namespace(Some(&own.name)).await?;
+    }
+    Ok((info, Destination::Among(ns.sessions())))
 }
 
 fn count_fields(manifest: &Manifest) -> Value {

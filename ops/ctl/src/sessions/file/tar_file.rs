@@ -17,7 +17,7 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::FileExt as _;
 
 use kvkeep_core::ids::{GroupId, RankId};
-use kvkeep_core::{Durability, Error, ErrorKind, KvLayout, Result, Rule};
+use kvkeep_core::{Durability, Error, ErrorKind, KvLayout, Result, Rule, Tier};
 use kvkeep_crypto::{DataKey, MasterKeys, Seal, WRAPPED_KEY_BYTES, WrappedKey};
 use serde::{Deserialize, Serialize};
 
@@ -48,6 +48,8 @@ pub struct Manifest {
     pub written_by: String,
     /// Name of the namespace.
     pub namespace: String,
+    /// For a private session, the name of the namespace through which it was opened, if that still existed.
+    pub shared_namespace: Option<String>,
     /// Layout of the namespace.
     pub layout: KvLayout,
     /// Digest of the model weights that computed the blocks.
@@ -73,6 +75,9 @@ pub struct Session {
     /// Time to live in milliseconds. 0: the session never expires.
     pub ttl_ms: u64,
     pub priority: i32,
+    pub pinned: Option<Tier>,
+    #[serde(default)]
+    pub finished: bool,
     pub attributes: BTreeMap<String, String>,
     pub tokens: u64,
     pub created_unix_ms: u64,
@@ -96,6 +101,13 @@ pub struct Block {
     pub missing: Option<String>,
     /// Parts in the file, in the order of group and rank.
     pub parts: Vec<Part>,
+}
+
+impl Block {
+    /// Returns the size of its parts.
+    pub fn bytes(&self) -> u64 {
+        self.parts.iter().map(|part| part.bytes).sum()
+    }
 }
 
 /// One part of a block.
@@ -126,6 +138,7 @@ impl Manifest {
             kvkeep_session: VERSION,
             written_by: concat!("kvkeepctl/", env!("CARGO_PKG_VERSION")).to_owned(),
             namespace,
+            shared_namespace: None,
             layout,
             weights_id,
             session,
@@ -146,7 +159,7 @@ impl Manifest {
                 counts.incomplete += 1;
             }
             counts.parts += block.parts.len() as u64;
-            counts.bytes += block.parts.iter().map(|part| part.bytes).sum::<u64>();
+            counts.bytes += block.bytes();
         }
         counts
     }

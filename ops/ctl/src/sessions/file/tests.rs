@@ -27,6 +27,8 @@ fn manifest() -> Manifest {
         closed: false,
         ttl_ms: 5,
         priority: -1,
+        pinned: None,
+        finished: false,
         attributes: BTreeMap::from([("user".to_owned(), "u".to_owned())]),
         tokens: 70,
         created_unix_ms: 1000,
@@ -150,6 +152,16 @@ fn other_files_versions_and_contradictions_are_refused_by_name() {
 }
 
 #[test]
+fn a_manifest_without_the_optional_fields_is_read() {
+    let mut json = serde_json::to_value(manifest()).unwrap();
+    json.as_object_mut().unwrap().remove("shared_namespace").unwrap();
+    for field in ["pinned", "finished"] {
+        json["session"].as_object_mut().unwrap().remove(field).unwrap();
+    }
+    assert_eq!(serde_json::from_str::<Manifest>(&json.to_string()).unwrap(), manifest());
+}
+
+#[test]
 fn windows_are_bounded_and_leave_nothing_out() {
     let parts = [WINDOW_BYTES * 2, 1, WINDOW_BYTES - MIN_PART_BYTES, 1, WINDOW_BYTES];
     let lengths: Vec<_> = windows(&parts, |n| *n).map(<[_]>::len).collect();
@@ -177,7 +189,7 @@ async fn an_import_that_fails_half_way_leaves_no_session() {
     outside.content[0].first_token = 69;
     for (manifest, id) in [(outside, "a"), (manifest(), "b")] {
         let reader = open(&write(manifest, |_, _| true).0).unwrap();
-        let imported = import::import(&sessions, id, &reader, false, &call, &bar).await;
+        let imported = import::import(&Destination::Among(sessions.clone()), id, &reader, false, &call, &bar).await;
         if id == "b" {
             let imported = imported.unwrap();
             assert_eq!((imported.created, imported.blocks, imported.session.blocks), (true, 3, 3));

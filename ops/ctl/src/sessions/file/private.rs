@@ -1,0 +1,29 @@
+//! The namespaces of private sessions. The name of each has the hash of the shared namespace through which it was opened.
+
+use kvkeep_client::proto::NamespaceInfo;
+use kvkeep_core::reserved_names::PRIVATE_PREFIX;
+use kvkeep_crypto::hash_of_names;
+
+use crate::failure::Outcome;
+use crate::server::Server;
+
+fn hash(name: &str) -> String {
+    hex::encode(hash_of_names(&[name.as_bytes()]))
+}
+
+/// Returns the name of the namespace through which the session of the namespace `private` was opened, if it exists.
+pub async fn shared_name(server: &Server, private: &str) -> Outcome<Option<String>> {
+    let is_shared = |shared: &NamespaceInfo| private.starts_with(&format!("{PRIVATE_PREFIX}{}/", hash(&shared.name)));
+    Ok(find(server, is_shared).await?.map(|shared| shared.name))
+}
+
+/// Returns the namespace of the private session `id` that was opened through `shared`, if it exists.
+pub async fn own_namespace(server: &Server, shared: &str, id: &str) -> Outcome<Option<NamespaceInfo>> {
+    let name = format!("{PRIVATE_PREFIX}{}/{}", hash(shared), hash(id));
+    find(server, |own| own.name == name).await
+}
+
+async fn find(server: &Server, wanted: impl Fn(&NamespaceInfo) -> bool) -> Outcome<Option<NamespaceInfo>> {
+    let tenant = &server.client.hello().tenant;
+    Ok(server.namespaces().await?.into_iter().find(|namespace| namespace.tenant == *tenant && wanted(namespace)))
+}

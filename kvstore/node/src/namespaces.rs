@@ -113,20 +113,21 @@ impl Node {
     }
 
     async fn refuse_durable(&self, namespace: &NamespaceRecord) -> Result<()> {
-        let sessions = self.durable_sessions(namespace.id).await?;
+        let (sessions, with_tokens) = self.durable_sessions(namespace.id).await?;
         let Usage { durable_parts: parts, durable_bytes: bytes, .. } =
             self.blocks.directory().usage(namespace.handle());
-        if parts + sessions == 0 {
+        if parts + sessions + with_tokens == 0 {
             return Ok(());
         }
         Err(Error::new(
             ErrorKind::Conflict,
-            "the namespace has durable blocks or sessions: delete them first, or force the removal",
+            "the namespace has durable blocks or sessions, or cached sessions whose token ids are kept: delete them first, or force the removal",
         )
         .with("namespace", &namespace.name)
         .with("durable_parts", parts)
         .with("durable_bytes", bytes)
-        .with("durable_sessions", sessions))
+        .with("durable_sessions", sessions)
+        .with("cached_sessions_with_token_ids", with_tokens))
     }
 }
 

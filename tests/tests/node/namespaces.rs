@@ -204,7 +204,8 @@ async fn durable_blocks_are_removed_with_their_namespace_only_by_force() {
     open_session(&ns, "notes", Durability::Cached).await;
     let append = Append { keys: keys.clone(), token_ids: vec![7; 64], ..Append::default() };
     ns.sessions().append("notes", &append, &call).await.unwrap();
-    refused("durable_sessions=1").await;
+    refused("durable_sessions=0").await;
+    refused("cached_sessions_with_token_ids=1").await;
     client.remove_namespace(ns.handle.namespace, true, &call).await.unwrap();
     no_session_is_left(&client).await;
     client.admin().fsck(true, &call).await.unwrap();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures_util::{StreamExt as _, stream};
 use kvkeep_core::catalogue::WeightsAge;
 use kvkeep_core::session::{SessionName, SessionTable};
-use kvkeep_core::{NamespaceId, Result};
+use kvkeep_core::{Durability, NamespaceId, Result};
 use kvkeep_store::SLICE_KEYS;
 
 use crate::node::Node;
@@ -16,17 +16,18 @@ const MAX_LOOKS: usize = 32;
 const MAX_DELETES: usize = 32;
 
 impl Node {
-    /// Returns the number of sessions of a namespace that have durable blocks or token ids.
-    pub(crate) async fn durable_sessions(&self, namespace: NamespaceId) -> Result<u64> {
+    /// Returns the number of durable sessions of a namespace, and that of its other sessions that have token ids.
+    pub(crate) async fn durable_sessions(&self, namespace: NamespaceId) -> Result<(u64, u64)> {
         let mut from = SessionTable::first_name(namespace, "");
-        let mut durable = 0;
+        let (mut durable, mut with_tokens) = (0, 0);
         loop {
             let page = self.sessions.group.next_page(&mut from).await?;
-            let here = page.iter().take_while(|(name, _)| name.namespace == namespace);
-            let here: Vec<bool> = here.map(|(_, s)| s.needs_durable_blocks()).collect();
-            durable += here.iter().filter(|durable| **durable).count() as u64;
+            let here: Vec<_> = page.iter().take_while(|(name, _)| name.namespace == namespace).collect();
             if here.is_empty() {
-                return Ok(durable);
+                return Ok((durable, with_tokens));
+            }
+            for (_, session) in here.into_iter().filter(|(_, session)| session.needs_durable_blocks()) {
+                *(if session.durability == Durability::Durable { &mut durable } else { &mut with_tokens }) += 1;
             }
             tokio::task::yield_now().await;
         }

@@ -18,6 +18,7 @@ pub mod clock;
 mod compression;
 pub mod config;
 pub mod counters;
+pub mod dram_hold;
 mod eviction;
 pub mod failpoint;
 pub mod files;
@@ -116,6 +117,8 @@ pub struct BlockStore {
     requested_scrubs: scrub::RequestedScrubs,
     prefetch_queue: Arc<Semaphore>,
     prefetch_turns: Semaphore,
+    /// Admits one [`dram_hold::DramHold`] at a time.
+    hold_turn: Semaphore,
     first_hit_ms: AtomicU64,
     stopping: CancellationToken,
     tasks: TaskTracker,

@@ -137,6 +137,7 @@ impl BlockStore {
             requested_scrubs: Default::default(),
             prefetch_queue: Arc::new(Semaphore::new(limits.max_prefetch_queue as usize)),
             prefetch_turns: Semaphore::new(MAX_PREFETCH_READS),
+            hold_turn: Semaphore::new(1),
             first_hit_ms: AtomicU64::new(0),
             stopping: CancellationToken::new(),
             tasks: TaskTracker::new(),

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use kvkeep_codec::Encoding;
 use kvkeep_core::directory::Located;
 use kvkeep_core::{
-    Durability, Error, ErrorKind, Handle, NvmePlace, PartId, PartMeta, Promise, Result, SlotRef, Version,
+    Durability, Error, ErrorKind, Handle, MissReason, NvmePlace, PartId, PartMeta, Promise, Result, SlotRef, Version,
 };
 use kvkeep_tiers::nvme::{Admission, PACK_BYTES, PartCopy};
 use parking_lot::Mutex;
@@ -327,7 +327,27 @@ impl BlockStore {
     }
 
     /// Makes a stored part durable: from its NVMe copy if it has one, otherwise from DRAM.
+    ///
+    /// # Errors
+    /// `Full` if NVMe has no room for the part, which then stays in DRAM, or if it was evicted for lack of room. `Expired` if it
+    /// was removed.
     pub async fn make_durable(self: &Arc<Self>, handle: Handle, id: PartId, promise: Promise) -> Result<()> {
+        let is_gone = |result: &Result<()>| result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Expired);
+        let mut result = self.make_copy_durable(handle, id, promise).await;
+        // Writes of other parts can evict the copy on NVMe in the meantime, while DRAM still has the part.
+        if is_gone(&result) && self.has_part(&id) {
+            result = self.make_copy_durable(handle, id, promise).await;
+        }
+        if is_gone(&result) && (self.has_part(&id) || self.journal.why_absent(&id.digest) == Some(MissReason::Evicted))
+        {
+            let message = "the tiers are full, and the part was evicted before it became durable: put it again, after deleting \
+                           sessions or raising nvme.bytes if durable blocks fill NVMe";
+            return Err(Error::new(ErrorKind::Full, message).with("nvme.bytes", self.config.nvme.bytes));
+        }
+        result
+    }
+
+    async fn make_copy_durable(self: &Arc<Self>, handle: Handle, id: PartId, promise: Promise) -> Result<()> {
         let nvme = self.nvme.clone().ok_or_else(no_tier)?;
         let gone =
             || Error::new(ErrorKind::Expired, "the part was removed before its durability was raised; put it again");
@@ -355,8 +375,9 @@ impl BlockStore {
             };
         }
         let slot = found.slot.ok_or_else(gone)?;
-        let meta = self.arena.pin(slot).ok_or_else(gone)?.meta()?;
-        self.write_down(&claim, &meta.promised(promise), slot, WriteGoal::Durable).await
+        // The only copy of a part is not evicted while it is pinned.
+        let pinned = self.arena.pin(slot).ok_or_else(gone)?;
+        self.write_down(&claim, &pinned.meta()?.promised(promise), slot, WriteGoal::Durable).await
     }
 }
 

@@ -4,14 +4,14 @@
 //! checksums. [`MAX_READS`] blocks are read at the same time, so that the device and the processors both have work.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::Session;
-use kvkeep_core::{Digest, Durability, Error, ErrorKind, MissReason, PartId, Result};
+use kvkeep_core::{Digest, Durability, Error, ErrorKind, MissReason, PartId, PartStatus, Result};
 use kvkeep_proto::v1;
+use kvkeep_store::dram_hold::DramHold;
 use kvkeep_store::lookup::Lookup;
 use kvkeep_store::read_coalescing::ReadOutcome;
 use kvkeep_store::{Caller, SLICE_KEYS};
@@ -38,7 +38,7 @@ const MAX_RUNS: usize = 1024;
 pub type ProgressSender = mpsc::Sender<Result<v1::RestoreProgress>>;
 
 impl Api {
-    /// Restores a session. At the deadline it returns with the blocks that are loaded by then.
+    /// Restores a session. At the deadline, or if DRAM is full, it returns with the blocks that are loaded by then.
     pub async fn restore_session(
         &self,
         call: &ApiCall,
@@ -103,16 +103,29 @@ impl Api {
                 let last_first = lookup.digests[..found.outcome.prefix_blocks as usize].iter().rev();
                 node.blocks.touch(caller, &lookup.request_id, None, &info, last_first);
             }
-            Ok((lookup.digests, found, missing))
+            Ok((lookup, found, missing))
         });
-        let (digests, found, missing) = looking.await.map_err(|_| cut_short())??;
+        let (mut lookup, found, missing) = looking.await.map_err(|_| cut_short())??;
         reply.usable_blocks = u64::from(found.outcome.prefix_blocks);
         reply.compute_from_token = found.prefix_tokens;
         reply.lease_id = convert::lease_to_proto(found.lease.map(|(id, _)| id));
         reply.missing = missing;
         reply.total_bytes = found.outcome.upper_bytes + found.outcome.lower_bytes;
-        self.node.load(call, &digests[..found.outcome.prefix_blocks as usize], progress, &mut reply).await;
-        reply.late |= is_late;
+        let load = DramLoad { node: &self.node, call, progress, reply: &mut reply };
+        match load.run(&lookup.digests[..found.outcome.prefix_blocks as usize]).await {
+            None => reply.late = is_late,
+            Some(Stop::Late) => reply.late = true,
+            Some(Stop::Unreadable { index, reason }) => {
+                lookup.digests.truncate(index);
+                let (node, lookup) = (Arc::clone(&self.node), Lookup { lease: None, ..lookup });
+                let looking = tokio::task::spawn_blocking(move || node.blocks.lookup(caller, &info, &lookup));
+                let found = looking.await.map_err(|_| cut_short())??;
+                (reply.usable_blocks, reply.compute_from_token) =
+                    (found.outcome.prefix_blocks.into(), found.prefix_tokens);
+                reply.missing.splice(..0, missing_run(index as u64, 1, reason));
+                reply.missing.truncate(MAX_RUNS);
+            }
+        }
         self.node.counters.session_restores.one();
         Ok(reply)
     }
@@ -215,82 +228,115 @@ impl Node {
         }
         runs
     }
+}
 
-    /// Loads blocks into DRAM, and counts them in `reply`.
-    async fn load(
-        self: &Arc<Self>,
-        call: &ApiCall,
-        digests: &[Digest],
-        progress: &ProgressSender,
-        reply: &mut v1::RestoreProgress,
-    ) {
-        let all = digests.len() as u64;
-        let digests = &digests[..self.blocks.evict_tail(digests).await];
-        let largest =
-            digests.first().map_or(1, |d| self.blocks.located(d).iter().map(|part| u64::from(part.len)).sum());
+/// Why a load has ended early, other than for a lack of room in DRAM.
+enum Stop {
+    /// The deadline has passed, or the node is stopping.
+    Late,
+    /// A block turned out to be damaged or gone.
+    Unreadable { index: usize, reason: MissReason },
+}
+
+/// Loads blocks from NVMe into DRAM, and counts them in `reply`.
+struct DramLoad<'a> {
+    node: &'a Node,
+    call: &'a ApiCall,
+    progress: &'a ProgressSender,
+    reply: &'a mut v1::RestoreProgress,
+}
+
+impl DramLoad<'_> {
+    /// Loads as many of the first blocks as DRAM has room for.
+    async fn run(mut self, all: &[Digest]) -> Option<Stop> {
+        let (store, call) = (&self.node.blocks, self.call);
+        let digests = &all[..store.evict_tail(all).await];
+        let (mut hold, mut best, mut reported) = (None, 0, (0, 0));
+        loop {
+            let stop = self.read_all(digests, &mut reported).await;
+            let loaded = self.count(digests).await;
+            let is_full = digests.len() < all.len() || hold.is_some() && loaded <= best;
+            if stop.is_some() || loaded == digests.len() || is_full {
+                return stop;
+            }
+            // DRAM had no room for a moment, or has evicted blocks again that were loaded.
+            if hold.is_some() {
+                best = loaded;
+                continue;
+            }
+            match tokio::time::timeout_at(call.deadline, DramHold::take(store, call.caller.tenant, digests)).await {
+                Ok(taken) => hold = Some(taken),
+                Err(_) => return Some(Stop::Late),
+            }
+        }
+    }
+
+    /// Reads the blocks that are not in DRAM, up to the first one that finds no room. `reported`: the blocks and bytes of the
+    /// last progress report.
+    async fn read_all(&self, digests: &[Digest], reported: &mut (u64, u64)) -> Option<Stop> {
+        let (store, caller) = (&self.node.blocks, self.call.caller);
+        let largest = digests.first().map_or(1, |d| store.located(d).iter().map(|part| u64::from(part.len)).sum());
         let at_a_time = (MAX_READ_BYTES / largest.max(1)).clamp(2, MAX_READS as u64) as usize;
-        let stopped = Arc::new(AtomicBool::new(false));
-        let mut reads = stream::iter(digests.to_vec())
-            .map(|digest| {
-                let (node, stopped, caller) = (Arc::clone(self), Arc::clone(&stopped), call.caller);
-                async move {
-                    if stopped.load(Ordering::Relaxed) {
-                        return None;
-                    }
-                    let bytes = node.load_block(caller, &digest).await;
-                    // If a block cannot be loaded, the engine cannot use the blocks after it.
-                    stopped.fetch_or(bytes.is_none(), Ordering::Relaxed);
-                    bytes
-                }
-            })
-            .buffered(at_a_time);
+        let mut reads =
+            stream::iter(0..digests.len()).map(|i| self.read_block(caller, &digests[i])).buffered(at_a_time);
         let mut report = tokio::time::interval(PROGRESS_EVERY);
         report.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut index, mut bytes) = (0, 0);
         loop {
             tokio::select! {
                 biased;
-                read = reads.next() => match read {
-                    Some(bytes) => {
-                        reply.blocks += u64::from(bytes.is_some());
-                        reply.bytes += bytes.unwrap_or_default();
-                    }
-                    None => break,
+                read = reads.next() => match read? {
+                    Ok(read) => (index, bytes) = (index + 1, bytes + read),
+                    Err((PartStatus::Throttled, _)) => return None,
+                    Err((_, reason)) => return Some(Stop::Unreadable { index, reason }),
                 },
-                () = tokio::time::sleep_until(call.deadline) => break,
-                () = self.blocks.stopping().cancelled() => break,
+                () = tokio::time::sleep_until(self.call.deadline) => return Some(Stop::Late),
+                () = store.stopping().cancelled() => return Some(Stop::Late),
                 _ = report.tick() => {
-                    let v1::RestoreProgress { blocks, total_blocks, bytes, total_bytes, .. } = *reply;
+                    // The progress does not go back when blocks are read a second time.
+                    *reported = (*reported).max((index as u64, bytes));
+                    let v1::RestoreProgress { total_blocks, total_bytes, .. } = *self.reply;
+                    let (blocks, bytes) = *reported;
                     let report = v1::RestoreProgress { blocks, total_blocks, bytes, total_bytes, ..Default::default() };
                     // If the client is slow, it gets a later report.
-                    let _ = progress.try_send(Ok(report));
+                    let _ = self.progress.try_send(Ok(report));
                 }
             }
         }
-        drop(reads);
-        // If the session is larger than DRAM, its first blocks may be evicted again. So the blocks in DRAM are counted now.
-        (reply.blocks, reply.bytes) = (0, 0);
+    }
+
+    /// Loads all parts of a block into DRAM, and returns their bytes. The status `Throttled` means that it is worth another try.
+    async fn read_block(&self, caller: Caller, digest: &Digest) -> Result<u64, (PartStatus, MissReason)> {
+        let (store, mut bytes) = (&self.node.blocks, 0);
+        for found in store.located(digest) {
+            if found.slot.is_none() {
+                match store.read_up(caller, &found, None).await {
+                    ReadOutcome::Ready(_) => {}
+                    ReadOutcome::No(status, reason) => return Err((status, reason)),
+                    ReadOutcome::Again if store.has_part(&found.id) => {
+                        return Err((PartStatus::Throttled, MissReason::Pending));
+                    }
+                    ReadOutcome::Again => return Err((PartStatus::Miss, self.node.why_missing(digest))),
+                }
+            }
+            bytes += u64::from(found.len);
+        }
+        Ok(bytes)
+    }
+
+    /// Counts the blocks that are in DRAM now, and returns their number.
+    async fn count(&mut self, digests: &[Digest]) -> usize {
+        (self.reply.blocks, self.reply.bytes) = (0, 0);
         for slice in digests.chunks(SLICE_KEYS) {
-            for parts in slice.iter().map(|digest| self.blocks.located(digest)) {
+            for parts in slice.iter().map(|digest| self.node.blocks.located(digest)) {
                 if !parts.is_empty() && parts.iter().all(|part| part.slot.is_some()) {
-                    reply.blocks += 1;
-                    reply.bytes += parts.iter().map(|part| u64::from(part.len)).sum::<u64>();
+                    self.reply.blocks += 1;
+                    self.reply.bytes += parts.iter().map(|part| u64::from(part.len)).sum::<u64>();
                 }
             }
             tokio::task::yield_now().await;
         }
-        reply.late = reply.blocks < all;
-    }
-
-    /// Loads all parts of a block into DRAM, and returns their bytes. `None`: DRAM is full, or a copy is damaged.
-    async fn load_block(self: &Arc<Self>, caller: Caller, digest: &Digest) -> Option<u64> {
-        let mut bytes = 0;
-        for found in self.blocks.located(digest) {
-            if found.slot.is_none() {
-                let ReadOutcome::Ready(_) = self.blocks.read_up(caller, &found, None).await else { return None };
-            }
-            bytes += u64::from(found.len);
-        }
-        Some(bytes)
+        self.reply.blocks as usize
     }
 }
 

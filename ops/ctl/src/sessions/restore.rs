@@ -72,7 +72,10 @@ fn verdict(r: &Restored) -> Option<String> {
         let (up, all) = (p.blocks, p.total_blocks);
         Some(format!("only {up} of {all} blocks were loaded in time: repeat the command, or increase --wait-s"))
     } else {
-        Some(format!("only {} of {} blocks were loaded", p.blocks, p.total_blocks))
+        let (up, all) = (p.blocks, p.total_blocks);
+        Some(format!(
+            "DRAM is full: it has {up} of {all} blocks, and gets read the others from NVMe. Raise dram.bytes to load all"
+        ))
     }
 }
 

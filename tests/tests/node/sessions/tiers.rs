@@ -251,7 +251,7 @@ async fn a_restore_after_a_restart_brings_all_of_it_to_dram_and_its_lease_holds(
     leaks::nothing_is_held(&node.client().await).await;
 }
 
-/// The restore ends at its deadline. The blocks that were loaded stay in DRAM, and the reply says that some are missing.
+/// The restore ends when DRAM is full. The blocks that were loaded stay in DRAM, and the reply says that some are missing.
 #[tokio::test]
 async fn a_session_larger_than_dram_is_restored_as_far_as_it_fits_and_the_reply_says_so() {
     const BLOCKS: u64 = 90;
@@ -265,9 +265,9 @@ async fn a_session_larger_than_dram_is_restored_as_far_as_it_fits_and_the_reply_
         append(&ns, "a", n as u64 * 10, some).await.unwrap();
     }
     let wish = Restore { lease: Some(Duration::from_secs(60)), ..Restore::default() };
-    let call = Call::default().within(Duration::from_secs(5));
+    let call = Call::default();
     let restored = ns.sessions().restore("a", &wish, &call).await.unwrap().finish().await.unwrap();
-    assert!(restored.late && !restored.is_whole(), "{restored:?}");
+    assert!(!restored.late && !restored.is_whole(), "{restored:?}");
     assert!(restored.progress.blocks < BLOCKS && restored.missing.is_empty(), "{restored:?}");
     assert_eq!(restored.usable_blocks, BLOCKS, "all blocks are on NVMe");
     let manifest = ns.sessions().manifest_all("a", &Call::default()).await.unwrap();

@@ -920,8 +920,8 @@ class Saved:
     def session(self) -> SessionInfo:
         """The session afterwards. It has another conversation if another client has saved one at the same time."""
     @property
-    def appended(self) -> Appended | None:
-        """The result of the last append. None: the session had everything already."""
+    def appended(self) -> Appended:
+        """The result of the last append, with the number of copies."""
     @property
     def missing_blocks(self) -> int:
         """Number of blocks at the end that were left out, because the first of them is not stored on this node."""

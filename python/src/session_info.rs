@@ -76,7 +76,7 @@ pub(crate) fn appended(py: Python<'_>, result: sdk::sessions::Appended) -> PyRes
 #[pyclass(frozen, get_all, module = "kvkeep")]
 pub(crate) struct Saved {
     session: SessionInfo,
-    appended: Option<Py<PyAny>>,
+    appended: Py<PyAny>,
     missing_blocks: u64,
     branch: Option<String>,
     dropped: Vec<SessionInfo>,
@@ -86,7 +86,7 @@ impl Saved {
     pub(crate) fn new(py: Python<'_>, saved: sdk::sessions::Saved) -> PyResult<Self> {
         Ok(Self {
             session: saved.session.into(),
-            appended: saved.appended.map(|result| appended(py, result)).transpose()?,
+            appended: appended(py, saved.appended)?,
             missing_blocks: saved.missing_blocks,
             branch: saved.branch,
             dropped: saved.dropped.into_iter().map(SessionInfo::from).collect(),

@@ -72,8 +72,9 @@ def test_a_session_has_all_token_ids(ns):
     restored = ns.sessions.restore("bob")
     assert (restored.compute_from_token, restored.tokens) == (96, 100)
     assert (ns.sessions.fork("bob", "whole")[0].tokens, ns.sessions.fork("bob", "cut", 2)[0].tokens) == (100, 32)
-    for repeated in (ids, ids[:40]):
-        assert say(ns, repeated).appended is None and stored(ns) == [ids]
+    for repeated in (ids, ids[:40], ids[:3]):
+        appended = say(ns, repeated).appended
+        assert (appended[:2], appended.copies, stored(ns)) == ((6, 100), 1, [ids])
 
 
 def test_an_append_reports_its_copies_and_stays_a_tuple_of_three(ns):

@@ -1,13 +1,15 @@
 """The queue through which an engine saves its finished requests to their sessions."""
 
 import logging
+import os
+import socket
 from collections import Counter
 
 import pytest
-from conftest import eventually
+from conftest import Server, eventually
 from kvkeep.connectors import conversations
 from kvkeep.connectors.hints import SessionHints
-from test_branches import MAX_BRANCHES, keys_of, open_namespace, put, stored, text
+from test_branches import MAX_BRANCHES, ctl, keys_of, open_namespace, put, stored, text
 
 
 class Engine:
@@ -98,3 +100,30 @@ def test_every_request_that_is_not_saved_is_reported(ns, caplog, monkeypatch):
     engine.finish([1], "late")
     assert engine.counts == {"sessions_failed": 4}
     assert all(f"not appended to session {session}:" in caplog.text for session in ("waiting", "large", "late"))
+
+
+def test_no_turn_is_lost_while_a_node_of_a_cluster_fails(monkeypatch, tmp_path, request):
+    (tmp_path / "secret").touch(0o600)
+    (tmp_path / "secret").write_text("the secret of these three nodes")
+    monkeypatch.setenv("KVKEEP_NODE_SECRET", str(tmp_path / "secret"))
+    nodes = []
+    for name in "abc":
+        with socket.create_server(("127.0.0.1", 0)) as free:
+            address = f"127.0.0.1:{free.getsockname()[1]}"
+        monkeypatch.setenv("KVKEEP_NODES_LISTEN", address)
+        monkeypatch.setenv("KVKEEP_NODE_NAME", name)
+        nodes.append(Server())
+        request.addfinalizer(nodes[-1].end)
+        monkeypatch.setenv("KVKEEP_JOIN", os.environ.get("KVKEEP_JOIN", address))
+    eventually(lambda: all(node["session_log"] != "learner" for node in ctl(nodes[2], "node", "list")["nodes"]), 60)
+    ns, chat, title = open_namespace(nodes[2]), text(1, 100), text(2, 5)
+    put(ns, keys_of(chat))
+    first = ns.sessions.save("bob", chat[:50], keys_of(chat[:50]), durability="durable").appended
+    assert (first.copies, first.wanted_copies) == (2, 2)
+    engine = Engine(ns)
+    nodes[0].kill()
+    engine.finish(chat)
+    engine.finish(title)
+    eventually(lambda: engine.counts["sessions_appended"] + engine.counts["sessions_failed"] == 2, 120)
+    kept = stored(open_namespace(nodes[1]))
+    assert kept[0] == title and chat in kept and engine.counts["sessions_failed"] == 0

@@ -49,8 +49,8 @@ pub struct SaveOptions {
 pub struct Saved {
     /// The session afterwards. It has another conversation if another client has saved one at the same time.
     pub session: SessionInfo,
-    /// The result of the last append. `None`: the session had everything already.
-    pub appended: Option<Appended>,
+    /// The result of the last append, with the number of copies.
+    pub appended: Appended,
     /// Number of blocks at the end that were left out, because the first of them is not stored on this node.
     pub missing_blocks: u64,
     /// The id of the new branch with the former conversation, if there is one.
@@ -107,10 +107,9 @@ impl Sessions {
         for _ in 0..MAX_READS {
             let dropped = saving.advance(info).await?;
             info = self.get(id, call).await?;
-            if let Some(dropped) = dropped {
+            if let Some((dropped, appended)) = dropped.zip(saving.appended) {
                 let missing_blocks = (keys.len() - saving.keys.len()) as u64;
-                let Saving { appended, branch, .. } = saving;
-                return Ok(Saved { session: info, appended, missing_blocks, branch, dropped });
+                return Ok(Saved { session: info, appended, missing_blocks, branch: saving.branch, dropped });
             }
         }
         let message = "other clients keep changing the session; try again";
@@ -123,6 +122,9 @@ impl Saving<'_> {
     async fn advance(&mut self, info: SessionInfo) -> Result<Option<Vec<SessionInfo>>> {
         let (current, blocks) = self.read(info).await?;
         match self.next_change(&current, &blocks) {
+            NextChange::Nothing if self.appended.is_none() => {
+                self.append(&self.repetition(&current.info, &blocks)).await?
+            }
             NextChange::Nothing => return self.finish(&current, &blocks).await,
             _ if self.appended.is_some() && self.is_in_branch().await? => return Ok(Some(Vec::new())),
             NextChange::Truncate { blocks, keep_tokens } => self.truncate(&current.info, blocks, keep_tokens).await?,
@@ -163,6 +165,17 @@ impl Saving<'_> {
             return NextChange::Nothing;
         }
         NextChange::Append(Append { from_block, keys, from_token, token_ids, content: Vec::new() })
+    }
+
+    /// Returns an append that adds nothing. An earlier call may have failed after its append because it had too few copies, which the
+    /// server checks again if the append of a durable block is repeated.
+    fn repetition(&self, session: &SessionInfo, blocks: &[ManifestBlock]) -> Append {
+        let is_known =
+            |n: &usize| session.durability == Durability::Durable && blocks.get(*n).is_some_and(ManifestBlock::is_here);
+        match self.keys.len().checked_sub(1).filter(is_known) {
+            Some(last) => Append { from_block: last as u64, keys: self.keys[last..].to_vec(), ..Append::default() },
+            None => Append { from_block: session.blocks, ..Append::default() },
+        }
     }
 
     async fn fork(&self) -> Result<String> {

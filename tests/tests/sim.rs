@@ -40,6 +40,13 @@ fn a_seed_always_gives_the_same_simulation() {
 }
 
 #[test]
+fn the_simulation_notices_that_late_lookups_cost_copies() {
+    let found = first_broken(100, Some(Bug::LateLookups)).expect("it is noticed within 100 seeds");
+    assert!(found.broken.as_ref().is_some_and(|broken| broken.contains("1 of 2 copies")), "{found:?}");
+    assert_eq!(run(found.seed, None, false).broken, None);
+}
+
+#[test]
 fn the_simulation_notices_each_broken_rule() {
     for bug in [
         Bug::StaleAcks,

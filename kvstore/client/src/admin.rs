@@ -1,6 +1,6 @@
 //! Calls for operators. They return the messages of the API without a conversion.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvkeep_core::Tier;
 use kvkeep_proto::v1;
@@ -9,6 +9,9 @@ use crate::call::Call;
 use crate::client::Client;
 use crate::convert;
 use crate::error::Result;
+
+/// Longest wait of one request for a running `fsck`, in milliseconds.
+const FSCK_STEP_MS: u32 = 10_000;
 
 /// Calls for operators of a node. They need the admin right.
 #[derive(Clone)]
@@ -60,9 +63,19 @@ impl Admin {
         self.client.shared.unary(call, request).await
     }
 
-    /// Checks that the blocks of all sessions are stored. `sweep` collects garbage first.
+    /// Checks that the blocks of all sessions are stored. `sweep` collects garbage first. This waits until the deadline of the call,
+    /// even if that is beyond the server's limit for one request.
     pub async fn fsck(&self, sweep: bool, call: &Call) -> Result<v1::FsckReply> {
-        self.client.shared.unary(call, |_| v1::FsckRequest { collect_garbage: sweep, ..Default::default() }).await
+        let until = Instant::now() + call.deadline.unwrap_or(self.client.config().deadline);
+        let mut request = v1::FsckRequest { collect_garbage: sweep, wait_ms: FSCK_STEP_MS, check_id: 0 };
+        loop {
+            let step = call.clone().within(until.saturating_duration_since(Instant::now()));
+            let reply = self.client.shared.unary(&step, |_| request).await?;
+            if !reply.running {
+                return Ok(reply);
+            }
+            request.check_id = reply.check_id;
+        }
     }
 
     /// Returns the nodes of the cluster. Empty if the server has no cluster.

@@ -1,5 +1,9 @@
 //! [`PeerHealth`]: whether another node can be asked. All times are on the monotonic clock of this node.
+//!
+//! There are two answers. A lookup has only milliseconds, so it skips a node that was late. Everything about sessions asks only
+//! whether the node is there, because a slow node stores a copy as safely as a fast one.
 
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::time::Duration;
 
 use crate::spill::AcceptedPrefixes;
@@ -7,13 +11,49 @@ use crate::spill::AcceptedPrefixes;
 /// A node whose last sign of life is older than this is not asked.
 pub const SILENT_AFTER: Duration = Duration::from_secs(2);
 
+/// The zone and the host of a node, which can fail together with all their nodes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Location {
+    zone: Option<u64>,
+    /// `None`: it is unknown, and counts as a host of its own.
+    host: Option<u64>,
+}
+
+impl Location {
+    /// The location with these names. An empty name is unknown.
+    pub fn new(zone: &str, host: &str) -> Self {
+        let hash = |name: &str| {
+            let mut hasher = DefaultHasher::new();
+            name.hash(&mut hasher);
+            (!name.is_empty()).then(|| hasher.finish())
+        };
+        Self { zone: hash(zone), host: hash(host) }
+    }
+
+    /// Whether both are in one zone. All nodes without a zone are.
+    pub fn shares_zone(self, other: Self) -> bool {
+        self.zone == other.zone
+    }
+
+    /// Whether both are on one host.
+    pub fn shares_host(self, other: Self) -> bool {
+        self.host.is_some() && self == other
+    }
+}
+
 /// What a node reports about itself in each heartbeat.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct NodeStatus {
     /// MiB that it has served since its last heartbeat.
     pub load: u32,
-    /// Free bytes on NVMe.
+    /// Free bytes on NVMe. 0 if it takes no further sessions.
     pub free_bytes: u64,
+    /// It has no NVMe tier.
+    pub no_disk: bool,
+    /// Its zone and host.
+    pub location: Location,
+    /// Its setting `cluster.copies`. 0: unknown.
+    pub copies: u32,
     /// Since its start it has compared the blocks of its sessions with those on its disk, and reported the missing ones.
     pub checked: bool,
     /// The prefixes that it accepts before other nodes evict them.
@@ -26,7 +66,8 @@ pub struct NodeStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerHealth {
     heard: Option<Duration>,
-    failed: Option<Duration>,
+    late: Option<Duration>,
+    is_cut_off: bool,
     status: NodeStatus,
 }
 
@@ -36,9 +77,19 @@ impl PeerHealth {
         (self.heard, self.status) = (Some(now), status);
     }
 
-    /// The node did not answer a call in time. It is not asked again before its next heartbeat.
-    pub fn call_failed(&mut self, now: Duration) {
-        self.failed = Some(now);
+    /// The node did not answer a lookup or a get in time. Those skip it until its next heartbeat.
+    pub fn was_late(&mut self, now: Duration) {
+        self.late = Some(now);
+    }
+
+    /// Records whether the last attempt to connect to the node has failed. Its heartbeats can arrive all the same.
+    pub fn set_cut_off(&mut self, is_cut_off: bool) {
+        self.is_cut_off = is_cut_off;
+    }
+
+    /// Whether the last attempt to connect to the node has failed.
+    pub fn is_cut_off(&self) -> bool {
+        self.is_cut_off
     }
 
     /// Time since the last heartbeat. `None`: there was none since the start of this node.
@@ -46,10 +97,19 @@ impl PeerHealth {
         self.heard.map(|heard| now.saturating_sub(heard))
     }
 
-    /// The last status of the node, if it can be asked.
+    /// The status in its last heartbeat, however old that is.
+    pub fn status(&self) -> NodeStatus {
+        self.status
+    }
+
+    /// Whether the node runs and can be reached, however slowly.
+    pub fn answers(&self, now: Duration) -> bool {
+        self.silent_for(now).is_some_and(|silent| silent < SILENT_AFTER) && !self.status.stopping && !self.is_cut_off
+    }
+
+    /// The last status of the node, if it can be asked for cached blocks.
     pub fn usable(&self, now: Duration) -> Option<NodeStatus> {
-        let heard = self.heard.filter(|heard| now.saturating_sub(*heard) < SILENT_AFTER && !self.status.stopping)?;
-        self.failed.is_none_or(|failed| failed < heard).then_some(self.status)
+        (self.answers(now) && self.late < self.heard).then_some(self.status)
     }
 }
 
@@ -67,10 +127,14 @@ mod tests {
         assert_eq!(peer.usable(at(2099)), Some(serving));
         assert_eq!(peer.usable(at(2100)), None);
         peer.heartbeat(at(3000), serving);
-        peer.call_failed(at(3100));
+        peer.was_late(at(3100));
         assert_eq!(peer.usable(at(3200)), None, "a stopped node costs one timeout, not one per lookup");
+        assert!(peer.answers(at(3200)), "a late lookup affects only lookups");
         peer.heartbeat(at(3500), serving);
         assert_eq!(peer.usable(at(3600)), Some(serving));
+        peer.set_cut_off(true);
+        assert!(!peer.answers(at(3600)), "its heartbeats arrive, but it cannot be called");
+        peer.set_cut_off(false);
         peer.heartbeat(at(3700), NodeStatus { stopping: true, ..serving });
         assert_eq!(peer.usable(at(3700)), None);
     }

@@ -187,6 +187,25 @@ fn identity(path: &Path) -> io::Result<(u64, u64)> {
     Ok((file.dev(), file.ino()))
 }
 
+/// Parses `listen.nodes`.
+pub(crate) fn parse_nodes_listen(text: &str) -> std::result::Result<SocketAddr, String> {
+    text.parse().map_err(|_| {
+        format!(
+            "`{}` is not an IP address with a port. To use a host name, listen on 0.0.0.0:7073, and set cluster.address \
+             (--node-address) to NAME:7073",
+            text.escape_default()
+        )
+    })
+}
+
+/// Reads `listen.nodes` from the configuration file.
+pub(crate) fn nodes_listen<'de, D: serde::Deserializer<'de>>(
+    from: D,
+) -> std::result::Result<Option<SocketAddr>, D::Error> {
+    let text = <Option<String> as serde::Deserialize>::deserialize(from)?;
+    text.map(|text| parse_nodes_listen(&text).map_err(serde::de::Error::custom)).transpose()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

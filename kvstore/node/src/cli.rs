@@ -22,7 +22,6 @@ use crate::auth::Authenticator;
 use crate::cluster::Cluster;
 use crate::config::{Config, PolicyClock};
 use crate::connection::Instances;
-use crate::consensus::Consensus;
 use crate::data_folder;
 use crate::node::Node;
 use crate::scrape::ScrapeAccess;
@@ -104,7 +103,7 @@ struct Flags {
     exit_when_idle_ms: Option<u32>,
     /// Address and port for the other nodes of a cluster, such as 10.0.0.5:7073 [default: none, this node has no cluster]. Needs
     /// --node-secret.
-    #[arg(long, env = "KVKEEP_NODES_LISTEN", global = true)]
+    #[arg(long, env = "KVKEEP_NODES_LISTEN", global = true, value_parser = crate::address::parse_nodes_listen)]
     nodes_listen: Option<SocketAddr>,
     /// File with the secret that all nodes of the cluster share. `openssl rand -hex 32` makes one.
     #[arg(long, env = "KVKEEP_NODE_SECRET", global = true)]
@@ -116,6 +115,9 @@ struct Flags {
     /// HOST:PORT at which the other nodes reach this one [default: the address of --nodes-listen].
     #[arg(long, env = "KVKEEP_NODE_ADDRESS", global = true)]
     node_address: Option<String>,
+    /// Zone of this node, such as a rack. The copies of a session go to different zones [default: none].
+    #[arg(long, env = "KVKEEP_NODE_ZONE", global = true)]
+    node_zone: Option<String>,
     /// Join the cluster of the node at this HOST:PORT, which is its --nodes-listen. Several are separated by commas. If this
     /// node is the first of them and none of the others has a cluster, it begins one. The flag has no effect once the node has
     /// joined, so it can stay on the command line.
@@ -232,6 +234,7 @@ impl Flags {
         c.cluster.secret_file = self.node_secret.or(c.cluster.secret_file);
         c.cluster.ca_file = self.node_ca.or(c.cluster.ca_file);
         c.cluster.address = self.node_address.or(c.cluster.address);
+        c.cluster.zone = self.node_zone.or(c.cluster.zone);
         c.cluster.join = self.join;
         c.cluster.rejoin = self.rejoin;
         c.auth.tokens_file = self.tokens_file.or(c.auth.tokens_file);
@@ -460,15 +463,13 @@ async fn serve(config: Config) -> anyhow::Result<()> {
 /// Joins the cluster of one of the nodes at `seeds`, or begins it. Does nothing if this node is a member of a cluster already.
 async fn join(cluster: &Arc<Cluster>, data_dir: &std::path::Path, seeds: &[String]) -> anyhow::Result<()> {
     let folder = data_dir.to_path_buf();
-    let owner = tokio::task::spawn_blocking(move || Consensus::owner(&folder)).await??;
-    match owner {
-        Some(MemberId::FIRST) if cluster.is_first_of(seeds) => {}
-        Some(MemberId::FIRST) => anyhow::bail!(
+    match tokio::task::spawn_blocking(move || recover::membership(&folder)).await?? {
+        Some((MemberId::FIRST, false)) if !cluster.is_first_of(seeds) => anyhow::bail!(
             "the data folder {} belongs to a node that has its own cluster: a node can only join with an empty folder. Name \
              another one with --data-dir, or remove --join",
             data_dir.display()
         ),
-        Some(member) => tracing::info!(node = %member, "this node is a member of the cluster already"),
+        Some((member, _)) => tracing::info!(node = %member, "this node is a member of the cluster already"),
         None => {
             cluster.join(data_dir, seeds).await.context("cannot join the cluster")?;
         }

@@ -94,6 +94,7 @@ pub struct Listen {
     pub unix: PathBuf,
     /// Address and port for the other nodes of the cluster. It uses the same TLS certificate as `grpc`. Not set: this node has
     /// no cluster. All nodes of a cluster need it, and `cluster.secret_file`.
+    #[serde(deserialize_with = "address::nodes_listen")]
     pub nodes: Option<SocketAddr>,
     /// Address and port for Prometheus metrics over HTTP. On addresses other than loopback, clients need a token with the role
     /// `metrics` or `admin`, and TLS if `tls_cert` is set. Not set: no metrics over HTTP.
@@ -136,6 +137,9 @@ pub struct SessionsSection {
     pub gc_interval_ms: u64,
 }
 
+/// Maximum length of the name of a zone or host, which each heartbeat has.
+const MAX_LOCATION_BYTES: usize = 255;
+
 /// The other nodes of the cluster. See docs/cluster.md.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -154,6 +158,14 @@ pub struct ClusterSection {
     pub max_advertisements: u32,
     /// Number of nodes that store the durable blocks of a session, 1 to 3. All nodes need the same value.
     pub copies: u32,
+    /// Acknowledge an append with a single copy if no further node stores one. Such a session is lost with one disk until the cluster
+    /// has made the other copies.
+    pub accept_fewer_copies: bool,
+    /// The zone of this node, such as a rack or an availability zone. The copies of a session go to different zones.
+    pub zone: Option<String>,
+    /// The machine of this node. The copies of a session go to different machines. Not set: the boot id of the kernel, which all
+    /// containers of a machine share. Set it if virtual machines share a physical one.
+    pub host: Option<String>,
     /// Time in milliseconds without any sign of a node after which its durable blocks are copied to another node.
     pub replace_after_ms: u64,
     /// Maximum speed at which this node copies durable blocks that it has missed, in bytes per second.
@@ -237,6 +249,9 @@ impl Default for ClusterSection {
             lookup_timeout_ms: 10,
             max_advertisements: 1 << 20,
             copies: 2,
+            accept_fewer_copies: false,
+            zone: None,
+            host: None,
             replace_after_ms: 600_000,
             repair_bytes_per_s: ByteSize::mib(256),
             spill_bytes_per_s: ByteSize::mib(256),
@@ -511,6 +526,11 @@ impl Config {
                 "nodes use TLS with each other if both listen.tls_cert and cluster.ca_file are set, and only one of \
                  them is set",
             ));
+        }
+        let is_bad = |name: &&String| name.len() > MAX_LOCATION_BYTES || name.chars().any(char::is_control);
+        if let Some(name) = self.cluster.zone.iter().chain(&self.cluster.host).find(is_bad) {
+            let message = "cluster.zone and cluster.host must have at most 255 bytes and no control characters";
+            return Err(bad(message).with("bytes", name.len()));
         }
         let has_address = self.cluster.address.is_some();
         if let Some(nodes) = l.nodes.filter(|nodes| !has_address && (nodes.ip().is_unspecified() || nodes.port() == 0))

@@ -59,20 +59,6 @@ impl Consensus {
         data_dir.join("raft")
     }
 
-    /// Returns the number of the node to which the log in `data_dir` belongs. `None`: there is no log yet. Blocks.
-    ///
-    /// # Errors
-    /// As [`Self::open`].
-    pub fn owner(data_dir: &Path) -> Result<Option<MemberId>> {
-        let folder = Self::folder(data_dir);
-        if !folder.exists() {
-            return Ok(None);
-        }
-        let log = RocksLog::open(&folder).map_err(|e| unusable(&e.into(), &folder))?;
-        let owner = Journal::owner(&log).map_err(|e| unusable(&e, &folder))?;
-        Ok(owner.map(|node| MemberId(node.number())))
-    }
-
     /// Opens the log in `data_dir`. If it does not exist, it is created for the node that `cluster` has joined as, or for the
     /// first node. `clock` returns the time for commands, in milliseconds since 1970. Must be called within a tokio runtime.
     ///

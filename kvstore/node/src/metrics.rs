@@ -135,8 +135,7 @@ impl Node {
         let (regions, region_bytes) = self.regions.usage();
         let [advertised, dropped, known] = self.cluster.as_ref().map_or([0; 3], |cluster| cluster.prefixes());
         let spilling = self.cluster.as_ref().map(|cluster| cluster.spilling()).unwrap_or_default();
-        let reachable =
-            self.cluster.as_ref().map_or(0, |cluster| cluster.peers().iter().filter(|p| p.is_usable).count());
+        let reachable = self.cluster.as_ref().map_or(0, |cluster| cluster.peers().iter().filter(|p| p.answers).count());
         let [repair_rate, short_sessions] = self.cluster.as_ref().map_or([0; 2], |cluster| cluster.repair());
         let has_leader = self.sessions.group.consensus().leader().is_some();
         let archive = self.archive.as_ref().map(|tier| tier.gauges()).unwrap_or_default();

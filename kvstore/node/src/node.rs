@@ -20,6 +20,7 @@ use rustix::fs::{FlockOperation, flock};
 use tokio::sync::Semaphore;
 
 use crate::admission::Admission;
+use crate::api::fsck::FsckRuns;
 use crate::archive::ArchiveTier;
 use crate::auth::Authenticator;
 use crate::catalogue::{Registry, refuse_orphans, stored_cluster_id};
@@ -114,6 +115,7 @@ pub struct Node {
     pub(crate) unsent_replies: Arc<UnsentReplies>,
     /// Requests that make long lists take turns, because each needs megabytes.
     pub(crate) list_turns: Semaphore,
+    pub(crate) fsck_runs: FsckRuns,
     /// The raft groups. They stop last.
     consensus: Arc<Consensus>,
     /// Locked while the node is open, so that a second node cannot use the same data folder.
@@ -215,6 +217,7 @@ impl Node {
             stopping_since: OnceLock::new(),
             unsent_replies: Arc::default(),
             list_turns: Semaphore::new(MAX_LISTS),
+            fsck_runs: FsckRuns::default(),
             consensus,
             config,
             _lock: lock,
@@ -238,13 +241,13 @@ impl Node {
         self.blocks.spawn(Arc::clone(self).apply_quotas());
         self.blocks.spawn(Arc::clone(self).write_trace());
         self.blocks.spawn(Arc::clone(self).maintain_keys());
+        self.blocks.spawn(complete_replicas(Arc::clone(self)));
         self.start_archive();
         if let Some(cluster) = &self.cluster {
             self.blocks.spawn(Arc::clone(self).maintain_members(Arc::clone(cluster)));
             self.blocks.spawn(Arc::clone(self).advertise(Arc::clone(cluster)));
             self.blocks.spawn(Arc::clone(self).measure_load(Arc::clone(cluster)));
             self.blocks.spawn(Arc::clone(self).spill(Arc::clone(cluster)));
-            self.blocks.spawn(complete_replicas(Arc::clone(self)));
             self.blocks.spawn(place_replicas(Arc::clone(self)));
             self.blocks.spawn(Arc::clone(self).watch_copies(Arc::clone(cluster)));
         }
@@ -278,7 +281,7 @@ impl Node {
     /// Lets other nodes lead the raft groups, because this node stops. Does nothing without a cluster.
     pub(crate) async fn hand_over(&self) {
         let Some(cluster) = &self.cluster else { return };
-        let answers = |member| cluster.is_usable(member);
+        let answers = |member| cluster.answers(member);
         let (catalogue, sessions) = (self.catalogue.group(), self.sessions.group.consensus());
         tokio::join!(catalogue.hand_over(answers), sessions.hand_over(answers));
     }

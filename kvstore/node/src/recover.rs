@@ -81,6 +81,13 @@ impl StoppedLog {
     }
 }
 
+/// The node to which a data folder belongs, and whether a second node has ever joined its cluster. `None`: the folder is new.
+pub(crate) fn membership(data_dir: &Path) -> Result<Option<(MemberId, bool)>> {
+    let Some(log) = StoppedLog::open(data_dir)? else { return Ok(None) };
+    let second = MemberId(MemberId::FIRST.0 + 1);
+    Ok(Some((MemberId(log.node.number()), log.value(&member_key(second))?.is_some())))
+}
+
 /// `kvkeepd recover`. Without `yes`, it only says what it would do.
 ///
 /// # Errors

@@ -332,6 +332,9 @@ pub enum NodeCommand {
         /// Remove the node without asking
         #[arg(long)]
         yes: bool,
+        /// Remove the node even if it has the only complete copy of sessions, which are lost then
+        #[arg(long)]
+        force: bool,
     },
 }
 

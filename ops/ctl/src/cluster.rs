@@ -51,7 +51,10 @@ pub async fn show(server: &Server, node: u64) -> Outcome {
     let reply = server.client.admin().node(node, &server.call).await?;
     let (info, status) = (reply.info.unwrap_or_default(), reply.status);
     let mut shown = node_fields(&info);
+    shown["zone"] = json!((!info.zone.is_empty()).then_some(&info.zone));
+    shown["host"] = json!((!info.host.is_empty()).then_some(&info.host));
     shown["sessions"] = json!(reply.sessions);
+    shown["only_copies"] = json!(reply.only_copies);
     shown["incomplete_sessions"] = json!(reply.incomplete_sessions);
     if let Some(status) = &status {
         let stats = status.stats.clone().unwrap_or_default();
@@ -122,10 +125,10 @@ pub fn verdict(s: &proto::ClusterStatusReply) -> Option<Value> {
 }
 
 /// The problems have long texts, so they are no table.
-fn text(status: &Value) -> String {
+pub fn text(status: &Value) -> String {
     let mut above = status.clone();
     let problems = above.as_object_mut().and_then(|fields| fields.remove("problems")).unwrap_or_default();
-    let line = |name: &str, value: &Value| vec![name.to_owned(), value.as_str().unwrap_or_default().to_owned()];
+    let line = |name: &str, value: &Value| vec![name.to_owned(), output::cell(name, value)];
     let lines = problems.as_array().into_iter().flatten();
     let lines = lines.flat_map(|p| [line("problem", &p["problem"]), line("next step", &p["next_step"])]);
     format!("{}\n{}", output::text(&above), output::rows(lines.collect()))
@@ -154,19 +157,24 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
         // This node does not have the newest list of nodes, because the others refuse it.
         return vec![("this node was removed from the cluster".to_owned(), JOIN_AGAIN.to_owned())];
     }
+    let refusal = |node: &proto::NodeInfo| s.refusals.iter().find(|refusal| refusal.node == node.node);
     if !s.has_majority {
-        let voters = members.iter().filter(|node| node.votes);
-        let silent: Vec<_> =
-            voters.filter(|node| node.state == "unreachable").map(|node| node.node.to_string()).collect();
-        problems.push((
-            "sessions and namespaces cannot be changed: most of the voting nodes do not answer".to_owned(),
-            format!(
+        let is_silent = |node: &&&proto::NodeInfo| node.votes && node.state == "unreachable" && refusal(node).is_none();
+        let silent: Vec<_> = members.iter().filter(is_silent).map(|node| node.node.to_string()).collect();
+        let next_step = match (silent.is_empty(), s.refusals.first()) {
+            (true, Some(refusal)) => after_refusal(&refusal.reason).to_owned(),
+            (true, None) => "wait: the nodes elect a leader".to_owned(),
+            (false, _) => format!(
                 "start the nodes {}. If most voting nodes are lost with their disks, docs/cluster.md shows how to recover",
                 silent.join(", ")
             ),
+        };
+        problems.push((
+            "sessions and namespaces cannot be changed: most of the voting nodes do not answer".to_owned(),
+            next_step,
         ));
     }
-    let refusal = |node: &proto::NodeInfo| s.refusals.iter().find(|refusal| refusal.node == node.node);
+    problems.extend(s.problems.iter().map(|found| (found.problem.clone(), found.next_step.clone())));
     for node in members.iter().filter(|node| node.state == "unreachable" || refusal(node).is_some()) {
         let replaced = |other: &&&proto::NodeInfo| {
             other.node != node.node && other.address == node.address && other.state != "unreachable"
@@ -192,7 +200,9 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
         };
         problems.push((format!("node {} ({}) has not answered{silent}", node.node, node.name), next_step));
     }
-    if s.short_sessions > 0 {
+    // The server describes the sessions without any copy itself, unless it has release 0.2.
+    let short = s.short_sessions - if s.problems.is_empty() { 0 } else { s.unreadable_sessions };
+    if short > 0 {
         let usable = members.iter().filter(|node| node.state == "serving").count();
         let next_step = match repair_ms(s) {
             _ if usable < s.copies as usize => format!("start more nodes: {} copies need {} nodes", s.copies, s.copies),
@@ -202,8 +212,7 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
                     .to_owned()
             }
         };
-        problems
-            .push((format!("{} durable sessions have fewer than {} copies", s.short_sessions, s.copies), next_step));
+        problems.push((format!("{short} durable sessions have fewer than {} copies", s.copies), next_step));
     }
     problems
 }
@@ -214,6 +223,12 @@ fn after_refusal(reason: &str) -> &'static str {
         "create a new certificate, and copy it to all nodes: docs/security.md#certificates"
     } else if reason.contains("secret") {
         "copy the file cluster.secret_file from a node that works, and restart the other one"
+    } else if reason.contains("cannot connect to") {
+        "open this port in the firewall, or correct cluster.address on that node"
+    } else if reason.contains("does not connect to this node") {
+        "run `kvkeepctl cluster status` on that node: it may not accept the certificate of this one, or not reach its address"
+    } else if reason.contains("different clusters") {
+        "run `kvkeepctl status` on that node. If it has lost its data folder, start it with an empty one and with --join"
     } else {
         "compare the versions and the configuration of both nodes, and see their logs"
     }
@@ -236,13 +251,22 @@ pub async fn drain(server: &Server, node: u64, cancel: bool) -> Outcome {
 }
 
 /// `node remove`
-pub async fn remove(server: &Server, node: u64, yes: bool) -> Outcome {
+pub async fn remove(server: &Server, node: u64, yes: bool, force: bool) -> Outcome {
     let nodes = server.client.admin().nodes(&server.call).await?;
     let Some(known) = nodes.iter().find(|n| n.node == node) else {
         return Err(Failure::failed(format!(
             "the cluster has no node {node}: `kvkeepctl node list` shows all of them"
         )));
     };
+    let only_copies = if force { 0 } else { server.client.admin().node(node, &server.call).await?.only_copies };
+    if only_copies > 0 {
+        let problem =
+            format!("node {node} has the only complete copy of {only_copies} sessions, so it was not removed");
+        return Err(Failure::failed(problem).advise(format!(
+            "start it if it is away, and run `kvkeepctl node drain {node}` first. If its disk is lost for good, add --force: this \
+             gives these sessions up"
+        )));
+    }
     if !yes {
         confirm(&format!("remove node {node} ({}, {}) from the cluster for ever?", known.name, known.state))?;
     }

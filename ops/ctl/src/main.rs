@@ -109,7 +109,7 @@ async fn run(args: &Args, out: Output) -> Outcome {
         Command::Node(NodeCommand::List) => cluster::list(server).await,
         Command::Node(NodeCommand::Show { node }) => cluster::show(server, *node).await,
         Command::Node(NodeCommand::Drain { node, cancel }) => cluster::drain(server, *node, *cancel).await,
-        Command::Node(NodeCommand::Remove { node, yes }) => cluster::remove(server, *node, *yes).await,
+        Command::Node(NodeCommand::Remove { node, yes, force }) => cluster::remove(server, *node, *yes, *force).await,
         Command::Explain { request: Some(id), .. } => blocks::explain_request(server, id).await,
         Command::Explain { namespace, key: Some(key), .. } => blocks::explain(server, namespace.name(), key).await,
         Command::Explain { .. } => Err(Failure::usage("nothing to explain: name the key of a block, or --request ID")),

@@ -11,7 +11,7 @@ use serde_json::json;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::Server;
-use crate::show;
+use crate::{cluster, show};
 
 /// Time between two reports of a running scrub.
 const SCRUB_STEP: Duration = Duration::from_secs(2);
@@ -98,11 +98,13 @@ pub async fn fsck(server: &Server, collect_garbage: bool, wait_s: u32) -> Outcom
         sessions, blocks, missing_blocks, missing_token_blocks,
         missing: show::list(&reply.missing, missing),
         durable_parts, unreferenced_parts, unreferenced_bytes, collected_blocks, gc_runs, nvme_parts, unindexed_parts,
+        problems: show::list(&reply.problems, |p| fields!(p => problem, next_step)),
     );
-    server.out.print("fsck", result)?;
-    match verdict(&reply) {
-        None => server.out.line("OK: all durable sessions are complete"),
-        Some((why, advice)) => Err(Failure::damaged(format!("DAMAGED: {why}")).advise(advice)),
+    server.out.print_as("fsck", result, cluster::text)?;
+    match (verdict(&reply), reply.problems.first()) {
+        (Some((why, advice)), _) => Err(Failure::damaged(format!("DAMAGED: {why}")).advise(advice)),
+        (None, Some(first)) => Err(Failure::failed(format!("DEGRADED: {}", first.problem)).advise(&first.next_step)),
+        (None, None) => server.out.line("OK: all durable sessions are complete"),
     }
 }
 
@@ -118,8 +120,8 @@ fn verdict(reply: &proto::FsckReply) -> Option<(String, &'static str)> {
     }
     let advice = match unindexed {
         0 => {
-            "`kvkeepctl session import FILE` restores a session from its backup. Without one, delete the session, or let the \
-             engine compute its blocks again"
+            "`kvkeepctl archive restore --all` repairs sessions from the archive if the server has one, and `kvkeepctl session \
+             import FILE` from a backup. Without a copy, delete the session, or let the engine compute its blocks again"
         }
         _ => "write the durable sessions to files before the next restart (`kvkeepctl session export ID FILE`)",
     };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::lock::{Mutex as AsyncMutex, OwnedMutexGuard};
 use kvkeep_core::directory::{Directory, DirectoryLimits, Marks, Placed};
@@ -64,6 +65,8 @@ fn layout() -> KvLayout {
 pub struct Disk {
     /// The raft log.
     pub log: Arc<MemLog>,
+    /// It takes no further blocks.
+    pub is_full: AtomicBool,
     /// The blocks, and how long they must be kept.
     blocks: Mutex<BTreeMap<Digest, Promise>>,
 }
@@ -167,6 +170,9 @@ impl Blocks {
         let _claim = self.claim(digest).await;
         let id = part(*digest);
         let promise = self.directory().promised(&id).ok_or_else(removed)?.promise.join(Promise::SESSION);
+        if self.disk.is_full.load(Ordering::Relaxed) && !self.disk.has_durable(digest) {
+            return Err(Error::new(ErrorKind::Full, "the disk is full"));
+        }
         self.write().await;
         self.directory().raise_durability(&id, Version(1), Promise::SESSION).ok_or_else(removed)?;
         self.disk.blocks.lock().insert(*digest, promise);

@@ -7,6 +7,7 @@
 //! network   messages between nodes: late, lost, or in another order
 //! disk      blocks and raft log, which stay when a node crashes
 //! node      one node: connects the code of the product with the modules above
+//! peers     heartbeats and lookups, from which a node concludes whether the others answer
 //! workload  clients and failures
 //! promises  after each step: every acknowledged block is on enough disks
 //! history   at the end: the results of all calls are linearizable
@@ -18,6 +19,7 @@ mod history;
 mod machine;
 mod network;
 mod node;
+mod peers;
 mod promises;
 mod workload;
 mod world;
@@ -34,7 +36,7 @@ use serde::Serialize;
 
 use crate::disk::Disk;
 use crate::history::Call;
-use crate::network::{Cluster, Links};
+use crate::network::{Cluster, Links, Site};
 use crate::node::{GROUP, SimNode, raft_node};
 use crate::promises::{COPIES, Promises, needed};
 use crate::workload::{Clients, fail_until};
@@ -67,6 +69,8 @@ pub enum Bug {
     EarlyRemoval,
     /// A replica that sends no heartbeats, or has lost its disk, counts as complete when another one is removed.
     CountSilent,
+    /// A node that was late for a lookup counts as failed, and an append succeeds with one copy if no other node answers.
+    LateLookups,
 }
 
 /// The result of one seed.
@@ -96,6 +100,7 @@ pub fn run(seed: u64, bug: Option<Bug>, is_verbose: bool) -> SeedReport {
         world: Arc::clone(&world),
         bug,
         disks: members.iter().map(|node| (*node, Arc::new(Disk::default()))).collect(),
+        sites: members.iter().map(|node| (*node, Site::draw(&world))).collect(),
         links: Mutex::new(Links::default()),
         nodes: Mutex::default(),
         leaving: Mutex::default(),
@@ -195,7 +200,16 @@ fn unrepaired(cluster: &Cluster) -> Option<String> {
             }
             copies.is_empty() || session.replicas.len() == COPIES && session.complete_replicas().count() == COPIES
         };
-        let (name, session) = sessions.iter().find(|(_, session)| !is_complete(session))?;
+        let is_apart = |session: &kvkeep_core::session::Session| {
+            let [a, b] = session.complete_replicas().map(|node| cluster.sites[&node].location).collect::<Vec<_>>()[..]
+            else {
+                return true;
+            };
+            let all = || cluster.sites.values().map(|site| site.location);
+            (!a.shares_zone(b) || all().all(|other| a.shares_zone(other)))
+                && (!a.shares_host(b) || all().all(|other| a.shares_host(other)))
+        };
+        let (name, session) = sessions.iter().find(|(_, session)| !is_complete(session) || !is_apart(session))?;
         Some(format!("session {} has the replicas {:?}", name.id, session.replicas))
     })
 }

@@ -5,6 +5,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvkeep_cluster::Location;
 use kvkeep_core::MemberId;
 use kvkeep_core::session::SessionTable;
 use parking_lot::Mutex;
@@ -33,6 +34,24 @@ impl Default for Links {
     }
 }
 
+/// Where a node is.
+#[derive(Clone, Copy, Debug)]
+pub struct Site {
+    /// Its zone and host.
+    pub location: Location,
+    /// The time that each message needs on its link, in addition to the delay of the network.
+    pub delay: Duration,
+}
+
+impl Site {
+    /// A random site. Half of all links are too slow for a lookup.
+    pub fn draw(world: &World) -> Self {
+        let (zone, host) = (world.random(4) / 3, world.random(3));
+        let delay = Duration::from_millis(world.pick(&[0, 0, 6, 40]).expect("not empty"));
+        Self { location: Location::new(&zone.to_string(), &host.to_string()), delay }
+    }
+}
+
 /// The cluster: everything that the nodes share, and what stays when they crash.
 pub struct Cluster {
     /// Time, tasks and random numbers.
@@ -41,6 +60,8 @@ pub struct Cluster {
     pub bug: Option<Bug>,
     /// The disks, which stay when a node crashes.
     pub disks: BTreeMap<MemberId, Arc<Disk>>,
+    /// Where the nodes are.
+    pub sites: BTreeMap<MemberId, Site>,
     /// The links.
     pub links: Mutex<Links>,
     /// The nodes that run.
@@ -75,7 +96,8 @@ impl Cluster {
         }
         // Few messages are much slower than the others.
         let slow = if world.chance(2) { 20 } else { 1 };
-        let (delay, cluster) = (world.random_ms(0, links.max_delay_ms * slow), Arc::clone(self));
+        let delay = self.sites[&from].delay + self.sites[&to].delay + world.random_ms(0, links.max_delay_ms * slow);
+        let cluster = Arc::clone(self);
         world.spawn(None, async move {
             cluster.world.sleep(delay).await;
             let node = cluster.nodes.lock().get(&to).cloned();

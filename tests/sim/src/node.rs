@@ -1,21 +1,20 @@
 //! One node: the product's raft engine, state machine, directory and steps, over a simulated network and disk.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use kvkeep_cluster::sessions::append::store_replica;
 use kvkeep_cluster::sessions::gc::{GcState, collect_garbage, for_needed_blocks};
-use kvkeep_cluster::sessions::repair::{complete_replicas, place_replicas, report_missing};
-use kvkeep_cluster::sessions::{BlockParts, LocalBlocks, NamedSessions, OtherNodes, PartList, ReplicaNode, SessionLog};
-use kvkeep_cluster::{NodeStatus, PeerHealth};
+use kvkeep_cluster::sessions::repair::{complete_replica, complete_replicas, place_replicas, report_missing};
+use kvkeep_cluster::sessions::{
+    BlockParts, LocalBlocks, Members, NamedSessions, NotStored, OtherNodes, PartList, SessionLog,
+};
 use kvkeep_core::directory::{Marks, PartDurability};
-use kvkeep_core::session::{ReplicaAck, Session, SessionCommand, SessionName, SessionOutcome, SessionTable};
+use kvkeep_core::session::{Session, SessionCommand, SessionName, SessionOutcome, SessionTable};
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Result, TenantId};
 use kvkeep_raft::settings::ELECTION_TICKS;
 use kvkeep_raft::{
@@ -28,12 +27,12 @@ use crate::Bug;
 use crate::disk::{Blocks, HANDLE, part};
 use crate::machine::SessionMachine;
 use crate::network::Cluster;
+use crate::peers::Peers;
 use crate::promises::COPIES;
 
 /// The raft group of the sessions.
 pub const GROUP: RaftGroupId = RaftGroupId::ZERO;
 const TICK_MS: u64 = 100;
-const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
 /// As in `kvstore/node/src/cluster/replicas.rs`.
 const REPLICATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// As in `kvstore/node/src/consensus.rs`.
@@ -58,12 +57,11 @@ pub struct SimNode {
     pub cluster: Arc<Cluster>,
     /// Its blocks.
     pub blocks: Blocks,
+    /// What it knows about the other nodes.
+    pub peers: Arc<Peers>,
     group: GroupHandle,
     sessions: Arc<RwLock<SessionTable>>,
     gc: GcState,
-    started: Duration,
-    peers: Mutex<BTreeMap<MemberId, PeerHealth>>,
-    is_verified: AtomicBool,
     raft_events: Signal,
     /// Only for the bugs `unprotected-acks`, `unprotected-checks` and `old-list`.
     repairs: Mutex<u32>,
@@ -127,16 +125,13 @@ impl SimNode {
             group,
             sessions,
             gc: GcState::default(),
-            started: world.now(),
-            peers: Mutex::default(),
-            is_verified: AtomicBool::new(false),
+            peers: Peers::start(cluster, member),
             raft_events: Signal::default(),
             repairs: Mutex::default(),
             old_list: Mutex::default(),
         });
         cluster.nodes.lock().insert(member, Arc::clone(&node));
         world.spawn(Some(member), Arc::clone(&node).run_raft(engine, journal));
-        world.spawn(Some(member), Arc::clone(&node).send_heartbeats());
         world.spawn(Some(member), async move {
             // A new member waits for its first state.
             let world = &node.cluster.world;
@@ -201,24 +196,6 @@ impl SimNode {
         self.raft_events.set();
     }
 
-    async fn send_heartbeats(self: Arc<Self>) {
-        loop {
-            let status = NodeStatus {
-                free_bytes: 1 + self.cluster.world.random(100),
-                checked: self.is_verified.load(Ordering::Relaxed),
-                ..NodeStatus::default()
-            };
-            for to in self.cluster.disks.keys().copied().filter(|to| *to != self.member) {
-                let from = self.member;
-                self.cluster.send(from, to, move |node| async move {
-                    let now = node.now();
-                    node.peers.lock().entry(from).or_default().heartbeat(now, status);
-                });
-            }
-            self.cluster.world.sleep(HEARTBEAT_EVERY).await;
-        }
-    }
-
     /// As in `kvstore/node/src/sessions/maintenance.rs`, but more often.
     async fn collect_garbage(self: Arc<Self>) {
         loop {
@@ -231,12 +208,14 @@ impl SimNode {
         }
     }
 
-    fn now(&self) -> Duration {
-        self.cluster.world.now() - self.started
-    }
-
-    fn usable(&self, node: MemberId) -> Option<NodeStatus> {
-        self.peers.lock().get(&node).and_then(|peer| peer.usable(self.now()))
+    /// Lets another node store a copy.
+    async fn ask<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
+        &self,
+        node: MemberId,
+        serve: impl FnOnce(Arc<Self>) -> F + Send + 'static,
+    ) -> Result<T, NotStored> {
+        let answer = self.cluster.call(self.member, node, REPLICATE_TIMEOUT, serve).await;
+        answer.ok_or(NotStored::Silent)?.map_err(NotStored::Refused)
     }
 
     /// Waits until this node has applied all acknowledged changes.
@@ -274,11 +253,11 @@ impl SessionLog for SimNode {
     }
 
     async fn change(&self, command: &SessionCommand) -> Result<SessionOutcome> {
-        self.cluster.promises.lock().removal_proposed(command, |node| self.usable(node).is_none_or(|s| !s.checked));
-        let until = self.now() + RETRY_FOR;
+        self.cluster.promises.lock().removal_proposed(command, |node| !self.peers.is_verified(node));
+        let until = self.peers.now() + RETRY_FOR;
         loop {
             match self.propose(command).await {
-                Err(error) if error.is_retryable() && self.now() < until => {
+                Err(error) if error.is_retryable() && self.peers.now() < until => {
                     self.cluster.world.sleep(RETRY_EVERY).await;
                 }
                 answer => return answer.map_err(|e| raft_error(&e))?,
@@ -298,6 +277,11 @@ impl SessionLog for SimNode {
 
     fn gc_epoch(&self) -> u64 {
         self.read(|sessions| sessions.gc_epoch(self.member))
+    }
+
+    async fn current(&self, name: &SessionName) -> Result<Option<Arc<Session>>> {
+        self.barrier().await?;
+        Ok(self.read(|sessions| sessions.get(name).cloned()))
     }
 
     async fn own_sessions(&self) -> Result<NamedSessions> {
@@ -343,6 +327,11 @@ impl SessionLog for SimNode {
 impl LocalBlocks for SimNode {
     fn gc_state(&self) -> &GcState {
         &self.gc
+    }
+
+    fn losses(&self) -> u64 {
+        // Blocks are lost only while the node does not run.
+        0
     }
 
     fn begin_gc(&self) {
@@ -402,7 +391,8 @@ impl LocalBlocks for SimNode {
         }
         if !self.blocks.has(&digest) {
             let serve = move |node: Arc<Self>| async move { node.blocks.has(&digest) };
-            let timeout = Duration::from_millis(250);
+            // A server makes four attempts of 250 ms.
+            let timeout = Duration::from_secs(1);
             if source == self.member || self.cluster.call(self.member, source, timeout, serve).await != Some(true) {
                 return Err(Error::new(ErrorKind::Unavailable, "the other node does not have the part any more"));
             }
@@ -438,68 +428,33 @@ impl OtherNodes for SimNode {
         COPIES
     }
 
+    fn accepts_fewer_copies(&self) -> bool {
+        self.cluster.bug == Some(Bug::LateLookups)
+    }
+
     fn replace_after(&self) -> Duration {
         REPLACE_AFTER
     }
 
-    fn members(&self) -> Vec<ReplicaNode> {
-        let leaving = self.cluster.leaving.lock();
-        self.cluster.disks.keys().map(|node| ReplicaNode { node: *node, leaves: leaving.contains(node) }).collect()
-    }
-
-    fn free_bytes(&self) -> Vec<(u64, MemberId)> {
-        let all = self.cluster.disks.keys();
-        let free = |node: &MemberId| match *node == self.member {
-            true => Some((50, *node)),
-            false => Some((self.usable(*node)?.free_bytes, *node)),
-        };
-        let mut nodes: Vec<_> = all.filter_map(free).collect();
-        for at in 1..nodes.len() {
-            nodes.swap(at, self.cluster.world.random(at as u64 + 1) as usize);
-        }
-        nodes
-    }
-
-    fn silent_for(&self, node: MemberId) -> Duration {
-        if node == self.member {
-            return Duration::ZERO;
-        }
-        let now = self.now();
-        self.peers.lock().get(&node).and_then(|peer| peer.silent_for(now)).unwrap_or(now)
-    }
-
-    fn is_verified(&self, node: MemberId) -> bool {
-        if self.cluster.bug == Some(Bug::CountSilent) {
-            return true;
-        }
-        if node == self.member {
-            return self.is_verified.load(Ordering::Relaxed);
-        }
-        self.usable(node).is_some_and(|status| status.checked)
+    fn members(&self) -> Members {
+        self.peers.members()
     }
 
     fn set_verified(&self) {
-        self.is_verified.store(true, Ordering::Relaxed);
+        self.peers.is_verified.store(true, Ordering::Relaxed);
         let mut promises = self.cluster.promises.lock();
         promises.lost_disks.remove(&self.member);
         promises.is_changed = true;
     }
 
-    async fn replicate(&self, nodes: &[MemberId], tenant: TenantId, parts: &[PartList]) -> Vec<ReplicaAck> {
-        let ask = |node: &MemberId| {
-            let (node, source, parts) = (*node, self.member, parts.to_vec());
-            async move {
-                self.usable(node)?;
-                let serve = move |node: Arc<Self>| async move { store_replica(&node, tenant, source, &parts).await };
-                let answer = self.cluster.call(source, node, REPLICATE_TIMEOUT, serve).await;
-                if let Some(Ok(gc_epoch)) = answer {
-                    return Some(ReplicaAck { node, gc_epoch });
-                }
-                self.peers.lock().entry(node).or_default().call_failed(self.now());
-                None
-            }
-        };
-        join_all(nodes.iter().map(ask)).await.into_iter().flatten().collect()
+    async fn replicate(&self, node: MemberId, tenant: TenantId, parts: &[PartList]) -> Result<u64, NotStored> {
+        let (source, parts) = (self.member, parts.to_vec());
+        self.ask(node, move |node| async move { store_replica(&node, tenant, source, &parts).await }).await
+    }
+
+    async fn complete(&self, node: MemberId, name: &SessionName, session: &Session) -> Result<(), NotStored> {
+        let (name, uid) = (name.clone(), session.uid);
+        self.ask(node, move |node| async move { complete_replica(&node, &name, uid).await }).await
     }
 
     async fn repair(&self, copy: impl Future<Output = Result<()>> + Send) -> Result<()> {

@@ -1,10 +1,12 @@
 //! The promises of acknowledged appends, compared with the disks after each step.
 //!
-//! The rules are those of `kvstore/core/src/session/replica_tests.rs`:
+//! The first rule is the promise in `docs/cluster.md`, whatever the reply to the append says. The others are those of
+//! `kvstore/core/src/session/replica_tests.rs`:
 //!
 //! ```text
+//! once an append has returned, the whole session up to its end is on `COPIES` disks
 //! a replica that counts as complete has all blocks that its session needs
-//! each block is on at least as many disks as its append was acknowledged with
+//! each block is on at least as many disks as have acknowledged it
 //! ```
 //! A lost disk takes one promised copy of each of its blocks. A replica that becomes complete restores it.
 
@@ -32,6 +34,11 @@ pub struct Promises {
     pub lost_disks: BTreeSet<MemberId>,
     /// Removals of replicas that were proposed when no disk was known to be lost.
     excused: BTreeSet<Vec<u8>>,
+    /// The moments at which copies were lost with a disk.
+    losses: Vec<u64>,
+    /// The moment of the last truncation of each session.
+    truncated: BTreeMap<u64, u64>,
+    last_moment: u64,
     /// The first rule that was broken.
     pub broken: Option<String>,
     /// Whether disks or sessions have changed since the last check.
@@ -50,6 +57,28 @@ impl Promises {
         if self.broken.is_none() {
             self.broken = Some(rule());
         }
+    }
+
+    /// A number that is greater than all earlier ones.
+    pub fn moment(&mut self) -> u64 {
+        self.last_moment += 1;
+        self.last_moment
+    }
+
+    /// An append that began at a moment has returned. With it, the session had this many blocks and blocks of token ids.
+    pub fn acknowledged(&mut self, name: &SessionName, uid: u64, (blocks, texts): (usize, usize), began: u64) {
+        let Some(session) = self.sessions.get(name).filter(|session| session.uid == uid) else { return };
+        // After a truncation, the session can have the blocks of another append in the same place.
+        if self.truncated.get(&uid).is_some_and(|at| *at > began) {
+            return;
+        }
+        let promised = COPIES.saturating_sub(self.losses.iter().filter(|at| **at > began).count());
+        let blocks = session.manifest.iter().take(if session.durability == Durability::Durable { blocks } else { 0 });
+        for digest in blocks.chain(session.token_blocks.iter().take(texts).map(|text| text.digest)) {
+            let copies = self.copies.entry((uid, digest)).or_default();
+            *copies = promised.max(*copies);
+        }
+        self.is_changed = true;
     }
 
     /// A node has applied a command. The first one to do so decides what it is.
@@ -97,6 +126,10 @@ impl Promises {
                 let parent = SessionName { namespace: name.namespace, id: parent };
                 self.forked(&name, &parent);
             }
+            (SessionCommand::Truncate { name, .. }, _) => {
+                let moment = self.moment();
+                self.truncated.extend(self.sessions.get(&name).map(|session| (session.uid, moment)));
+            }
             (SessionCommand::Report { complete, .. }, _) => {
                 complete.iter().for_each(|(name, ..)| self.completed(name));
             }
@@ -140,6 +173,8 @@ impl Promises {
     }
 
     fn lower(&mut self, name: &SessionName, disks: &BTreeMap<MemberId, Arc<Disk>>) {
+        let moment = self.moment();
+        self.losses.push(moment);
         let Some(session) = self.sessions.get(name) else { return };
         for digest in needed(session) {
             let found = session.replicas.iter().filter(|replica| disks[&replica.node].has_durable(&digest)).count();
@@ -174,6 +209,8 @@ impl Promises {
                 *copies = copies.saturating_sub(1).max(others);
             }
         }
+        let moment = self.moment();
+        self.losses.push(moment);
         disk.lose_blocks();
         self.lost_disks.insert(node);
         self.is_changed = true;

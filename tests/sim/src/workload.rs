@@ -54,6 +54,7 @@ impl Clients {
         let mut again: Option<(String, Call)> = None;
         while !self.stop.load(Ordering::Relaxed) {
             world.sleep(world.random_ms(0, 300)).await;
+            self.any_node().inspect(|node| node.peers.look_up());
             let id = match world.random(6) {
                 n @ 0..4 => format!("s{n}"),
                 n => format!("f{n}"),
@@ -183,22 +184,31 @@ async fn perform(node: &Arc<SimNode>, name: &SessionName, call: Call, uid: u64, 
             return Ok(Answer::Blocks(node.read(|sessions| sessions.get(name).map(blocks))));
         }
         Call::Append(from_block, blocks) => {
-            node.barrier().await?;
-            let session = node.read(|sessions| sessions.get(name).cloned());
+            let began = node.cluster.promises.lock().moment();
+            let session = node.current(name).await?;
             let unknown = || Error::new(ErrorKind::UnknownSession, "the session does not exist");
             let session = session.ok_or_else(unknown)?;
             let digests: Vec<_> = blocks.into_iter().map(digest).collect();
             digests.iter().for_each(|digest| node.blocks.put(*digest));
             let text =
                 text.map(|number| TokenBlock { digest: digest(number), first: session.tokens, in_block: 1, count: 1 });
-            let store_text = || async {
+            let store_text = |durability| async move {
                 let Some(text) = text else { return Ok(None) };
                 node.blocks.put(text.digest);
-                node.blocks.make_durable(&text.digest).await?;
+                if durability == Durability::Durable {
+                    node.blocks.make_durable(&text.digest).await?;
+                }
                 Ok(Some(PartList { handle: HANDLE, ids: vec![part(text.digest)] }))
             };
             let new = NewBlocks { name, session: &session, handle: HANDLE, from_block, digests: &digests, text };
-            append(node, new, store_text).await?
+            let outcome = append(node, new, store_text).await?;
+            // A session that is not durable keeps only token ids.
+            if session.durability == Durability::Durable || text.is_some() {
+                let blocks = from_block as usize + digests.len();
+                let texts = session.token_blocks.len() + usize::from(text.is_some());
+                node.cluster.promises.lock().acknowledged(name, session.uid, (blocks, texts), began);
+            }
+            outcome
         }
     };
     Ok(match outcome {
@@ -234,7 +244,11 @@ pub async fn fail_until(cluster: Arc<Cluster>, end: Duration) {
                 let mut links = cluster.links.lock();
                 (links.loss_percent, links.max_delay_ms) = (loss_percent, max_delay_ms);
             }
-            85..95 => cluster.nodes.lock().values().for_each(|node| node.blocks.evict(50)),
+            85..90 => cluster.nodes.lock().values().for_each(|node| node.blocks.evict(50)),
+            90..95 => {
+                let is_full = !cluster.disks[&node].is_full.fetch_not(Ordering::Relaxed);
+                world.log(|| format!("the disk of node {node} is full: {is_full}"));
+            }
             _ => {
                 let mut leaving = cluster.leaving.lock();
                 if !leaving.remove(&node) && leaving.is_empty() {
@@ -245,6 +259,7 @@ pub async fn fail_until(cluster: Arc<Cluster>, end: Duration) {
     }
     *cluster.links.lock() = Links::default();
     cluster.leaving.lock().clear();
+    cluster.disks.values().for_each(|disk| disk.is_full.store(false, Ordering::Relaxed));
     members.iter().for_each(|node| world.pause(*node, false));
     world.log(|| "no more failures".into());
 }

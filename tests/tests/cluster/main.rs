@@ -3,6 +3,7 @@
 //! - `shared_cache` tests that each node finds and reads what the others have.
 //! - `sessions` tests that sessions are the same on every node, and survive the loss of one.
 //! - `durable` tests that durable sessions survive lost disks, and that lost copies are restored.
+//! - `copies` tests that an acknowledged append has all its copies.
 //! - `spill` tests that a full node finds what it has evicted on a node with free space.
 //! - `life` tests joins, restarts and removals.
 //! - `recovery` tests that a cluster continues after most of its voting nodes were lost.
@@ -11,6 +12,7 @@
 
 #![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
 
+mod copies;
 mod durable;
 mod life;
 mod recovery;

@@ -1,22 +1,24 @@
-//! Append: before a session names blocks, enough nodes have them on their disks.
+//! Append: before a session names blocks, enough nodes have them on their disks. Before the append is acknowledged, enough nodes
+//! have the whole session.
 
 use std::future::Future;
 use std::sync::Arc;
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
-use kvkeep_core::directory::SLICE;
+use kvkeep_core::directory::{PartDurability, SLICE};
 use kvkeep_core::session::{ReplicaAck, Session, SessionCommand, SessionName, SessionOutcome, TokenBlock};
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Result, TenantId};
 
+use super::copies::Copies;
 use super::gc::gc_epoch;
-use super::{PartList, SessionNode};
+use super::repair::{complete_replica, verify};
+use super::{NotStored, PartList, SessionNode};
 
 /// Maximum number of parts that are made durable at the same time.
 const MAX_PARTS: usize = 32;
 /// Maximum number of attempts for one append. Another attempt is needed only if a garbage collection has begun in the meantime.
 const MAX_ATTEMPTS: usize = 4;
-/// A new replica goes to the node with the most free space among this many random ones.
-const MAX_CANDIDATES: usize = 3;
 
 /// Blocks and token ids to append.
 #[derive(Clone, Copy, Debug)]
@@ -38,40 +40,30 @@ pub struct NewBlocks<'a> {
 /// Makes blocks durable on enough nodes if the session needs that, and proposes the append with their acknowledgements. If garbage
 /// collections have begun in the meantime, the acknowledgements are not valid, and this repeats both steps.
 ///
-/// `store_text` stores the block of token ids on this node, and returns its part. It is called once in each attempt.
+/// `store_text` stores the block of token ids on this node with a durability, and returns its part. It is called in each attempt.
 ///
 /// # Errors
-/// `Conflict` if a block is not completely cached; `Throttled` after too many attempts; errors of making a block durable and of
-/// the change.
+/// `Conflict` if a block is not completely cached; `Full` or `Unavailable` if too few nodes store a copy; `Throttled` after too many
+/// attempts; errors of the change.
 pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>>(
     node: &Arc<N>,
     new: NewBlocks<'_>,
-    store_text: impl Fn() -> F,
+    store_text: impl Fn(Durability) -> F,
 ) -> Result<SessionOutcome> {
     let NewBlocks { name, session, handle, from_block, digests, text } = new;
+    let needs_copies = text.is_some() || session.durability == Durability::Durable && !digests.is_empty();
+    let required = if needs_copies { Copies::new(&**node).required() } else { 0 };
+    if required > 1 {
+        verify(node).await?;
+    }
     // If this node has a complete replica, or if nobody has one, blocks may have been lost and put again. So their durability is
     // checked even if the append is a repetition.
-    let own = node.member();
     let complete: Vec<MemberId> = session.complete_replicas().collect();
-    let is_checked = session.durability == Durability::Durable && (complete.is_empty() || complete.contains(&own));
+    let is_checked =
+        session.durability == Durability::Durable && (complete.is_empty() || complete.contains(&node.member()));
     let mut is_known = !is_checked && !digests.is_empty() && session.names(from_block, digests);
     for _ in 0..MAX_ATTEMPTS {
-        // The order matters: get the epoch, protect the blocks, then check them.
-        let gc_epoch = gc_epoch(&**node).await?;
-        node.protect(digests);
-        node.protect(text.as_ref().map_or(&[], |text| std::slice::from_ref(&text.digest)));
-        let mut parts = Vec::new();
-        if !is_known {
-            let ids = make_durable(node, handle, digests, session.durability).await?;
-            parts.push(PartList { handle, ids });
-        }
-        parts.extend(store_text().await?);
-        let mut acks = Vec::new();
-        if !is_known {
-            // The first acknowledgement is that of the client's node.
-            acks.push(ReplicaAck { node: own, gc_epoch });
-            acks.extend(replicate(&**node, session, &parts).await);
-        }
+        let acks = if is_known { Vec::new() } else { store(node, new, &store_text).await? };
         let command = SessionCommand::Append {
             name: name.clone(),
             uid: session.uid,
@@ -84,6 +76,13 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
         match node.change(&command).await.map_err(repeatable)? {
             // If the session was truncated in the meantime, this append is not a repetition, and the next attempt checks its blocks.
             SessionOutcome::StaleAcks => is_known = false,
+            // The replicas of a repeated append have not acknowledged anything, and may have been lost since.
+            SessionOutcome::Appended { blocks, tokens, repeated, copies }
+                if required > 1 && (repeated || usize::from(copies) < required) =>
+            {
+                let copies = confirm(node, name, session.uid).await?.unwrap_or(copies);
+                return Ok(SessionOutcome::Appended { blocks, tokens, repeated, copies });
+            }
             outcome => return Ok(outcome),
         }
     }
@@ -91,13 +90,53 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
         .with("attempts", MAX_ATTEMPTS))
 }
 
-/// Checks that all blocks are completely cached, and makes them durable if needed. Returns the parts that must be durable.
-async fn make_durable<N: SessionNode>(
+/// Stores the new blocks and token ids on enough nodes, and returns their acknowledgements. That of this node comes first. If it is
+/// full, the others read the blocks from its memory.
+async fn store<N: SessionNode, F: Future<Output = Result<Option<PartList>>>>(
     node: &Arc<N>,
-    handle: Handle,
-    digests: &[Digest],
-    durability: Durability,
-) -> Result<Vec<PartId>> {
+    new: NewBlocks<'_>,
+    store_text: impl Fn(Durability) -> F,
+) -> Result<Vec<ReplicaAck>> {
+    let NewBlocks { session, handle, digests, text, .. } = new;
+    // The order matters: get the epoch, protect the blocks, then check them.
+    let gc_epoch = gc_epoch(&**node).await?;
+    node.protect(digests);
+    node.protect(text.as_ref().map_or(&[], |text| std::slice::from_ref(&text.digest)));
+    let blocks = durable_parts(&**node, digests, session.durability)?;
+    if blocks.is_empty() && text.is_none() {
+        return Ok(Vec::new());
+    }
+    let (own, mut copies) = (node.member(), Copies::new(&**node));
+    let stored_here = match make_durable(node, handle, &blocks).await {
+        Ok(()) => store_text(Durability::Durable).await,
+        Err(error) => Err(error),
+    };
+    let (text, answer) = match stored_here {
+        Ok(text) => (text, Ok(gc_epoch)),
+        // A block was evicted, so no other node can read it either.
+        Err(error) if error.kind() == ErrorKind::Expired || copies.is_alone() => return Err(error),
+        Err(error) => (store_text(Durability::Cached).await?, Err(NotStored::Refused(error))),
+    };
+    let mut parts = vec![PartList { handle, ids: blocks.iter().map(|part| part.id).collect() }];
+    parts.extend(text);
+    let ack = |copies: &mut Copies, node, answer| Some(ReplicaAck { node, gc_epoch: copies.record(node, answer)? });
+    let mut acks = Vec::from_iter(ack(&mut copies, own, answer));
+    let replicas = session.replicas.iter().map(|replica| replica.node);
+    let replicas: Vec<MemberId> = replicas.filter(|other| *other != own && copies.answers(*other)).collect();
+    let answers = join_all(replicas.iter().map(|other| node.replicate(*other, session.tenant, &parts))).await;
+    acks.extend(replicas.into_iter().zip(answers).filter_map(|(other, answer)| ack(&mut copies, other, answer)));
+    while let Some(other) = copies.next(&session.replicas).or_else(|| copies.further_away()) {
+        let answer = node.replicate(other, session.tenant, &parts).await;
+        acks.extend(ack(&mut copies, other, answer));
+    }
+    copies.check(
+        "too few nodes have stored a copy, so nothing was appended; try again, or see `kvkeepctl cluster status`",
+    )?;
+    Ok(acks)
+}
+
+/// Checks that all blocks are completely cached. Returns the parts that must be durable.
+fn durable_parts<N: SessionNode>(node: &N, digests: &[Digest], durability: Durability) -> Result<Vec<PartDurability>> {
     let mut parts = Vec::new();
     for (n, slice) in digests.chunks(SLICE).enumerate() {
         node.durability(slice, &mut parts).map_err(|index| {
@@ -108,39 +147,42 @@ async fn make_durable<N: SessionNode>(
             parts.clear();
         }
     }
+    Ok(parts)
+}
+
+async fn make_durable<N: SessionNode>(node: &Arc<N>, handle: Handle, parts: &[PartDurability]) -> Result<()> {
     let raise: Vec<PartId> = parts.iter().filter(|part| !part.lasts).map(|part| part.id).collect();
     let raised = stream::iter(raise).map(|id| {
         let node = Arc::clone(node);
         async move { node.make_durable(handle, id).await }
     });
     let raised: Vec<Result<()>> = raised.buffer_unordered(MAX_PARTS).collect().await;
-    raised.into_iter().collect::<Result<()>>()?;
-    Ok(parts.into_iter().map(|part| part.id).collect())
+    raised.into_iter().collect()
 }
 
-/// Lets other nodes store these parts, until enough nodes have them together with this one. Returns their acknowledgements.
-/// There are fewer if not enough nodes answer.
-async fn replicate<N: SessionNode>(node: &N, session: &Session, parts: &[PartList]) -> Vec<ReplicaAck> {
-    if parts.iter().all(|list| list.ids.is_empty()) {
-        return Vec::new();
+/// Lets enough nodes confirm that they have the whole session. A node that has taken the place of a lost replica has only the new
+/// blocks, and copies the others first. Returns the number of copies. `None`: the session was deleted.
+async fn confirm<N: SessionNode>(node: &Arc<N>, name: &SessionName, uid: u64) -> Result<Option<u8>> {
+    let Some(session) = node.current(name).await?.filter(|session| session.uid == uid) else { return Ok(None) };
+    let mut copies = Copies::new(&**node);
+    while let Some(next) = copies.next(&session.replicas) {
+        let answer = match next == node.member() {
+            true => complete_replica(node, name, uid).await.map_err(NotStored::Refused),
+            false => node.complete(next, name, &session).await,
+        };
+        // The node is still copying a long session, which another one would have to begin.
+        let is_copying = matches!(&answer, Err(NotStored::Refused(error)) if error.kind() == ErrorKind::Late);
+        copies.record(next, answer);
+        if is_copying {
+            break;
+        }
     }
-    let mut asked = vec![node.member()];
-    asked.extend(session.replicas.iter().map(|replica| replica.node).filter(|other| *other != node.member()));
-    let mut acks = node.replicate(&asked[1..], session.tenant, parts).await;
-    while acks.len() + 1 < node.wanted_copies()
-        && let Some(next) = choose_node(node, &asked)
-    {
-        asked.push(next);
-        acks.extend(node.replicate(&[next], session.tenant, parts).await);
-    }
-    acks
-}
-
-/// The best node for a new replica, except `others`. It can be this one. `None`: no other node answers and has free space.
-pub(super) fn choose_node<N: SessionNode>(node: &N, others: &[MemberId]) -> Option<MemberId> {
-    let nodes = node.free_bytes().into_iter();
-    let candidates = nodes.filter(|(free, member)| *free > 0 && !others.contains(member)).take(MAX_CANDIDATES);
-    candidates.max().map(|(_, member)| member)
+    let count = copies.count() as u8; // at most `cluster.copies`
+    copies.check(
+        "the session has the append, but too few nodes have the whole session; send the append again without changes, or see \
+         `kvkeepctl cluster status`",
+    )?;
+    Ok(Some(count))
 }
 
 /// Stores parts for a session of another node. Returns the epoch for the acknowledgement.
@@ -153,6 +195,7 @@ pub async fn store_replica<N: SessionNode>(
     source: MemberId,
     parts: &[PartList],
 ) -> Result<u64> {
+    verify(node).await?;
     // The order matters, as in an append on this node: get the epoch, protect the parts, then make them durable.
     let gc_epoch = gc_epoch(&**node).await?;
     for list in parts {

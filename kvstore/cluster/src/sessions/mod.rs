@@ -2,18 +2,20 @@
 //!
 //! ```text
 //! append   node of the client: get the epoch ──> protect the blocks ──> make them durable ──> other replicas do the same
-//!          ──> commit the append with all acknowledgements
+//!          ──> commit the append with all acknowledgements ──> if too few nodes have the whole session, others copy it
 //! gc       begin a new epoch ──> list the blocks of sessions ──> release all others
 //! repair   each replica copies what it has missed. The leader replaces lost replicas
 //! ```
-//! Read in this order: the traits of this module -> [`append`] -> [`gc`] -> [`repair`].
+//! Read in this order: the traits of this module -> [`placement`] -> `copies` -> [`append`] -> [`gc`] -> [`repair`].
 //!
 //! `kvkeep_core::session::replicas` has the rules of the replicated state, and `kvkeep_core::directory` those of the blocks of one
 //! node. This module has the order of the steps between them. A server implements the traits with raft, disks and
 //! connections. The simulation in `tests/sim` implements them in memory, and runs the same steps.
 
 pub mod append;
+mod copies;
 pub mod gc;
+pub mod placement;
 pub mod repair;
 
 use std::future::Future;
@@ -22,10 +24,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_core::directory::PartDurability;
-use kvkeep_core::session::{ReplicaAck, Session, SessionCommand, SessionName, SessionOutcome};
-use kvkeep_core::{Digest, Handle, MemberId, PartId, Result, TenantId};
+use kvkeep_core::session::{Session, SessionCommand, SessionName, SessionOutcome};
+use kvkeep_core::{Digest, Error, Handle, MemberId, PartId, Result, TenantId};
 
 pub use gc::GcState;
+pub use placement::{Members, ReplicaNode};
 
 /// Sessions with their names, in the order of the names.
 pub type NamedSessions = Vec<(SessionName, Arc<Session>)>;
@@ -56,6 +59,9 @@ pub trait SessionLog: Send + Sync + 'static {
     /// The garbage collection epoch of this node in its own state, which can be old. 0: it has none.
     fn gc_epoch(&self) -> u64;
 
+    /// A session at a moment after the call.
+    fn current(&self, name: &SessionName) -> impl Future<Output = Result<Option<Arc<Session>>>> + Send;
+
     /// All sessions of which this node is a replica. They are of one moment after the call.
     fn own_sessions(&self) -> impl Future<Output = Result<NamedSessions>> + Send;
 
@@ -70,6 +76,9 @@ pub trait SessionLog: Send + Sync + 'static {
 pub trait LocalBlocks: Send + Sync + 'static {
     /// The state of its garbage collection.
     fn gc_state(&self) -> &GcState;
+
+    /// A number that grows whenever durable blocks may have been lost: by damage, or because a client has removed them.
+    fn losses(&self) -> u64;
 
     /// Begins to protect blocks.
     fn begin_gc(&self);
@@ -121,13 +130,13 @@ pub trait LocalBlocks: Send + Sync + 'static {
     ) -> impl Future<Output = T> + Send;
 }
 
-/// A member of the cluster.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReplicaNode {
-    /// Its number.
-    pub node: MemberId,
-    /// It was removed, or is to be removed. Other nodes take over its replicas.
-    pub leaves: bool,
+/// Why a node has no copy.
+#[derive(Clone, Debug)]
+pub enum NotStored {
+    /// It does not answer.
+    Silent,
+    /// It answers with an error, for example because it is full.
+    Refused(Error),
 }
 
 /// The other nodes, as this one sees them, and the time.
@@ -135,31 +144,33 @@ pub trait OtherNodes: Send + Sync + 'static {
     /// Number of nodes that must have the durable blocks of a session.
     fn wanted_copies(&self) -> usize;
 
+    /// Whether an append is acknowledged with a single copy if no further node stores one.
+    fn accepts_fewer_copies(&self) -> bool;
+
     /// Time without a heartbeat after which the replicas of a node are replaced.
     fn replace_after(&self) -> Duration;
 
-    /// All members of the cluster.
-    fn members(&self) -> Vec<ReplicaNode>;
-
-    /// The nodes that answer, with their free bytes on NVMe, in random order. This node is one of them.
-    fn free_bytes(&self) -> Vec<(u64, MemberId)>;
-
-    /// Time since the last heartbeat of a node. 0 for this node.
-    fn silent_for(&self, node: MemberId) -> Duration;
-
-    /// Whether a node answers and has reported all durable blocks that it has lost.
-    fn is_verified(&self, node: MemberId) -> bool;
+    /// The members of the cluster, without the removed ones.
+    fn members(&self) -> Members;
 
     /// This node has reported all durable blocks that it has lost.
     fn set_verified(&self);
 
-    /// Lets other nodes store parts for a session. Returns the acknowledgements of those that have them on their disks.
+    /// Lets another node run [`append::store_replica`]. Returns the epoch for its acknowledgement.
     fn replicate(
         &self,
-        nodes: &[MemberId],
+        node: MemberId,
         tenant: TenantId,
         parts: &[PartList],
-    ) -> impl Future<Output = Vec<ReplicaAck>> + Send;
+    ) -> impl Future<Output = Result<u64, NotStored>> + Send;
+
+    /// Lets another node run [`repair::complete_replica`].
+    fn complete(
+        &self,
+        node: MemberId,
+        name: &SessionName,
+        session: &Session,
+    ) -> impl Future<Output = Result<(), NotStored>> + Send;
 
     /// Copies blocks, and then waits as long as the speed of repairs requires.
     fn repair(&self, copy: impl Future<Output = Result<()>> + Send) -> impl Future<Output = Result<()>> + Send;

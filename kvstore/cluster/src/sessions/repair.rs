@@ -1,9 +1,9 @@
 //! Keeps enough replicas of the durable blocks of each session.
 //!
 //! ```text
-//! each node   after its start and each garbage collection: reports the blocks that it has lost
+//! each node   after its start, a damaged block and each garbage collection: reports the blocks that it has lost
 //!             every second:    copies the blocks that its replicas have missed, and reports the complete ones
-//! the leader  every 5 seconds: replaces replicas on lost nodes, and removes those that are not needed any more
+//! the leader  every 5 seconds: replaces replicas on lost nodes, moves them apart, and removes those that are not needed any more
 //! ```
 //! None of this keeps a state of its own. After any failure, the next node continues from the replicated sessions.
 
@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -18,13 +19,15 @@ use kvkeep_core::directory::SLICE;
 use kvkeep_core::session::{CheckedRuns, MAX_REPLICAS, Replica, Session, SessionCommand, SessionName};
 use kvkeep_core::{Digest, Error, ErrorKind, Handle, MemberId, Result};
 
-use super::append::{choose_node, store_parts};
+use super::append::store_parts;
 use super::gc::gc_epoch;
-use super::{BlockParts, PartList, SessionNode};
+use super::{BlockParts, Members, PartList, SessionNode};
 use crate::peer_health::SILENT_AFTER;
 
 /// Time between two searches for incomplete replicas on this node.
 const COMPLETE_EVERY: Duration = Duration::from_secs(1);
+/// After a loss, sessions and blocks are compared at most once in this many searches.
+const COMPARE_EVERY: u32 = 10;
 /// Sessions whose blocks cannot be copied wait for at most this many searches.
 const MAX_WAIT: u32 = 60;
 /// Time between two searches for replicas to add or to remove.
@@ -35,58 +38,93 @@ const MAX_REPORT: usize = 256;
 /// What is to be done about the replicas of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum ReplicaChange {
-    /// It needs another replica.
-    Add,
+    /// It needs a replica on this node.
+    Add(MemberId),
     /// It does not need this replica, because these others are complete.
     Remove(Replica, Vec<MemberId>),
 }
 
 /// Returns the next change for a session. A replica is removed only if all that are kept are complete. `is_lost`: the node does
-/// not count as a replica. `is_verified`: it answers, and has reported all blocks that it has lost.
+/// not count as a replica.
 fn next_change(
     replicas: &[Replica],
     copies: usize,
+    members: &Members,
     is_lost: impl Fn(MemberId) -> bool,
-    is_verified: impl Fn(MemberId) -> bool,
 ) -> Option<ReplicaChange> {
-    let kept: Vec<&Replica> = replicas.iter().filter(|replica| !is_lost(replica.node)).take(copies).collect();
-    if kept.len() < copies && replicas.len() < MAX_REPLICAS {
-        return (!replicas.is_empty()).then_some(ReplicaChange::Add);
+    let nodes = |replicas: &[Replica]| replicas.iter().map(|replica| replica.node).collect::<Vec<_>>();
+    let kept = members.kept(replicas, copies, is_lost);
+    if (1..MAX_REPLICAS).contains(&replicas.len()) {
+        let mut holders = kept.clone();
+        holders.retain(|replica| members.can_complete(replica));
+        if let Some(node) = members.improvement(&nodes(&holders), copies, &nodes(replicas)) {
+            return Some(ReplicaChange::Add(node));
+        }
+        if kept.len() < copies {
+            return None;
+        }
     }
-    let others = replicas.iter().filter(|replica| kept.iter().all(|kept| kept.node != replica.node));
+    let others = replicas.iter().filter(|replica| !kept.contains(replica));
     // The last replicas are the least useful ones.
-    let other = others.rev().min_by_key(|replica| (replica.is_complete(), is_verified(replica.node)))?;
-    let is_safe = !kept.is_empty() && kept.iter().all(|replica| replica.is_complete() && is_verified(replica.node));
-    is_safe.then(|| ReplicaChange::Remove(*other, kept.iter().map(|replica| replica.node).collect()))
+    let other = others.rev().min_by_key(|replica| (replica.is_complete(), members.is_verified(replica.node)))?;
+    let is_safe = !kept.is_empty() && kept.iter().all(|kept| kept.is_complete() && members.is_verified(kept.node));
+    is_safe.then(|| ReplicaChange::Remove(*other, nodes(&kept)))
 }
 
 /// The other nodes that may have the durable blocks of a session and send heartbeats. Those with all blocks come first.
 pub fn sources<N: SessionNode>(node: &N, session: &Session) -> Vec<MemberId> {
-    let mut replicas = session.replicas.clone();
+    let (mut replicas, members) = (session.replicas.clone(), node.members());
     replicas.sort_by_key(|replica| !replica.is_complete());
     let others = replicas.iter().map(|replica| replica.node).filter(|other| *other != node.member());
-    others.filter(|other| node.silent_for(*other) < SILENT_AFTER).collect()
+    others.filter(|other| members.get(*other).is_some_and(|member| member.silent_for < SILENT_AFTER)).collect()
 }
 
 /// Completes the replicas of this node until it stops.
 pub async fn complete_replicas<N: SessionNode>(node: Arc<N>) {
-    let (mut failed, mut is_checked) = (FailedSessions::default(), false);
-    while node.pause(COMPLETE_EVERY).await {
-        if !is_checked {
-            match report_missing(&node).await {
-                Ok(()) => node.set_verified(),
-                Err(error) => {
-                    tracing::debug!(%error, "cannot compare the sessions with the blocks of this node yet");
-                    continue;
+    let mut failed = FailedSessions::default();
+    for search in (0..COMPARE_EVERY).cycle() {
+        let reported = if search == 0 { report_losses(&node).await } else { verify(&node).await };
+        match reported {
+            Ok(()) => {
+                failed.begin_search();
+                if let Err(error) = complete_once(&node, &mut failed).await {
+                    tracing::info!(%error, "cannot complete all replicas yet; trying again");
                 }
             }
-            is_checked = true;
+            Err(error) => tracing::debug!(%error, "cannot compare the sessions with the blocks of this node yet"),
         }
-        failed.begin_search();
-        if let Err(error) = complete_once(&node, &mut failed).await {
-            tracing::info!(%error, "cannot complete all replicas yet; trying again");
+        if !node.pause(COMPLETE_EVERY).await {
+            return;
         }
     }
+}
+
+/// Makes this node a complete replica of a session, because an append waits for that. Does nothing if the session was deleted.
+///
+/// # Errors
+/// `Unavailable` if blocks cannot be read from any node; errors of making them durable, and of the raft group.
+pub async fn complete_replica<N: SessionNode>(node: &Arc<N>, name: &SessionName, uid: u64) -> Result<()> {
+    verify(node).await?;
+    let own = node.member();
+    let mut is_added = false;
+    while let Some(session) = node.current(name).await?.filter(|session| session.uid == uid) {
+        match session.replicas.iter().find(|replica| replica.node == own) {
+            Some(replica) if replica.is_complete() => break,
+            Some(replica) => {
+                copy_session(node, name, &session).await?;
+                return report_complete(&**node, vec![(name.clone(), uid, replica.incomplete_since)]).await;
+            }
+            None if is_added => {
+                let message = "the session has the maximum number of replicas";
+                return Err(Error::new(ErrorKind::Unavailable, message).with("max_replicas", MAX_REPLICAS));
+            }
+            None => {
+                node.change(&SessionCommand::AddReplica { name: name.clone(), uid, node: own }).await?;
+                is_added = true;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Sessions whose blocks could not be copied. They wait longer after each attempt, and the other sessions do not.
@@ -109,6 +147,31 @@ impl FailedSessions {
             self.sessions.clear();
         }
     }
+}
+
+/// Returns when this node has reported the blocks that it lacked at its start. Until then it may count as a complete replica
+/// although its disk is new, so it must not acknowledge anything.
+///
+/// # Errors
+/// Errors of the raft group.
+pub async fn verify<N: SessionNode>(node: &Arc<N>) -> Result<()> {
+    if node.gc_state().is_verified.load(Ordering::Acquire) { Ok(()) } else { report_losses(node).await }
+}
+
+/// As [`report_missing`], unless this node has lost nothing since its last report.
+///
+/// # Errors
+/// Errors of the raft group.
+pub async fn report_losses<N: SessionNode>(node: &Arc<N>) -> Result<()> {
+    let mut compared = node.gc_state().compared.lock().await;
+    let losses = node.losses();
+    if *compared != Some(losses) {
+        report_missing(node).await?;
+        *compared = Some(losses);
+        node.set_verified();
+        node.gc_state().is_verified.store(true, Ordering::Release);
+    }
+    Ok(())
 }
 
 /// Reports the sessions for which this node counts as a complete replica although it lacks blocks.
@@ -140,10 +203,7 @@ async fn report_missing_once<N: SessionNode>(node: &Arc<N>) -> Result<bool> {
     };
     let missing = node.search(find).await;
     if !missing.is_empty() {
-        tracing::warn!(
-            sessions = missing.len(),
-            "this node has lost blocks of sessions, and copies them from other nodes"
-        );
+        tracing::warn!(sessions = missing.len(), "this node has lost blocks of sessions: see `kvkeepctl status`");
     }
     for missing in missing.chunks(MAX_REPORT) {
         let report = SessionCommand::Report { node: own, complete: Vec::new(), missing: missing.to_vec() };
@@ -154,13 +214,14 @@ async fn report_missing_once<N: SessionNode>(node: &Arc<N>) -> Result<bool> {
 
 /// Copies what the replicas of this node have missed. Returns the last error, after all sessions were tried.
 async fn complete_once<N: SessionNode>(node: &Arc<N>, failed: &mut FailedSessions) -> Result<()> {
-    let (own, copies, lost) = (node.member(), node.wanted_copies(), lost_nodes(&**node));
+    let (own, members) = (node.member(), node.members());
+    let present = present_nodes(&**node, &members);
     let (mut from, mut complete, mut result) = (Bound::Unbounded, Vec::new(), Ok(()));
     while let Some(page) = node.incomplete(&mut from) {
         for (name, session) in page {
             // Further replicas are temporary, and keep only what they have acknowledged.
-            let mut kept = session.replicas.iter().filter(|replica| !lost.contains(&replica.node)).take(copies);
-            let Some(replica) = kept.find(|replica| replica.node == own && !replica.is_complete()) else { continue };
+            let kept = members.kept(&session.replicas, node.wanted_copies(), |member| !present.contains(&member));
+            let Some(replica) = kept.iter().find(|kept| kept.node == own && !kept.is_complete()) else { continue };
             let missed = (session.uid, replica.incomplete_since);
             if failed.sessions.contains(&missed) {
                 continue;
@@ -233,48 +294,42 @@ async fn copy_blocks<N: SessionNode>(
     if blocks.is_empty() { Ok(()) } else { Err(last.with("missing_blocks", blocks.len())) }
 }
 
-/// The nodes whose replicas must be replaced.
-fn lost_nodes<N: SessionNode>(node: &N) -> Vec<MemberId> {
-    let replace_after = node.replace_after();
-    let is_lost = |member: &super::ReplicaNode| member.leaves || node.silent_for(member.node) >= replace_after;
-    node.members().into_iter().filter(is_lost).map(|member| member.node).collect()
+/// The nodes whose replicas need not be replaced.
+fn present_nodes<N: SessionNode>(node: &N, members: &Members) -> Vec<MemberId> {
+    let present = members.with_disks().filter(|member| member.silent_for < node.replace_after());
+    present.map(|member| member.node).collect()
 }
 
 /// Adds and removes replicas while this node leads the group of the sessions, until it stops.
 pub async fn place_replicas<N: SessionNode>(node: Arc<N>) {
     while node.pause(PLACE_EVERY).await {
-        let silent = lost_nodes(&*node);
+        let mut present = present_nodes(&*node, &node.members());
         // If this node was suspended, it has missed the heartbeats of all others. They arrive before the second look.
         if !node.pause(SILENT_AFTER).await {
             return;
         }
-        let lost: Vec<MemberId> = lost_nodes(&*node).into_iter().filter(|member| silent.contains(member)).collect();
-        if let Err(error) = place_once(&*node, &lost).await {
+        present.extend(present_nodes(&*node, &node.members()));
+        if let Err(error) = place_once(&*node, &present).await {
             tracing::warn!(%error, "cannot change the replicas of sessions yet; trying again");
         }
     }
 }
 
-async fn place_once<N: SessionNode>(node: &N, lost: &[MemberId]) -> Result<()> {
-    let staying = node.members().iter().filter(|member| !member.leaves).count();
-    let copies = node.wanted_copies().min(staying.max(1));
+async fn place_once<N: SessionNode>(node: &N, present: &[MemberId]) -> Result<()> {
     let mut from = Bound::Unbounded;
     while let Some(page) = node.led_page(&mut from) {
+        let mut members = node.members();
         for (name, session) in page {
-            let is_lost = |member| lost.contains(&member);
-            let change = next_change(&session.replicas, copies, is_lost, |member| node.is_verified(member));
-            let command = match change {
+            let copies = node.wanted_copies().min(members.with_disks().count().max(1));
+            let command = match next_change(&session.replicas, copies, &members, |member| !present.contains(&member)) {
                 None => continue,
-                Some(ReplicaChange::Add) => {
-                    let others: Vec<MemberId> = session.replicas.iter().map(|replica| replica.node).collect();
-                    let Some(node) = choose_node(node, &others) else { continue };
-                    SessionCommand::AddReplica { name, uid: session.uid, node }
-                }
+                Some(ReplicaChange::Add(node)) => SessionCommand::AddReplica { name, uid: session.uid, node },
                 Some(ReplicaChange::Remove(Replica { node, incomplete_since }, complete)) => {
                     SessionCommand::RemoveReplica { name, uid: session.uid, node, incomplete_since, complete }
                 }
             };
             node.change(&command).await?;
+            members = node.members();
         }
         yield_now().await;
     }
@@ -297,32 +352,47 @@ async fn yield_now() {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::sessions::placement::tests::members;
+
+    fn replica(node: u64, incomplete_since: u64) -> Replica {
+        Replica { node: MemberId(node), incomplete_since }
+    }
 
     #[test]
     fn a_lost_replica_is_replaced_first_and_removed_when_the_others_are_complete() {
-        let replica = |node, incomplete_since| Replica { node: MemberId(node), incomplete_since };
-        let next = |replicas: &[Replica], lost: u64| {
-            next_change(replicas, 2, |node| node.0 == lost, |node| node.0 != lost && node.0 != 9)
-        };
+        let mut all = members(&["/a", "/b", "/c"]);
+        let next = |replicas: &[Replica], lost: u64| next_change(replicas, 2, &all, |node| node.0 == lost);
         assert_eq!(next(&[], 0), None, "it has no durable blocks");
-        assert_eq!(next(&[replica(1, 0)], 0), Some(ReplicaChange::Add));
+        assert!(matches!(next(&[replica(1, 0)], 0), Some(ReplicaChange::Add(_))));
         assert_eq!(next(&[replica(1, 0), replica(2, 5)], 0), None, "the second one completes itself");
-        assert_eq!(next(&[replica(1, 0), replica(2, 0)], 1), Some(ReplicaChange::Add));
+        assert_eq!(next(&[replica(1, 0), replica(2, 0)], 1), Some(ReplicaChange::Add(MemberId(3))));
         let replaced = [replica(1, 0), replica(2, 0), replica(3, 7)];
         assert_eq!(next(&replaced, 1), None, "the new one is not complete yet");
         let complete = [replica(1, 0), replica(2, 0), replica(3, 0)];
         assert_eq!(next(&complete, 1), Some(ReplicaChange::Remove(replica(1, 0), vec![MemberId(2), MemberId(3)])));
-        let unverified = [replica(1, 0), replica(9, 0), replica(3, 0)];
-        assert_eq!(next(&unverified, 0), None, "one of the kept nodes may have lost its disk");
+        all.0[1].status.checked = false;
+        assert_eq!(next_change(&complete, 2, &all, |_| false), None, "one of the kept nodes may have lost its disk");
     }
 
     #[test]
     fn lost_replicas_make_place_for_new_ones() {
-        let replica = |node, incomplete_since| Replica { node: MemberId(node), incomplete_since };
-        let next = |replicas: &[Replica]| next_change(replicas, 3, |node| node.0 <= 2, |_| true);
+        let all = members(&["/a", "/b", "/c", "/d", "/e"]);
+        let next = |replicas: &[Replica]| next_change(replicas, 3, &all, |node| node.0 <= 2);
         let full = [replica(1, 0), replica(2, 3), replica(3, 0), replica(4, 7)];
         assert_eq!(next(&full), None, "the last one is not complete yet");
         let complete = [replica(1, 0), replica(2, 3), replica(3, 0), replica(4, 0)];
         assert_eq!(next(&complete), Some(ReplicaChange::Remove(replica(2, 3), vec![MemberId(3), MemberId(4)])));
+    }
+
+    #[test]
+    fn a_replica_moves_away_from_a_shared_host_and_from_a_full_node_that_lacks_blocks() {
+        let mut all = members(&["/a", "/a", "/b"]);
+        let next = |all: &Members, replicas: &[Replica]| next_change(replicas, 2, all, |_| false);
+        assert_eq!(next(&all, &[replica(1, 0), replica(2, 0)]), Some(ReplicaChange::Add(MemberId(3))));
+        let moved = next(&all, &[replica(1, 0), replica(2, 0), replica(3, 0)]);
+        assert_eq!(moved, Some(ReplicaChange::Remove(replica(2, 0), vec![MemberId(1), MemberId(3)])));
+        all.0[2].status.free_bytes = 0;
+        assert_eq!(next(&all, &[replica(1, 0), replica(3, 0)]), None);
+        assert_eq!(next(&all, &[replica(1, 0), replica(3, 9)]), Some(ReplicaChange::Add(MemberId(2))));
     }
 }

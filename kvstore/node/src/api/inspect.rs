@@ -16,12 +16,13 @@ use kvkeep_store::{SLICE_KEYS, TierUsage};
 use kvkeep_tiers::nvme::NvmeUsage;
 use kvkeep_wire::convert;
 
-use super::{Api, ApiCall, cut_short, page_size, unknown_page};
+use super::{Api, ApiCall, page_size, unknown_page};
 use crate::connection::Via;
 use crate::loads::Loaded;
 use crate::machine;
 use crate::metrics::GET_MISSES;
 use crate::request_log::MAX_CALLS;
+use crate::sessions::health::SessionHealth;
 use crate::sessions::manifest::sentence;
 use crate::traffic::ModelCounters;
 
@@ -112,23 +113,15 @@ impl Api {
         let mut warnings = report.warnings.clone();
         warnings.extend(machine::memory_shortage(node.config.dram.bytes));
         warnings.extend(node.certificate.get().and_then(|certificate| certificate.warning()));
-        let full = node.blocks.full_quotas().into_iter().map(|tenant| {
-            format!(
-                "tenant {}: durable blocks were refused, because its part of NVMe is full of blocks that cannot be evicted; remove \
-                 some, or raise the quota (kvkeepctl tenant set-quota)",
-                node.catalogue.tenant_name(tenant)
-            )
-        });
-        warnings.extend(full);
+        let health = SessionHealth::check(node, true).await;
+        warnings.extend(health.problems().iter().map(|p| format!("{}; {}", p.problem, p.next_step)));
         let usage = node.blocks.usage();
         if usage.tiers().any(|tier| tier.read_only) {
             warnings.push("nvme: a flush failed, so the device takes no more writes; check it, then restart".into());
         }
         warnings.extend(usage.nvme.as_ref().and_then(|nvme| disk_warning(nvme, &node.config.nvme)));
-        for (what, failure) in [("namespaces", node.catalogue.failure()), ("sessions", node.sessions.group.failure())] {
-            if let Some(error) = failure {
-                warnings.push(format!("raft: {what} cannot be changed; check the disk, then restart: {error}"));
-            }
+        if let Some(error) = node.catalogue.failure() {
+            warnings.push(format!("raft: namespaces cannot be changed; check the disk, then restart: {error}"));
         }
         warnings.extend(node.reload_failures.warnings());
         warnings.extend(node.planning_warnings());
@@ -156,7 +149,7 @@ impl Api {
             traffic: node.models().into_iter().map(traffic_to_proto).collect(),
             plan: node.plan_comparison(),
             compression: self.compression(),
-            session_problems: Vec::new(),
+            session_problems: health.own,
         })
     }
 
@@ -363,18 +356,6 @@ impl Api {
             age_ms: convert::long_millis_to_proto(now.since(l.begun)),
         });
         Ok(v1::ListLeasesReply { leases: leases.collect(), total: total as u32 })
-    }
-
-    /// Compares sessions, blocks and the index of the NVMe tier. It can run the garbage collection first.
-    pub async fn fsck(&self, _: &ApiCall, request: v1::FsckRequest) -> Result<v1::FsckReply> {
-        let node = Arc::clone(&self.node);
-        // A garbage collection that has begun runs to its end, even if the client goes away.
-        let checking = tokio::spawn(async move {
-            let index = node.blocks.check_index().await;
-            let reply = node.fsck(request.collect_garbage).await?;
-            Ok(v1::FsckReply { nvme_parts: index.copies, unindexed_parts: index.missing, ..reply })
-        });
-        checking.await.map_err(|_| cut_short())?
     }
 
     /// Starts to verify the checksums of all parts of a tier, unless this runs already, and waits some time for the end.

@@ -87,6 +87,7 @@ impl Api {
         let batch = self.batch(call, request.handle, &request.keys)?;
         self.node.remove_archived_prefixes(batch.handle, &batch.digests);
         let (removed, absent) = self.node.blocks.remove(&batch.digests).await;
+        self.node.counters.removed_blocks.add(removed.into());
         let unreachable_nodes = match &self.node.cluster {
             Some(cluster) => cluster.remove_everywhere(call.caller.tenant, &batch.digests).await,
             None => 0,

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::{Api, ApiCall};
 use crate::cluster::overview;
+use crate::sessions::health::only_copies;
 
 /// Time between two checks whether a removed node still votes.
 const REMOVAL_POLL: Duration = Duration::from_millis(50);
@@ -26,10 +27,11 @@ impl Api {
             let is_this = record.id == own;
             let state = match peer {
                 _ if record.removed => "removed",
-                _ if !is_this && peer.is_none_or(|peer| !peer.is_usable) => "unreachable",
+                _ if !is_this && peer.is_none_or(|peer| !peer.answers) => "unreachable",
                 _ if record.draining => "draining",
                 _ => "serving",
             };
+            let (zone, host) = cluster.location(record.id);
             v1::NodeInfo {
                 node: record.id.0,
                 name: record.name.clone(),
@@ -39,7 +41,8 @@ impl Api {
                 is_this,
                 votes: members.iter().any(|member| member.votes && member.node.number() == record.id.0),
                 leads: leader == Some(record.id),
-                ..Default::default()
+                zone,
+                host,
             }
         };
         Ok(v1::ListNodesReply { nodes: self.node.catalogue.members().borrow().iter().map(info).collect() })
@@ -59,7 +62,8 @@ impl Api {
             false => cluster.status_of(member).await,
         };
         let (sessions, incomplete_sessions) = group.replica_counts(member);
-        Ok(v1::ShowNodeReply { info: Some(info), status, sessions, incomplete_sessions, ..Default::default() })
+        let only_copies = only_copies(&self.node, member);
+        Ok(v1::ShowNodeReply { info: Some(info), status, sessions, incomplete_sessions, only_copies })
     }
 
     /// Returns whether the cluster keeps its promises.

@@ -246,6 +246,7 @@ impl ConnectionReader {
             }
             Message::RemoveCopies(m) if hello.is_node => {
                 let (removed, _) = api.node.blocks.remove(&digests_from_proto(&m.digests)?).await;
+                api.node.counters.removed_blocks.add(removed.into());
                 Ok(Some(Message::RemoveCopiesReply(v1::RemoveCopiesReply { removed })))
             }
             Message::Status(m) if hello.is_node => {

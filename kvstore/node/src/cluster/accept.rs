@@ -4,10 +4,10 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use kvkeep_cluster::{AcceptedPrefixes, NodeStatus, PrefixHash, SILENT_AFTER};
+use kvkeep_cluster::{AcceptedPrefixes, Location, NodeStatus, PrefixHash, SILENT_AFTER};
 use kvkeep_core::{Error, ErrorKind, MemberId, Result, Role, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -81,6 +81,9 @@ impl Cluster {
         let mut reply =
             v1::NodeHelloReply { node: self.member().0, cluster_id: self.identity.cluster_id(), ..Default::default() };
         let sender = MemberId(hello.node);
+        if self.identity.is_mistaken_by(&hello) {
+            *self.former_peer.lock() = Some((Instant::now(), hello.address.clone()));
+        }
         let opened = async {
             self.identity.check(&hello)?;
             match &hello.purpose {
@@ -116,7 +119,7 @@ impl Cluster {
         self.set_address(sender, &hello.address);
         if let Some(node) = self.node(sender) {
             node.catalogue_version.store(hello.catalogue_version, Ordering::Relaxed);
-            if node.refusal.lock().is_some() {
+            if node.health.lock().is_cut_off() {
                 // It may accept this node now.
                 self.addresses.notify_waiters();
             }
@@ -229,11 +232,15 @@ impl Cluster {
         list: &mut EndList<'_>,
         heartbeat: &v1::NodeHeartbeat,
     ) -> io::Result<()> {
-        let v1::NodeHeartbeat { load, free_bytes, checked, stopping, accepted_bytes, accepted_idle_ms, .. } =
-            *heartbeat;
-        let max_idle = Duration::from_millis(accepted_idle_ms);
-        let accepted = AcceptedPrefixes { free_bytes: accepted_bytes, max_idle };
-        node.health.lock().heartbeat(self.now(), NodeStatus { load, free_bytes, checked, accepted, stopping });
+        let v1::NodeHeartbeat { load, free_bytes, checked, stopping, copies, ref zone, ref host, .. } = *heartbeat;
+        let max_idle = Duration::from_millis(heartbeat.accepted_idle_ms);
+        let accepted = AcceptedPrefixes { free_bytes: heartbeat.accepted_bytes, max_idle };
+        // A node of release 0.2 does not say whether it has a disk.
+        let no_disk = if copies == 0 { free_bytes == 0 } else { heartbeat.no_disk };
+        let location = Location::new(zone, host);
+        let status = NodeStatus { load, free_bytes, no_disk, location, copies, checked, accepted, stopping };
+        node.health.lock().heartbeat(self.now(), status);
+        *node.location.lock() = (zone.clone(), host.clone());
         if heartbeat.restart {
             let begun = self.index.begin(node.id);
             list.list = begun.ok_or_else(|| io::Error::other("there are too many lists of prefixes"))?;

@@ -108,9 +108,8 @@ impl Node {
             let mib = (now - std::mem::replace(&mut before, now)) >> 20;
             let repair_rate = repair.update(self.counters.repaired_bytes.get(), MEASURE_EVERY);
             cluster.repair_bytes_per_s.store(repair_rate, Ordering::Relaxed);
-            let nvme = self.blocks.usage().nvme.filter(|_| !self.is_draining(&cluster));
             // Nodes without free space get no replicas of other sessions.
-            let free_bytes = nvme.map_or(0, |nvme| nvme.free_bytes + nvme.growable_bytes);
+            let free_bytes = if self.is_draining(&cluster) { 0 } else { self.room_for_sessions() };
             let accepted = self.accepted_prefixes(&cluster);
             let was_full = {
                 let mut status = cluster.status.lock();

@@ -73,7 +73,9 @@ impl Cluster {
         while !self.closed.is_cancelled() && self.node(node.id).is_some() {
             let address = node.address.read().clone();
             let dialing = self.identity.dial(&address, node.id, Purpose::Control(Control {}), DIAL_TIMEOUT);
-            match dialing.await {
+            let dialed = dialing.await;
+            node.health.lock().set_cut_off(dialed.is_err());
+            match dialed {
                 Ok((mut connection, _)) => {
                     tracing::info!(node = %node.id, address, "connected to another node");
                     pause = FIRST_PAUSE;
@@ -148,11 +150,15 @@ impl Cluster {
 
     /// Sends one heartbeat with the next changes. Returns whether there are more.
     async fn send_heartbeat(&self, connection: &mut CallConnection, seen: &mut Option<u64>) -> Result<bool, CallError> {
-        let NodeStatus { load, free_bytes, checked, accepted, .. } = *self.status.lock();
+        let NodeStatus { load, free_bytes, no_disk, copies, checked, accepted, .. } = *self.status.lock();
         let heartbeat = v1::NodeHeartbeat {
             load,
             free_bytes,
             checked,
+            no_disk,
+            copies,
+            zone: self.identity.zone.clone(),
+            host: self.identity.host.clone(),
             stopping: self.stop.is_cancelled(),
             accepted_bytes: accepted.free_bytes,
             accepted_idle_ms: accepted.max_idle.as_millis() as u64,

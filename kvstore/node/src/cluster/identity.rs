@@ -40,6 +40,9 @@ pub(super) struct Identity {
     pub(super) name: String,
     /// Host and port at which other nodes reach this one.
     pub(super) address: String,
+    /// Empty: it has none.
+    pub(super) zone: String,
+    pub(super) host: String,
     tls: Option<TlsConnector>,
     /// A random number of this start.
     pub(super) start: u32,
@@ -68,6 +71,8 @@ impl Identity {
             secret: read_secret(secret)?,
             name: config.node_name.clone(),
             address: config.cluster.address.clone().unwrap_or_else(|| listen.to_string()),
+            zone: config.cluster.zone.clone().unwrap_or_default(),
+            host: config.cluster.host.clone().unwrap_or_else(boot_id),
             tls,
             start: rand::random(),
             member: AtomicU64::new(0),
@@ -111,14 +116,20 @@ impl Identity {
         let differ = |theirs: u64, ours: u64| theirs != 0 && ours != 0 && theirs != ours;
         if differ(hello.cluster_id, self.cluster_id()) {
             return denied(
-                "the two nodes belong to different clusters. If one of them was recovered with `kvkeepd recover`, start the \
-                 other one with --rejoin",
+                "the two nodes belong to different clusters. If one of them has lost its data folder, start it with an empty one and \
+                 with --join. If one was recovered with `kvkeepd recover`, start the other one with --rejoin",
             );
         }
         if differ(hello.to, self.member().0) {
             return denied("this address belongs to another node now");
         }
         Ok(())
+    }
+
+    /// Whether the sender has the secret, and has connected to a member of its cluster, which is another one.
+    pub(super) fn is_mistaken_by(&self, hello: &v1::NodeHello) -> bool {
+        let has_secret = bool::from(self.secret.as_bytes().ct_eq(hello.secret.as_bytes()));
+        has_secret && hello.to != 0 && ![0, self.cluster_id()].contains(&hello.cluster_id)
     }
 
     /// Connects to another node. `to` is 0 if its number is unknown.
@@ -170,6 +181,11 @@ impl Identity {
     }
 }
 
+/// Names the running kernel, which all containers of a machine share. Empty: it cannot be read.
+fn boot_id() -> String {
+    fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned()
+}
+
 /// Sets the time after which a connection without confirmed bytes is closed.
 pub(super) fn close_when_silent(tcp: &TcpStream) -> io::Result<()> {
     let ms = SILENT_CONNECTION.as_millis() as u32;
@@ -183,6 +199,11 @@ fn no_connection(address: &str, cause: &io::Error) -> Error {
         return Error::new(ErrorKind::Denied, "the certificate of another node is not valid")
             .with("address", address)
             .with("cause", format!("its certificate is not valid: {problem}"));
+    }
+    if cause.kind() == io::ErrorKind::InvalidData && tls.is_none() {
+        let message =
+            "the answer is not that of a node: use the port of listen.nodes (--nodes-listen), not the one for clients";
+        return Error::new(ErrorKind::Unavailable, message).with("address", address).with("cause", cause);
     }
     Error::new(ErrorKind::Unavailable, "another node does not answer").with("address", address).with("cause", cause)
 }

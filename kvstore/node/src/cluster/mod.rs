@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use kvkeep_cluster::{Advertisements, NodeStatus, PeerHealth, PrefixIndex};
+use kvkeep_cluster::{Advertisements, Location, NodeStatus, PeerHealth, PrefixIndex};
 use kvkeep_core::catalogue::CatalogueCommand;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_raft::{GroupHandle, RaftGroupId};
@@ -51,7 +51,7 @@ pub(crate) use control::ClusterTransport;
 pub(crate) use identity::{joined, recovered_cluster, store_recovered_cluster};
 pub(crate) use leases::RemoteLease;
 pub(crate) use remote::RemotePrefix;
-pub(crate) use replicas::parts_from_proto;
+pub(crate) use replicas::{parts_from_proto, session_from_proto};
 
 /// Number of changes that are kept for nodes that receive them late. Beyond it, they get the whole list again.
 const MAX_ADVERTISEMENT_LOG: usize = 65_536;
@@ -82,6 +82,8 @@ pub(crate) struct Cluster {
     repair_bytes_per_s: AtomicU64,
     /// Durable sessions with too few copies. 0 if this node does not lead their group.
     short_sessions: AtomicU64,
+    /// The last node of another cluster that has taken this one for a member of its own: the time, and its address.
+    former_peer: Mutex<Option<(Instant, String)>>,
 }
 
 /// Another node of the cluster.
@@ -89,6 +91,8 @@ pub(crate) struct RemoteNode {
     id: MemberId,
     address: RwLock<String>,
     health: Mutex<PeerHealth>,
+    /// The names of its zone and its host.
+    location: Mutex<(String, String)>,
     raft: RaftQueue,
     calls: remote::IdleCalls,
     transfers: Transfers,
@@ -108,6 +112,12 @@ impl Cluster {
     pub(crate) fn new(config: &Config, stop: CancellationToken) -> Result<Option<Arc<Self>>> {
         let Some(identity) = Identity::new(config)? else { return Ok(None) };
         let max = config.cluster.max_advertisements as usize;
+        let status = NodeStatus {
+            no_disk: config.nvme.off,
+            location: Location::new(&identity.zone, &identity.host),
+            copies: config.cluster.copies,
+            ..NodeStatus::default()
+        };
         Ok(Some(Arc::new(Self {
             identity,
             nodes: RwLock::default(),
@@ -116,7 +126,7 @@ impl Cluster {
             advertisements: Mutex::new(Advertisements::new(max, MAX_ADVERTISEMENT_LOG)),
             advertised: watch::Sender::default(),
             leases: leases::RemoteLeases::default(),
-            status: Mutex::default(),
+            status: Mutex::new(status),
             spill: spill::SpillState::default(),
             lookup_timeout: Duration::from_millis(u64::from(config.cluster.lookup_timeout_ms)),
             started: Instant::now(),
@@ -125,6 +135,7 @@ impl Cluster {
             addresses: Notify::new(),
             repair_bytes_per_s: AtomicU64::new(0),
             short_sessions: AtomicU64::new(0),
+            former_peer: Mutex::default(),
         })))
     }
 
@@ -154,9 +165,23 @@ impl Cluster {
         self.closed.cancel();
     }
 
-    /// Whether another node answers and does not stop.
+    /// Whether another node runs, can be reached and does not stop.
+    pub(crate) fn answers(&self, member: MemberId) -> bool {
+        self.node(member).is_some_and(|node| node.health.lock().answers(self.now()))
+    }
+
+    /// As [`Self::answers`].
     pub(crate) fn is_usable(&self, member: MemberId) -> bool {
-        self.node(member).is_some_and(|node| node.health.lock().usable(self.now()).is_some())
+        self.answers(member)
+    }
+
+    /// The names of the zone and the host of a node. They are empty if they are unknown.
+    pub(crate) fn location(&self, member: MemberId) -> (String, String) {
+        match self.node(member) {
+            Some(node) => node.location.lock().clone(),
+            None if member == self.member() => (self.identity.zone.clone(), self.identity.host.clone()),
+            None => Default::default(),
+        }
     }
 
     /// Fails if another node cannot apply the newest commands of the catalogue, or has not said so since the start of this node.
@@ -196,6 +221,7 @@ impl Cluster {
             id,
             address: RwLock::new(address.to_owned()),
             health: Mutex::default(),
+            location: Mutex::default(),
             raft,
             calls: remote::IdleCalls::default(),
             transfers: Transfers::default(),
@@ -225,7 +251,7 @@ impl Cluster {
         let now = self.now();
         let state = |node: &Arc<RemoteNode>| {
             let health = *node.health.lock();
-            PeerState { id: node.id, silent_for: health.silent_for(now), is_usable: health.usable(now).is_some() }
+            PeerState { id: node.id, silent_for: health.silent_for(now), answers: health.answers(now) }
         };
         self.nodes.read().values().map(state).collect()
     }
@@ -250,6 +276,6 @@ pub(crate) struct PeerState {
     pub(crate) id: MemberId,
     /// Time since its last heartbeat. `None`: it has sent none since the start of this node.
     pub(crate) silent_for: Option<Duration>,
-    /// This node asks it for blocks.
-    pub(crate) is_usable: bool,
+    /// It runs and can be reached.
+    pub(crate) answers: bool,
 }

@@ -1,22 +1,24 @@
-//! Counts the copies of durable sessions, for operators and metrics.
+//! The state of the whole cluster, for operators and metrics.
 
-use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kvkeep_core::session::{Session, SessionName};
-use kvkeep_core::{Durability, MemberId, Result};
+use kvkeep_cluster::SILENT_AFTER;
+use kvkeep_core::{MemberId, Result};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 
-use super::Cluster;
+use super::{Cluster, RemoteNode};
 use crate::node::Node;
+use crate::sessions::health::{SessionCopies, SessionHealth, problem};
 
 /// Time between two counts by the leader.
 const COUNT_EVERY: Duration = Duration::from_secs(10);
 /// Longest time for another node to send its status.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// A node that this one has refused tries again within this time.
+const REFUSED_RETRY: Duration = Duration::from_secs(15);
 
 /// Weight of one measurement in the average speed of the repair.
 const RATE_WEIGHT: f64 = 0.1;
@@ -46,57 +48,12 @@ impl RepairRate {
     }
 }
 
-/// How many durable sessions have enough copies on nodes that answer.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct SessionCopies {
-    /// Sessions with durable blocks.
-    pub(crate) sessions: u64,
-    /// Sessions with fewer complete copies than wanted.
-    pub(crate) short: u64,
-    /// Sessions without any complete copy.
-    pub(crate) unreadable: u64,
-    /// Bytes of the missing copies, at most. Sessions can share blocks, and a node can have some of them already.
-    pub(crate) missing_bytes: u64,
-}
-
-impl SessionCopies {
-    fn add(&mut self, complete: usize, wanted: usize, bytes: impl FnOnce() -> u64) {
-        self.sessions += 1;
-        self.unreadable += u64::from(complete == 0);
-        if complete < wanted {
-            self.short += 1;
-            self.missing_bytes += (wanted - complete) as u64 * bytes();
-        }
-    }
-}
-
 impl Node {
-    /// Counts the copies of all sessions, in the state of this node.
-    pub(crate) async fn count_copies(&self, cluster: &Cluster) -> SessionCopies {
-        let (mut copies, mut from, wanted) = (SessionCopies::default(), Bound::Unbounded, self.copies());
-        while let Some(page) = self.sessions.group.stored_page(&mut from) {
-            for (name, session) in page.iter().filter(|(_, session)| !session.replicas.is_empty()) {
-                let complete = session.complete_replicas().filter(|member| cluster.is_verified(*member)).count();
-                copies.add(complete, wanted, || self.durable_bytes(name, session));
-            }
-            tokio::task::yield_now().await;
-        }
-        copies
-    }
-
-    fn durable_bytes(&self, name: &SessionName, session: &Session) -> u64 {
-        let namespace = self.blocks.views.any(name.namespace).filter(|_| session.durability == Durability::Durable);
-        namespace.map_or(0, |namespace| {
-            let tokens = session.blocks() * u64::from(namespace.layout.tokens_per_block);
-            (tokens as f64 * namespace.layout.bytes_per_token()) as u64
-        })
-    }
-
     /// Counts the sessions with too few copies for the metrics, while this node leads their group, until it stops.
     pub(crate) async fn watch_copies(self: Arc<Self>, cluster: Arc<Cluster>) {
         while self.blocks.stopping().run_until_cancelled(tokio::time::sleep(COUNT_EVERY)).await.is_some() {
             let leads = self.sessions.group.consensus().leads();
-            let short = if leads { self.count_copies(&cluster).await.short } else { 0 };
+            let short = if leads { SessionCopies::count(&self).await.short } else { 0 };
             cluster.short_sessions.store(short, Ordering::Relaxed);
         }
     }
@@ -113,42 +70,73 @@ impl Cluster {
         }
     }
 
-    /// The nodes that refuse this one, or have no valid certificate.
+    /// The nodes that run, but with which this one has no connection in both directions.
     pub(crate) fn refusals(&self) -> Vec<v1::NodeRefusal> {
-        let nodes = self.nodes.read();
-        let refusal = |node: &Arc<super::RemoteNode>| {
-            Some(v1::NodeRefusal { node: node.id.0, reason: node.refusal.lock().clone()? })
+        let now = self.now();
+        let one_way = |node: &RemoteNode| {
+            let health = *node.health.lock();
+            match health.silent_for(now) {
+                // A node that has just stopped has closed its connection, and one whose host has failed is silent.
+                Some(silent) if health.is_cut_off() && silent < SILENT_AFTER && !node.starts.lock().is_empty() => {
+                    Some(format!("its heartbeats arrive, but this node cannot connect to {}", node.address.read()))
+                }
+                None if !health.is_cut_off() && now > REFUSED_RETRY + SILENT_AFTER => {
+                    Some("it runs, but does not connect to this node".to_owned())
+                }
+                _ => None,
+            }
         };
-        nodes.values().filter_map(refusal).collect()
+        let refusal = |node: &Arc<RemoteNode>| {
+            let refusal = node.refusal.lock().clone();
+            Some(v1::NodeRefusal { node: node.id.0, reason: refusal.or_else(|| one_way(node))? })
+        };
+        self.nodes.read().values().filter_map(refusal).collect()
+    }
+
+    /// The address of a node of another cluster that takes this node for a member of its own.
+    pub(crate) fn former_peer(&self) -> Option<String> {
+        let last = self.former_peer.lock().clone();
+        last.filter(|(time, _)| time.elapsed() < REFUSED_RETRY).map(|(_, address)| address)
     }
 }
 
 /// The nodes, and whether the promises of the cluster are kept.
-pub(crate) async fn cluster_status(node: &Node, nodes: Vec<v1::NodeInfo>) -> Result<v1::ClusterStatusReply> {
+pub(crate) async fn cluster_status(node: &Arc<Node>, mut nodes: Vec<v1::NodeInfo>) -> Result<v1::ClusterStatusReply> {
     let is_removed = nodes.iter().any(|n| n.is_this && n.state == "removed");
     // A removed node cannot read the state of the sessions.
     let Some(cluster) = node.cluster.as_ref().filter(|_| !is_removed) else {
         return Ok(v1::ClusterStatusReply { nodes, ..Default::default() });
     };
-    let copies = node.count_copies(cluster).await;
+    // The order matters: each node reports its lost blocks before it answers, and the barrier waits for these reports.
     let others = nodes.iter().filter(|n| !n.is_this && n.state != "removed" && n.state != "unreachable");
-    let asking = others.map(|other| cluster.status_of(MemberId(other.node)));
+    let asking = others.map(async |other| (other.node, cluster.status_of(MemberId(other.node)).await));
     let others = futures_util::future::join_all(asking).await;
-    let rate = |status: &v1::StatusReply| status.stats.as_ref()?.counters.get("kvkeep_repair_bytes_per_s").copied();
-    let own = cluster.repair_bytes_per_s.load(Ordering::Relaxed);
+    let has_majority =
+        node.catalogue.group().barrier().await.is_ok() && node.sessions.group.consensus().barrier().await.is_ok();
+    let SessionHealth { copies, shared: mut problems, own, .. } = SessionHealth::check(node, false).await;
+    problems.extend(own);
+    let mut repair_bytes_per_s = cluster.repair_bytes_per_s.load(Ordering::Relaxed);
+    for (number, status) in others {
+        let Some(status) = status else {
+            nodes.iter_mut().filter(|info| info.node == number).for_each(|info| info.state = "unreachable".into());
+            continue;
+        };
+        let rate = status.stats.and_then(|stats| stats.counters.get("kvkeep_repair_bytes_per_s").copied());
+        repair_bytes_per_s += rate.unwrap_or_default();
+        let of_node = |found: v1::Problem| problem(format!("node {number}: {}", found.problem), found.next_step);
+        problems.extend(status.session_problems.into_iter().map(of_node));
+    }
     Ok(v1::ClusterStatusReply {
-        // This also shows that the majority is not only known from the past.
-        has_majority: node.catalogue.group().barrier().await.is_ok()
-            && node.sessions.group.consensus().barrier().await.is_ok(),
+        has_majority,
         copies: node.copies() as u32,
         sessions: copies.sessions,
         short_sessions: copies.short,
         unreadable_sessions: copies.unreadable,
         missing_bytes: copies.missing_bytes,
-        repair_bytes_per_s: own + others.iter().flatten().filter_map(rate).sum::<u64>(),
+        repair_bytes_per_s,
         refusals: cluster.refusals(),
         nodes,
-        problems: Vec::new(),
+        problems,
     })
 }
 
@@ -164,14 +152,5 @@ mod tests {
         assert_eq!(rate.update(3000, second), 1100);
         assert!((0..MAX_IDLE - 1).all(|_| rate.update(3000, second) > 0));
         assert_eq!(rate.update(3000, second), 0);
-    }
-
-    #[test]
-    fn missing_copies_are_counted_with_their_bytes() {
-        let mut copies = SessionCopies::default();
-        copies.add(2, 2, || unreachable!("nothing is missing"));
-        copies.add(1, 2, || 100);
-        copies.add(0, 2, || 10);
-        assert_eq!(copies, SessionCopies { sessions: 3, short: 2, unreadable: 1, missing_bytes: 120 });
     }
 }

@@ -66,24 +66,37 @@ impl RemoteNode {
         Ok(connection)
     }
 
-    /// Makes a call. An idle connection may have been closed in the meantime, so the call is then made again on a new one.
+    /// Makes a call.
     pub(super) async fn call(&self, cluster: &Cluster, tenant: TenantId, message: Message) -> Result<Message> {
+        self.exchange(cluster, tenant, message).await?
+    }
+
+    /// Makes a call. The outer error means that there is no answer, and the inner one is the answer. An idle connection may have
+    /// been closed in the meantime, so the call is then made again on a new one.
+    pub(super) async fn exchange(
+        &self,
+        cluster: &Cluster,
+        tenant: TenantId,
+        message: Message,
+    ) -> Result<Result<Message>> {
         let address = || self.address.read().clone();
         if let Some(mut idle) = self.calls.take(tenant) {
             match idle.call(message.clone()).await {
                 Err(CallError::Lost(_)) => {}
                 answer => {
                     self.calls.give_back(tenant, idle);
-                    return answer.map_err(|e| failed(&address(), e));
+                    return Ok(answer.map_err(|e| failed(&address(), e)));
                 }
             }
         }
         let mut connection = self.connect(cluster, tenant).await?;
-        let answer = connection.call(message).await;
-        if !matches!(answer, Err(CallError::Lost(_))) {
-            self.calls.give_back(tenant, connection);
+        match connection.call(message).await {
+            Err(lost @ CallError::Lost(_)) => Err(failed(&address(), lost)),
+            answer => {
+                self.calls.give_back(tenant, connection);
+                Ok(answer.map_err(|e| failed(&address(), e)))
+            }
         }
-        answer.map_err(|e| failed(&address(), e))
     }
 }
 
@@ -153,11 +166,11 @@ impl Cluster {
             Ok(Ok(Message::LookupReply(mut reply))) => reply.results.pop(),
             Ok(Err(error)) => {
                 tracing::debug!(node = %node.id, %error, "a lookup on another node has failed");
-                node.health.lock().call_failed(self.now());
+                node.health.lock().was_late(self.now());
                 None
             }
             Ok(Ok(_)) | Err(_) => {
-                node.health.lock().call_failed(self.now());
+                node.health.lock().was_late(self.now());
                 None
             }
         }?;

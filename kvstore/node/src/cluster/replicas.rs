@@ -1,11 +1,11 @@
 //! Calls to the nodes that store the durable blocks of sessions.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use kvkeep_cluster::sessions::PartList;
-use kvkeep_core::session::ReplicaAck;
-use kvkeep_core::{Digest, Error, ErrorKind, GroupId, MemberId, PartId, RankId, Result, TenantId};
+use kvkeep_cluster::sessions::{Members, NotStored, PartList, ReplicaNode};
+use kvkeep_core::catalogue::MemberRecord;
+use kvkeep_core::session::{Session, SessionId, SessionName};
+use kvkeep_core::{Digest, Error, ErrorKind, GroupId, MemberId, NamespaceId, PartId, RankId, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_wire::convert;
@@ -13,7 +13,7 @@ use rand::seq::SliceRandom as _;
 
 use super::Cluster;
 
-/// Longest time in which a replica must store the blocks of an append.
+/// Longest time in which a replica must store the blocks of an append. After it, the node goes on, but the append does not wait.
 const REPLICATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Size of a part in a message: its digest, group and rank.
 const PART_BYTES: usize = 20;
@@ -42,60 +42,77 @@ pub(crate) fn parts_from_proto(list: &v1::ReplicatedParts) -> Result<PartList> {
     Ok(PartList { handle: convert::handle_from_proto(list.handle)?, ids })
 }
 
+pub(crate) fn session_from_proto(session: &v1::ReplicatedSession) -> Result<SessionName> {
+    let text = &session.session_id;
+    let id = if session.internal { SessionId::internal(text) } else { SessionId::new(text)? };
+    Ok(SessionName { namespace: NamespaceId(session.namespace_id), id })
+}
+
 impl Cluster {
-    /// Lets other nodes store parts for a session. Returns the acknowledgements of those that have them on their disks.
+    /// Lets another node store parts for a session. Returns the epoch for its acknowledgement.
     pub(crate) async fn replicate(
-        self: &Arc<Self>,
-        nodes: &[MemberId],
+        &self,
+        node: MemberId,
         tenant: TenantId,
         parts: &[PartList],
-    ) -> Vec<ReplicaAck> {
-        let request =
-            v1::ReplicateRequest { parts: parts.iter().map(parts_to_proto).collect(), source: self.member().0 };
-        let replicate = |member: &MemberId| {
-            let (member, message) = (*member, Message::Replicate(request.clone()));
-            async move {
-                let node = self.node(member).filter(|node| node.health.lock().usable(self.now()).is_some())?;
-                let answer = tokio::time::timeout(REPLICATE_TIMEOUT, node.call(self, tenant, message)).await;
-                match answer {
-                    Ok(Ok(Message::ReplicateReply(v1::ReplicateReply { gc_epoch }))) => {
-                        return Some(ReplicaAck { node: member, gc_epoch });
-                    }
-                    Ok(Err(error)) => {
-                        tracing::warn!(node = %member, %error, "another node did not store a copy of durable blocks");
-                        if error.kind() == ErrorKind::Unavailable {
-                            node.health.lock().call_failed(self.now());
-                        }
-                    }
-                    Ok(Ok(_)) | Err(_) => {
-                        tracing::warn!(node = %member, "another node did not store a copy of durable blocks in time");
-                        node.health.lock().call_failed(self.now());
-                    }
-                }
-                None
+    ) -> Result<u64, NotStored> {
+        let parts = parts.iter().map(parts_to_proto).collect();
+        let request = v1::ReplicateRequest { parts, source: self.member().0, session: None };
+        Ok(self.ask_replica(node, tenant, request).await?.gc_epoch)
+    }
+
+    /// Lets another node become a complete replica of a session. `false`: it does not know this request.
+    pub(crate) async fn complete(
+        &self,
+        node: MemberId,
+        name: &SessionName,
+        session: &Session,
+    ) -> Result<bool, NotStored> {
+        let internal = name.id.as_internal();
+        let named = v1::ReplicatedSession {
+            namespace_id: name.namespace.0,
+            session_id: internal.unwrap_or(name.id.as_str()).to_owned(),
+            internal: internal.is_some(),
+            uid: session.uid,
+        };
+        let request = v1::ReplicateRequest { parts: Vec::new(), source: self.member().0, session: Some(named) };
+        Ok(self.ask_replica(node, session.tenant, request).await?.complete)
+    }
+
+    async fn ask_replica(
+        &self,
+        member: MemberId,
+        tenant: TenantId,
+        request: v1::ReplicateRequest,
+    ) -> Result<v1::ReplicateReply, NotStored> {
+        let node = self.node(member).ok_or(NotStored::Silent)?;
+        let asking = node.exchange(self, tenant, Message::Replicate(request));
+        let refusal = match tokio::time::timeout(REPLICATE_TIMEOUT, asking).await {
+            Ok(Ok(Ok(Message::ReplicateReply(reply)))) => return Ok(reply),
+            Ok(Ok(Ok(_))) => Error::new(ErrorKind::Unavailable, "its answer has the wrong type"),
+            Ok(Ok(Err(refusal))) => refusal,
+            Ok(Err(error)) => {
+                tracing::warn!(node = %member, %error, "another node did not store a copy of durable blocks");
+                return Err(NotStored::Silent);
             }
+            Err(_) => Error::new(ErrorKind::Late, "it is still copying the blocks"),
         };
-        futures_util::future::join_all(nodes.iter().map(replicate)).await.into_iter().flatten().collect()
+        tracing::warn!(node = %member, error = %refusal, "another node did not store a copy of durable blocks");
+        Err(NotStored::Refused(refusal))
     }
 
-    /// The nodes that answer, with their free bytes on NVMe, in random order. This node is one of them.
-    pub(crate) fn free_bytes(&self) -> Vec<(u64, MemberId)> {
-        let now = self.now();
-        let own = (self.status.lock().free_bytes, self.member());
-        let free = |(member, node): (&MemberId, &Arc<super::RemoteNode>)| {
-            Some((node.health.lock().usable(now)?.free_bytes, *member))
+    /// The members among these records of the catalogue, as this node sees them, in random order.
+    pub(crate) fn members(&self, records: &[MemberRecord]) -> Members {
+        let (now, own) = (self.now(), self.member());
+        let other = |record: &MemberRecord| {
+            let health = self.node(record.id).map(|node| *node.health.lock()).unwrap_or_default();
+            ReplicaNode::other(record.id, record.draining, &health, now)
         };
-        let mut nodes: Vec<(u64, MemberId)> = self.nodes.read().iter().filter_map(free).chain([own]).collect();
-        nodes.shuffle(&mut rand::rng());
-        nodes
-    }
-
-    /// Whether a node answers and has reported all durable blocks that it has lost.
-    pub(crate) fn is_verified(&self, member: MemberId) -> bool {
-        if member == self.member() {
-            return self.status.lock().checked;
-        }
-        self.node(member).and_then(|node| node.health.lock().usable(self.now())).is_some_and(|status| status.checked)
+        let mut members: Vec<_> = records.iter().filter(|r| !r.removed && r.id != own).map(other).collect();
+        let leaves = records.iter().any(|record| record.id == own && (record.draining || record.removed));
+        members.push(ReplicaNode::own(own, leaves, *self.status.lock()));
+        members.shuffle(&mut rand::rng());
+        Members(members)
     }
 
     /// Time since the last heartbeat of a node. 0 for this node.
@@ -111,6 +128,8 @@ impl Cluster {
     /// This node has reported all durable blocks that it has lost.
     pub(crate) fn set_checked(&self) {
         self.status.lock().checked = true;
+        // This sends the next heartbeat at once.
+        self.advertised.send_modify(|_| {});
     }
 }
 

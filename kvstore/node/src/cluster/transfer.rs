@@ -48,6 +48,8 @@ pub(super) const MAX_PARTS: usize = 16;
 /// Longest time in which nothing arrives during a get. The other node sends a heartbeat every 40 ms.
 pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
 
+/// Number of attempts to read a part for a replica. A lost packet can delay a connection beyond [`SILENCE_TIMEOUT`].
+const REPLICA_ATTEMPTS: usize = 4;
 /// Maximum number of parts for which a get without a lease searches the advertisements.
 const MAX_SEARCHED_PARTS: usize = 1024;
 /// Time to live of a copy of a block that only sessions keep. When they end, the copy is useless.
@@ -127,6 +129,19 @@ impl Cluster {
         outcome.await.unwrap_or(ReadOutcome::No(PartStatus::Miss, MissReason::Unreachable))
     }
 
+    /// Reads all bytes of a part from another node, unless this is being done already.
+    async fn read_whole(
+        self: &Arc<Self>,
+        blocks: &Arc<BlockStore>,
+        node: Arc<RemoteNode>,
+        tenant: TenantId,
+        handle: Handle,
+        id: PartId,
+    ) -> Fetched {
+        let transfer = || Arc::clone(self).transfer(Arc::clone(blocks), node, tenant, handle, id, None);
+        blocks.fetch_from_peer(&whole(id), transfer).await
+    }
+
     /// The node that has the parts of a get: that of the lease, or the one that advertises the last of these blocks.
     fn holder_of(&self, get: &Get) -> Option<Arc<RemoteNode>> {
         if let Some(lease) = get.lease.and_then(|id| self.lease(get.call.caller, id)) {
@@ -161,7 +176,7 @@ impl Cluster {
                     Ok(open) => open,
                     Err(error) => {
                         tracing::debug!(node = %node.id, %error, "cannot read parts from another node");
-                        node.health.lock().call_failed(self.now());
+                        node.health.lock().was_late(self.now());
                         continue;
                     }
                 },
@@ -175,7 +190,7 @@ impl Cluster {
                 }
                 Err(error) => {
                     tracing::debug!(node = %node.id, ?error, "a get from another node has failed");
-                    node.health.lock().call_failed(self.now());
+                    node.health.lock().was_late(self.now());
                 }
             }
         }
@@ -241,11 +256,29 @@ impl Node {
     ) -> Option<Fetched> {
         let cluster = self.cluster.as_ref().filter(|_| !self.blocks.has_part(&id))?;
         for node in cluster.candidates(&id.digest, member) {
-            let (cluster, blocks, tenant) = (Arc::clone(cluster), Arc::clone(&self.blocks), caller.tenant);
-            let transfer = move || cluster.transfer(blocks, node, tenant, handle, id, None);
-            let fetched = self.blocks.fetch_from_peer(&whole(id), transfer).await;
+            let fetched = cluster.read_whole(&self.blocks, node, caller.tenant, handle, id).await;
             if matches!(fetched, Fetched::Hit { .. }) {
                 return Some(fetched);
+            }
+        }
+        None
+    }
+
+    /// As [`Self::copy_part`], for a durable copy. No engine can compute the part instead, so this tries again while the node
+    /// `source` answers.
+    pub(crate) async fn copy_for_replica(
+        self: &Arc<Self>,
+        tenant: TenantId,
+        handle: Handle,
+        id: PartId,
+        source: MemberId,
+    ) -> Option<Fetched> {
+        let cluster = self.cluster.as_ref().filter(|_| !self.blocks.has_part(&id))?;
+        for _ in 0..REPLICA_ATTEMPTS {
+            match cluster.read_whole(&self.blocks, cluster.node(source)?, tenant, handle, id).await {
+                hit @ Fetched::Hit { .. } => return Some(hit),
+                Fetched::No(_, MissReason::Unreachable | MissReason::Late) if cluster.answers(source) => {}
+                _ => break,
             }
         }
         None

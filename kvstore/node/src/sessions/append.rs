@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvkeep_cluster::sessions::append::{NewBlocks, append};
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::session::{Session, SessionName, SessionOutcome};
-use kvkeep_core::{Error, ErrorKind, Handle, Result};
+use kvkeep_core::{Durability, Error, ErrorKind, Handle, Result};
 use kvkeep_proto::v1;
 use kvkeep_store::{Caller, failpoint};
 
@@ -33,7 +33,7 @@ impl Node {
     ///
     /// # Errors
     /// `Conflict` if the session does not have `from_block` blocks, or a block is not completely cached; `StaleWeights`;
-    /// `UnknownSession`; errors of making a block durable.
+    /// `UnknownSession`; `Full` or `Unavailable` if too few nodes store a copy.
     pub async fn append_session(
         self: &Arc<Self>,
         caller: Caller,
@@ -50,10 +50,14 @@ impl Node {
             Some(tokens) => Some(self.text_block(caller, name.namespace, session.uid, tokens).await?),
             None => None,
         };
-        let store_text = || async {
+        let text = &text;
+        let store_text = |durability| async move {
             failpoint::at("session.append.ready");
-            let Some(text) = &text else { return Ok(None) };
-            self.put_text(caller, text).await?;
+            let Some(text) = text else { return Ok(None) };
+            match durability {
+                Durability::Durable => self.put_text(caller, text).await?,
+                _ => text.hand_over(&self.blocks, caller).await?,
+            }
             Ok(Some(text.parts()))
         };
         let text_block = text.as_ref().map(|block| block.text);

@@ -5,11 +5,14 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use kvkeep_cluster::sessions::repair::report_missing;
+use kvkeep_cluster::sessions::{Members, OtherNodes as _};
 use kvkeep_core::directory::Marks;
 use kvkeep_core::session::{SeenRuns, Session, SessionName};
 use kvkeep_core::{Digest, Durability, Result};
 use kvkeep_proto::v1;
 
+use super::health::{SessionHealth, has_promise, is_lost};
 use crate::node::Node;
 
 /// Maximum number of missing blocks in a reply.
@@ -34,6 +37,9 @@ impl Node {
         if collect_garbage {
             self.collect_garbage().await?;
         }
+        if self.sessions.group.failure().is_none() {
+            report_missing(self).await?;
+        }
         let _no_gc = self.sessions.gc.running.lock().await;
         let sessions = self.sessions.group.of_replica(self.sessions.group.member()).await?;
         let found = self.find_unnamed(sessions).await;
@@ -45,7 +51,8 @@ impl Node {
                 break;
             }
             let look = move |node: &Self| {
-                page.iter().for_each(|(name, session)| node.check_session(name, session, &mut check));
+                let members = node.members();
+                page.iter().for_each(|(name, session)| node.check_session(name, session, &members, &mut check));
                 check
             };
             check = self.spawn_walk(look).await;
@@ -57,18 +64,20 @@ impl Node {
             unreferenced_bytes: found.unnamed.iter().map(|u| u.2).sum(),
             collected_blocks: self.sessions.gc.collected.load(Ordering::Relaxed),
             gc_runs: self.sessions.gc.runs.load(Ordering::Relaxed),
+            problems: SessionHealth::check(self, false).await.problems(),
             ..check.reply
         })
     }
 
-    fn check_session(&self, name: &SessionName, session: &Session, check: &mut Check) {
+    fn check_session(&self, name: &SessionName, session: &Session, members: &Members, check: &mut Check) {
         check.reply.sessions += u64::from(name.id.as_internal().is_none());
         for (_, run) in session.manifest.unseen(&mut check.seen) {
             check.absent += self.blocks.directory().mark(&mut check.named, run) as u64;
         }
         let own = self.sessions.group.member();
-        // Other nodes have the durable blocks, or this one copies them from there.
-        if session.complete_replicas().all(|node| node != own) {
+        // Unless the session is lost, other nodes have its durable blocks, and this one copies them if it needs them.
+        let is_lost = has_promise(self, name, session) && is_lost(session, members);
+        if !is_lost && session.complete_replicas().all(|node| node != own) {
             return;
         }
         for lost in session.token_blocks.iter().filter(|t| !self.has_text(t)) {

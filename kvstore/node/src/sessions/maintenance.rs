@@ -39,9 +39,7 @@ impl Node {
                         tracing::warn!(%error, "cannot collect garbage: blocks of deleted sessions stay until the next attempt")
                     }
                 }
-                if self.cluster.is_some()
-                    && let Err(error) = report_missing(&self).await
-                {
+                if let Err(error) = report_missing(&self).await {
                     tracing::debug!(%error, "cannot compare the sessions with the blocks of this node");
                 }
                 next_gc = tokio::time::Instant::now() + every;

@@ -8,7 +8,8 @@
 //! ```
 //! Read in this order: `machine` (the state machine) -> `group` (requests to it) -> `lifecycle` (open, change, delete) ->
 //! `append` -> `token_blocks` -> `replicate` -> `manifest` -> `api/restore.rs` -> `pins` -> `priority` -> `due` ->
-//! `gc` -> `fsck` -> `orphans` (sessions of removed namespaces) -> `private` -> `branches` -> `maintenance` (the background work).
+//! `gc` -> `health` -> `fsck` -> `orphans` (sessions of removed namespaces) -> `private` -> `branches` ->
+//! `maintenance` (the background work).
 //! `notes` and `dropped_blocks` keep facts about namespaces in the same group.
 //!
 //! `kvkeep_cluster::sessions` has the steps of an append, a garbage collection and a repair, which involve several nodes.
@@ -22,6 +23,7 @@ mod due;
 mod fsck;
 mod gc;
 pub(crate) mod group;
+pub(crate) mod health;
 mod lifecycle;
 mod machine;
 mod maintenance;
@@ -49,19 +51,15 @@ pub(crate) struct SessionStore {
     due: due::Due,
     gc: GcState,
     archived_branches: branches::ArchivedBranches,
+    slow_count: health::SlowCount,
 }
 
 impl SessionStore {
     /// Opens the raft group. Blocks.
     pub(crate) fn open(consensus: &Consensus) -> Result<Self> {
         let group = group::SessionGroup::open(consensus)?;
-        Ok(Self {
-            group,
-            pins: Default::default(),
-            due: Default::default(),
-            gc: Default::default(),
-            archived_branches: Default::default(),
-        })
+        let (pins, due, gc, archived_branches, slow_count) = Default::default();
+        Ok(Self { group, pins, due, gc, archived_branches, slow_count })
     }
 }
 

@@ -9,21 +9,22 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvkeep_cluster::NodeStatus;
 use kvkeep_cluster::sessions::append::store_replica;
-use kvkeep_cluster::sessions::repair::sources;
+use kvkeep_cluster::sessions::repair::{complete_replica, sources};
 use kvkeep_cluster::sessions::{
-    BlockParts, GcState, LocalBlocks, NamedSessions, OtherNodes, PartList, ReplicaNode, SessionLog,
+    BlockParts, GcState, LocalBlocks, Members, NamedSessions, NotStored, OtherNodes, PartList, ReplicaNode, SessionLog,
 };
 use kvkeep_core::directory::PartDurability;
-use kvkeep_core::session::{ReplicaAck, Session, SessionCommand, SessionName, SessionOutcome};
-use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Promise, Result, TenantId};
+use kvkeep_core::session::{Session, SessionCommand, SessionName, SessionOutcome};
+use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Promise, Result, TenantId, Tier};
 use kvkeep_proto::v1;
 use kvkeep_store::{Caller, SLICE_KEYS};
 use tokio::time::Instant;
 
 use super::token_blocks::part_of;
 use super::unexpected_outcome;
-use crate::cluster::parts_from_proto;
+use crate::cluster::{Cluster, parts_from_proto, session_from_proto};
 use crate::node::Node;
 
 impl Node {
@@ -32,7 +33,19 @@ impl Node {
         self.cluster.as_ref().map_or(1, |_| self.config.cluster.copies as usize)
     }
 
-    /// Stores parts for a session on another node, and acknowledges them.
+    /// Free bytes on NVMe for sessions. 0 if the tier has refused a part, or takes no more writes.
+    pub(crate) fn room_for_sessions(&self) -> u64 {
+        let usage = self.blocks.usage();
+        let nvme = usage.tiers().find(|tier| tier.tier == Tier::Nvme && !tier.full && !tier.read_only);
+        // A tier without free bytes that is not full evicts cached blocks.
+        nvme.map_or(0, |tier| tier.free_bytes.max(1))
+    }
+
+    fn others(&self) -> Result<&Arc<Cluster>, NotStored> {
+        self.cluster.as_ref().ok_or(NotStored::Silent)
+    }
+
+    /// Stores parts, or a whole session, for an append on another node, and acknowledges them.
     ///
     /// # Errors
     /// `Unavailable` if a part cannot be read from the other node; errors of making it durable.
@@ -41,13 +54,19 @@ impl Node {
         tenant: TenantId,
         request: v1::ReplicateRequest,
     ) -> Result<v1::ReplicateReply> {
+        if let Some(session) = &request.session {
+            // This node may not have applied the registration of the namespace yet.
+            self.catalogue.group().barrier().await?;
+            complete_replica(self, &session_from_proto(session)?, session.uid).await?;
+            return Ok(v1::ReplicateReply { complete: true, ..Default::default() });
+        }
         let parts = request.parts.iter().map(parts_from_proto).collect::<Result<Vec<PartList>>>()?;
         // This node may not have applied the registration of a namespace yet.
         if !parts.iter().all(|list| self.blocks.views.is_current(list.handle)) {
             self.catalogue.group().barrier().await?;
         }
         let gc_epoch = store_replica(self, tenant, MemberId(request.source), &parts).await?;
-        Ok(v1::ReplicateReply { gc_epoch })
+        Ok(v1::ReplicateReply { gc_epoch, complete: false })
     }
 
     /// Whether a part is durable on this node as long as a session refers to its block.
@@ -89,6 +108,10 @@ impl SessionLog for Node {
         self.sessions.group.gc_epoch()
     }
 
+    async fn current(&self, name: &SessionName) -> Result<Option<Arc<Session>>> {
+        self.sessions.group.get(name).await
+    }
+
     async fn own_sessions(&self) -> Result<NamedSessions> {
         self.sessions.group.of_replica(self.member()).await
     }
@@ -105,6 +128,10 @@ impl SessionLog for Node {
 impl LocalBlocks for Node {
     fn gc_state(&self) -> &GcState {
         &self.sessions.gc
+    }
+
+    fn losses(&self) -> u64 {
+        self.blocks.counters.corrupt_copies.get() + self.counters.removed_blocks.get()
     }
 
     fn begin_gc(&self) {
@@ -155,7 +182,7 @@ impl LocalBlocks for Node {
             return Ok(());
         }
         // The copy stays in memory until it is durable.
-        let copied = self.copy_part(Caller::node(tenant), handle, id, Some(source)).await;
+        let copied = self.copy_for_replica(tenant, handle, id, source).await;
         if copied.is_none() && !self.blocks.has_part(&id) {
             return Err(Error::new(ErrorKind::Unavailable, "the other node does not have the part any more")
                 .with("node", source));
@@ -198,29 +225,23 @@ impl OtherNodes for Node {
         self.copies()
     }
 
+    fn accepts_fewer_copies(&self) -> bool {
+        self.config.cluster.accept_fewer_copies
+    }
+
     fn replace_after(&self) -> Duration {
         Duration::from_millis(self.config.cluster.replace_after_ms)
     }
 
-    fn members(&self) -> Vec<ReplicaNode> {
-        let records = self.catalogue.members();
-        let members = records.borrow();
-        members
-            .iter()
-            .map(|record| ReplicaNode { node: record.id, leaves: record.removed || record.draining })
-            .collect()
-    }
-
-    fn free_bytes(&self) -> Vec<(u64, MemberId)> {
-        self.cluster.as_ref().map_or_else(Vec::new, |cluster| cluster.free_bytes())
-    }
-
-    fn silent_for(&self, node: MemberId) -> Duration {
-        self.cluster.as_ref().map_or(Duration::MAX, |cluster| cluster.silent_for(node))
-    }
-
-    fn is_verified(&self, node: MemberId) -> bool {
-        self.cluster.as_ref().is_some_and(|cluster| cluster.is_verified(node))
+    fn members(&self) -> Members {
+        match &self.cluster {
+            Some(cluster) => cluster.members(&self.catalogue.members().borrow()),
+            None => {
+                let (free_bytes, no_disk) = (self.room_for_sessions(), !self.blocks.has_nvme());
+                let status = NodeStatus { free_bytes, no_disk, checked: true, ..NodeStatus::default() };
+                Members(vec![ReplicaNode::own(self.member(), false, status)])
+            }
+        }
     }
 
     fn set_verified(&self) {
@@ -229,11 +250,16 @@ impl OtherNodes for Node {
         }
     }
 
-    async fn replicate(&self, nodes: &[MemberId], tenant: TenantId, parts: &[PartList]) -> Vec<ReplicaAck> {
-        match &self.cluster {
-            Some(cluster) if !nodes.is_empty() => cluster.replicate(nodes, tenant, parts).await,
-            _ => Vec::new(),
+    async fn replicate(&self, node: MemberId, tenant: TenantId, parts: &[PartList]) -> Result<u64, NotStored> {
+        self.others()?.replicate(node, tenant, parts).await
+    }
+
+    async fn complete(&self, node: MemberId, name: &SessionName, session: &Session) -> Result<(), NotStored> {
+        // A node of release 0.2 does not know the request, and completes its replicas only by itself.
+        if self.others()?.complete(node, name, session).await? || session.complete_replicas().any(|n| n == node) {
+            return Ok(());
         }
+        Err(NotStored::Refused(Error::new(ErrorKind::Unavailable, "it has an older version of kvkeepd: upgrade it")))
     }
 
     async fn repair(&self, copy: impl Future<Output = Result<()>> + Send) -> Result<()> {

@@ -5,17 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_cluster::sessions::PartList;
+use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::layout::{Group, Rule, SizeRule, Topology};
 use kvkeep_core::session::text::{AppendedTokens, MAX_CONTENT, MAX_TEXT_BYTES, MAX_TOKENS};
 use kvkeep_core::session::{Session, TokenBlock};
 use kvkeep_core::{
-    Digest, Durability, Error, ErrorKind, GroupId, Handle, Key, KeyDomain, KvLayout, NamespaceId, PartId, RankId,
-    RequestId, RequestInfo, Result, RetainedBy,
+    Digest, Durability, Error, ErrorKind, GroupId, Handle, Key, KeyDomain, KvLayout, Lifetime, NamespaceId, PartId,
+    PartMeta, RankId, RequestId, RequestInfo, Result, RetainedBy,
 };
 use kvkeep_proto::v1;
-use kvkeep_store::Caller;
 use kvkeep_store::get::Fetched;
 use kvkeep_store::put::{NewBlock, NewPart, PartAnswer, PutRequest};
+use kvkeep_store::transfer::TransferReason;
+use kvkeep_store::{BlockStore, Caller};
 
 use crate::node::Node;
 
@@ -25,6 +27,8 @@ const NAMESPACE: &str = "system/sessions";
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two attempts while another writer stores the same block.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
+/// Time for which a full node keeps token ids in DRAM, so that other nodes can copy them, in milliseconds.
+const HAND_OVER_MS: u64 = 60_000;
 /// Maximum number of blocks of token ids that are read for one reply.
 const MAX_TEXTS_READ: usize = 256;
 /// Maximum number of token ids in one reply.
@@ -43,6 +47,31 @@ impl TextBlock {
     /// The part of the block.
     pub(super) fn parts(&self) -> PartList {
         PartList { handle: self.handle, ids: vec![part_of(self.text.digest)] }
+    }
+
+    /// Stores the block in DRAM, until other nodes have copied it. If that fails, they do not acknowledge the append.
+    pub(super) async fn hand_over(&self, blocks: &Arc<BlockStore>, caller: Caller) -> Result<()> {
+        let (len, mut sums) = (self.bytes.len() as u32, RunningSums::default());
+        let no_memory = || Error::new(ErrorKind::Full, "neither NVMe nor DRAM has space for the token ids");
+        let mut slot = blocks.slot_for_transfer(caller.tenant, len).await.ok_or_else(no_memory)?;
+        slot.bytes_mut()?.copy_from_slice(&self.bytes);
+        sums.add(&self.bytes);
+        let meta = PartMeta {
+            id: part_of(self.text.digest),
+            tenant: caller.tenant,
+            handle: self.handle,
+            key: self.key.clone(),
+            version: blocks.new_version(),
+            durability: Durability::Cached,
+            retained_by: RetainedBy::Caller,
+            lifetime: Lifetime::until(blocks.clock.steady_unix_ms() + HAND_OVER_MS),
+            index: 0,
+            parent: None,
+            len,
+            sums: sums.finish(),
+        };
+        blocks.receive(slot, meta, TransferReason::Get).await;
+        Ok(())
     }
 }
 
@@ -83,7 +112,7 @@ impl Node {
         uid: u64,
         tokens: &AppendedTokens,
     ) -> Result<TextBlock> {
-        if !self.blocks.has_nvme() {
+        if !self.blocks.has_nvme() && self.cluster.is_none() {
             return Err(Error::new(
                 ErrorKind::InvalidArgument,
                 "token ids need an NVMe tier, and this node has none: append without token ids",

@@ -1,0 +1,108 @@
+//! [`Copies`]: the nodes that an append has asked for a copy, and whether enough of them have stored one.
+
+use kvkeep_core::session::Replica;
+use kvkeep_core::{Error, ErrorKind, MemberId, Result};
+
+use super::placement::{Members, ReplicaNode};
+use super::{NotStored, SessionNode};
+
+/// Maximum number of nodes that are asked in one step of an append. Each can take seconds.
+const MAX_ASKED: usize = 12;
+
+/// The search of one append for its copies.
+pub(super) struct Copies {
+    members: Members,
+    wanted: usize,
+    accepts_fewer: bool,
+    /// The nodes that have a copy.
+    holders: Vec<MemberId>,
+    asked: Vec<MemberId>,
+    silent: Vec<MemberId>,
+    refusals: Vec<(MemberId, Error)>,
+}
+
+impl Copies {
+    pub(super) fn new<N: SessionNode>(node: &N) -> Self {
+        let (members, wanted, accepts_fewer) = (node.members(), node.wanted_copies(), node.accepts_fewer_copies());
+        let (holders, asked, silent, refusals) = Default::default();
+        Self { members, wanted, accepts_fewer, holders, asked, silent, refusals }
+    }
+
+    pub(super) fn count(&self) -> usize {
+        self.holders.len()
+    }
+
+    /// The fewest copies with which the append may be acknowledged.
+    pub(super) fn required(&self) -> usize {
+        if self.accepts_fewer { 1 } else { self.members.required_copies(self.wanted, &self.silent) }
+    }
+
+    /// Whether no other node could store a copy.
+    pub(super) fn is_alone(&self) -> bool {
+        self.members.0.len() == 1
+    }
+
+    /// Whether another node is a member and answers.
+    pub(super) fn answers(&self, node: MemberId) -> bool {
+        self.members.get(node).is_some_and(|member| member.answers)
+    }
+
+    /// Records the answer of a node, and returns it if the node has a copy.
+    pub(super) fn record<T>(&mut self, node: MemberId, answer: Result<T, NotStored>) -> Option<T> {
+        self.asked.push(node);
+        match answer {
+            Ok(answer) => {
+                self.holders.push(node);
+                return Some(answer);
+            }
+            Err(NotStored::Silent) => self.silent.push(node),
+            Err(NotStored::Refused(error)) => self.refusals.push((node, error)),
+        }
+        None
+    }
+
+    /// The next node to ask while copies are missing. `replicas` are those of the session, which have to copy least.
+    pub(super) fn next(&self, replicas: &[Replica]) -> Option<MemberId> {
+        if self.count() >= self.wanted || self.asked.len() >= MAX_ASKED {
+            return None;
+        }
+        let replica = |node| replicas.iter().find(|replica| replica.node == node);
+        let left = self.members.0.iter().filter(|member| {
+            !self.asked.contains(&member.node) && (member.takes_replicas() || replica(member.node).is_some())
+        });
+        let answering = left.clone().filter(|member| member.answers);
+        let is_complete = |member: &&ReplicaNode| replica(member.node).is_some_and(Replica::is_complete);
+        let is_replica = |member: &&ReplicaNode| replica(member.node).is_some() && member.has_room();
+        // Heartbeats can be late, so a node that seems to be away is asked before the append fails.
+        let last_resort = || left.clone().min_by_key(|member| member.silent_for).filter(|_| !self.is_enough());
+        (self.members.best(&self.holders, answering.clone().filter(is_complete)))
+            .or_else(|| self.members.best(&self.holders, answering.clone().filter(is_replica)))
+            .or_else(|| self.members.best(&self.holders, answering.clone()))
+            .or_else(|| Some(last_resort()?.node))
+    }
+
+    /// A node whose copy would be in a further zone, or on a further host.
+    pub(super) fn further_away(&self) -> Option<MemberId> {
+        self.members.improvement(&self.holders, self.wanted, &self.asked).filter(|_| self.asked.len() < MAX_ASKED)
+    }
+
+    fn is_enough(&self) -> bool {
+        self.count() >= self.required()
+    }
+
+    /// Fails with `message` if there are too few copies.
+    pub(super) fn check(self, message: &'static str) -> Result<()> {
+        if self.is_enough() {
+            return Ok(());
+        }
+        let is_full = self.silent.is_empty()
+            && !self.refusals.is_empty()
+            && self.refusals.iter().all(|(_, error)| error.kind() == ErrorKind::Full);
+        let silent = self.silent.iter().map(|node| format!("node {node} does not answer"));
+        let causes: Vec<_> = silent.chain(self.refusals.iter().map(|(node, e)| format!("node {node}: {e}"))).collect();
+        Err(Error::new(if is_full { ErrorKind::Full } else { ErrorKind::Unavailable }, message)
+            .with("copies", self.count())
+            .with("required", self.required())
+            .with("cause", causes.join("; ")))
+    }
+}

@@ -1,0 +1,245 @@
+//! The promises about sessions that are not kept at the moment. `status`, `fsck` and `cluster status` all report these.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use kvkeep_cluster::sessions::repair::report_losses;
+use kvkeep_cluster::sessions::{LocalBlocks as _, Members, OtherNodes as _};
+use kvkeep_core::MemberId;
+use kvkeep_core::session::{MAX_BLOCKS, MAX_TEXTS, Session, SessionName};
+use kvkeep_proto::v1;
+
+use crate::node::Node;
+
+/// Longest wait until this node has reported the blocks that it has lost.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A count of more sessions than this is reused, so that a console that asks every second does not occupy a processor.
+const MANY_SESSIONS: usize = 50_000;
+/// Such a count is reused for this many times its duration.
+const REUSE_FACTOR: u32 = 20;
+
+/// Makes a problem.
+pub(crate) fn problem(problem: impl Into<String>, next_step: impl Into<String>) -> v1::Problem {
+    v1::Problem { problem: problem.into(), next_step: next_step.into() }
+}
+
+/// How many sessions have enough copies on nodes that answer.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SessionCopies {
+    /// Sessions with durable blocks or token ids.
+    pub(crate) sessions: u64,
+    /// Of these, those with fewer complete copies than wanted.
+    pub(crate) short: u64,
+    /// Of these, those without any.
+    pub(crate) unreadable: u64,
+    /// Of these, those that have none on a node that is away either.
+    lost: u64,
+    /// The nodes that have the other unreadable ones.
+    awaited: BTreeSet<MemberId>,
+    /// Open sessions that have reached a limit of their length.
+    at_limit: u64,
+    /// Bytes of the missing copies, at most. Sessions can share blocks, and a node can have some of them already.
+    pub(crate) missing_bytes: u64,
+}
+
+impl SessionCopies {
+    /// Counts the copies of all sessions, in the state of this node.
+    pub(crate) async fn count(node: &Node) -> Self {
+        let (mut copies, mut from, members) = (Self::default(), Bound::Unbounded, node.members());
+        while let Some(page) = node.sessions.group.stored_page(&mut from) {
+            for (name, session) in &page {
+                let is_long = session.blocks() >= MAX_BLOCKS || session.token_blocks.len() >= MAX_TEXTS;
+                copies.at_limit += u64::from(session.open && is_long);
+                if has_promise(node, name, session) {
+                    copies.add(session, &members, node.copies(), || durable_bytes(node, name, session));
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        copies
+    }
+
+    fn add(&mut self, session: &Session, members: &Members, wanted: usize, bytes: impl FnOnce() -> u64) {
+        let complete = session.complete_replicas().filter(|node| members.is_verified(*node)).count();
+        self.sessions += 1;
+        self.short += u64::from(complete < wanted);
+        self.unreadable += u64::from(complete == 0);
+        if is_lost(session, members) {
+            self.lost += 1;
+        } else if complete == 0 {
+            self.awaited.extend(session.complete_replicas().filter(|node| members.get(*node).is_some()));
+        } else if complete < wanted {
+            self.missing_bytes += (wanted - complete) as u64 * bytes();
+        }
+    }
+}
+
+/// Whether a session of a client has blocks or token ids that must be on disks.
+pub(super) fn has_promise(node: &Node, name: &SessionName, session: &Session) -> bool {
+    let is_listed = name.id.as_internal().is_none() && node.blocks.views.any(name.namespace).is_some();
+    is_listed && (session.tokens > 0 || session.blocks() > 0 && node.needs_blocks(name, session))
+}
+
+/// Whether no member has all that a session needs.
+pub(super) fn is_lost(session: &Session, members: &Members) -> bool {
+    session.complete_replicas().all(|node| members.get(node).is_none())
+}
+
+/// Number of sessions that no other member than this one has completely.
+pub(crate) fn only_copies(node: &Node, holder: MemberId) -> u64 {
+    let (members, sessions) = (node.members(), node.sessions.group.stored().of_replica(holder));
+    let is_only = |session: &Session| session.complete_replicas().filter(|n| members.get(*n).is_some()).eq([holder]);
+    sessions.iter().filter(|(name, session)| has_promise(node, name, session) && is_only(session)).count() as u64
+}
+
+fn durable_bytes(node: &Node, name: &SessionName, session: &Session) -> u64 {
+    let namespace = node.blocks.views.any(name.namespace).filter(|_| node.needs_blocks(name, session));
+    namespace.map_or(0, |namespace| {
+        let tokens = session.blocks() * u64::from(namespace.layout.tokens_per_block);
+        (tokens as f64 * namespace.layout.bytes_per_token()) as u64
+    })
+}
+
+/// The last count of the copies if it was slow, and the time until which it is reused.
+#[derive(Default)]
+pub(super) struct SlowCount(tokio::sync::Mutex<Option<(Instant, SessionCopies)>>);
+
+/// The state of the sessions at one moment.
+pub(crate) struct SessionHealth {
+    /// The copies in the whole cluster.
+    pub(crate) copies: SessionCopies,
+    /// Problems that every node can see, except missing copies and a missing majority.
+    pub(crate) shared: Vec<v1::Problem>,
+    /// Problems that only this node knows of.
+    pub(crate) own: Vec<v1::Problem>,
+    wanted_copies: usize,
+    has_leader: bool,
+}
+
+impl SessionHealth {
+    /// Looks at all sessions. `may_reuse`: the count of a large store may be some seconds old.
+    pub(crate) async fn check(node: &Arc<Node>, may_reuse: bool) -> Self {
+        let has_leader = node.sessions.group.consensus().leader().is_some();
+        let reporting = tokio::time::timeout(REPORT_TIMEOUT, report_losses(node));
+        let mut own = own_problems(node);
+        if has_leader && !matches!(reporting.await, Ok(Ok(()))) {
+            own.push(problem("the sessions were not compared with the stored blocks yet", "wait, and ask again"));
+        }
+        let mut slow = node.sessions.slow_count.0.lock().await;
+        let began = Instant::now();
+        let copies = match &*slow {
+            Some((until, copies)) if may_reuse && began < *until => copies.clone(),
+            _ => {
+                let (copies, time) = (SessionCopies::count(node).await, began.elapsed());
+                let is_slow = node.sessions.group.usage().0 > MANY_SESSIONS;
+                *slow = is_slow.then(|| (began + time * REUSE_FACTOR, copies.clone()));
+                copies
+            }
+        };
+        Self { shared: shared_problems(node, &copies), copies, own, wanted_copies: node.copies(), has_leader }
+    }
+
+    /// All problems, the worst first.
+    pub(crate) fn problems(&self) -> Vec<v1::Problem> {
+        let more = "`kvkeepctl cluster status` shows the cause and the next step";
+        let short = self.copies.short - self.copies.unreadable;
+        let short = (short > 0)
+            .then(|| problem(format!("{short} durable sessions have fewer than {} copies", self.wanted_copies), more));
+        let stopped =
+            (!self.has_leader).then(|| problem("sessions cannot be changed: the cluster has no leader", more));
+        self.shared.iter().cloned().chain(stopped).chain(self.own.iter().cloned()).chain(short).collect()
+    }
+}
+
+fn shared_problems(node: &Node, copies: &SessionCopies) -> Vec<v1::Problem> {
+    let (mut problems, members) = (Vec::new(), node.members());
+    if copies.lost > 0 {
+        let from_archive = match node.archive {
+            Some(_) => "`kvkeepctl archive restore --all` repairs them from the archive, and ",
+            None => "",
+        };
+        problems.push(problem(
+            format!("{} sessions have lost blocks or token ids", copies.lost),
+            format!(
+                "`kvkeepctl fsck` lists them. {from_archive}`kvkeepctl session import FILE` repairs one from its backup. If there \
+                 is no copy, delete them"
+            ),
+        ));
+    }
+    if !copies.awaited.is_empty() {
+        let nodes = copies.awaited.iter().map(MemberId::to_string).collect::<Vec<_>>().join(", ");
+        problems.push(problem(
+            format!(
+                "{} sessions have their only complete copies on the nodes {nodes}",
+                copies.unreadable - copies.lost
+            ),
+            "start these nodes, and wait until they serve. If you remove them, the sessions are lost",
+        ));
+    }
+    let required = if node.accepts_fewer_copies() { 1 } else { members.required_copies(node.copies(), &[]) };
+    let answering = || members.with_disks().filter(|member| member.answers);
+    let with_room = answering().filter(|member| member.has_room()).count();
+    if with_room < required && members.with_disks().count() > 0 && node.sessions.group.usage().0 > 0 {
+        let next_step = match answering().count() < required {
+            true => "start the nodes that are away, or remove those that are lost for good",
+            false => {
+                "delete sessions and run `kvkeepctl fsck --collect-garbage`, or free disk space, or raise nvme.bytes"
+            }
+        };
+        let what = match node.cluster {
+            Some(_) => format!("{required} nodes must store a copy, and {with_room} answer and have space on NVMe"),
+            None => "the NVMe tier is full, or takes no more writes".to_owned(),
+        };
+        problems.push(problem(format!("durable sessions cannot be appended to: {what}"), next_step));
+    }
+    if copies.at_limit > 0 {
+        problems.push(problem(
+            format!(
+                "{} sessions cannot be appended to: they have {MAX_BLOCKS} blocks, or {MAX_TEXTS} appends with token ids",
+                copies.at_limit
+            ),
+            "continue them under new ids, and close or delete them",
+        ));
+    }
+    let differs = |copies: u32| copies != 0 && copies as usize != node.copies();
+    problems.extend(members.0.iter().filter(|member| differs(member.status.copies)).take(1).map(|other| {
+        problem(
+            format!(
+                "cluster.copies is {} on node {}, but {} on this one",
+                other.status.copies,
+                other.node,
+                node.copies()
+            ),
+            "set the same value on all nodes, and restart those that you have changed",
+        )
+    }));
+    problems
+}
+
+fn own_problems(node: &Node) -> Vec<v1::Problem> {
+    let failed = node
+        .sessions
+        .group
+        .failure()
+        .map(|error| problem("raft: sessions cannot be changed", format!("check the disk, then restart: {error}")));
+    let full = node.blocks.full_quotas().into_iter().map(|tenant| {
+        problem(
+            format!(
+                "tenant {}: durable blocks were refused, because its part of NVMe is full of blocks that cannot be evicted",
+                node.catalogue.tenant_name(tenant)
+            ),
+            "remove some, or raise the quota (kvkeepctl tenant set-quota)",
+        )
+    });
+    // A recovered cluster refuses its former nodes on purpose.
+    let is_new = node.catalogue.cluster_id() == node.catalogue.first_cluster_id() && node.members().0.len() == 1;
+    let former = node.cluster.as_ref().filter(|_| is_new).and_then(|cluster| cluster.former_peer()).map(|address| {
+        problem(
+            format!("the node at {address} expects a member of another cluster here, so this node has begun a second cluster"),
+            format!("if this node has lost its data folder, start it with an empty one and with --join {address}"),
+        )
+    });
+    failed.into_iter().chain(full).chain(former).collect()
+}

@@ -1,0 +1,155 @@
+//! `status`, `cluster status` and `fsck` do not say OK while a promise about sessions is broken, and their advice works.
+
+#![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use kvkeep_client::sessions::{Append, OpenSession};
+use kvkeep_client::{Call, Namespace};
+use kvkeep_core::Durability;
+use kvkeep_tests::blocks::{namespace, store};
+use kvkeep_tests::cluster::{Cluster, argument};
+use kvkeep_tests::node::{Node, Options};
+use kvkeep_tests::{layouts, payload};
+
+const BYTES: usize = 4096;
+
+/// Returns the exit code and all output of a command.
+fn ctl(node: &Node, command: &str) -> (i32, String) {
+    let mut program = Command::new(env!("CARGO_BIN_EXE_kvkeepctl"));
+    let output = program.env_clear().args(["--endpoint", &node.endpoint()]).args(command.split(' ')).output().unwrap();
+    (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+}
+
+/// Repeats a command until its output has a text, and returns its exit code.
+fn wait_for(node: &Node, command: &str, text: &str) -> i32 {
+    let began = Instant::now();
+    loop {
+        let (code, output) = ctl(node, command);
+        if output.contains(text) {
+            return code;
+        }
+        assert!(began.elapsed() < Duration::from_secs(40), "{command} does not say {text:?}:\n{output}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+#[track_caller]
+fn assert_says(node: &Node, command: &str, code: i32, text: &str) {
+    let output = ctl(node, command);
+    assert!(output.0 == code && output.1.contains(text), "{command}: {}\n{}", output.0, output.1);
+}
+
+/// Stores the durable session `chat`.
+async fn store_session(node: &Node) -> Namespace {
+    let ns = namespace(&node.client().await, &layouts::plain(BYTES as u64)).await;
+    let (keys, call) = (payload::prefix(1, 4), Call::default());
+    let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
+    ns.sessions().open("chat", &open, &call).await.unwrap();
+    store(&ns, &keys, BYTES, Durability::Cached).await;
+    ns.sessions().append("chat", &Append { keys, token_ids: vec![7; 64], ..Append::default() }, &call).await.unwrap();
+    ns
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_reports_a_session_that_has_lost_a_block_or_its_disk() {
+    let mut node = Node::start(Options::default());
+    let ns = store_session(&node).await;
+    assert_says(&node, "fsck", 0, "OK");
+    let second = &payload::prefix(1, 4)[1..2];
+    ns.remove(second, &Call::default()).await.unwrap();
+    assert_says(&node, "status", 0, "1 sessions have lost blocks or token ids");
+    assert_says(&node, "fsck", 4, "missing_blocks=1");
+    store(&ns, second, BYTES, Durability::Cached).await;
+    assert_eq!(wait_for(&node, "fsck", "OK: "), 0, "an engine has computed the block again");
+
+    node.terminate().await;
+    std::fs::remove_dir_all(node.data_dir().join("nvme")).unwrap();
+    node.options_mut().arguments.push("--forget-lost-blocks".into());
+    node.restart();
+    assert_says(&node, "status", 0, "1 sessions have lost blocks or token ids");
+    assert_says(&node, "fsck", 4, "missing_token_blocks=1");
+    assert_says(&node, "session delete --yes chat", 0, "");
+    assert_says(&node, "fsck", 0, "OK");
+    assert!(!ctl(&node, "status").1.contains("sessions have lost"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_holder_of_a_session_is_not_removed_by_accident_and_its_loss_is_reported() {
+    let mut cluster = Cluster::start(3, Options { cluster: "copies = 1".into(), ..Options::default() });
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    store_session(&cluster.nodes[2]).await;
+    cluster.nodes[2].kill();
+    let first = &cluster.nodes[0];
+    let away = "1 sessions have their only complete copies on the nodes 3";
+    assert_eq!(wait_for(first, "cluster status", away), 1);
+    assert_says(first, "status", 0, away);
+    assert_says(first, "fsck", 1, away);
+    assert_says(first, "node remove 3 --yes", 1, "only complete copy of 1 sessions");
+
+    assert_says(first, "node remove 3 --yes --force", 0, "");
+    assert_says(first, "cluster status", 1, "DEGRADED: 1 sessions have lost blocks or token ids");
+    assert!(!ctl(first, "cluster status").1.contains("wait:"), "no wait brings the session back");
+    assert_says(first, "fsck", 4, "chat");
+    assert_says(first, "session delete --yes chat", 0, "");
+    assert_eq!(wait_for(first, "cluster status", "OK: "), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn too_few_copies_and_different_settings_are_reported() {
+    let mut cluster = Cluster::start(1, Options::default());
+    store_session(&cluster.nodes[0]).await;
+    let short = "1 durable sessions have fewer than 2 copies";
+    assert_eq!(wait_for(&cluster.nodes[0], "fsck", short), 1);
+    assert_says(&cluster.nodes[0], "status", 0, short);
+    let mut second = cluster.next_node();
+    second.options_mut().cluster = "copies = 1".into();
+    second.restart();
+    cluster.nodes.push(second);
+    assert_eq!(wait_for(&cluster.nodes[0], "cluster status", "cluster.copies is 1 on node 2, but 2 on this one"), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_first_node_that_has_lost_its_data_folder_does_not_call_its_new_cluster_ok() {
+    let mut cluster = Cluster::start(3, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    let join = ["--join".to_owned(), argument(&cluster.nodes[1], "--nodes-listen")];
+    let first = &mut cluster.nodes[0];
+    // It may have the same `--join` as any other member.
+    first.terminate().await;
+    first.options_mut().arguments.extend(join);
+    first.restart();
+
+    first.terminate().await;
+    std::fs::remove_dir_all(first.data_dir()).unwrap();
+    let arguments = &mut first.options_mut().arguments;
+    let join = arguments.split_off(arguments.len() - 2);
+    first.restart();
+    assert_eq!(wait_for(first, "cluster status", "start it with an empty one and with --join"), 1);
+
+    first.terminate().await;
+    std::fs::remove_dir_all(first.data_dir()).unwrap();
+    first.options_mut().arguments.extend(join);
+    first.restart();
+    wait_for(first, "cluster status", "remove it: `kvkeepctl node remove 1`");
+    assert_says(first, "node remove 1 --yes", 0, "");
+    assert_eq!(wait_for(first, "cluster status", "OK: "), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn fsck_outlasts_the_longest_deadline_of_the_server() {
+    let options = Options { limits: "default_deadline_ms = 1000\nmax_deadline_ms = 1000".into(), ..Options::default() };
+    let cluster = Cluster::start(2, options);
+    cluster.wait_for_voters(&[1, 2]).await;
+    let admin = cluster.nodes[0].client().await;
+    // The check cannot read the sessions while the second node stands still.
+    cluster.nodes[1].pause();
+    let resume = async {
+        tokio::time::sleep(Duration::from_millis(1300)).await;
+        cluster.nodes[1].resume();
+    };
+    let (call, admin) = (Call::default().within(Duration::from_secs(60)), admin.admin());
+    let (checked, ()) = tokio::join!(admin.fsck(true, &call), resume);
+    assert_eq!(checked.unwrap().gc_runs, 1, "all requests have waited for one check");
+}

@@ -1,0 +1,117 @@
+//! What a node knows about the others: the product's [`PeerHealth`], fed by heartbeats and lookups as in a server.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use kvkeep_cluster::sessions::{Members, ReplicaNode};
+use kvkeep_cluster::{NodeStatus, PeerHealth};
+use kvkeep_core::MemberId;
+use parking_lot::Mutex;
+
+use crate::Bug;
+use crate::network::Cluster;
+
+const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
+/// The default of `cluster.lookup_timeout_ms`.
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(10);
+
+/// One node's view of the cluster, from its start to its crash.
+pub struct Peers {
+    own: MemberId,
+    cluster: Arc<Cluster>,
+    started: Duration,
+    health: Mutex<BTreeMap<MemberId, PeerHealth>>,
+    /// This node has reported the blocks that it has lost.
+    pub is_verified: AtomicBool,
+}
+
+impl Peers {
+    /// The view of a node that has heard nothing yet.
+    pub fn start(cluster: &Arc<Cluster>, own: MemberId) -> Arc<Self> {
+        let (health, is_verified) = Default::default();
+        let started = cluster.world.now();
+        let peers = Arc::new(Self { own, cluster: Arc::clone(cluster), started, health, is_verified });
+        cluster.world.spawn(Some(own), Arc::clone(&peers).send_heartbeats());
+        peers
+    }
+
+    /// Time since the start of this node.
+    pub fn now(&self) -> Duration {
+        self.cluster.world.now() - self.started
+    }
+
+    fn others(&self) -> impl Iterator<Item = MemberId> + '_ {
+        self.cluster.disks.keys().copied().filter(|node| *node != self.own)
+    }
+
+    fn status(&self) -> NodeStatus {
+        let is_full = self.cluster.disks[&self.own].is_full.load(Ordering::Relaxed);
+        NodeStatus {
+            free_bytes: if is_full { 0 } else { 1 + self.cluster.world.random(100) },
+            location: self.cluster.sites[&self.own].location,
+            checked: self.is_verified.load(Ordering::Relaxed),
+            ..NodeStatus::default()
+        }
+    }
+
+    async fn send_heartbeats(self: Arc<Self>) {
+        loop {
+            let (from, status) = (self.own, self.status());
+            for to in self.others() {
+                let is_cut_off =
+                    self.cluster.links.lock().cut.contains(&(from, to)) || !self.cluster.nodes.lock().contains_key(&to);
+                self.health.lock().entry(to).or_default().set_cut_off(is_cut_off);
+                self.cluster.send(from, to, move |node| async move {
+                    let now = node.peers.now();
+                    node.peers.health.lock().entry(from).or_default().heartbeat(now, status);
+                });
+            }
+            self.cluster.world.sleep(HEARTBEAT_EVERY).await;
+        }
+    }
+
+    /// Looks up prefixes on all other nodes that were not late, as the engines of a busy host would.
+    pub fn look_up(self: &Arc<Self>) {
+        for other in self.others().filter(|other| self.of(*other).usable(self.now()).is_some()) {
+            let peers = Arc::clone(self);
+            self.cluster.world.spawn(Some(self.own), async move {
+                if peers.cluster.call(peers.own, other, LOOKUP_TIMEOUT, |_| async {}).await.is_none() {
+                    peers.health.lock().entry(other).or_default().was_late(peers.now());
+                }
+            });
+        }
+    }
+
+    fn of(&self, node: MemberId) -> PeerHealth {
+        self.health.lock().get(&node).copied().unwrap_or_default()
+    }
+
+    /// Whether a node answers and has reported the blocks that it has lost, as far as this one knows.
+    pub fn is_verified(&self, node: MemberId) -> bool {
+        ReplicaNode::other(node, false, &self.of(node), self.now()).is_verified()
+    }
+
+    /// All members, in random order.
+    pub fn members(&self) -> Members {
+        let (leaving, now) = (self.cluster.leaving.lock().clone(), self.now());
+        let other = |node| {
+            let (health, leaves) = (self.of(node), leaving.contains(&node));
+            let mut member = ReplicaNode::other(node, leaves, &health, now);
+            if self.cluster.bug == Some(Bug::LateLookups) {
+                member.answers = health.usable(now).is_some();
+            }
+            member
+        };
+        let own = ReplicaNode::own(self.own, leaving.contains(&self.own), self.status());
+        let mut members: Vec<_> = self.others().map(other).chain([own]).collect();
+        for at in 1..members.len() {
+            members.swap(at, self.cluster.world.random(at as u64 + 1) as usize);
+        }
+        if self.cluster.bug == Some(Bug::CountSilent) {
+            members.iter_mut().for_each(|member| (member.answers, member.status.checked) = (true, true));
+        }
+        Members(members)
+    }
+}

@@ -23,8 +23,8 @@ class State:
     def extended(self, keys, tokens):
         return State(self.keys + keys, self.tokens + tokens, self)
 
-    def cut(self, blocks):
-        return State(self.keys[:blocks], self.tokens[: blocks * TOKENS_PER_BLOCK], self)
+    def cut(self, blocks, tokens=None):
+        return State(self.keys[:blocks], self.tokens[: blocks * TOKENS_PER_BLOCK if tokens is None else tokens], self)
 
     def copy(self):
         """The same content as another session, without the history."""

@@ -277,14 +277,11 @@ def delete_session(world):
 def delete(world, name):
     model = world.model
     if name not in model.stored:
-        await_archive(world)
-        reply = world.ctl("archive", "prune", name, "--yes")
-        require(reply.code == 0, "a session that only the archive has can be deleted", reply)
-        del model.archived[name]
-        return
+        return prune(world, name)
 
-    has_better_copy = name in model.damaged() and any(copy.tokens for copy in model.copies(name))
-    may_keep_copy = has_better_copy or model.unique_copies(name)
+    # The deletion of a private session is an erasure, which must reach every copy.
+    may_keep_copy = name not in model.private and model.unique_copies(name)
+    has_better_copy = may_keep_copy and name in model.damaged() and any(copy.tokens for copy in model.copies(name))
     namespace = namespace_of(listed_sessions(world)[name])
     if world.chance(0.5):
         reply = world.ctl("session", "delete", name, "--namespace", namespace, "--yes")
@@ -309,6 +306,13 @@ def delete(world, name):
     model.archived.pop(name, None)
 
 
+def prune(world, name):
+    await_archive(world)
+    reply = world.ctl("archive", "prune", name, "--yes")
+    require(reply.code == 0, "a copy that only the archive has can be deleted", reply)
+    del world.model.archived[name]
+
+
 def restore_from_archive(world, name=None):
     model = world.model
     await_archive(world)
@@ -324,6 +328,9 @@ def restore_from_archive(world, name=None):
     elif reply.code:
         require(has_conflict or not model.is_all_well(), "a restore without a conflict succeeds", reply)
     allowed = {name: model.allowed(name) + model.restored(name) for name in damaged}
+    for name in damaged:
+        if reply.code and name in reply.output and name not in model.repairable():
+            allowed[name] += without_lost_end(world, name)
     check(world, allowed, whole=due + ([] if reply.code else damaged))
     require(reply.code or not set(behind) & set(model.behind()), "a restore that succeeds leaves nothing behind", reply)
     for name in names:
@@ -335,13 +342,21 @@ def restore_from_archive(world, name=None):
             world.count("`archive restore` has brought a session back")
 
 
-def restore_under_new_id(world, name=None):
+def without_lost_end(world, name):
+    """A repair that reports it may drop the end of a session, but nothing that the archive has of it."""
+    state, listed = world.model.stored[name].state, listed_sessions(world)[name]
+    rest = state.cut(listed["blocks"], listed["tokens"])
+    is_enough = all(rest.contains(copy) for copy in world.model.copies(name) if state.contains(copy))
+    return [Stored(rest, ANY_PIN)] if is_enough else []
+
+
+def restore_under_new_id(world, name=None, *flags):
     """Returns the new id, or None if the tier is full."""
     model = world.model
     await_archive(world)
     name = name or world.pick([name for name in model.archived if model.unique_copies(name)], model.archived)
     new = world.new_name(name in model.private)
-    reply = world.ctl("archive", "restore", name, "--as", new)
+    reply = world.ctl("archive", "restore", name, "--as", new, *flags)
     if reply.code:
         require(world.is_full(reply), "an archived session can be restored under another id", reply)
         return check(world)

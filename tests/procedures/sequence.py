@@ -52,7 +52,8 @@ def run(seed, options):
         perform(delete_everything)
     except Exception as error:  # noqa: BLE001 - whatever ends a sequence is reported with its seed
         is_promise = isinstance(error, Broken)
-        result.broken_promise = error.promise if is_promise else f"no unexpected {type(error).__name__}"
+        action = next(line for line in reversed(world.story) if not line.startswith(" "))
+        result.broken_promise = f"{error.promise if is_promise else type(error).__name__}, in {action}"
         world.story.append(f"BROKEN: {error if is_promise else traceback.format_exc()}")
     finally:
         world.engine.disconnect()
@@ -88,18 +89,23 @@ def recover_everything(world):
     for name in list(model.archived):
         if name not in model.whole():
             operations.restore_from_archive(world, name)
-        wanted = model.unique_copies(name)
-        while wanted:
-            state = model.stored[operations.restore_under_new_id(world, name)].state
-            left = [copy for copy in wanted if not state.supersedes(copy)]
-            require(left != wanted, "a newer archived state stays reachable", f"{name} with {left}")
+        if wanted := model.unique_copies(name):
+            await_archive(world)
+            copies = world.host.must("archive", "list", name)["archived_sessions"]
+            for copy in copies:
+                flags = ["--copy", copy["copy_id"]] if len(copies) > 1 else []
+                state = model.stored[operations.restore_under_new_id(world, name, *flags)].state
+                wanted = [other for other in wanted if not state.contains(other)]
+            require(not wanted, "an archived state stays reachable", f"{name} with {wanted}")
             world.count("a state that only the archive had was read under another id")
-            wanted = left
 
 
 def delete_everything(world):
     model = world.model
     for name in list(model.stored):
+        operations.delete(world, name)
+    for name in list(model.stored):
+        operations.prune(world, name)
         operations.delete(world, name)
     for name in model.only_archived():
         operations.delete(world, name)

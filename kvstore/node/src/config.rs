@@ -328,10 +328,13 @@ impl Config {
             self.limits.max_transfers = machine::cores() as u32 * TRANSFERS_PER_CORE;
         }
         if !self.nvme.off && self.nvme.bytes.0 == 0 {
-            let free = machine::disk_free(&self.data_dir)?.0.saturating_sub(self.nvme.keep_free_bytes.0);
-            // Segment files of an earlier run are used again.
-            let ours = machine::folder_bytes(&self.data_dir.join("nvme").join("segments"));
-            self.nvme.bytes = ByteSize(((free + ours) / 2).min(MAX_NVME_BYTES_DEFAULT) / (1 << 20) * (1 << 20));
+            let segments = self.data_dir.join("nvme").join("segments");
+            let free = machine::disk_free(&segments)?.0.saturating_sub(self.nvme.keep_free_bytes.0);
+            // Segment files of an earlier run are used again, and only a size that the operator has set makes them shrink.
+            let ours = machine::folder_bytes(&segments);
+            let least = if ours == 0 { 0 } else { ours.max(MIN_NVME_BYTES) };
+            let half = ((free + ours) / 2).min(MAX_NVME_BYTES_DEFAULT) / (1 << 20) * (1 << 20);
+            self.nvme.bytes = ByteSize(half.max(least));
         }
         // All gets together can use 1/8 of the memory. So four instances that do not read their parts leave half of it.
         self.limits.get_read_ahead_bytes = ByteSize(self.limits.get_read_ahead_bytes.0.min(self.dram.bytes.0 / 32));

@@ -94,10 +94,11 @@ pub enum VerifyDram {
 #[serde(default, deny_unknown_fields)]
 pub struct NvmeSection {
     /// Use no NVMe tier. Blocks are then only in memory: they survive a restart of the server, but not of the machine.
-    /// Durable puts are refused.
+    /// Durable puts are refused, and so is a data folder that has durable blocks or token ids.
     pub off: bool,
     /// Disk space for blocks, at least 64MiB. When it is full, blocks are evicted. 0: half of the free disk space beyond
-    /// `keep_free_bytes`, at most 64GiB.
+    /// `keep_free_bytes`, at most 64GiB, but never less than the tier has already. With a lower size than before, the start
+    /// gives disk space back, or is refused if the durable blocks do not fit.
     pub bytes: ByteSize,
     /// Disk space to leave free on the file system. At the limit, the NVMe tier does not grow further.
     pub keep_free_bytes: ByteSize,

@@ -6,6 +6,7 @@
 //! NVMe comes first: a slot in an old arena file is used only if the index has the same version, or has no entry for the
 //! part.
 
+use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use kvkeep_core::catalogue::{NamespaceRecord, WeightsAge};
 use kvkeep_core::directory::{Directory, Inserted, Placed};
+use kvkeep_core::size::ByteSize;
 use kvkeep_core::{
     DigestKey, Error, ErrorKind, Handle, Instant, MissReason, PartMeta, RequestInfo, Result, SlotRef, TenantQuota,
 };
@@ -33,6 +35,7 @@ use super::journal::BlockJournal;
 use super::namespaces::Views;
 use super::quotas::QuotaState;
 use super::reservations::Reservations;
+use super::stored_data::{DurableParts, refuse_unused_device};
 use super::write_behind::{self, WriteBehind};
 use super::{BlockStore, MAX_PREFETCH_READS, files, policy_state};
 
@@ -75,6 +78,11 @@ impl KnownNamespaces<'_> {
     fn current(&self, handle: Handle) -> Option<Arc<NamespaceRecord>> {
         self.views.any(handle.namespace).filter(|n| n.weights_version == handle.weights_version)
     }
+
+    /// Whether a part has old weights, or its namespace was removed.
+    fn is_outdated(&self, handle: Handle) -> bool {
+        self.current(handle).is_none() && (self.weights_age)(handle) != WeightsAge::Ahead
+    }
 }
 
 impl BlockStore {
@@ -89,13 +97,17 @@ impl BlockStore {
         catalogue: KnownNamespaces<'_>,
     ) -> Result<(Arc<Self>, Background)> {
         let mut report = Report::default();
-        let mut directory = Directory::new(config.limits.directory, config.policy);
-        directory.set_zero(clock.zero_unix_ms());
-        directory.set_quotas(&catalogue.quotas);
+        let new_directory = || {
+            let mut directory = Directory::new(config.limits.directory, config.policy);
+            directory.set_zero(clock.zero_unix_ms());
+            directory.set_quotas(&catalogue.quotas);
+            directory
+        };
         let (mut directory, nvme) = if config.nvme.off {
-            (directory, None)
+            refuse_unused_device(&config.data_dir.join("nvme"), |handle| catalogue.is_outdated(handle))?;
+            (new_directory(), None)
         } else {
-            let (directory, nvme) = open_nvme(&config, &catalogue, directory, &mut report)?;
+            let (directory, nvme) = open_fitting_nvme(&config, &catalogue, new_directory, &mut report)?;
             (directory, Some(nvme))
         };
         let arena = open_arena(&config, &catalogue.views, &mut directory, &mut report)?;
@@ -173,7 +185,7 @@ impl BlockStore {
 
 /// Work that [`BlockStore::start`] starts after a store was opened.
 pub struct Background {
-    /// Parts in the index that the directory refused.
+    /// Parts in the index that cannot be used.
     pub(super) refused: Vec<PartCopy>,
     pub(super) jobs: tokio::sync::mpsc::UnboundedReceiver<write_behind::WriteBehindJob>,
 }
@@ -182,8 +194,30 @@ pub struct Background {
 struct OpenNvme {
     store: NvmeStore,
     disk: Arc<dyn Disk>,
-    /// Parts that the directory refused.
+    /// Parts that cannot be used, and are to be freed.
     refused: Vec<PartCopy>,
+}
+
+/// Opens the NVMe tier. If its files are larger than `nvme.bytes`, shrinks them after all other checks, and opens it again.
+fn open_fitting_nvme(
+    config: &StoreConfig,
+    catalogue: &KnownNamespaces<'_>,
+    new_directory: impl Fn() -> Directory,
+    report: &mut Report,
+) -> Result<(Directory, OpenNvme)> {
+    let (directory, nvme) = open_nvme(config, catalogue, new_directory(), report)?;
+    if !nvme.store.exceeds_capacity() {
+        return Ok((directory, nvme));
+    }
+    drop(directory);
+    let before = ByteSize(nvme.store.usage().segment_bytes);
+    tracing::info!(%before, nvme.bytes = %config.nvme.bytes, "the NVMe tier is larger than nvme.bytes and must shrink");
+    let shrunk = nvme.store.shrink()?;
+    tracing::info!(shrunk.moved_parts, shrunk.evicted_parts, "the NVMe tier has shrunk");
+    let opened = open_nvme(config, catalogue, new_directory(), report)?;
+    let mut seen = HashSet::new();
+    report.warnings.retain(|warning| seen.insert(warning.clone()));
+    Ok(opened)
 }
 
 fn open_nvme(
@@ -215,7 +249,9 @@ fn open_nvme(
         ..NvmeConfig::new(Some(folder), config.nvme.bytes.0)
     };
     let mut loader = Loader::new(directory, config.data_dir.join("nvme"));
-    let mut nameless = 0u64;
+    let (mut nameless, mut durable, mut too_large) = (0u64, DurableParts::default(), Vec::new());
+    let no_keys = catalogue.keys.as_ref().filter(|keys| keys.folder.list().is_empty());
+    let mut without_key = 0u64;
     // Whether the catalogue is as new as that of the other nodes. `None`: this was not needed.
     let mut updated = None;
     let (store, opened) = NvmeStore::open(nvme_config, Arc::clone(&disk), index, &mut |entry| {
@@ -233,10 +269,18 @@ fn open_nvme(
         // Parts with old weights cannot be read any more. They are dropped here, if no earlier run has done it.
         match namespace {
             Some(namespace) => {
-                loader.add(entry, &namespace);
+                durable.add(&entry.meta);
+                // The token ids of a removed namespace outlive its key until the next garbage collection.
+                without_key +=
+                    u64::from(no_keys.is_some_and(|keys| catalogue.views.any((keys.owner)(&entry.meta)).is_some()));
+                if u64::from(entry.meta.len) > config.limits.max_part_bytes.0 {
+                    too_large.push(entry.copy());
+                } else {
+                    loader.add(entry, &namespace);
+                }
                 EntryDecision::Yes
             }
-            None if (catalogue.weights_age)(handle) != WeightsAge::Ahead => EntryDecision::Drop,
+            None if catalogue.is_outdated(handle) => EntryDecision::Drop,
             None => {
                 nameless += 1;
                 if forget || updated == Some(true) { EntryDecision::Drop } else { EntryDecision::Yes }
@@ -261,12 +305,17 @@ fn open_nvme(
         .with("blocks_lost", nameless));
     }
     known.check(&config.data_dir.join("nvme"), opened.device, forget)?;
-    let (mut directory, refused) = loader.finish()?;
+    durable.refuse_too_large(config)?;
+    let (mut directory, mut refused) = loader.finish()?;
     for copy in &opened.retracted {
         directory.drop_place(&copy.id, copy.place, MissReason::Quarantined);
     }
     if !refused.is_empty() {
         report.warnings.push(format!("nvme: {} parts are lost, because they do not fit their layout", refused.len()));
+    }
+    if !too_large.is_empty() {
+        tracing::info!(parts = too_large.len(), "cached parts that are larger than limits.max_part_bytes are evicted");
+        refused.append(&mut too_large);
     }
     if directory.entries() > directory.max_entries() {
         report.warnings.push(format!(
@@ -278,10 +327,9 @@ fn open_nvme(
     }
     report.index_entries = opened.entries;
     report.index_open_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-    if opened.entries > 0 && catalogue.keys.as_ref().is_some_and(|keys| keys.folder.list().is_empty()) {
+    if without_key > 0 {
         report.warnings.push(format!(
-            "nvme: there is no data key for {} parts. If encryption was off until now, they stay unencrypted: see docs/encryption.md",
-            opened.entries
+            "nvme: there is no data key for {without_key} parts. If encryption was off until now, they stay unencrypted: see docs/encryption.md"
         ));
     }
     let lost = opened.dropped_out_of_range + opened.dropped_overlapping + opened.dropped_damaged;

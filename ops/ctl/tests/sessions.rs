@@ -395,7 +395,7 @@ fn encrypted_node() -> Node {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_file_of_a_private_session_gives_a_private_session() {
-    let (here, there, call) = (encrypted_node(), encrypted_node(), Call::default());
+    let (here, mut there, call) = (encrypted_node(), encrypted_node(), Call::default());
     let (keys, open) =
         (payload::prefix(PREFIX, 4), OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() });
     let (own, ..) = namespace(&here).await.sessions().open_private("a", &open, &call).await.unwrap();
@@ -421,6 +421,9 @@ async fn the_file_of_a_private_session_gives_a_private_session() {
         own.sessions().delete(id, &call).await.unwrap();
     }
     assert_eq!(data_keys(), 0);
+    there.terminate().await;
+    there.restart();
+    assert!(!read(&there, &["status"]).contains("no data key"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

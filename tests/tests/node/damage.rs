@@ -323,11 +323,14 @@ async fn a_namespace_that_is_given_the_number_of_a_lost_one_never_reads_its_bloc
     forget_memory(&node);
     fs::remove_dir_all(&raft).unwrap();
     fs::rename(&older, &raft).unwrap();
+    let (nvme, unmounted) = (node.data_dir().join("nvme"), node.beside("unmounted"));
+    fs::rename(&nvme, &unmounted).unwrap();
     node.options_mut().arguments = vec!["--no-nvme".into()];
     node.restart();
     let again = node.client().await.register_namespace("again", &layout, "w1").await.unwrap();
     assert_eq!(again.handle, lost.handle, "this test needs an id that is used a second time");
     node.terminate().await;
+    fs::rename(&unmounted, &nvme).unwrap();
     node.options_mut().arguments.clear();
     node.restart();
     let again = node.client().await.register_namespace("again", &layout, "w1").await.unwrap();

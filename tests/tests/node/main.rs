@@ -13,7 +13,7 @@
 //! - `bad_input` and `block_wire` test wrong requests, `clients_die` and `slow_clients` clients that fail, and `overload` too many.
 //! - `unreachable_server` tests what clients see if the server fails.
 //! - `restart`, `damage`, `eio`, `failpoints`, `kill_loop` and `powercut` test failures of the server and its disk.
-//! - `full_tiers` tests sessions in tiers without room.
+//! - `smaller_tiers` tests starts with lower sizes than before, and `full_tiers` sessions in tiers without room.
 //! - `sessions` tests sessions, and `session_loop` their survival of crashes.
 //! - `shared_blocks` has many clients that store the same blocks while the server fails.
 
@@ -55,6 +55,7 @@ mod session_loop;
 mod sessions;
 mod shared_blocks;
 mod slow_clients;
+mod smaller_tiers;
 mod statistics;
 mod tenants;
 mod traces;

@@ -142,7 +142,7 @@ pub trait Registrar: Send + Sync {
 
 /// One folder of segment files on one device.
 ///
-/// `create`, `open`, `list`, `remove` and `space` block the calling thread.
+/// `create`, `open`, `list`, `remove`, `shorten` and `space` block the calling thread.
 pub trait Disk: Registrar + 'static {
     /// Creates a file of `bytes` bytes, allocates it on the device, and flushes file and folder.
     ///
@@ -168,6 +168,12 @@ pub trait Disk: Registrar + 'static {
     /// # Errors
     /// `InvalidArgument` for an invalid name, `Io` otherwise.
     fn remove(&self, name: &str) -> Result<()>;
+
+    /// Cuts a file after `bytes` bytes, and flushes it. No operation on the file may be running.
+    ///
+    /// # Errors
+    /// `InvalidArgument` for an invalid name or a size that is not whole pages, `Io` otherwise.
+    fn shorten(&self, name: &str, bytes: u64) -> Result<()>;
 
     /// One operation. `bufs` are contiguous in the file, from `offset` on. The other functions describe the three kinds.
     fn submit(&self, kind: IoKind, file: DiskFileId, offset: u64, bufs: Vec<IoBuf>) -> Submitted;

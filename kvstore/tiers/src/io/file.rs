@@ -20,7 +20,7 @@ use super::disk::{DiskFileId, DiskSpace, not_open};
 /// Longest name of a segment file, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
 
-/// The message if the flush in `create` or `remove` fails. Like any failed flush, it poisons the device.
+/// The message if the flush in `create`, `remove` or `shorten` fails. Like any failed flush, it poisons the device.
 pub(crate) const FLUSH_FAILED: &str = "flushing the folder or a new segment file failed";
 
 /// An open file. It stays open while an operation uses it.
@@ -164,6 +164,13 @@ impl Folder {
         };
         self.sync().map_err(|e| io_error(FLUSH_FAILED, &self.path, &e))?;
         Ok(id)
+    }
+
+    pub(crate) fn shorten(&self, name: &str, bytes: u64) -> Result<()> {
+        check_size(bytes)?;
+        let (path, (open, _)) = (self.path.join(name), self.open_named(name)?);
+        open.file.set_len(bytes).map_err(|e| io_error("cannot shorten a segment file", &path, &e))?;
+        open.file.sync_all().map_err(|e| io_error(FLUSH_FAILED, &path, &e))
     }
 
     /// The file with this id.

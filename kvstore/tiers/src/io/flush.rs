@@ -169,6 +169,11 @@ impl Disk for FlushCoordinator {
         Ok(())
     }
 
+    fn shorten(&self, name: &str, bytes: u64) -> Result<()> {
+        self.shared.check_kept()?;
+        self.shared.hear(self.shared.disk.shorten(name, bytes))
+    }
+
     fn submit(&self, kind: IoKind, file: DiskFileId, offset: u64, bufs: Vec<IoBuf>) -> Submitted {
         let shared = Arc::clone(&self.shared);
         match kind {

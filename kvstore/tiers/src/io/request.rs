@@ -88,6 +88,10 @@ impl<E: DiskEngine> Disk for E {
         Ok(())
     }
 
+    fn shorten(&self, name: &str, bytes: u64) -> Result<()> {
+        self.queue().base().folder.shorten(name, bytes)
+    }
+
     fn submit(&self, kind: IoKind, file: DiskFileId, offset: u64, bufs: Vec<IoBuf>) -> Submitted {
         let queue = self.queue();
         Box::pin(async move {

@@ -13,7 +13,7 @@ const UNBOUND: usize = GROUPS;
 
 /// # Fragmentation
 ///
-/// Parts are freed one by one, and live data is never moved. So the allocator must keep free runs usable:
+/// Parts are freed one by one, and an open store never moves them. So the allocator must keep free runs usable:
 ///
 /// * Only whole pages are allocated, so a write never touches a page in which another part has units. The records of a pack are
 ///   freed one by one, and a page can be used again after its last one.
@@ -108,6 +108,11 @@ impl Extents {
 
     pub fn segment_count(&self) -> usize {
         self.segments.len()
+    }
+
+    /// The units of each segment, in the order of their numbers.
+    pub fn segment_units(&self) -> impl Iterator<Item = (SegmentNo, u32)> {
+        self.segments.iter().map(|(no, segment)| (*no, segment.units))
     }
 
     pub fn has_segment(&self, no: SegmentNo) -> bool {

@@ -3,11 +3,16 @@
 //! [`RocksIndex`] is the real store for it. [`MemIndex`] simulates the loss of data that was not synced. Both keep what
 //! [`Store`] promises.
 
+use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 
 use kvkeep_core::error::{Error, ErrorKind, Result};
 use kvkeep_rocks::{Database, Family, MemStore, Settings, Store, StoreChange, Visit};
+
+use super::device_entries::{QUARANTINE_PREFIX, as_quarantine};
+use super::entry::{IndexEntry, IndexKey};
+use super::place::Extent;
 
 /// Memory for tables that are being filled, in bytes.
 pub const WRITE_BUFFER_BYTES: usize = 64 * 1024 * 1024;
@@ -88,5 +93,23 @@ impl PartIndex {
     /// Visits every key from `from` on, in order. Errors: as [`Store::scan`].
     pub fn scan(&self, from: &[u8], visit: &mut Visit<'_>) -> Result<()> {
         self.0.scan(IndexFamily, from, visit).map_err(error("cannot scan the nvme index"))
+    }
+
+    /// Visits the valid entries of parts from the key `from` on, in order. Errors: as [`Store::scan`].
+    pub fn scan_parts(&self, from: &[u8], visit: &mut dyn FnMut(IndexEntry) -> ControlFlow<()>) -> Result<()> {
+        self.scan(from, &mut |key, value| {
+            let entry = <&IndexKey>::try_from(key).ok().and_then(|key| IndexEntry::decode(key, value).ok());
+            entry.map_or(ControlFlow::Continue(()), &mut *visit)
+        })
+    }
+
+    /// The quarantined extents. Errors: as [`Store::scan`].
+    pub(super) fn quarantined(&self) -> Result<Vec<Extent>> {
+        let mut all = Vec::new();
+        self.scan(QUARANTINE_PREFIX, &mut |key, value| {
+            all.extend(as_quarantine(key, value));
+            if key.starts_with(QUARANTINE_PREFIX) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+        })?;
+        Ok(all)
     }
 }

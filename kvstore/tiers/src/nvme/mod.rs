@@ -3,7 +3,8 @@
 //! Read in this order: [`place`](mod@place) (segments, units, extents) -> [`record`] and [`header`] (the two forms of a stored part)
 //! -> [`entry`] and `device_entries` (the contents of the index) -> [`index`] -> `extents` (free space) -> `shared` -> [`config`] -> `writer`
 //! (the only thread that changes the index) -> [`store`] (put and free; `grow` creates segments, `budget` limits the bytes written)
-//! -> `write` (compression and packs; `pack_queue`, `buffers`, `encryption`) -> [`read`](mod@read) -> [`open`] -> [`scrub`].
+//! -> `write` (compression and packs; `pack_queue`, `buffers`, `encryption`) -> [`read`](mod@read) -> [`open`] -> [`scrub`]
+//! -> `shrink_plan` and `shrink` (a lower capacity).
 //!
 //! [`NvmeStore`] describes the order of the steps. After a power cut, every acknowledged durable part is there, and no part
 //! whose removal was acknowledged. Any other part can be missing, but none has wrong bytes.
@@ -25,6 +26,8 @@ pub mod read;
 pub mod record;
 pub mod scrub;
 mod shared;
+mod shrink;
+mod shrink_plan;
 pub mod store;
 #[cfg(test)]
 mod testing;
@@ -41,4 +44,5 @@ pub use place::{DeviceId, Extent, Form, PAGE_BYTES, SegmentNo, Sequence, UNIT_BY
 pub use read::NvmeCopy;
 pub use scrub::{ScrubCursor, ScrubFault, ScrubReport};
 pub use shared::CodecUsage;
+pub use shrink::ShrinkReport;
 pub use store::{Admission, NvmeStore, NvmeUsage, padded};

@@ -212,15 +212,7 @@ impl Opening<'_> {
 
     /// The quarantined extents of the segments that exist.
     fn quarantined(&mut self) -> Result<Vec<Extent>> {
-        let mut all = Vec::new();
-        self.index.scan(device_entries::QUARANTINE_PREFIX, &mut |key, value| {
-            all.extend(device_entries::as_quarantine(key, value));
-            if key.starts_with(device_entries::QUARANTINE_PREFIX) {
-                ControlFlow::Continue(())
-            } else {
-                ControlFlow::Break(())
-            }
-        })?;
+        let all = self.index.quarantined()?;
         for extent in all.iter().filter(|extent| !self.forget_lost && !self.extents.is_inside(**extent)) {
             self.lost.entry(extent.segment).or_default();
         }
@@ -348,9 +340,8 @@ impl Opening<'_> {
         // Delete them first, so that the second scan does not find entries that the first one has dropped.
         self.drop_now()?;
         let mut all = Vec::new();
-        self.index.scan(&[], &mut |key, value| {
-            let entry = <&IndexKey>::try_from(key).ok().and_then(|key| IndexEntry::decode(key, value).ok());
-            all.extend(entry.filter(|entry| overlapping.contains(&entry.extent())));
+        self.index.scan_parts(&[], &mut |entry| {
+            all.extend(overlapping.contains(&entry.extent()).then_some(entry));
             ControlFlow::Continue(())
         })?;
         all.sort_unstable_by_key(|entry| std::cmp::Reverse(entry.sequence));

@@ -12,4 +12,5 @@ mod packs;
 mod reads;
 mod real;
 mod room;
+mod shrinking;
 mod syncs;

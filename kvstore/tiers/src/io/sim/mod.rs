@@ -442,6 +442,14 @@ impl Disk for SimDisk {
         }
     }
 
+    fn shorten(&self, name: &str, bytes: u64) -> Result<()> {
+        check_size(bytes)?;
+        self.open(name)?;
+        self.state.lock().faults.attempt(SimOp::Remove, 0).into_result()?;
+        self.truncate(name, bytes);
+        Ok(())
+    }
+
     fn submit(&self, kind: IoKind, file: DiskFileId, offset: u64, bufs: Vec<IoBuf>) -> Submitted {
         let op = match kind {
             IoKind::Read => SimOp::Read,

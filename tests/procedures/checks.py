@@ -15,6 +15,12 @@ def listed_sessions(world):
     return by_name
 
 
+def listed_session(world, name):
+    listed = listed_sessions(world).get(name)
+    require(listed, "a session is not lost", f"{name} is not in `session list`")
+    return listed
+
+
 def namespace_of(listed):
     return listed["namespace"].removeprefix("default/")
 

@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import kvkeep
-from checks import archived_sessions, await_archive, check, listed_sessions, namespace_of
+from checks import archived_sessions, await_archive, check, listed_session, namespace_of
 from engine import SHARED
 from host import MIB
 from model import ANY_PIN, Backup, SessionFile, Stored
@@ -219,7 +219,7 @@ def rotate_key(world):
 def export_session(world):
     model, keys = world.model, world.settings.master_keys
     name = world.pick([name for name in model.whole() if not model.newer_copies(name)], model.whole())
-    path, namespace = world.host.folder / f"file-{len(model.files)}", namespace_of(listed_sessions(world)[name])
+    path, namespace = world.host.folder / f"file-{len(model.files)}", namespace_of(listed_session(world, name))
     reply = world.ctl("session", "export", name, path, "--namespace", namespace, *world.host.key_flags(keys))
     require(reply.code == 0, "a whole session can be exported", reply)
     check(world)
@@ -282,7 +282,7 @@ def delete(world, name):
     # The deletion of a private session is an erasure, which must reach every copy.
     may_keep_copy = name not in model.private and model.unique_copies(name)
     has_better_copy = may_keep_copy and name in model.damaged() and any(copy.tokens for copy in model.copies(name))
-    namespace = namespace_of(listed_sessions(world)[name])
+    namespace = namespace_of(listed_session(world, name))
     if world.chance(0.5):
         reply = world.ctl("session", "delete", name, "--namespace", namespace, "--yes")
         refusal = reply.code and reply
@@ -344,7 +344,7 @@ def restore_from_archive(world, name=None):
 
 def without_lost_end(world, name):
     """A repair that reports it may drop the end of a session, but nothing that the archive has of it."""
-    state, listed = world.model.stored[name].state, listed_sessions(world)[name]
+    state, listed = world.model.stored[name].state, listed_session(world, name)
     rest = state.cut(listed["blocks"], listed["tokens"])
     is_enough = all(rest.contains(copy) for copy in world.model.copies(name) if state.contains(copy))
     return [Stored(rest, ANY_PIN)] if is_enough else []

@@ -51,7 +51,13 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
     store_text: impl Fn(Durability) -> F,
 ) -> Result<SessionOutcome> {
     let NewBlocks { name, session, handle, from_block, digests, text } = new;
-    let needs_copies = text.is_some() || session.durability == Durability::Durable && !digests.is_empty();
+    // An empty append only asks whether the session is safe.
+    let is_empty = digests.is_empty() && text.is_none();
+    let is_durable = session.durability == Durability::Durable;
+    let needs_copies = match is_empty {
+        true => session.tokens > 0 || is_durable && session.blocks() > 0,
+        false => text.is_some() || is_durable,
+    };
     let required = if needs_copies { Copies::new(&**node).required() } else { 0 };
     if required > 1 {
         verify(node).await?;
@@ -59,8 +65,7 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
     // If this node has a complete replica, or if nobody has one, blocks may have been lost and put again. So their durability is
     // checked even if the append is a repetition.
     let complete: Vec<MemberId> = session.complete_replicas().collect();
-    let is_checked =
-        session.durability == Durability::Durable && (complete.is_empty() || complete.contains(&node.member()));
+    let is_checked = is_durable && (complete.is_empty() || complete.contains(&node.member()));
     let mut is_known = !is_checked && !digests.is_empty() && session.names(from_block, digests);
     for _ in 0..MAX_ATTEMPTS {
         let acks = if is_known { Vec::new() } else { store(node, new, &store_text).await? };
@@ -76,9 +81,9 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
         match node.change(&command).await.map_err(repeatable)? {
             // If the session was truncated in the meantime, this append is not a repetition, and the next attempt checks its blocks.
             SessionOutcome::StaleAcks => is_known = false,
-            // The replicas of a repeated append have not acknowledged anything, and may have been lost since.
+            // The replicas of a repeated or empty append have not acknowledged anything, and may have been lost since.
             SessionOutcome::Appended { blocks, tokens, repeated, copies }
-                if required > 1 && (repeated || usize::from(copies) < required) =>
+                if required > 1 && (repeated || is_empty || usize::from(copies) < required) =>
             {
                 let copies = confirm(node, name, session.uid).await?.unwrap_or(copies);
                 return Ok(SessionOutcome::Appended { blocks, tokens, repeated, copies });

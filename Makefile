@@ -174,6 +174,13 @@ SEEDS ?= 1000
 test-procedures: build wheel ## Draw sequences of backups, restores, lost disks and other actions of an operator, and compare every byte
 	@tests/procedures/run --seeds $(SEEDS) $(ARGS)
 
+# Number of rounds of `make test-network`.
+ROUNDS ?= 100
+
+.PHONY: test-network
+test-network: build wheel ## Lose disks of clusters with delay, packet loss and busy processors (needs root, installs vde and nftables)
+	@tests/network/run --rounds $(ROUNDS) $(ARGS)
+
 # Duration of `make soak` in minutes.
 MINUTES ?= 60
 

@@ -1,0 +1,75 @@
+"""Three hosts on a bridge, each in a network namespace. The caller must have a network namespace of its own."""
+
+import os
+import subprocess
+import time
+
+HOSTS = range(3)
+TIMEOUT_S = 90
+
+
+def shell(script, **options):
+    return subprocess.run(["sh", "-ec", script], check=True, capture_output=True, text=True, timeout=60, **options)
+
+
+def wait_until(condition, what):
+    end = time.monotonic() + TIMEOUT_S
+    while not (result := condition()):
+        if time.monotonic() > end:
+            raise TimeoutError(what)
+        time.sleep(0.1)
+    return result
+
+
+def address(host):
+    return f"10.77.0.{host + 1}"
+
+
+class Hosts:
+    def __init__(self, folder, delays_ms):
+        """`delays_ms`: the delay on the link of each host, in each direction."""
+        if shell("ip -o link show up").stdout:
+            raise RuntimeError("this needs a new network namespace")
+        shell("ip link add network type bridge; ip link set network up")
+        self.holders = [subprocess.Popen(["unshare", "--net", "sleep", "infinity"]) for _ in HOSTS]
+        self.relays = []
+        for host, holder in enumerate(self.holders):
+            namespace = f"/proc/{holder.pid}/ns/net"
+            wait_until(lambda path=namespace: os.readlink(path) != os.readlink("/proc/self/ns/net"), "a namespace")
+            shell(f"ip link add host{host} type veth peer name eth0 netns {holder.pid}")
+            self.run(host, f"ip addr add {address(host)}/24 dev eth0; ip link set eth0 up; ip link set lo up")
+            bridge = self._slow_bridge(folder, host, delays_ms[host]) if delays_ms[host] else "network"
+            shell(f"ip link set host{host} master {bridge} up")
+
+    def _slow_bridge(self, folder, host, delay_ms):
+        """Returns a bridge that reaches the network through `wirefilter`, because not every kernel has netem."""
+        bridge, near, far, socket = f"slow{host}", f"near{host}", f"far{host}", folder / f"switch{host}"
+        shell(f"""ip link add {bridge} type bridge; ip link set {bridge} up
+            ip tuntap add {near} mode tap; ip link set {near} master {bridge} up
+            ip tuntap add {far} mode tap; ip link set {far} master network up""")
+        # Both programs end when their input is closed.
+        streams = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
+        self.relays.append(subprocess.Popen(["vde_switch", "--hub", "--tap", near, "--sock", socket], **streams))
+        wait_until((socket / "ctl").exists, "the switch starts")
+        self.relays.append(
+            subprocess.Popen(["wirefilter", "-v", f"{socket}:tap://{far}", "-d", str(delay_ms)], **streams)
+        )
+        return bridge
+
+    def enter(self, host):
+        """The beginning of a command that runs on a host."""
+        return ["nsenter", f"--net=/proc/{self.holders[host].pid}/ns/net"]
+
+    def run(self, host, script, **options):
+        subprocess.run([*self.enter(host), "sh", "-ec", script], check=True, text=True, timeout=60, **options)
+
+    def set_loss(self, percent):
+        """Each host drops this share of the packets that arrive."""
+        rules = f"""flush ruleset
+            table ip faults {{
+              chain arriving {{
+                type filter hook input priority 0; iif eth0 numgen random mod 100 < {percent} drop
+              }}
+            }}"""
+        for host in HOSTS:
+            self.run(host, "nft -f -", input=rules if percent else "flush ruleset")

@@ -1,0 +1,146 @@
+"""One round: engines on all hosts append to durable sessions and look up each other's prompts, until a disk is lost.
+Prints its result as JSON. `main.py` runs this in new namespaces, so that no process or link outlives it."""
+
+import json
+import random
+import sys
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+
+import kvkeep
+from hosts import HOSTS, TIMEOUT_S, Hosts, wait_until
+from nodes import Nodes
+
+BLOCK_BYTES, TOKENS_PER_BLOCK, BLOCKS_PER_TURN = 32 << 10, 512, 2
+DELAYS_MS, LOSS_PERCENT = (0, 6, 40), 5
+WRITERS_PER_HOST, MAX_TURNS, PROMPTS = 2, 3, 30
+MIN_SESSIONS = 20
+"""The disk is not lost before this many sessions are acknowledged, so that a slow round proves something, too."""
+
+
+def connect(endpoint):
+    group = kvkeep.Group(TOKENS_PER_BLOCK, BLOCK_BYTES)
+    layout = kvkeep.KvLayout(
+        "model", [group], dtype="bf16", memory_layout="test", hash_algorithm="sha256", tokens_per_block=TOKENS_PER_BLOCK
+    )
+    namespace = kvkeep.Client(endpoint, deadline=TIMEOUT_S, liveness_timeout=10).namespace("chat", layout, "weights")
+    if not namespace.ready(TIMEOUT_S):
+        raise TimeoutError(f"no engine can connect to {endpoint}")
+    return namespace
+
+
+def keys_of(name, blocks):
+    return [f"{name}/{block}".encode() for block in range(blocks)]
+
+
+def payload(key):
+    return random.Random(key).randbytes(BLOCK_BYTES)
+
+
+def tokens_of(name, blocks):
+    first = random.Random(name).randrange(1 << 30)
+    return range(first, first + blocks * TOKENS_PER_BLOCK)
+
+
+def put(namespace, keys, first=0):
+    parent = keys[first - 1] if first else None
+    namespace.put_from(keys[first:], [payload(key) for key in keys[first:]], parent=parent, first_block=first)
+
+
+class Traffic:
+    def __init__(self, seed, namespaces):
+        self.seed, self.namespaces, self.ended = seed, namespaces, threading.Event()
+        self.acknowledged = {}
+        """The number of blocks of each session."""
+        self.appends, self.failures = [], []
+        for host, namespace in enumerate(namespaces):
+            for prompt in range(PROMPTS):
+                put(namespace, keys_of(f"prompt-{host}-{prompt}", BLOCKS_PER_TURN))
+        work = [(self.look_up, host) for host in HOSTS]
+        work += [(self.write, writer) for writer in range(WRITERS_PER_HOST * len(HOSTS))]
+        for function, number in work:
+            threading.Thread(target=function, args=(number,), daemon=True).start()
+
+    def look_up(self, host):
+        draw = random.Random(f"{self.seed}/{host}")
+        while not self.ended.wait(0.03):
+            other = draw.choice([other for other in HOSTS if other != host])
+            self.namespaces[host].lookup(keys_of(f"prompt-{other}-{draw.randrange(PROMPTS)}", BLOCKS_PER_TURN))
+
+    def write(self, writer):
+        draw, number = random.Random(f"{self.seed}/writer/{writer}"), 0
+        while not self.ended.wait(0.05):
+            number += 1
+            try:
+                self.converse(f"chat-{writer}-{number}", writer % len(HOSTS), draw)
+            except kvkeep.Error as error:
+                if not self.ended.is_set():
+                    self.failures.append(str(error))
+
+    def converse(self, name, host, draw):
+        self.namespaces[host].sessions.open(name, durability="durable")
+        for first in range(0, draw.randint(1, MAX_TURNS) * BLOCKS_PER_TURN, BLOCKS_PER_TURN):
+            namespace, blocks, token = self.namespaces[host], first + BLOCKS_PER_TURN, first * TOKENS_PER_BLOCK
+            keys = keys_of(name, blocks)
+            put(namespace, keys, first)
+            token_ids = tokens_of(name, blocks)[token:]
+            namespace.sessions.append(name, keys[first:], from_block=first, token_ids=token_ids, from_token=token)
+            self.acknowledged[name] = blocks
+            self.appends.append(name)
+            # Some conversations continue on another host.
+            host = draw.choice([host, host, *HOSTS])
+
+
+def is_whole(namespace, name, blocks):
+    """Whether all acknowledged blocks and token ids can be read. Wrong ones are an error."""
+    keys, tokens = keys_of(name, blocks), list(tokens_of(name, blocks))
+    buffers = [bytearray(BLOCK_BYTES) for _ in keys]
+    with suppress(kvkeep.Error):
+        namespace.sessions.restore(name)
+        ids = list(namespace.sessions.tokens(name, count=len(tokens)).ids)
+        if namespace.get_into(keys, buffers).all_hit and len(ids) == len(tokens):
+            assert ids == tokens and buffers == [payload(key) for key in keys], f"{name} has wrong bytes"
+            return True
+    return False
+
+
+def run(seed, programs, folder, memory):
+    draw, delay_ms = random.Random(seed), DELAYS_MS[seed % len(DELAYS_MS)]
+    slow = draw.sample(HOSTS, draw.randint(1, len(HOSTS)))
+    hosts = Hosts(folder, [delay_ms * (host in slow) for host in HOSTS])
+    nodes = Nodes(hosts, programs, folder, memory)
+    for host in HOSTS:
+        nodes.start(host)
+    nodes.wait_until_healthy()
+    namespaces = [connect(nodes.endpoint(host)) for host in HOSTS]
+    hosts.set_loss(LOSS_PERCENT)
+    traffic = Traffic(seed, namespaces)
+    wait_until(lambda: len(traffic.acknowledged) >= MIN_SESSIONS, "sessions are acknowledged")
+    time.sleep(draw.uniform(0, 3))
+
+    lost_host = draw.choice(HOSTS)
+    others = [host for host in HOSTS if host != lost_host]
+    # If the others lose their DRAM, too, only their disks count.
+    restarted = others if draw.random() < 0.5 else []
+    traffic.ended.set()
+    nodes.cut_power([lost_host, *restarted])
+    nodes.lose_disk(lost_host)
+    hosts.set_loss(0)
+    for host in restarted:
+        nodes.start(host)
+    reader = draw.choice(others)
+    wait_until(lambda: nodes.status(reader).get("state") == "degraded", "the others have a majority")
+    namespace, acknowledged = connect(nodes.endpoint(reader)), dict(traffic.acknowledged)
+    lost = list(acknowledged)
+    # A read can miss while the nodes find each other again.
+    for pause in (0, 2, 5):
+        time.sleep(pause if lost else 0)
+        lost = [name for name in lost if not is_whole(namespace, name, acknowledged[name])]
+    counts = {"sessions": len(acknowledged), "appends": len(traffic.appends), "lost": len(lost)}
+    return {"delay_ms": delay_ms, **counts, "failures": traffic.failures}
+
+
+if __name__ == "__main__":
+    print(json.dumps(run(int(sys.argv[1]), *map(Path, sys.argv[2:]))), flush=True)

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::command::{ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome};
+use super::command::{ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome, SessionRevision};
 use super::stored::{self, Piece};
 use super::table::{SessionTable, Write};
 use super::{
@@ -62,6 +62,9 @@ impl SessionTable {
             }
             SessionCommand::Rename { name, id, uid, properties } => {
                 self.rename(&name, id, Session { uid, ..*properties }, writes)
+            }
+            SessionCommand::Replace { name, id, expected, uid, properties } => {
+                self.replace(&name, id, expected, Session { uid, ..*properties }, writes)
             }
             SessionCommand::BeginGc { node } => {
                 let epoch = self.gc_epochs.entry(node).or_default();
@@ -226,19 +229,46 @@ impl SessionTable {
         writes: &mut Vec<Write>,
     ) -> Result<SessionOutcome> {
         let name = SessionName { namespace: from.namespace, id };
-        let Session { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, .. } =
-            self.known(from)?.clone();
+        let session = self.known(from)?.with_properties(new);
         if self.all.contains_key(&name) {
             return Err(Error::new(ErrorKind::Conflict, "another session has this id").with("session", &name.id));
         }
-        self.check_new(&name, new.uid)?;
-        let session =
-            Session { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, ..new };
+        self.check_new(&name, session.uid)?;
+        Ok(self.move_session(from, &name, session, writes))
+    }
+
+    fn replace(
+        &mut self,
+        from: &SessionName,
+        id: SessionId,
+        expected: SessionRevision,
+        new: Session,
+        writes: &mut Vec<Write>,
+    ) -> Result<SessionOutcome> {
+        let name = SessionName { namespace: from.namespace, id };
+        let old = self.known(&name)?;
+        if old.revision() != expected || new.uid == 0 || (new.uid != old.uid && self.uids.contains(&new.uid)) {
+            let message = "the session has changed before it could be replaced; try again";
+            return Err(Error::new(ErrorKind::Throttled, message).with("session", &name.id));
+        }
+        let session = Session { pinned: old.pinned, ..self.known(from)?.with_properties(new) };
+        self.delete(&name, writes);
+        Ok(self.move_session(from, &name, session, writes))
+    }
+
+    /// Deletes the session `from`, and stores `session` under a name that is free.
+    fn move_session(
+        &mut self,
+        from: &SessionName,
+        name: &SessionName,
+        session: Session,
+        writes: &mut Vec<Write>,
+    ) -> SessionOutcome {
         self.delete(from, writes);
-        store(&name, &session, 0, 0, writes);
+        store(name, &session, 0, 0, writes);
         self.uids.insert(session.uid);
-        self.enter(&name, Arc::new(session));
-        Ok(SessionOutcome::Changed)
+        self.enter(name, Arc::new(session));
+        SessionOutcome::Changed
     }
 
     /// Stores other replicas of a session, and nothing else.
@@ -391,6 +421,13 @@ fn appended(s: &Session, repeated: bool) -> SessionOutcome {
 }
 
 impl Session {
+    /// Returns a session with the contents of this one, and with the number and the properties of `new`.
+    fn with_properties(&self, new: Self) -> Self {
+        let Self { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, .. } =
+            self.clone();
+        Self { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, ..new }
+    }
+
     fn declare(&mut self, declared: &Declared) {
         if declared.ttl_ms != 0 {
             self.ttl_ms = declared.ttl_ms;

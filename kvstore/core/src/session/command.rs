@@ -121,6 +121,39 @@ pub enum SessionCommand {
         /// Its new properties. Tenant, weights version, durability and pin stay.
         properties: Box<Session>,
     },
+    /// As [`Self::Rename`], but the session takes the place of another one, and keeps its pin. A session that replaces itself only
+    /// gets a new number and new properties. All nodes must have version 3 of the commands (`CatalogueCommand::VERSION`).
+    Replace {
+        /// The session that takes the place.
+        name: SessionName,
+        /// The id of the replaced session, in the same namespace.
+        id: SessionId,
+        /// Nothing is changed unless the replaced session has this revision.
+        expected: SessionRevision,
+        /// The unique number of the result, never 0. It can be that of the replaced session.
+        uid: u64,
+        /// The properties of the result.
+        properties: Box<Session>,
+    },
+}
+
+/// Identifies one state of a session. Changes of its replicas do not count.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(missing_docs, reason = "`Session` describes the fields")]
+pub struct SessionRevision {
+    pub uid: u64,
+    pub changed_ms: u64,
+    pub appends: u64,
+    pub blocks: u64,
+    pub tokens: u64,
+}
+
+impl Session {
+    /// Returns the revision of the current state.
+    pub fn revision(&self) -> SessionRevision {
+        let Self { uid, changed_ms, appends, tokens, .. } = *self;
+        SessionRevision { uid, changed_ms, appends, blocks: self.blocks(), tokens }
+    }
 }
 
 /// The acknowledgement of a node that it has blocks durably. It is valid until the node begins its next garbage collection.
@@ -186,7 +219,8 @@ pub enum SessionOutcome {
     /// The other reply to [`SessionCommand::Append`]: nothing was changed, because every node that acknowledged the blocks has
     /// begun another garbage collection since. The proposer asks for new acknowledgements and proposes it again.
     StaleAcks,
-    /// The reply to [`SessionCommand::Truncate`], [`SessionCommand::Set`], [`SessionCommand::Rename`] and the changes of replicas.
+    /// The reply to [`SessionCommand::Truncate`], [`SessionCommand::Set`], [`SessionCommand::Rename`],
+    /// [`SessionCommand::Replace`] and the changes of replicas.
     Changed,
     /// The reply to [`SessionCommand::Delete`]: whether the session existed.
     Deleted(bool),

@@ -36,7 +36,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, Handle, NamespaceId, TenantId, WeightsVersion};
 use crate::types::{Durability, Tier};
 
-pub use command::{ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome};
+pub use command::{ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome, SessionRevision};
 pub use manifest::{CheckedRuns, Manifest, RUN_BLOCKS, SeenRuns};
 pub use replicas::{MAX_REPLICAS, Replica};
 pub use table::{SessionTable, Write};

@@ -152,6 +152,32 @@ fn an_internal_session_is_stored_but_not_counted_and_a_rename_keeps_its_blocks_a
 }
 
 #[test]
+fn a_session_is_replaced_only_in_the_expected_revision() {
+    let mut m = Machine::default();
+    for (n, blocks) in [(0, 40), (1, 70)] {
+        m.open(n).unwrap();
+        m.append(n, 0, blocks, Some(text(0, 640))).unwrap();
+    }
+    let replace = |from, old: &Session, uid| {
+        let (expected, properties) = (old.revision(), Box::new(old.clone()));
+        SessionCommand::Replace { name: name(from), id: name(1).id, expected, uid, properties }
+    };
+    let before = m.get(1).clone();
+    m.append(1, 70, 1, None).unwrap();
+    let old = m.get(1).clone();
+    for refused in [replace(0, &before, old.uid), replace(1, &old, m.uid(0))] {
+        assert_eq!(m.apply(refused).unwrap_err().kind(), ErrorKind::Throttled);
+    }
+    m.apply(replace(0, &old, old.uid)).unwrap();
+    let replaced = m.get(1).clone();
+    assert_eq!((replaced.uid, replaced.blocks(), m.sessions.len(), m.sessions.blocks()), (old.uid, 40, 1, 40));
+    assert_eq!(**m.reloaded().get(&name(1)).unwrap(), replaced);
+    m.apply(replace(1, &replaced, 99)).unwrap();
+    assert_eq!(**m.reloaded().get(&name(1)).unwrap(), Session { uid: 99, ..replaced });
+    assert!(!m.sessions.has_uid(old.uid));
+}
+
+#[test]
 fn opening_again_finds_it_and_another_class_is_a_conflict() {
     let mut m = Machine::default();
     assert_eq!(m.open(0).unwrap(), SessionOutcome::Opened { created: true });

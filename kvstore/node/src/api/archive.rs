@@ -105,11 +105,16 @@ impl Api {
         let weights_current = node.current_blocks(&namespace).includes(&copy.last);
         let restore = node.begin_restore(tier, namespace, name.clone(), &copy, OnDamage::KeepRest)?;
         if !restore.wait(until).await? {
-            return Ok(v1::RestoreArchivedReply { done: false, blocks: restore.blocks(), tokens: 0, weights_current });
+            return Ok(v1::RestoreArchivedReply {
+                done: false,
+                blocks: restore.blocks(),
+                weights_current,
+                ..Default::default()
+            });
         }
         let (blocks, tokens) =
             node.sessions.group.get(&name).await?.map_or((0, 0), |session| (session.blocks(), session.tokens));
-        Ok(v1::RestoreArchivedReply { done: true, blocks, tokens, weights_current })
+        Ok(v1::RestoreArchivedReply { done: true, blocks, tokens, weights_current, ..Default::default() })
     }
 
     /// Deletes orphans, and the named copies of sessions that the cluster does not have.

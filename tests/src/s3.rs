@@ -19,6 +19,10 @@ pub const BUCKET: &str = "kvkeep";
 const CREDENTIAL: &str = "kvkeep-test";
 /// Time limit for the start of the server.
 const MAX_READY: Duration = Duration::from_secs(60);
+/// Longer than the limit that `object_store` has for a request by default.
+const SLOW_UPLOAD: Duration = Duration::from_secs(33);
+/// The delay of [`S3Fault::SlowListing`].
+const SLOW_LISTING: Duration = Duration::from_secs(11);
 /// Longer replies have blocks.
 const LARGE_REPLY_BYTES: usize = 100_000;
 
@@ -45,6 +49,10 @@ pub enum S3Fault {
     FlippedDownload,
     /// The proxy neither passes the request on nor replies.
     Hang,
+    /// A listing of the whole archive takes 11 s.
+    SlowListing,
+    /// A large upload takes 33 s.
+    SlowUpload,
 }
 
 struct ProxyState {
@@ -53,6 +61,10 @@ struct ProxyState {
     faults: Vec<S3Fault>,
     injected: HashSet<S3Fault>,
     flipped: HashSet<String>,
+    /// The first line of each request.
+    requests: Vec<String>,
+    /// Gets of paths with this text fail as for an object in a cold storage class.
+    cold: Option<String>,
 }
 
 /// The server and its proxy. Dropping it kills the server.
@@ -86,6 +98,8 @@ impl S3Server {
             faults: vec![S3Fault::None],
             injected: HashSet::new(),
             flipped: HashSet::new(),
+            requests: Vec::new(),
+            cold: None,
         };
         let proxy = listener.local_addr().expect("it has an address").to_string();
         let s3 = Self { server, proxy, state: Arc::new(Mutex::new(state)), _folder: folder };
@@ -126,6 +140,22 @@ impl S3Server {
         self.state.lock().expect("the proxy works").faults = faults.to_vec();
     }
 
+    /// Refuses to read the objects whose path has this text, as S3 does for a cold storage class.
+    ///
+    /// # Panics
+    /// If the proxy has panicked.
+    pub fn set_cold(&self, text: Option<&str>) {
+        self.state.lock().expect("the proxy works").cold = text.map(str::to_owned);
+    }
+
+    /// Returns method and URL of the requests so far.
+    ///
+    /// # Panics
+    /// If the proxy has panicked.
+    pub fn requests(&self) -> Vec<String> {
+        self.state.lock().expect("the proxy works").requests.clone()
+    }
+
     /// Returns the faults that have changed a request or a reply so far.
     ///
     /// # Panics
@@ -163,7 +193,17 @@ fn pass_on(mut client: TcpStream, server: &str, state: &Mutex<ProxyState>) -> io
         let body = format!("<Error><Code>{code}</Code></Error>");
         format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
     };
+    let request = head.lines().next().unwrap_or_default();
+    state().requests.push(request.to_owned());
+    if request.starts_with("GET")
+        && !request.contains('?')
+        && state().cold.as_ref().is_some_and(|text| request.contains(text))
+    {
+        return client.write_all(error("403 Forbidden", "InvalidObjectState").as_bytes());
+    }
     match fault {
+        S3Fault::SlowListing if injected(request.contains("%2Fv1%2F ")) => std::thread::sleep(SLOW_LISTING),
+        S3Fault::SlowUpload if injected(body.len() > LARGE_REPLY_BYTES) => std::thread::sleep(SLOW_UPLOAD),
         S3Fault::InternalError if injected(true) => {
             return client.write_all(error("500 Internal Server Error", "InternalError").as_bytes());
         }
@@ -183,13 +223,12 @@ fn pass_on(mut client: TcpStream, server: &str, state: &Mutex<ProxyState>) -> io
     }
     server.write_all(&body)?;
     server.read_to_end(&mut reply)?;
-    let (middle, is_large, path) =
-        (reply.len() / 2, reply.len() > LARGE_REPLY_BYTES, head.lines().next().unwrap_or_default());
+    let (middle, is_large) = (reply.len() / 2, reply.len() > LARGE_REPLY_BYTES);
     match fault {
         S3Fault::LostReply if injected(true) => reply.clear(),
         S3Fault::TornReply if injected(is_large) => reply.truncate(middle),
         S3Fault::FlippedDownload if is_large => {
-            let is_first = state().flipped.insert(path.to_owned());
+            let is_first = state().flipped.insert(request.to_owned());
             reply[middle] ^= u8::from(injected(is_first));
         }
         _ => {}

@@ -1,26 +1,30 @@
 //! Joins bucket, keys, inventory and block index, and keeps the last two in step with the bucket.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::{ChunkSums, Digest, Error, ErrorKind, Handle, NamespaceId, Result};
-use kvkeep_crypto::{DataKey, KeyId, MasterKeys};
+use kvkeep_crypto::{DataKey, MasterKeys};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::block_index::BlockIndex;
-use crate::bucket::{ArchiveBucket, Download};
+use crate::bucket::{ArchiveBucket, Download, LIST_PAGE};
 use crate::budget::RateBudget;
 use crate::config::ArchiveSection;
 use crate::inventory::{ArchivedObject, CurrentBlocks, Inventory, is_locked};
-use crate::keyring::Keyring;
+use crate::keyring::{Keyring, MasterKeyCounts};
 use crate::names::{KeyName, NameHash, ObjectName, ROOT, Scope};
 use crate::object::{MAX_HEAD_BYTES, ObjectDescription, ObjectIndex, Section, StoredHead, damaged};
 
 /// Maximum number of heads that one refresh reads at the same time.
 const MAX_HEAD_READS: usize = 16;
+/// Maximum number of unreadable heads that one refresh tries again, unless one of them has become readable.
+const MAX_RETRIED_HEADS: usize = 64;
+/// Maximum number of ranges of a listing, which are listed at the same time.
+const MAX_LIST_RANGES: usize = 16;
 
 /// Returns the digests that keys have in a namespace of this cluster.
 pub type DigestsOfKeys = Box<dyn Fn(Handle, &[&[u8]]) -> Vec<Digest> + Send + Sync>;
@@ -152,38 +156,48 @@ impl Archive {
     /// # Errors
     /// If a request fails. The heads that were read until then stay in the inventory.
     pub async fn refresh(&self, scope: Option<Scope>) -> Result<OtherPaths> {
-        // The operator may have added the missing master key. One object shows that.
-        let Some((locked, _)) = self.first_locked(scope) else { return self.list(scope, false).await };
-        self.read_heads(vec![locked]).await?;
-        let is_unlocked = self.inventory().get(&locked).is_some_and(Result::is_ok);
-        self.list(scope, is_unlocked).await
+        self.list(scope, MAX_RETRIED_HEADS).await
     }
 
-    /// As [`Self::refresh`], but it also reads the heads again that could not be read before.
+    /// As [`Self::refresh`], but it tries all heads again that could not be read before.
     ///
     /// # Errors
     /// As [`Self::refresh`].
     pub async fn reread(&self, scope: Option<Scope>) -> Result<OtherPaths> {
-        self.list(scope, true).await
+        self.list(scope, usize::MAX).await
     }
 
-    fn first_locked(&self, scope: Option<Scope>) -> Option<(ObjectName, Error)> {
-        let inventory = self.inventory();
-        let mut objects = inventory.within(scope).take_while(|_| inventory.totals().locked_objects > 0);
-        objects.find_map(|(name, head)| Some((*name, head.as_ref().err().filter(|error| is_locked(error))?.clone())))
-    }
-
-    /// Fails if this node lacks the master key, or the version, for an object in a folder or anywhere.
+    /// Fails if this node lacks the master key for an object in a folder or anywhere.
     ///
     /// # Errors
     /// `Config`.
     pub fn check_unlocked(&self, scope: Option<Scope>) -> Result<()> {
-        self.first_locked(scope).map_or(Ok(()), |(name, error)| Err(error.with("object", name)))
+        let inventory = self.inventory();
+        let mut objects = inventory.within(scope).take_while(|_| inventory.totals().locked_objects > 0);
+        objects.try_for_each(|(name, head)| match head {
+            Err(error) if is_locked(error) => Err(error.clone().with("object", name)),
+            _ => Ok(()),
+        })
     }
 
-    async fn list(&self, scope: Option<Scope>, retry_unreadable: bool) -> Result<OtherPaths> {
+    /// Returns paths that divide the known objects into ranges of equal size, each with at least one page.
+    fn list_bounds(&self) -> Vec<String> {
+        let inventory = self.inventory();
+        // The page that ends a range should also show the first path after it.
+        let pages = (inventory.totals().objects as usize).div_ceil(MAX_LIST_RANGES * LIST_PAGE).max(1);
+        let step = pages * LIST_PAGE - LIST_PAGE / 10;
+        let mut bounds: Vec<_> =
+            inventory.within(None).skip(step).step_by(step).map(|(name, _)| name.to_string()).collect();
+        bounds.sort_unstable();
+        bounds
+    }
+
+    async fn list(&self, scope: Option<Scope>, max_retries: usize) -> Result<OtherPaths> {
         let began = Instant::now();
-        let listing = self.bucket.list(&scope.map_or_else(|| ROOT.to_owned(), |scope| scope.to_string())).await?;
+        let listing = match scope {
+            Some(scope) => self.bucket.list(&scope.to_string()).await?,
+            None => self.bucket.list_in_ranges(ROOT, &self.list_bounds()).await?,
+        };
         if scope.is_none() {
             let keys: HashSet<_> = listing.iter().filter_map(|(path, _)| KeyName::parse(path)).collect();
             for namespace in self.keyring.forget(|key, since| since < began && !keys.contains(&key)) {
@@ -195,17 +209,27 @@ impl Archive {
         let gone: Vec<_> =
             self.inventory().known_before(scope, began).filter(|name| !sizes.contains_key(name)).collect();
         gone.iter().for_each(|name| self.forget(name));
-        let mut new = Vec::new();
+        let (mut new, mut unreadable) = (Vec::new(), Vec::new());
         for (name, bytes) in sizes.iter().filter(|(name, _)| !self.is_deleted(name.copy.scope())) {
             let is_readable = self.inventory().get(name).map(Result::is_ok);
             if *bytes != name.bytes {
                 self.add_unreadable(*name, torn());
-            } else if is_readable.is_none_or(|is_readable| retry_unreadable && !is_readable) {
+            } else if is_readable.is_none() {
                 new.push(*name);
+            } else if is_readable == Some(false) {
+                unreadable.push((self.inventory().read_at(name), *name));
             }
             tokio::task::consume_budget().await;
         }
         self.read_heads(new).await?;
+        unreadable.sort_unstable();
+        let mut first: Vec<_> = unreadable.into_iter().map(|(_, name)| name).collect();
+        let others = first.split_off(max_retries.min(first.len()));
+        self.read_heads(first.clone()).await?;
+        // The operator may have added a master key or changed a policy, which helps the others as well.
+        if first.iter().any(|name| self.inventory().get(name).is_some_and(Result::is_ok)) {
+            self.read_heads(others).await?;
+        }
         if scope.is_none() {
             let mut listed = self.listed.lock();
             *listed = listed.max(Some(began));
@@ -265,11 +289,11 @@ impl Archive {
                     let object = known.unwrap_or_else(new);
                     self.add(&object, self.handle_of(&object), &reader.index);
                 }
-                Err(error) if error.kind() == ErrorKind::Expired => self.forget(&name),
-                Err(error) if error.kind() == ErrorKind::Corrupt || is_locked(&error) => {
-                    self.add_unreadable(name, error);
-                }
-                Err(error) => return Err(error),
+                Err(error) => match error.kind() {
+                    ErrorKind::Expired => self.forget(&name),
+                    ErrorKind::Io => return Err(error),
+                    _ => self.add_unreadable(name, error),
+                },
             }
             Ok(())
         };
@@ -291,8 +315,10 @@ impl Archive {
 
     fn add_unreadable(&self, name: ObjectName, why: Error) {
         let mut inventory = self.inventory.write();
-        self.block_index.write().remove(&name);
-        inventory.insert(name, Err(why));
+        if !self.is_deleted(name.copy.scope()) {
+            self.block_index.write().remove(&name);
+            inventory.insert(name, Err(why));
+        }
     }
 
     fn hashes(&self, handle: Handle, index: &ObjectIndex) -> Arc<[u64]> {
@@ -326,6 +352,17 @@ impl Archive {
 
     /// Reads the head of an object. The reader can continue up to the offset `end`.
     async fn begin_read(&self, name: ObjectName, end: u64) -> Result<(ObjectReader, ObjectDescription)> {
+        let error = match self.read_head(name, end).await {
+            Ok(read) => return Ok(read),
+            Err(error) => self.bucket.blame(error).await,
+        };
+        if error.kind() == ErrorKind::Unavailable {
+            self.add_unreadable(name, error.clone());
+        }
+        Err(error)
+    }
+
+    async fn read_head(&self, name: ObjectName, end: u64) -> Result<(ObjectReader, ObjectDescription)> {
         let head_bytes = u64::from(name.head_bytes);
         if !(1..=MAX_HEAD_BYTES).contains(&name.head_bytes) || head_bytes > name.bytes {
             return Err(damaged("its name is invalid"));
@@ -353,7 +390,7 @@ impl Archive {
     /// Begins to read an object. This does not wait for the budget.
     ///
     /// # Errors
-    /// `Expired` if the object was deleted; `Corrupt`; `Io`.
+    /// `Expired` if the object was deleted; `Unavailable` if the storage refuses it; `Corrupt`; `Io`.
     pub async fn read(&self, object: &ArchivedObject) -> Result<ObjectReader> {
         let read = self.begin_read(object.name, object.name.bytes).await;
         read.map(|(reader, _)| reader).inspect_err(|error| {
@@ -410,6 +447,15 @@ impl Archive {
         self.bucket.delete(&names.iter().map(ToString::to_string).collect::<Vec<_>>()).await
     }
 
+    /// Lists a folder, even one that is being deleted, and returns when its oldest object was written.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn oldest_ms(&self, scope: Scope) -> Result<Option<u64>> {
+        let listing = self.bucket.list(&scope.to_string()).await?;
+        Ok(listing.iter().filter_map(|(path, _)| ObjectName::parse(path)).map(|name| name.written_ms).min())
+    }
+
     /// Deletes everything in a folder, the keys first.
     ///
     /// # Errors
@@ -427,7 +473,7 @@ impl Archive {
     ///
     /// # Errors
     /// If a request fails.
-    pub async fn masters_in_use(&self, rewrap: bool) -> Result<BTreeMap<KeyId, u64>> {
+    pub async fn masters_in_use(&self, rewrap: bool) -> Result<MasterKeyCounts> {
         self.keyring.masters_in_use(rewrap, |namespace| self.is_deleted(Scope { namespace, session: None })).await
     }
 }

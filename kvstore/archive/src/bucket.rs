@@ -1,8 +1,6 @@
 //! The requests to object storage. The crate `object_store` signs them, and repeats those that fail.
 
 use std::ops::Range;
-use std::os::unix::fs::DirBuilderExt as _;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -12,8 +10,8 @@ use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kvkeep_core::{Error, ErrorKind, Result};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
@@ -23,13 +21,23 @@ use object_store::{
 use parking_lot::Mutex;
 
 use crate::budget::RateBudget;
+use crate::folder::ArchiveFolder;
+use crate::names::ROOT;
 
 /// How often a failed request is repeated. The pauses grow from 100 ms on.
 const MAX_RETRIES: usize = 5;
 /// A request is not repeated after this time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The limit of `object_store` for a whole request, which is the same for all sizes. The next three limits take its place.
+const NO_TIMEOUT: (ClientConfigKey, &str) = (ClientConfigKey::Timeout, "1day");
+/// Any request but a put fails if nothing arrives for this long.
+const READ_TIMEOUT: (ClientConfigKey, &str) = (ClientConfigKey::ReadTimeout, "30s");
+/// A put gets this time, and the time for its bytes at [`MIN_PUT_BYTES_PER_S`].
+const PUT_TIMEOUT: Duration = Duration::from_secs(30);
+/// At this speed, the put of a full object still ends within the default grace time.
+const MIN_PUT_BYTES_PER_S: u64 = 64 << 10;
 /// Object stores return this many names for one request.
-const LIST_PAGE: usize = 1000;
+pub(crate) const LIST_PAGE: usize = 1000;
 /// Bytes that are read from a file at a time.
 const FILE_CHUNK_BYTES: usize = 1 << 20;
 /// The address at which a cloud gives credentials to its machines. It is the last place at which `object_store` looks.
@@ -53,7 +61,11 @@ pub struct BucketTraffic {
 /// The storage of the archive: a path in a bucket, or a folder.
 pub struct ArchiveBucket {
     store: Arc<dyn ObjectStore>,
-    folder: Option<PathBuf>,
+    /// The same storage without [`READ_TIMEOUT`], because nothing arrives while a put is sent.
+    writer: Arc<dyn ObjectStore>,
+    folder: Option<ArchiveFolder>,
+    /// Listings are sorted, and can begin at any path.
+    lists_ranges: bool,
     budget: RateBudget,
     /// Counters since the start.
     pub traffic: BucketTraffic,
@@ -61,38 +73,59 @@ pub struct ArchiveBucket {
 }
 
 impl ArchiveBucket {
-    /// Prepares the requests, but makes none.
+    /// Prepares the requests, but makes none. For an archive in a folder, the file `record` notes that this node has used it.
     ///
     /// # Errors
     /// `Config`.
-    pub fn open(url: &str, requests_per_s: u32) -> Result<Self> {
+    pub fn open(url: &str, requests_per_s: u32, record: &std::path::Path) -> Result<Self> {
         let bad = |cause: &dyn std::fmt::Display| {
             Error::new(ErrorKind::Config, "archive.url (--archive) cannot be used")
                 .with("cause", without_secrets(cause))
         };
+        let folder = Some(url.strip_prefix("file://").unwrap_or(url)).filter(|path| path.starts_with('/'));
         let folder =
-            Some(url.strip_prefix("file://").unwrap_or(url)).filter(|path| path.starts_with('/')).map(PathBuf::from);
-        let store: Arc<dyn ObjectStore> = match &folder {
-            Some(folder) => {
-                std::fs::DirBuilder::new()
-                    .recursive(true)
-                    .mode(0o700)
-                    .create(folder)
-                    .map_err(|e| bad(&e).with("path", folder.display()))?;
-                Arc::new(LocalFileSystem::new_with_prefix(folder).map_err(|e| bad(&e))?.with_fsync(true))
+            folder.map(|path| ArchiveFolder::open(path.as_ref(), record).map_err(|e| bad(&e).with("path", path)));
+        let folder = folder.transpose()?;
+        let connect = |timeouts: &[(ClientConfigKey, &str)]| -> Result<Arc<dyn ObjectStore>> {
+            if let Some(folder) = &folder {
+                let path = Path::from_absolute_path(&folder.path).map_err(|e| bad(&e))?;
+                return Ok(Arc::new(PrefixStore::new(LocalFileSystem::new().with_fsync(true), path)));
             }
-            None => {
-                let forms = "it must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH, or an absolute path. AWS_ENDPOINT names another S3 server";
-                let (scheme, rest) =
-                    url.split_once("://").filter(|_| !url.contains(['?', '@'])).ok_or_else(|| bad(&forms))?;
-                let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
-                let store =
-                    cloud_store(scheme, bucket).ok_or_else(|| bad(&forms))?.map_err(|e| bad(&first_cause(&e)))?;
-                Arc::new(PrefixStore::new(store, Path::parse(path).map_err(|e| bad(&e))?))
-            }
+            let forms = "it must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH, or an absolute path. AWS_ENDPOINT names another S3 server";
+            let (scheme, rest) =
+                url.split_once("://").filter(|_| !url.contains(['?', '@'])).ok_or_else(|| bad(&forms))?;
+            let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
+            let store = cloud_store(scheme, bucket, timeouts).ok_or_else(|| bad(&forms))?;
+            let store = store.map_err(|e| bad(&first_cause(&e)))?;
+            Ok(Arc::new(PrefixStore::new(store, Path::parse(path).map_err(|e| bad(&e))?)))
         };
-        let budget = RateBudget::new(requests_per_s.into());
-        Ok(Self { store, folder, budget, traffic: BucketTraffic::default(), failure: Mutex::default() })
+        Ok(Self {
+            store: connect(&[NO_TIMEOUT, READ_TIMEOUT])?,
+            writer: connect(&[NO_TIMEOUT])?,
+            // The directory buckets of S3 Express have this suffix.
+            lists_ranges: folder.is_none() && !url.contains("--x-s3"),
+            folder,
+            budget: RateBudget::new(requests_per_s.into()),
+            traffic: BucketTraffic::default(),
+            failure: Mutex::default(),
+        })
+    }
+
+    async fn check_mounted(&self) -> Result<()> {
+        let Some(folder) = &self.folder else { return Ok(()) };
+        folder.check_mounted().await.inspect_err(|error| *self.failure.lock() = Some(error.clone()))
+    }
+
+    /// Decides whose fault a failed read is. If the storage answers another request, the result is a refusal of that one object,
+    /// with the kind `Unavailable`. Stores have too many ways to say that an object is cold or forbidden for a list of their codes.
+    pub(crate) async fn blame(&self, error: Error) -> Error {
+        if error.kind() != ErrorKind::Io || self.list(&format!("{ROOT}/probe")).await.is_err() {
+            return error;
+        }
+        let message =
+            "the storage refuses to read an object of the archive: check its storage class and its access rights";
+        let refusal = Error::new(ErrorKind::Unavailable, message);
+        error.context().iter().fold(refusal, |refusal, (name, value)| refusal.with(name, value))
     }
 
     /// Returns the error of the last request, if it has failed.
@@ -108,14 +141,22 @@ impl ArchiveBucket {
     /// Writes an object. After a failure, it may exist all the same.
     pub(crate) async fn put(&self, path: &str, pieces: Vec<Vec<u8>>) -> Result<()> {
         self.wait_for_budget().await;
+        self.check_mounted().await?;
         let payload: PutPayload = pieces.into_iter().map(Bytes::from).collect();
-        let (store, path, bytes) = (Arc::clone(&self.store), Path::from(path), payload.content_length());
+        let (store, path, bytes) = (Arc::clone(&self.writer), Path::from(path), payload.content_length());
         let mut put = Box::pin(async move { store.put(&path, payload).await });
         // The first step of a request to S3 hashes the payload. That would stop a thread of the runtime for 20 ms.
         let first_step = tokio::task::spawn_blocking(move || ((&mut put).now_or_never(), put));
         let result = match first_step.await.map_err(|_| stopping())? {
             (Some(result), _) => result,
-            (None, put) => put.await,
+            (None, put) => {
+                let limit = PUT_TIMEOUT + Duration::from_secs(bytes as u64 / MIN_PUT_BYTES_PER_S);
+                let late = |_| object_store::Error::Generic {
+                    store: "archive",
+                    source: format!("a put of {bytes} bytes took longer than {} s", limit.as_secs()).into(),
+                };
+                tokio::time::timeout(limit, put).await.map_err(late).and_then(|result| result)
+            }
         };
         self.count(result)?;
         self.traffic.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
@@ -126,7 +167,7 @@ impl ArchiveBucket {
     pub(crate) async fn get(self: &Arc<Self>, path: &str, range: Option<Range<u64>>) -> Result<Download> {
         let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
         let got = match self.store.get_opts(&Path::from(path), options).await {
-            Err(e) if is_missing(&e) => Ok(None),
+            Err(e) if is_missing(&e) => Ok(self.check_mounted().await.map(|()| None)?),
             got => got.map(Some),
         };
         let got =
@@ -140,36 +181,65 @@ impl ArchiveBucket {
 
     /// Returns path and size of all objects in a folder.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>> {
-        let (mut pages, mut all) = (self.store.list(Some(&Path::from(folder))).try_chunks(LIST_PAGE), Vec::new());
+        self.check_mounted().await?;
+        self.list_range(folder, None, None).await
+    }
+
+    /// As [`Self::list`], but it lists the ranges between some sorted paths at the same time.
+    pub(crate) async fn list_in_ranges(&self, folder: &str, bounds: &[String]) -> Result<Vec<(String, u64)>> {
+        if !self.lists_ranges {
+            return self.list(folder).await;
+        }
+        let bound = |n: usize| bounds.get(n).map(String::as_str);
+        let ranges = (0..=bounds.len()).map(|n| self.list_range(folder, n.checked_sub(1).and_then(bound), bound(n)));
+        Ok(futures_util::future::try_join_all(ranges).await?.into_iter().flatten().collect())
+    }
+
+    /// Lists the paths after `after`, up to and including `last`.
+    async fn list_range(&self, folder: &str, after: Option<&str>, last: Option<&str>) -> Result<Vec<(String, u64)>> {
+        let folder = Path::from(folder);
+        let mut objects = match after {
+            Some(after) => self.store.list_with_offset(Some(&folder), &Path::from(after)),
+            None => self.store.list(Some(&folder)),
+        };
+        let mut all = Vec::new();
         loop {
-            self.wait_for_budget().await;
-            let page = self.count(pages.try_next().await.map_err(|e| e.1))?.unwrap_or_default();
-            let is_last = page.len() < LIST_PAGE;
-            all.extend(page.into_iter().map(|object| (object.location.into(), object.size)));
-            // An error ends a page early.
-            if is_last && pages.try_next().await.map_err(|e| self.failed(&e.1))?.is_none() {
-                return Ok(all);
+            let next = if all.len() % LIST_PAGE == 0 {
+                self.wait_for_budget().await;
+                self.count(objects.try_next().await)?
+            } else {
+                objects.try_next().await.map_err(|e| self.failed(&e))?
+            };
+            match next.filter(|object| last.is_none_or(|last| object.location.as_ref() <= last)) {
+                Some(object) => all.push((object.location.into(), object.size)),
+                None => return Ok(all),
             }
         }
     }
 
-    /// Deletes objects, also if they do not exist.
+    /// Deletes objects, also if they do not exist. An object that cannot be deleted does not keep the others.
     pub(crate) async fn delete(&self, paths: &[String]) -> Result<()> {
+        let mut result = Ok(());
         // S3 deletes a page with one request.
         for page in paths.chunks(LIST_PAGE) {
             self.wait_for_budget().await;
+            self.check_mounted().await?;
             let page: Vec<_> = page.iter().map(|path| Ok(Path::from(&**path))).collect();
             let results: Vec<_> = self.store.delete_stream(futures_util::stream::iter(page).boxed()).collect().await;
+            let has_progress = results.iter().any(Result::is_ok);
             let failure = results.into_iter().find_map(|result| result.err().filter(|e| !is_missing(e)));
-            self.count(failure.map_or(Ok(()), Err))?;
+            match self.count(failure.map_or(Ok(()), Err)) {
+                Err(error) if !has_progress => return Err(error),
+                deleted => result = result.and(deleted),
+            }
         }
-        Ok(())
+        result
     }
 
     /// Deletes a folder of a file system, with the files of uploads that a crash has interrupted. No listing has these.
     pub(crate) async fn delete_folder(&self, path: &str) -> Result<()> {
         let Some(folder) = &self.folder else { return Ok(()) };
-        match tokio::fs::remove_dir_all(folder.join(path)).await {
+        match tokio::fs::remove_dir_all(folder.path.join(path)).await {
             Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(self.failed(&e)),
             _ => Ok(()),
         }
@@ -225,22 +295,43 @@ impl Download {
 }
 
 /// `None`: the scheme is unknown.
-fn cloud_store(scheme: &str, bucket: &str) -> Option<object_store::Result<Arc<dyn ObjectStore>>> {
+fn cloud_store(
+    scheme: &str,
+    bucket: &str,
+    timeouts: &[(ClientConfigKey, &str)],
+) -> Option<object_store::Result<Arc<dyn ObjectStore>>> {
     fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
         Arc::new(store)
     }
     // This fails if a provider is installed already.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let retry = RetryConfig { max_retries: MAX_RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+    let timeouts = timeouts.iter().copied();
     Some(match scheme {
         "s3" => {
-            let builder = AmazonS3Builder::from_env();
+            let builder = timeouts.fold(AmazonS3Builder::from_env(), |builder, (key, value)| {
+                builder.with_config(AmazonS3ConfigKey::Client(key), value)
+            });
             check_endpoint(&builder)
                 .and_then(|()| builder.with_bucket_name(bucket).with_retry(retry).build())
                 .map(shared)
         }
-        "gs" => GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket).with_retry(retry).build().map(shared),
-        "az" => MicrosoftAzureBuilder::from_env().with_container_name(bucket).with_retry(retry).build().map(shared),
+        "gs" => timeouts
+            .fold(GoogleCloudStorageBuilder::from_env(), |builder, (key, value)| {
+                builder.with_config(GoogleConfigKey::Client(key), value)
+            })
+            .with_bucket_name(bucket)
+            .with_retry(retry)
+            .build()
+            .map(shared),
+        "az" => timeouts
+            .fold(MicrosoftAzureBuilder::from_env(), |builder, (key, value)| {
+                builder.with_config(AzureConfigKey::Client(key), value)
+            })
+            .with_container_name(bucket)
+            .with_retry(retry)
+            .build()
+            .map(shared),
         _ => return None,
     })
 }
@@ -335,7 +426,7 @@ mod tests {
     #[test]
     fn a_url_of_another_form_is_refused_with_the_permitted_forms() {
         for url in ["folder", "ftp://host/path", "s3://user:secret@bucket", "az://container?sig=secret"] {
-            let error = ArchiveBucket::open(url, 1).err().unwrap().to_string();
+            let error = ArchiveBucket::open(url, 1, "unused".as_ref()).err().unwrap().to_string();
             assert!(error.contains("s3://BUCKET/PATH") && !error.contains("secret"), "{error}");
         }
     }

@@ -132,16 +132,21 @@ pub struct InventoryTotals {
     pub unencrypted_objects: u64,
     /// Objects whose head cannot be read.
     pub unreadable_objects: u64,
-    /// Those of them that need another master key, or a newer version of this program.
+    /// Those of them that need another master key.
     pub locked_objects: u64,
 }
 
 /// An object, or the reason why its head cannot be read.
 pub(crate) type ReadHead = Result<Arc<ArchivedObject>, Error>;
 
-/// Whether a head cannot be read because of the settings or the version of this node, and not because of damage.
+/// Whether a head cannot be read because this node lacks its master key.
 pub(crate) fn is_locked(error: &Error) -> bool {
     error.kind() == ErrorKind::Config
+}
+
+/// Whether an object whose head cannot be read may be intact: the storage refuses it, or it needs another key or version.
+fn is_inaccessible(head: &ReadHead) -> bool {
+    head.as_ref().is_err_and(|error| error.kind() != ErrorKind::Corrupt)
 }
 
 /// See the module.
@@ -214,6 +219,32 @@ impl Inventory {
         self.within(scope).map(|(name, _)| *name).filter(move |name| self.objects[name].1 < time)
     }
 
+    /// Returns the time of the last attempt to read the head of a known object.
+    pub(crate) fn read_at(&self, name: &ObjectName) -> Option<Instant> {
+        self.objects.get(name).map(|(_, at)| *at)
+    }
+
+    /// Fails if a folder has an object that was written after this time, and that may be intact although it cannot be read. It can
+    /// have a newer state of its session.
+    ///
+    /// # Errors
+    /// The reason why it cannot be read.
+    pub fn check_accessible(&self, folder: Scope, uid: Option<u64>, after_ms: u64) -> Result<(), Error> {
+        let objects = self.within(Some(folder)).take_while(|_| self.totals.unreadable_objects > 0);
+        let mut newer =
+            objects.filter(|(name, _)| name.written_ms > after_ms && uid.is_none_or(|uid| uid == name.copy.uid));
+        match newer.find(|(_, head)| is_inaccessible(head)) {
+            Some((name, Err(error))) => Err(error.clone().with("object", name)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the copy in a folder that was written last.
+    pub fn newest_copy(&self, folder: Scope) -> Option<SessionCopy> {
+        let copies = self.copy_ids(Some(folder)).into_iter().filter_map(|id| self.copy(id));
+        copies.max_by_key(|copy| copy.last.name.written_ms)
+    }
+
     /// Returns the ids of the sessions in a folder, or of all, in order.
     pub fn copy_ids(&self, scope: Option<Scope>) -> Vec<CopyId> {
         let mut ids: Vec<_> = self.within(scope).map(|(name, _)| name.copy).filter(|id| !id.is_prefixes()).collect();
@@ -273,7 +304,8 @@ impl Inventory {
     /// Returns the objects of a session that nobody needs. `exists`: the cluster has the session.
     ///
     /// All nodes have seen the objects that were written before `young_ms`. The newest sound copy among them is *settled*. A node can still
-    /// continue it, or any newer object. So an orphan is older than that copy, and is in none of these chains.
+    /// continue it, or any newer object. So an orphan is older than that copy, and is in none of these chains. An
+    /// inaccessible object stays, and so do all objects that its chain can have.
     pub fn orphans(&self, id: CopyId, young_ms: u64, exists: bool) -> Vec<ObjectName> {
         let Some(settled) = self.copies(id).find(|copy| copy.last.name.written_ms < young_ms && !copy.is_damaged())
         else {
@@ -287,6 +319,7 @@ impl Inventory {
             return if self.newest_first(id).all(is_abandoned) { names.collect() } else { Vec::new() };
         };
         let (newer, older): (Vec<_>, Vec<_>) = self.newest_first(id).partition(|(name, _)| **name >= settled.last.name);
+        let hides_chain = newer.iter().any(|(_, head)| is_inaccessible(head));
         let mut needed = HashSet::new();
         for (_, head) in newer {
             let mut next = head.as_ref().ok().and_then(|object| object.previous);
@@ -294,7 +327,8 @@ impl Inventory {
                 next = self.get(&name).and_then(|head| head.as_ref().ok()?.previous);
             }
         }
-        older.into_iter().map(|(name, _)| *name).filter(|name| !needed.contains(name)).collect()
+        let older = older.into_iter().filter(|_| !hides_chain).take_while(|(_, head)| !is_inaccessible(head));
+        older.map(|(name, _)| *name).filter(|name| !needed.contains(name)).collect()
     }
 
     /// Returns the objects with prefixes that were written before `expired_ms`, and the oldest ones beyond `max_bytes`.
@@ -398,6 +432,23 @@ mod tests {
         assert_eq!((inventory.copy(ID).unwrap().blocks(), inventory.orphans(ID, 100, false)), (2, Vec::new()));
         inventory.remove(&names[0]);
         assert!(inventory.copy(ID).is_none() && inventory.orphans(ID, 100, false).is_empty());
+    }
+
+    #[test]
+    fn a_refused_object_and_its_predecessors_are_no_orphans() {
+        let mut inventory = Inventory::default();
+        let mut names = Vec::new();
+        for (written_ms, kept) in [(1, 0), (2, 2), (3, 0), (4, 0)] {
+            let new = object(&inventory.newest_chain(ID), kept, 2, true, written_ms);
+            names.push(new.name);
+            inventory.insert(new.name, Ok(new));
+        }
+        inventory.insert(names[1], Err(Error::new(ErrorKind::Unavailable, "refused")));
+        assert_eq!(inventory.orphans(ID, 100, true), [names[2]]);
+        assert_eq!(
+            [1, 2].map(|after_ms| inventory.check_accessible(ID.scope(), None, after_ms).is_ok()),
+            [false, true]
+        );
     }
 
     #[test]

@@ -7,12 +7,25 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::{StreamExt as _, stream};
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_crypto::{DataKey, KeyId, MasterKeys, WRAPPED_KEY_BYTES, WrappedKey};
 use parking_lot::Mutex;
 
 use crate::bucket::{ArchiveBucket, stopping};
 use crate::names::{KeyName, NameHash, ROOT};
+
+/// Maximum number of keys that a rotation reads or writes at the same time.
+const MAX_KEY_REQUESTS: usize = 16;
+
+/// The master keys that wrap the data keys of the archive.
+#[derive(Clone, Debug, Default)]
+pub struct MasterKeyCounts {
+    /// The number of data keys of each one.
+    pub wrapped: BTreeMap<KeyId, u64>,
+    /// The number of data keys that the storage refuses to read or to replace, and the first reason.
+    pub refused: Option<(u64, Error)>,
+}
 
 pub(crate) struct Keyring {
     bucket: Arc<ArchiveBucket>,
@@ -59,6 +72,11 @@ impl Keyring {
         Ok(Some(key))
     }
 
+    /// Returns whether the master keys of this node have unwrapped or wrapped any key.
+    pub fn has_keys(&self) -> bool {
+        !self.known.lock().is_empty()
+    }
+
     /// Drops the keys for which `is_gone` is true, and returns their namespaces. It also gets the time since which a key is known.
     pub fn forget(&self, is_gone: impl Fn(KeyName, Instant) -> bool) -> Vec<NameHash> {
         self.known
@@ -72,15 +90,12 @@ impl Keyring {
     pub async fn masters_in_use(
         &self,
         rewrap: bool,
-        is_deleted: impl Fn(NameHash) -> bool,
-    ) -> Result<BTreeMap<KeyId, u64>> {
-        let mut counts = BTreeMap::new();
-        for name in self.bucket.list(ROOT).await?.iter().filter_map(|(path, _)| KeyName::parse(path)) {
-            let mut wrapped = match self.read(name).await {
-                // Nobody can use this key, and `archive fsck` reports its objects.
-                Err(error) if error.kind() == ErrorKind::Corrupt => continue,
-                wrapped => wrapped?,
-            };
+        is_deleted: impl Fn(NameHash) -> bool + Sync,
+    ) -> Result<MasterKeyCounts> {
+        let names: Vec<_> = self.bucket.list(ROOT).await?.iter().filter_map(|(path, _)| KeyName::parse(path)).collect();
+        let is_deleted = &is_deleted;
+        let master_of = |name: KeyName| async move {
+            let mut wrapped = self.read(name).await?;
             if let Some(masters) =
                 self.masters.as_ref().filter(|masters| rewrap && masters.current() != wrapped.master())
                 && let Ok(key) = self.unwrap(wrapped).await
@@ -89,7 +104,24 @@ impl Keyring {
                 wrapped = masters.wrap(&key);
                 self.bucket.put(&name.to_string(), vec![wrapped.to_bytes()]).await?;
             }
-            *counts.entry(wrapped.master()).or_default() += 1;
+            Ok(wrapped.master())
+        };
+        let mut masters = stream::iter(names).map(master_of).buffer_unordered(MAX_KEY_REQUESTS).boxed();
+        let mut counts = MasterKeyCounts::default();
+        while let Some(master) = masters.next().await {
+            let error = match master {
+                Ok(master) => {
+                    *counts.wrapped.entry(master).or_default() += 1;
+                    continue;
+                }
+                Err(error) => self.bucket.blame(error).await,
+            };
+            match error.kind() {
+                // Nobody can use this key, and `archive fsck` reports its objects.
+                ErrorKind::Corrupt => {}
+                ErrorKind::Unavailable => counts.refused.get_or_insert((0, error)).0 += 1,
+                _ => return Err(error),
+            }
         }
         Ok(counts)
     }

@@ -310,7 +310,7 @@ impl StoredHead {
         }
         if bytes[MAGIC.len()] != VERSION {
             let message = "a newer version of KVKeep has written an object in the archive: upgrade this node";
-            return Err(Error::new(ErrorKind::Config, message).with("version", bytes[MAGIC.len()]));
+            return Err(Error::new(ErrorKind::Unavailable, message).with("version", bytes[MAGIC.len()]));
         }
         let seal = bytes[SEAL_AT..].first_chunk().filter(|_| bytes[SEAL_AT - 1] != 0).map(Seal::from_bytes);
         Ok(Self { seal, bytes })

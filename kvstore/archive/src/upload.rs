@@ -12,8 +12,7 @@ use tokio::sync::MutexGuard;
 
 use crate::archive::Archive;
 use crate::bucket::stopping;
-use crate::inventory::ArchivedObject;
-use crate::inventory::CurrentBlocks;
+use crate::inventory::{ArchivedObject, ChainLink, CurrentBlocks};
 use crate::names::{CopyId, ObjectName};
 use crate::object::{ArchivedSession, ObjectBuilder, ObjectDescription};
 
@@ -33,8 +32,21 @@ impl Archive {
         current: &CurrentBlocks,
         digests: &[Digest],
     ) -> Result<(u32, Option<ObjectName>)> {
-        let (mut blocks, mut last) = (0, None);
         let chain = self.inventory().newest_chain(id);
+        self.common_blocks(&chain, current, digests).await
+    }
+
+    /// As [`Self::archived_blocks`], for any chain.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn common_blocks(
+        &self,
+        chain: &[ChainLink],
+        current: &CurrentBlocks,
+        digests: &[Digest],
+    ) -> Result<(u32, Option<ObjectName>)> {
+        let (mut blocks, mut last) = (0, None);
         for link in chain {
             if link.object.is_damaged() || !current.includes(&link.object) {
                 break;
@@ -50,7 +62,7 @@ impl Archive {
         Ok((blocks, last))
     }
 
-    /// Returns whether uploads can begin. With an old inventory, they could continue objects that another node deletes.
+    /// Returns whether uploads can rely on the inventory. With an old one, they could continue objects that another node deletes.
     pub fn is_listed_recently(&self) -> bool {
         self.listed().is_some_and(|at| at.elapsed() < Duration::from_millis(self.config.grace_ms() / 2))
     }
@@ -71,11 +83,22 @@ impl Archive {
             return Err(Error::new(ErrorKind::Full, message).with("archive.max_objects", self.config.max_objects));
         }
         // Without the right master key, this would add objects that are not encrypted, or that the other nodes cannot read.
-        self.check_unlocked(None)?;
+        // One foreign key does not show that the master key is wrong.
+        self.check_unlocked(self.keyring.has_keys().then_some(id.scope()))?;
         let key = self.keyring.for_upload(id.namespace).await?;
         let (is_encrypted, parent_key) = (key.is_some(), parent_key.map(|key| key.as_bytes().to_vec()));
         let builder = ObjectBuilder::new(Encoding::Exact(self.config.codec), key, parent_key);
-        Ok(ArchiveUpload { archive: self, id, handle, description: first, builder, is_encrypted, parts: 0, turn: None })
+        Ok(ArchiveUpload {
+            archive: self,
+            id,
+            handle,
+            description: first,
+            builder,
+            is_encrypted,
+            parts: 0,
+            turn: None,
+            written_ms: None,
+        })
     }
 }
 
@@ -91,6 +114,7 @@ pub struct ArchiveUpload<'a> {
     /// The number of parts in the next object.
     parts: usize,
     turn: Option<MutexGuard<'a, ()>>,
+    written_ms: Option<u64>,
 }
 
 impl ArchiveUpload<'_> {
@@ -145,6 +169,11 @@ impl ArchiveUpload<'_> {
         self.build(move |builder| tokens.iter().for_each(|tokens| builder.add_tokens(tokens))).await
     }
 
+    /// Sets the time in the name of the next object, so that its copy does not become the newest one with its id.
+    pub fn backdate(&mut self, written_ms: u64) {
+        self.written_ms = Some(written_ms);
+    }
+
     /// Writes the blocks since the last call.
     ///
     /// # Errors
@@ -159,11 +188,15 @@ impl ArchiveUpload<'_> {
         }
         let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         // The order of the objects must not depend on the clocks of the nodes.
-        let after_ms =
-            archive.inventory().newest_first(self.id).next().map_or(0, |(name, _)| name.written_ms.saturating_add(1));
+        let after_ms = {
+            let inventory = archive.inventory();
+            let ids = if self.id.is_prefixes() { Vec::new() } else { inventory.copy_ids(Some(self.id.scope())) };
+            let newest = ids.into_iter().chain([self.id]).filter_map(|id| inventory.newest_first(id).next());
+            newest.map(|(name, _)| name.written_ms.saturating_add(1)).max().unwrap_or(0)
+        };
         let (head_bytes, bytes) = (head.len() as u32, (head.len() + builder.sections.len()) as u64);
-        let name =
-            ObjectName { copy: self.id, written_ms: now_ms.max(after_ms), random: rand::random(), head_bytes, bytes };
+        let written_ms = self.written_ms.take().unwrap_or(now_ms.max(after_ms));
+        let name = ObjectName { copy: self.id, written_ms, random: rand::random(), head_bytes, bytes };
         archive.bucket.put(&name.to_string(), vec![head, builder.sections]).await?;
         let object = Arc::new(ArchivedObject::new(name, self.description.clone(), &builder.index, self.is_encrypted));
         archive.add(&object, Some(self.handle), &builder.index);

@@ -13,6 +13,10 @@ use parking_lot::{Mutex, RwLock};
 use crate::data_key::{DataKey, KeyId};
 use crate::master_keys::{MasterKeys, WRAPPED_KEY_BYTES, WrappedKey};
 
+/// The way out if a data key cannot be unwrapped.
+const WITHOUT_KEY: &str =
+    "delete this file and start once with --forget-lost-blocks; an archive then repairs its sessions";
+
 /// The keys in a folder. All functions that change them block until the disk has the change.
 pub struct KeyFolder {
     folder: PathBuf,
@@ -51,7 +55,8 @@ impl KeyFolder {
                 continue;
             }
             let read = WrappedKey::from_bytes(&bytes).and_then(|wrapped| Ok((keys.masters.unwrap(&wrapped)?, wrapped)));
-            let (key, wrapped) = read.map_err(|e| e.with("path", path.display()))?;
+            let (key, wrapped) =
+                read.map_err(|e| e.with("path", path.display()).with("without_the_key", WITHOUT_KEY))?;
             keys.remember(namespace, &Arc::new(key), wrapped.master());
         }
         Ok(Some(keys))

@@ -133,7 +133,8 @@ impl MasterKeys {
         let master = keys.iter().find(|key| key.id() == wrapped.master()).ok_or_else(|| {
             Error::new(
                 ErrorKind::Config,
-                "the data is encrypted with another master key: add it as a further line to the master keys",
+                "the data is encrypted with another master key: add it as a further line to the master keys. A backup from before a \
+                 rotation needs the key of that time",
             )
             .with("needed", wrapped.master())
             .with("current", keys[0].id())

@@ -4,15 +4,31 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
+use kvkeep_archive::MasterKeyCounts;
 use kvkeep_core::{Digest, Error, ErrorKind, Key, NamespaceId, PartMeta, Result};
 use kvkeep_crypto::{KeyFolder, MasterKeys};
 use kvkeep_store::files;
 use kvkeep_store::namespaces::Views;
 use kvkeep_tiers::nvme::PartKeys;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
 
+use crate::api::cut_short;
 use crate::config::Config;
+use crate::node::Node;
+
+/// The result of a [`KeyPass`] that no call has returned counts for this long.
+const RESULT_LIFE: Duration = Duration::from_secs(10);
+
+/// A pass over all data keys, which counts them and can rotate them. It runs in the background, because it can outlast any call.
+#[derive(Clone)]
+struct KeyPass {
+    rotates: bool,
+    /// The data keys of the archive, and the time of the end.
+    result: watch::Receiver<Option<(Result<MasterKeyCounts>, Instant)>>,
+}
 
 /// The keys of a node with encryption.
 pub(crate) struct NodeKeys {
@@ -20,6 +36,7 @@ pub(crate) struct NodeKeys {
     /// The data keys of the NVMe tier. They are in its folder, so that no backup or mount has only one of both.
     pub folder: Arc<KeyFolder>,
     pub expected: Arc<Mutex<ExpectedKeys>>,
+    pass: parking_lot::Mutex<Option<KeyPass>>,
 }
 
 /// A file that lists the namespaces with a data key. A read drops a part whose key does not exist, so a start must notice a key file
@@ -78,7 +95,12 @@ impl NodeKeys {
             expected.set(found)?;
         }
         let expected = Arc::new(Mutex::new(expected));
-        Ok(masters.zip(folder).map(|(masters, folder)| Self { masters, folder: Arc::new(folder), expected }))
+        Ok(masters.zip(folder).map(|(masters, folder)| Self {
+            masters,
+            folder: Arc::new(folder),
+            expected,
+            pass: Default::default(),
+        }))
     }
 
     /// Returns the keys for the NVMe tier. Token ids get the key of their session, so that they are destroyed with its blocks.
@@ -91,11 +113,44 @@ impl NodeKeys {
         PartKeys { folder: Arc::clone(&self.folder), owner: Arc::new(owner) }
     }
 
-    /// Reads the master keys again, and wraps the data keys of this node with the current one.
-    pub async fn rotate(&self) -> Result<()> {
-        let (masters, folder) = (Arc::clone(&self.masters), Arc::clone(&self.folder));
-        let rotating = tokio::task::spawn_blocking(move || masters.reload().and_then(|()| folder.rewrap()));
-        rotating.await.map_err(|_| Error::new(ErrorKind::Unavailable, "this node is stopping"))?.map(|_| ())
+    /// Counts the data keys of the archive. With `rotate`, it first reads the master keys again, and wraps all data keys of this node
+    /// and of the archive with the current one.
+    ///
+    /// # Errors
+    /// `Throttled` if the work has not ended by `until`. It continues, and a repeated call waits for it.
+    pub async fn count(&self, node: &Node, rotate: bool, until: Instant) -> Result<MasterKeyCounts> {
+        loop {
+            let KeyPass { rotates, mut result } = self.join_or_begin(node, rotate);
+            let running = |_| Error::new(ErrorKind::Throttled, "the data keys are still being read; repeat the call");
+            let ended = tokio::time::timeout_at(until, result.wait_for(Option::is_some)).await.map_err(running)?;
+            let ended = ended.ok().and_then(|ended| ended.clone());
+            self.pass.lock().take_if(|pass| pass.result.same_channel(&result));
+            if rotates || !rotate {
+                return ended.map_or_else(|| Err(cut_short()), |(counts, _)| counts);
+            }
+        }
+    }
+
+    fn join_or_begin(&self, node: &Node, rotates: bool) -> KeyPass {
+        let mut pass = self.pass.lock();
+        pass.take_if(|pass| pass.result.borrow().as_ref().is_some_and(|(_, at)| at.elapsed() > RESULT_LIFE));
+        let begin = || {
+            let (masters, folder, tier) = (Arc::clone(&self.masters), Arc::clone(&self.folder), node.archive.clone());
+            let work = async move {
+                if rotates {
+                    let rotating = tokio::task::spawn_blocking(move || masters.reload().and_then(|()| folder.rewrap()));
+                    rotating.await.map_err(|_| cut_short())??;
+                }
+                let Some(tier) = tier else { return Ok(MasterKeyCounts::default()) };
+                tier.archive.masters_in_use(rotates).await
+            };
+            let ((done, result), stopping) = (watch::channel(None), node.blocks.stopping().clone());
+            node.blocks.spawn(async move {
+                done.send_replace(stopping.run_until_cancelled(work).await.map(|counts| (counts, Instant::now())));
+            });
+            KeyPass { rotates, result }
+        };
+        pass.get_or_insert_with(begin).clone()
     }
 }
 

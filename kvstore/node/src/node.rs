@@ -154,7 +154,7 @@ impl Node {
         let traces = Traces::open(&config.traces, &config.node_name)?;
         let (recorder, plan_check) = (Recorder::open(&config.record)?, PlanCheck::open(&config.plan)?);
         let keys = NodeKeys::open(&config)?;
-        let bucket = ArchiveTier::open_bucket(&config.archive)?;
+        let bucket = ArchiveTier::open_bucket(&config)?;
         refuse_orphans(data_dir)?;
         let clock = Arc::new(Clock::new(config.policy_clock == PolicyClock::Request));
         let stamps = Arc::clone(&clock);

@@ -34,17 +34,20 @@ pub enum ArchiveCommand {
         #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..))]
         limit: u32,
     },
-    /// Restore sessions that only the archive has. Their tenants and namespaces are created, too
+    /// Restore sessions that only the archive has, and repair those that are damaged or behind their copy. Their tenants and namespaces are created, too
     #[command(group = ArgGroup::new("sessions").args(["id", "all"]).required(true))]
     Restore {
         /// Id of the session
         id: Option<String>,
-        /// Restore all sessions that the cluster does not have
+        /// Restore all sessions that the cluster does not have, or has in a worse state
         #[arg(long)]
         all: bool,
         /// Give the session this id, for example because another session has its own
         #[arg(long = "as", value_name = "ID", conflicts_with = "all")]
         new_id: Option<String>,
+        /// Use this one of several copies with the same id: its copy_id in `archive list --json` [default: the newest one]
+        #[arg(long, value_name = "COPY_ID", conflicts_with = "all")]
+        copy: Option<String>,
         #[command(flatten)]
         filter: ArchiveFilter,
     },
@@ -91,8 +94,8 @@ pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
             )?;
             check_readable(server).await
         }
-        ArchiveCommand::Restore { id, new_id, filter, .. } => {
-            restore(server, id.as_deref(), new_id.as_deref(), filter).await
+        ArchiveCommand::Restore { id, new_id, copy, filter, .. } => {
+            restore(server, id.as_deref(), new_id.as_deref(), copy.as_deref(), filter).await
         }
         ArchiveCommand::Prune { id, older_than, filter, yes } => {
             prune(server, id.as_deref(), *older_than, filter, *yes).await
@@ -129,10 +132,12 @@ async fn find(server: &Server, id: Option<&str>, filter: &ArchiveFilter) -> Outc
 async fn check_readable(server: &Server) -> Outcome {
     match server.client.admin().archive(&server.call).await?.unreadable_objects {
         0 => Ok(()),
-        objects => {
-            Err(Failure::failed(format!("{objects} objects are missing or cannot be read, so sessions may be missing"))
-                .advise("`kvkeepctl archive fsck` shows why. The server may lack the master key"))
-        }
+        objects => Err(Failure::failed(format!(
+            "{objects} objects are missing or cannot be read, so sessions may be missing"
+        ))
+        .advise(
+            "`kvkeepctl archive fsck` shows why. The server may lack the master key, or the storage may refuse them",
+        )),
     }
 }
 
@@ -142,6 +147,11 @@ fn label(session: &ArchivedSessionInfo) -> String {
 
 fn is_in_cluster(session: &ArchivedSessionInfo) -> bool {
     matches!(&*session.state, "current" | "outdated")
+}
+
+/// Returns whether the cluster has the session of this copy, but in a worse state.
+fn is_better(session: &ArchivedSessionInfo) -> bool {
+    matches!(&*session.state, "needed" | "ahead")
 }
 
 fn short_fields(s: &ArchivedSessionInfo) -> Value {
@@ -195,14 +205,23 @@ async fn restore_one(
     }
 }
 
-async fn restore(server: &Server, id: Option<&str>, new_id: Option<&str>, filter: &ArchiveFilter) -> Outcome {
+async fn restore(
+    server: &Server,
+    id: Option<&str>,
+    new_id: Option<&str>,
+    copy: Option<&str>,
+    filter: &ArchiveFilter,
+) -> Outcome {
     let mut found = find(server, id, filter).await?;
+    found.retain(|session| copy.is_none_or(|copy| copy == session.copy_id));
     if let Some(id) = id.filter(|_| found.is_empty()) {
         return check_readable(server).await.and(Err(no_session(id)));
     }
     // `--all` cannot restore a session whose id is in use. It is reported, so that nobody assumes that everything is back.
     found.retain(|session| new_id.is_some() || !is_in_cluster(session));
-    found.sort_by_cached_key(|session| (label(session), session.session_id.clone(), is_in_cluster(session)));
+    found.sort_by_cached_key(|session| {
+        (label(session), session.session_id.clone(), is_in_cluster(session), !is_better(session))
+    });
     found.dedup_by_key(|session| (label(session), session.session_id.clone()));
     if id.is_some() && found.len() > 1 {
         let names: Vec<_> = found.iter().map(label).collect();
@@ -222,10 +241,16 @@ async fn restore(server: &Server, id: Option<&str>, new_id: Option<&str>, filter
             Err(failure) => Some(failure.message),
             Ok(reply) => {
                 (restored, blocks, tokens) = (restored + 1, blocks + reply.blocks, tokens + reply.tokens);
-                let is_short =
-                    reply.tokens < session.tokens || (reply.weights_current && reply.blocks < session.blocks);
-                damaged |= is_short;
+                // A repair keeps a truncation that was not archived yet.
+                let is_short = session.state != "needed"
+                    && (reply.tokens < session.tokens || (reply.weights_current && reply.blocks < session.blocks));
+                let is_cut = reply.lost_blocks + reply.lost_tokens > 0;
+                damaged |= is_short || is_cut;
                 match (is_short, reply.weights_current) {
+                    _ if is_cut => Some(format!(
+                        "its last {} blocks and {} token ids were lost, and the archive did not have them",
+                        reply.lost_blocks, reply.lost_tokens
+                    )),
                     (true, _) => Some(format!(
                         "its copy is damaged: it has only {} blocks and {} token ids",
                         reply.blocks, reply.tokens
@@ -275,7 +300,7 @@ async fn prune(
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(older_than.unwrap_or_default());
     found.retain(|session| {
         !is_in_cluster(session)
-            && session.state != "ahead"
+            && (id.is_some() || !is_better(session))
             && (older_than.is_none() || u128::from(session.changed_unix_ms) < before.as_millis())
     });
     if !found.is_empty() && !yes {

@@ -1,8 +1,11 @@
 //! `encryption`: the commands for master keys and data keys.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use kvkeep_client::ErrorKind;
+use kvkeep_core::ErrorKind as CoreKind;
 use kvkeep_crypto::{EncryptionSection, MasterKeys};
 use serde_json::json;
 
@@ -11,6 +14,9 @@ use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::Server;
 use crate::show;
+
+/// Time between two calls while the server reads the data keys.
+const PAUSE: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub enum EncryptionCommand {
@@ -71,12 +77,24 @@ pub async fn run(server: &Server, command: &EncryptionCommand) -> Outcome {
         return server.out.line(&format!("other nodes and the archive delete their keys in the background{pending}"));
     }
     let rotate = matches!(command, EncryptionCommand::Rotate);
-    let keys = server.client.admin().master_keys(rotate, &server.long_call()).await?;
+    let keys = loop {
+        match server.client.admin().master_keys(rotate, &server.long_call()).await {
+            // The server goes on with the keys between the calls.
+            Err(e) if e.kind() == ErrorKind::Refused(CoreKind::Throttled) => tokio::time::sleep(PAUSE).await,
+            keys => break keys?,
+        }
+    };
     let list = show::list(&keys, |key| fields!(key => master_key: key.id, state, nvme_keys, archive_keys));
     server.out.print("encryption_status", json!({ "master_keys": list }))?;
     if keys.iter().any(|key| key.state == "missing") {
         return Err(Failure::failed("data keys need a master key that this node does not have")
             .advise("add it as a further line to the master keys, and run `kvkeepctl encryption rotate`"));
+    }
+    if rotate || keys.iter().any(|key| key.state == "old") {
+        server.out.line(
+            "\nbackups of the data folder or of the archive, and session files, still need the master key of their time: \
+             keep a copy of an old key for as long as you keep them",
+        )?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use kvkeep_wire::convert;
 use tokio::time::Instant;
 
 use super::{Api, ApiCall, continued, cut_short, unknown_page};
-use crate::archive::{ArchiveTier, OnDamage};
+use crate::archive::{ArchiveTier, BetterCopy, OnDamage, id_in_use};
 use crate::node::Node;
 
 /// Sessions in one page of a list.
@@ -46,10 +46,12 @@ impl Api {
                 (inventory.totals(), inventory.copy_ids(None))
             };
             let broken = ids.iter().filter(|id| archive.inventory().broken_upload(**id).is_some()).count() as u64;
+            let of_sessions =
+                tier.session_problems(node).into_iter().map(|p| format!("{}: {}", p.problem, p.next_step));
             v1::ArchiveStatusReply {
                 url: archive.config.url.clone().unwrap_or_default(),
                 listed: archive.listed().is_some(),
-                problems: tier.problems(),
+                problems: tier.problems().into_iter().chain(of_sessions).collect(),
                 sessions: ids.into_iter().filter(|id| archive.inventory().copy(*id).is_some()).count() as u64,
                 pending_sessions: node.pending_sessions(tier, |_, _| {}),
                 pending_deletions: node.pending_deletions(tier),
@@ -87,7 +89,7 @@ impl Api {
         .await
     }
 
-    /// Restores an archived session of any tenant. If the time ends, the restore continues.
+    /// Restores an archived session of any tenant, or repairs the session of this copy. If the time ends, the restore continues.
     pub async fn restore_archived(
         &self,
         call: &ApiCall,
@@ -100,24 +102,29 @@ impl Api {
         }
         let copy = tier.archive.inventory().copy(id).ok_or_else(|| unknown_copy(&request.copy_id))?;
         let as_id = Some(&request.session_id).filter(|id| !id.is_empty()).map(|id| SessionId::new(id)).transpose()?;
-        let namespace = node.register_archived_namespace(tier, &copy).await?;
-        let name = SessionName { namespace: namespace.id, id: as_id.unwrap_or_else(|| copy.session.id.clone()) };
+        let as_id = as_id.unwrap_or_else(|| copy.session.id.clone());
+        let namespace = node.register_archived_namespace(tier, &copy, &as_id).await?;
+        let name = SessionName { namespace: namespace.id, id: as_id };
         let weights_current = node.current_blocks(&namespace).includes(&copy.last);
-        let restore = node.begin_restore(tier, namespace, name.clone(), &copy, OnDamage::KeepRest)?;
+        let better = tier.find_better_copy(node, &name).await.filter(|(_, better)| better.last.name.copy == id);
+        let restore = match better {
+            Some(_) => node.begin_repair(tier, namespace, name.clone(), id, OnDamage::KeepRest)?,
+            None => node.begin_restore(tier, namespace, name.clone(), &copy, OnDamage::KeepRest)?,
+        };
+        let reply = v1::RestoreArchivedReply { weights_current, ..Default::default() };
         if !restore.wait(until).await? {
-            return Ok(v1::RestoreArchivedReply {
-                done: false,
-                blocks: restore.blocks(),
-                weights_current,
-                ..Default::default()
-            });
+            return Ok(v1::RestoreArchivedReply { blocks: restore.blocks(), ..reply });
         }
-        let (blocks, tokens) =
-            node.sessions.group.get(&name).await?.map_or((0, 0), |session| (session.blocks(), session.tokens));
-        Ok(v1::RestoreArchivedReply { done: true, blocks, tokens, weights_current, ..Default::default() })
+        let (uid, blocks, tokens) =
+            node.sessions.group.get(&name).await?.map_or((id.uid, 0, 0), |s| (s.uid, s.blocks(), s.tokens));
+        if matches!(better, Some((BetterCopy::Ahead, _))) && uid != id.uid {
+            return Err(id_in_use(&name.id));
+        }
+        let (lost_blocks, lost_tokens) = (restore.lost().blocks, restore.lost().tokens);
+        Ok(v1::RestoreArchivedReply { done: true, blocks, tokens, lost_blocks, lost_tokens, ..reply })
     }
 
-    /// Deletes orphans, and the named copies of sessions that the cluster does not have.
+    /// Deletes orphans, and the named copies of sessions that the cluster does not have, or has only in a worse state.
     pub async fn prune_archive(
         &self,
         call: &ApiCall,
@@ -129,20 +136,25 @@ impl Api {
         let pruning = async {
             tier.archive.reread(None).await?;
             self.node.sessions.group.consensus().barrier().await?;
-            if let Some(id) = ids.iter().find(|id| self.node.sessions.group.stored().has_uid(id.uid)) {
-                let message =
-                    "the cluster has this session: `kvkeepctl session delete` deletes it there and in the archive";
-                return Err(Error::new(ErrorKind::Conflict, message).with("copy_id", id));
-            }
             let names = self.walk_archive(move |node, tier| {
+                let is_better = |id: CopyId| {
+                    let copy = tier.archive.inventory().copy(id);
+                    copy.is_some_and(|copy| matches!(state_of(node, tier, &copy), "needed" | "ahead"))
+                };
+                let is_in_use = |id: &&CopyId| node.sessions.group.stored().has_uid(id.uid);
+                if let Some(id) = ids.iter().filter(is_in_use).find(|id| !is_better(**id)) {
+                    let message =
+                        "the cluster has this session: `kvkeepctl session delete` deletes it there and in the archive";
+                    return Err(Error::new(ErrorKind::Conflict, message).with("copy_id", id));
+                }
                 let mut names = node.unneeded_objects(tier, tier.archive.config.grace_ms());
                 let inventory = tier.archive.inventory();
                 names.extend(ids.into_iter().flat_map(|id| inventory.newest_first(id)).map(|(name, _)| *name));
                 names.sort_unstable();
                 names.dedup();
-                names
+                Ok(names)
             });
-            let names = names.await?;
+            let names = names.await??;
             tier.archive.delete(&names).await?;
             self.node.delete_unused_keys(tier, tier.archive.refresh(None).await?).await?;
             Ok(v1::PruneArchiveReply { objects: names.len() as u64, bytes: names.iter().map(|name| name.bytes).sum() })
@@ -197,6 +209,10 @@ impl Api {
                     reply.damaged += 1;
                     add_problem(&mut reply, &object.name, error);
                 }
+                Err(error) if error.kind() == ErrorKind::Unavailable => {
+                    reply.damaged += 1;
+                    add_problem(&mut reply, &object.name, error);
+                }
                 // The object was deleted in the meantime.
                 Err(error) if error.kind() == ErrorKind::Expired => {}
                 Err(error) => return Err(error),
@@ -247,25 +263,30 @@ fn add_problem(reply: &mut v1::CheckArchiveReply, path: &impl ToString, why: imp
     }
 }
 
+/// Returns the value for `ArchivedSessionInfo::state`. Blocks.
+fn state_of(node: &Node, tier: &ArchiveTier, copy: &SessionCopy) -> &'static str {
+    let id = copy.last.name.copy;
+    let name =
+        tier.archive.namespace_id(id.namespace).map(|namespace| SessionName { namespace, id: copy.session.id.clone() });
+    let stored = name.as_ref().and_then(|name| node.sessions.group.stored().get(name).cloned());
+    let Some((name, stored)) = name.zip(stored) else { return "only_archived" };
+    match tier.better_copy(node, &name).filter(|(_, better)| better.last.name.copy == id) {
+        Some((BetterCopy::Needed, _)) => "needed",
+        Some((BetterCopy::Ahead, _)) => "ahead",
+        None if stored.uid != id.uid => "replaced",
+        None if copy.session.is_state_of(&stored) => "current",
+        None => "outdated",
+    }
+}
+
 fn copy_to_proto(node: &Node, tier: &ArchiveTier, copy: &SessionCopy) -> v1::ArchivedSessionInfo {
     let (session, last, namespace) = (&copy.session, copy.last.name, &copy.last.description.namespace);
-    let name = tier
-        .archive
-        .namespace_id(last.copy.namespace)
-        .map(|namespace| SessionName { namespace, id: session.id.clone() });
-    let state = match name.and_then(|name| node.sessions.group.stored().get(&name).cloned()) {
-        None => "only_archived",
-        Some(stored) if stored.uid != last.copy.uid => "replaced",
-        Some(stored) if session.is_state_of(&stored) => "current",
-        Some(stored) if session.is_ahead_of(&stored) => "ahead",
-        Some(_) => "outdated",
-    };
     v1::ArchivedSessionInfo {
         copy_id: last.copy.to_string(),
         tenant: namespace.tenant.clone(),
         namespace: namespace.name.clone(),
         session_id: session.id.to_string(),
-        state: state.into(),
+        state: state_of(node, tier, copy).into(),
         damaged: copy.is_damaged(),
         durability: convert::durability_to_proto(session.durability),
         blocks: copy.blocks(),

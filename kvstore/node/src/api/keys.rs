@@ -1,11 +1,12 @@
 //! Master keys and data keys, for operators.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use kvkeep_archive::Scope;
+use kvkeep_archive::{MasterKeyCounts, Scope};
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_proto::v1;
 use kvkeep_store::namespaces::SYSTEM_PREFIX;
+use tokio::time::Instant;
 
 use super::{Api, ApiCall, continued};
 use crate::encryption::NodeKeys;
@@ -21,15 +22,15 @@ impl Api {
     /// Returns the master keys with the number of data keys that they wrap, after a rotation if the request asks for one.
     pub async fn master_keys(&self, call: &ApiCall, request: v1::MasterKeysRequest) -> Result<v1::MasterKeysReply> {
         let keys = self.keys()?;
-        if request.rotate {
-            keys.rotate().await?;
+        // The reply must arrive before the deadline of the call, also on a busy machine.
+        let (now, end) = (Instant::now(), self.end_of_wait(call, request.wait_ms));
+        let until = now + end.duration_since(now) / 2;
+        let MasterKeyCounts { wrapped: in_archive, refused } = keys.count(&self.node, request.rotate, until).await?;
+        if let Some((count, cause)) = refused {
+            let message = "the storage refuses some data keys of the archive, so they may need an old master key: keep the old keys, \
+                           make these objects accessible, and repeat the command";
+            return Err(Error::new(ErrorKind::Io, message).with("data_keys", count).with("cause", cause));
         }
-        let in_archive = match &self.node.archive {
-            Some(tier) => {
-                continued(self.end_of_wait(call, request.wait_ms), tier.archive.masters_in_use(request.rotate)).await?
-            }
-            None => BTreeMap::new(),
-        };
         let (known, on_nvme) = (keys.masters.ids(), keys.folder.list());
         let used: BTreeSet<_> = in_archive.keys().chain(on_nvme.iter().map(|(_, master)| master)).collect();
         let keys = known.iter().chain(used.into_iter().filter(|id| !known.contains(id))).enumerate().map(|(n, id)| {

@@ -50,6 +50,7 @@ impl Api {
             return Err(Error::new(ErrorKind::InvalidArgument, "a node restores sessions to dram and nowhere else"));
         }
         let (node, caller, info) = (Arc::clone(&self.node), call.caller, call.context.info);
+        let mut lost_blocks = 0;
         if let Some(restore) = node.restore_if_archived(caller, &name).await? {
             let report = || v1::RestoreProgress {
                 blocks: restore.blocks(),
@@ -63,6 +64,7 @@ impl Api {
                 // If the client is slow, it gets a later report.
                 let _ = progress.try_send(Ok(report()));
             }
+            lost_blocks = restore.lost().blocks;
         }
         let (namespace, session) = node.session(caller, &name).await?;
         if session.priority != 0 {
@@ -110,6 +112,10 @@ impl Api {
         reply.compute_from_token = found.prefix_tokens;
         reply.lease_id = convert::lease_to_proto(found.lease.map(|(id, _)| id));
         reply.missing = missing;
+        let why = "it was lost before it was archived, so the session ends before it".to_owned();
+        reply.missing.extend(
+            missing_run(session.blocks(), lost_blocks, MissReason::Io).map(|run| v1::MissingRun { why, ..run }),
+        );
         reply.total_bytes = found.outcome.upper_bytes + found.outcome.lower_bytes;
         let load = DramLoad { node: &self.node, call, progress, reply: &mut reply };
         match load.run(&lookup.digests[..found.outcome.prefix_blocks as usize]).await {

@@ -73,7 +73,7 @@ impl Api {
         }
     }
 
-    /// Restores a session and its parent if only the archive has them. Otherwise an empty session would take its place.
+    /// Restores a session and its parent if only the archive has them, or has more of them. Otherwise an empty session would take its place.
     async fn restore_before_open(
         &self,
         call: &ApiCall,
@@ -198,6 +198,9 @@ impl Api {
         let tokens_per_block = u64::from(namespace.layout.tokens_per_block);
         let tokens = if request.keep_tokens { u64::MAX } else { request.blocks.saturating_mul(tokens_per_block) };
         let cut = SessionCut { blocks: Some(request.blocks), tokens };
+        if let Some(tier) = &self.node.archive {
+            tier.before_truncation(&self.node, &name, cut).await?;
+        }
         let truncate = SessionCommand::Truncate { name: name.clone(), weights_version: handle.weights_version, cut };
         self.node.change_with_pins(&name, truncate).await?;
         Ok(v1::TruncateSessionReply { session: self.session_info(call, &name).await? })

@@ -3,13 +3,13 @@
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use kvkeep_archive::{ArchivedNamespace, CurrentBlocks, NameHash, Scope};
+use kvkeep_archive::{ArchivedNamespace, CopyId, CurrentBlocks, NameHash, Scope};
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::SessionId;
-use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_core::session::{Session, SessionId, SessionName};
+use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 
 use super::ArchiveTier;
 use crate::api::cut_short;
@@ -17,7 +17,7 @@ use crate::node::Node;
 use crate::sessions::dropped_blocks::DroppedBlocks;
 
 /// Longest time between two rounds of a background task that only looks at memory.
-const TICK: Duration = Duration::from_millis(500);
+pub(super) const TICK: Duration = Duration::from_millis(500);
 /// Longest pause after a failed round.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(5);
 
@@ -28,13 +28,20 @@ impl Node {
         self.follow_cluster(tier);
         let interval = tier.archive.config.list_interval();
         self.repeat("follow the cluster", TICK.min(interval), |node, tier| async move {
+            node.count_archive_traffic(&tier);
             tokio::task::spawn_blocking(move || node.follow_cluster(&tier)).await.map_err(|_| cut_short())
         });
-        self.repeat("list its objects", interval, |node, tier| async move {
+        self.repeat("list its objects", interval, move |node, tier| async move {
+            let (began, is_first) = (Instant::now(), tier.archive.listed().is_none());
             let listing = tier.archive.refresh(None).await.inspect_err(|_| tier.loads.pause())?;
+            let took = began.elapsed();
             // This also covers objects that were being read while a namespace changed.
             tier.namespaces_changed.notify_one();
-            node.delete_unneeded(&tier, listing).await
+            tier.lineage.forget_deleted(&tier.archive);
+            node.delete_unneeded(&tier, listing).await?;
+            // A slow storage is listed at most half of the time.
+            tokio::time::sleep(if is_first { Duration::ZERO } else { took.saturating_sub(interval) }).await;
+            Ok(())
         });
         self.repeat("read its objects", TICK.min(interval), |_, tier| async move { tier.archive.check_unlocked(None) });
         self.repeat("index its blocks", Duration::ZERO, |_, tier| async move {
@@ -42,10 +49,13 @@ impl Node {
             tier.archive.index_blocks().await
         });
         self.repeat("delete objects", TICK.min(interval), |node, tier| async move {
-            tier.delete_removed_prefixes().await?;
-            node.apply_tombstones(&tier).await
+            let removed = tier.delete_removed().await;
+            tier.delete_waiting_expiries(&node).await?;
+            node.apply_tombstones(&tier).await.and(removed)
         });
+        self.repeat("repair sessions", TICK.min(interval), ArchiveTier::repair_sessions);
         self.repeat("store sessions", TICK.min(interval), Self::upload_sessions);
+        self.repeat("drop blocks", interval, Self::drop_archived_blocks);
         self.repeat("store prefixes", TICK.min(interval), Self::upload_prefixes);
     }
 
@@ -76,10 +86,13 @@ impl Node {
         });
     }
 
-    /// Passes the namespaces and the deletions of the cluster to the archive, and its traffic to the counters.
-    fn follow_cluster(&self, tier: &ArchiveTier) {
+    /// Passes the namespaces and the deletions of the cluster to the archive.
+    pub(super) fn follow_cluster(&self, tier: &ArchiveTier) {
         tier.archive.set_deleted(self.tombstones().into_iter().map(|tombstone| tombstone.scope).collect());
         self.follow_namespaces(tier);
+    }
+
+    fn count_archive_traffic(&self, tier: &ArchiveTier) {
         let (counters, traffic) = (&self.counters, &tier.archive.bucket.traffic);
         for (counter, value) in [
             (&counters.archive_requests, &traffic.requests),
@@ -113,6 +126,25 @@ impl Node {
 
     pub(crate) fn namespace_hash(&self, namespace: &NamespaceRecord) -> NameHash {
         NameHash::of_namespace(&self.catalogue.tenant_name(namespace.tenant), &namespace.name, namespace.fingerprint)
+    }
+
+    pub(super) fn copy_id(&self, namespace: &NamespaceRecord, name: &SessionName, session: &Session) -> CopyId {
+        CopyId { namespace: self.namespace_hash(namespace), session: NameHash::of_session(&name.id), uid: session.uid }
+    }
+
+    /// Returns whether this node uploads and repairs a session: it is its best replica that answers, or else the leader.
+    pub(super) fn is_in_charge_of(&self, session: &Session) -> bool {
+        let mut replicas = session.complete_replicas().chain(session.replicas.iter().map(|replica| replica.node));
+        let best = replicas.find(|member| self.answers(*member));
+        best.map_or_else(|| self.sessions.group.led().is_some(), |member| member == self.sessions.group.member())
+    }
+
+    pub(super) fn answers(&self, member: MemberId) -> bool {
+        member == self.sessions.group.member() || self.cluster.as_ref().is_some_and(|cluster| cluster.answers(member))
+    }
+
+    pub(super) fn is_removed(&self, member: MemberId) -> bool {
+        self.catalogue.members().borrow().iter().any(|record| record.id == member && record.removed)
     }
 
     /// Returns the folder of all archived sessions with this id.

@@ -8,8 +8,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use kvkeep_archive::{CopyId, ObjectName, OtherPaths, Scope};
+use futures_util::{StreamExt as _, stream};
+use kvkeep_archive::{CopyId, ObjectName, OtherPaths, Scope, SessionCopy};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Declared, SessionCommand, SessionId, SessionName, SessionTable};
 use kvkeep_core::{Digest, Error, ErrorKind, Handle, NamespaceId, Result, TenantId, WeightsVersion};
@@ -24,7 +24,7 @@ use crate::sessions::dropped_blocks::DroppedBlocks;
 const TOMBSTONES: NamespaceId = NamespaceId(0);
 /// Maximum number of folders that are deleted at the same time.
 const MAX_DELETIONS: usize = 8;
-/// Maximum number of objects that wait for their deletion because clients have removed their blocks.
+/// Maximum number of objects that wait for their deletion without a tombstone.
 const MAX_REMOVED: usize = 65_536;
 
 /// The deletions of a node.
@@ -32,7 +32,7 @@ const MAX_REMOVED: usize = 65_536;
 pub(super) struct DeletionState {
     /// The tombstones whose folder this node has deleted once.
     applied: Mutex<HashSet<SessionName>>,
-    /// Objects with prefixes of which a client has removed a block.
+    /// Objects with prefixes of which a client has removed a block, and those of expired sessions.
     removed: Mutex<Vec<ObjectName>>,
     /// The folders that had only keys in the last listing, and since when.
     only_keys: Mutex<HashMap<Scope, Instant>>,
@@ -54,8 +54,24 @@ impl ArchiveTier {
         listing
     }
 
-    /// Deletes the objects that [`Node::remove_archived_prefixes`] has queued.
-    pub(super) async fn delete_removed_prefixes(&self) -> Result<()> {
+    /// Hides an object at once, and queues its deletion.
+    pub(super) fn delete_soon(&self, name: ObjectName) {
+        self.archive.forget(&name);
+        let mut removed = self.deletions.removed.lock();
+        if removed.len() < MAX_REMOVED {
+            removed.push(name);
+        }
+    }
+
+    /// Returns whether a tombstone comes from a backup, and its deletion had ended in the time that the cluster has lost. No node
+    /// writes to a folder during the grace time, so objects from after it belong to a later session with the same name.
+    async fn is_outdated(&self, tombstone: &Tombstone) -> Result<bool> {
+        let later = tombstone.created_ms + self.archive.config.grace_ms() / 2..self.lineage.started_ms;
+        Ok(!later.is_empty() && self.archive.oldest_ms(tombstone.scope).await?.is_some_and(|ms| later.contains(&ms)))
+    }
+
+    /// Deletes the objects that [`Self::delete_soon`] has queued.
+    pub(super) async fn delete_removed(&self) -> Result<()> {
         let removed = self.deletions.removed.lock().clone();
         self.archive.delete(&removed).await?;
         self.deletions.removed.lock().drain(..removed.len());
@@ -162,13 +178,7 @@ impl Node {
         for digest in digests {
             let objects: Vec<_> =
                 tier.archive.block_index().find(handle, digest).map(|block| block.object.name).collect();
-            for name in objects.into_iter().filter(|name| name.copy.is_prefixes()) {
-                tier.archive.forget(&name);
-                let mut removed = tier.deletions.removed.lock();
-                if removed.len() < MAX_REMOVED {
-                    removed.push(name);
-                }
-            }
+            objects.into_iter().filter(|name| name.copy.is_prefixes()).for_each(|name| tier.delete_soon(name));
         }
     }
 
@@ -177,11 +187,12 @@ impl Node {
         let tombstones = self.tombstones();
         let applied = tier.deletions.applied.lock();
         tombstones.iter().filter(|tombstone| !applied.contains(&tombstone.name)).count() as u64
+            + tier.waiting_expiries()
     }
 
     /// Deletes the folders of tombstones, if this node is the leader.
     pub(super) async fn apply_tombstones(self: &Arc<Self>, tier: &Arc<ArchiveTier>) -> Result<()> {
-        if self.sessions.group.led().is_none() {
+        if self.sessions.group.led().is_none() || !tier.lineage.has_begun() {
             tier.deletions.applied.lock().clear();
             return Ok(());
         }
@@ -195,6 +206,11 @@ impl Node {
             if (is_applied && !is_old) || self.sessions.group.get(&tombstone.name).await?.is_none() {
                 return Ok(());
             }
+            if !is_applied && tier.is_outdated(&tombstone).await? {
+                self.sessions.group.change(&SessionCommand::Delete { name: tombstone.name }).await?;
+                self.follow_cluster(tier);
+                return tier.archive.refresh(Some(tombstone.scope)).await.map(|_| ());
+            }
             tier.archive.delete_folder(tombstone.scope).await?;
             // A new leader begins again, so that all nodes have had time to see the tombstone.
             if is_applied {
@@ -205,7 +221,9 @@ impl Node {
             }
             Ok(())
         };
-        stream::iter(tombstones).map(apply).buffer_unordered(MAX_DELETIONS).boxed().try_collect().await
+        // A folder that cannot be deleted must not keep the others.
+        let results = stream::iter(tombstones).map(apply).buffer_unordered(MAX_DELETIONS).boxed();
+        results.fold(Ok(()), |all, result| std::future::ready(all.and(result))).await
     }
 
     /// Returns the objects that nobody has needed for `since_ms`: orphans, expired sessions, and surplus or dropped prefixes. Blocks.
@@ -221,7 +239,11 @@ impl Node {
         for id in ids {
             let exists = self.sessions.group.stored().has_uid(id.uid);
             let inventory = archive.inventory();
-            if !exists && inventory.copy(id).is_some_and(|copy| self.has_expired(&copy.session, since_ms)) {
+            let has_expired = |copy: SessionCopy| {
+                self.has_expired(&copy.session, since_ms)
+                    && inventory.check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms).is_ok()
+            };
+            if !exists && inventory.copy(id).is_some_and(has_expired) {
                 names.extend(inventory.newest_first(id).map(|(name, _)| *name));
             } else {
                 names.extend(inventory.orphans(id, young_ms, exists));
@@ -248,14 +270,13 @@ impl Node {
     /// Deletes the objects and keys that nobody needs, if this node is the leader. Call it directly after a listing.
     pub(super) async fn delete_unneeded(self: &Arc<Self>, tier: &Arc<ArchiveTier>, listing: OtherPaths) -> Result<()> {
         let listing = tier.without_recent_keys(listing);
-        if self.sessions.group.led().is_none() || !tier.archive.is_listed_recently() {
-            return Ok(());
-        }
+        let Some(listed) = tier.archive.listed().filter(|_| self.sessions.group.led().is_some()) else { return Ok(()) };
         self.sessions.group.consensus().barrier().await?;
         self.delete_unused_keys(tier, listing).await?;
         let (node, searched) = (Arc::clone(self), Arc::clone(tier));
-        let search =
-            tokio::task::spawn_blocking(move || node.unneeded_objects(&searched, searched.archive.config.grace_ms()));
+        // The grace time counts back from the start of the listing, which can lack all later objects.
+        let since_ms = tier.archive.config.grace_ms() + listed.elapsed().as_millis() as u64;
+        let search = tokio::task::spawn_blocking(move || node.unneeded_objects(&searched, since_ms));
         tier.archive.delete(&search.await.map_err(|_| cut_short())?).await
     }
 }

@@ -5,14 +5,14 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
 use kvkeep_archive::{ArchivedSession, ChainLink, CopyId, NameHash, SessionCopy};
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::{Declared, Session, SessionCommand, SessionId, SessionName};
+use kvkeep_core::session::text::AppendedTokens;
+use kvkeep_core::session::{Declared, Session, SessionCommand, SessionCut, SessionId, SessionName};
 use kvkeep_core::{Durability, Error, ErrorKind, Result};
 use kvkeep_crypto::hash_of_names;
 use kvkeep_store::Caller;
@@ -22,6 +22,7 @@ use tokio::time::Instant;
 
 use super::ArchiveTier;
 use super::loads::LoadState;
+use super::repairs::Repair;
 use crate::api::cut_short;
 use crate::node::Node;
 use crate::sessions::AppendRequest;
@@ -33,7 +34,7 @@ const MAX_RESTORES: usize = 1024;
 /// The internal session of a restore is deleted after this time without an append, in milliseconds.
 const UNFINISHED_TTL_MS: u64 = 600_000;
 /// How often an object is loaded if its blocks are evicted before their append.
-const MAX_LOADS_OF_OBJECT: usize = 3;
+pub(super) const MAX_LOADS_OF_OBJECT: usize = 3;
 
 /// The restores of a node.
 pub(super) struct Restores {
@@ -53,69 +54,93 @@ impl Default for Restores {
     }
 }
 
-/// The result of a restore whose copy is damaged.
+/// What a restore or a repair does if a part of the data is lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OnDamage {
-    /// No session is created. A client would not notice the loss.
+    /// It changes nothing, because nobody would notice the loss.
     Fail,
-    /// The session gets the blocks before the damage, because an operator has asked for it and sees the result.
+    /// The session gets the blocks before the damage. The caller sees the result.
     KeepRest,
 }
 
-/// A restore that has begun. It continues if all its callers go away.
+/// The end of a session that a repair has given up.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct LostEnd {
+    pub blocks: u64,
+    pub tokens: u64,
+}
+
+/// What a restore or a repair shares with its callers.
+#[derive(Default)]
+pub(super) struct RestoreState {
+    pub blocks: AtomicU64,
+    /// One of the callers has asked for [`OnDamage::KeepRest`].
+    pub may_shorten: AtomicBool,
+    pub lost: Mutex<LostEnd>,
+}
+
+/// A restore or a repair that has begun. It continues if all its callers go away.
 #[derive(Clone)]
 pub(crate) struct RunningRestore {
     /// The blocks of the archived copy.
     pub total_blocks: u64,
-    blocks: Arc<AtomicU64>,
+    /// The caller can go on if this fails, because the session exists.
+    is_optional: bool,
+    state: Arc<RestoreState>,
     result: watch::Receiver<Option<Result<()>>>,
 }
 
 impl RunningRestore {
     /// Returns the number of blocks that were restored so far.
     pub fn blocks(&self) -> u64 {
-        self.blocks.load(Ordering::Relaxed)
+        self.state.blocks.load(Ordering::Relaxed)
+    }
+
+    /// Returns what a repair that has ended has given up.
+    pub fn lost(&self) -> LostEnd {
+        *self.state.lost.lock()
     }
 
     /// Waits for the end, and returns `false` if it has not come in time.
     pub async fn wait(&self, until: Instant) -> Result<bool> {
+        match tokio::time::timeout_at(until, self.end()).await {
+            Ok(Err(error)) if !self.is_optional => Err(error),
+            ended => Ok(ended.is_ok()),
+        }
+    }
+
+    pub(super) async fn end(&self) -> Result<()> {
         let mut result = self.result.clone();
-        let Ok(ended) = tokio::time::timeout_at(until, result.wait_for(Option::is_some)).await else {
-            return Ok(false);
-        };
-        ended.ok().and_then(|result| result.clone()).unwrap_or_else(|| Err(cut_short())).map(|()| true)
+        let ended = result.wait_for(Option::is_some).await;
+        ended.ok().and_then(|result| result.clone()).unwrap_or_else(|| Err(cut_short()))
     }
 }
 
 impl Node {
-    /// Begins the restore of a session if the archive has it and the cluster does not.
+    /// Begins the restore of a session that only the archive has, or the repair of one whose archived copy is better.
     pub(crate) async fn restore_if_archived(
         self: &Arc<Self>,
         caller: Caller,
         name: &SessionName,
     ) -> Result<Option<RunningRestore>> {
-        let Some(tier) = self.archive.as_ref().filter(|_| self.sessions.group.stored().get(name).is_none()) else {
-            return Ok(None);
-        };
+        let Some(tier) = &self.archive else { return Ok(None) };
         let namespace = self.blocks.views.of_client(caller.tenant, name.namespace)?;
         let folder = self.session_folder(&namespace, &name.id);
-        if tier.archive.listed().is_none() && !tier.loads.is_paused() {
-            let timeout = Duration::from_millis(tier.archive.config.get_timeout_ms.into());
-            // New sessions must not depend on the archive. If it has this id, `archive list` shows that copy as `replaced`.
-            if !matches!(tokio::time::timeout(timeout, tier.archive.refresh(Some(folder))).await, Ok(Ok(_))) {
-                tier.loads.pause();
-            }
+        let exists = self.sessions.group.stored().get(name).is_some();
+        if tier.archive.listed().is_none() {
+            // Sessions must not depend on the archive. If this fails, `archive list` later shows a copy with this id as `replaced`.
+            tier.list_early(folder).await;
         }
-        // A new, empty session must not take the place of one that only needs the right key.
-        tier.archive.check_unlocked(Some(folder))?;
-        let newest = {
-            let inventory = tier.archive.inventory();
-            inventory
-                .copy_ids(Some(folder))
-                .into_iter()
-                .filter_map(|id| inventory.copy(id))
-                .max_by_key(|copy| copy.last.name.written_ms)
-        };
+        if exists {
+            let better = tier.find_better_copy(self, name).await.filter(|_| !tier.loads.is_paused());
+            let Some((_, copy)) = better else { return Ok(None) };
+            let repair = self.begin_repair(tier, namespace, name.clone(), copy.last.name.copy, OnDamage::KeepRest)?;
+            return Ok(Some(RunningRestore { is_optional: true, ..repair }));
+        }
+        let newest = tier.archive.inventory().newest_copy(folder);
+        // Neither an empty session nor an older state may take the place of one that only needs the right key or storage class.
+        let after_ms = newest.as_ref().map_or(0, |copy| copy.last.name.written_ms);
+        tier.archive.inventory().check_accessible(folder, None, after_ms)?;
         let Some(copy) = newest.filter(|copy| !self.has_expired(&copy.session, 0)) else { return Ok(None) };
         if self.sessions.group.get(name).await?.is_some() || self.has_tombstone(folder) {
             return Ok(None);
@@ -130,14 +155,18 @@ impl Node {
                 <= self.blocks.clock.steady_unix_ms()
     }
 
-    /// Returns the namespace of a copy. If it does not exist, it is created with the weights of its newest object.
+    /// Returns the namespace into which a copy is restored under an id. If it does not exist, it is created with the weights of its newest object.
     pub(crate) async fn register_archived_namespace(
         &self,
         tier: &ArchiveTier,
         copy: &SessionCopy,
+        id: &SessionId,
     ) -> Result<Arc<NamespaceRecord>> {
         let (folder, archived) = (copy.last.name.copy.scope().of_namespace(), &copy.last.description.namespace);
-        if let Some(known) = tier.archive.namespace_id(folder.namespace).and_then(|id| self.blocks.views.any(id)) {
+        let name =
+            if *id == copy.session.id { archived.name.clone() } else { Self::namespace_for_copy(&archived.name, id) };
+        let known = tier.archive.namespace_id(folder.namespace).and_then(|id| self.blocks.views.any(id));
+        if let Some(known) = known.filter(|known| known.name == name) {
             return Ok(known);
         }
         let weights_id = {
@@ -146,7 +175,7 @@ impl Node {
             objects.max_by_key(|object| object.name.written_ms).unwrap_or(&copy.last).description.weights_id.clone()
         };
         let caller = Caller::node(self.tenant(&archived.tenant).await?);
-        Ok(self.register_namespace(caller, archived.name.clone(), archived.layout.clone(), weights_id).await?.namespace)
+        Ok(self.register_namespace(caller, name, archived.layout.clone(), weights_id).await?.namespace)
     }
 
     /// Joins the running restore of a copy under this name, or starts it.
@@ -158,24 +187,58 @@ impl Node {
         copy: &SessionCopy,
         on_damage: OnDamage,
     ) -> Result<RunningRestore> {
-        let (mut running, key) = (tier.restores.running.lock(), (name, copy.last.name.copy));
+        let (node, restoring, id) = (Arc::clone(self), Arc::clone(tier), copy.last.name.copy);
+        self.join_or_begin(tier, (name.clone(), id), on_damage, move |state| async move {
+            node.restore_copy(&restoring, &namespace, &name, id, &state).await
+        })
+    }
+
+    /// Joins the running repair of a session from a copy, or starts it.
+    pub(crate) fn begin_repair(
+        self: &Arc<Self>,
+        tier: &Arc<ArchiveTier>,
+        namespace: Arc<NamespaceRecord>,
+        name: SessionName,
+        copy: CopyId,
+        on_damage: OnDamage,
+    ) -> Result<RunningRestore> {
+        let (node, repairing) = (Arc::clone(self), Arc::clone(tier));
+        self.join_or_begin(tier, (name.clone(), copy), on_damage, move |state| async move {
+            Repair { node: &node, tier: &repairing, namespace: &namespace, name: &name, state: &state }.run().await?;
+            repairing.failed_repairs.forget(&name);
+            repairing.failed_uploads.forget(&name);
+            Ok(())
+        })
+    }
+
+    fn join_or_begin<F: Future<Output = Result<()>> + Send + 'static>(
+        self: &Arc<Self>,
+        tier: &Arc<ArchiveTier>,
+        key: (SessionName, CopyId),
+        on_damage: OnDamage,
+        work: impl FnOnce(Arc<RestoreState>) -> F,
+    ) -> Result<RunningRestore> {
+        let total_blocks = tier.archive.inventory().copy(key.1).map_or(0, |copy| copy.blocks());
+        let (mut running, may_shorten) = (tier.restores.running.lock(), on_damage == OnDamage::KeepRest);
         if let Some(restore) = running.get(&key) {
+            restore.state.may_shorten.fetch_or(may_shorten, Ordering::Relaxed);
             return Ok(restore.clone());
         }
         if running.len() >= MAX_RESTORES {
             let message = "too many sessions are being restored from the archive; try again";
             return Err(Error::new(ErrorKind::Throttled, message).with("max_restores", MAX_RESTORES));
         }
-        let ((done, result), blocks) = (watch::channel(None), Arc::new(AtomicU64::new(0)));
-        let restore = RunningRestore { total_blocks: copy.blocks(), blocks: Arc::clone(&blocks), result };
+        let (done, result) = watch::channel(None);
+        let state = Arc::new(RestoreState { may_shorten: may_shorten.into(), ..RestoreState::default() });
+        let restore = RunningRestore { total_blocks, is_optional: false, state: Arc::clone(&state), result };
         running.insert(key.clone(), restore.clone());
-        let (node, tier) = (Arc::clone(self), Arc::clone(tier));
+        let (stopping, tier, work) = (self.blocks.stopping().clone(), Arc::clone(tier), Box::pin(work(state)));
         self.blocks.spawn(async move {
             let restoring = async {
                 let _turn = tier.restores.turns.acquire().await;
-                node.restore_copy(&tier, &namespace, &key.0, key.1, on_damage, &blocks).await
+                work.await
             };
-            let result = node.blocks.stopping().run_until_cancelled(restoring).await;
+            let result = stopping.run_until_cancelled(restoring).await;
             tier.restores.running.lock().remove(&key);
             done.send_replace(result);
         });
@@ -188,22 +251,16 @@ impl Node {
         namespace: &NamespaceRecord,
         name: &SessionName,
         id: CopyId,
-        on_damage: OnDamage,
-        blocks: &AtomicU64,
+        state: &RestoreState,
     ) -> Result<()> {
         // Under another id, or with less than all its data, it is another session. So its uploads never replace this copy. A repeated
         // restore must give it the same number.
         let [a, b, c, d, e, f, g, h, ..] = hash_of_names(&[&id.uid.to_le_bytes(), name.id.as_str().as_bytes()]);
         let other_uid = u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1);
         let whole_uid = if NameHash::of_session(&name.id) == id.session { id.uid } else { other_uid };
-        let is_ahead =
-            |session: &Session| tier.archive.inventory().copy(id).is_some_and(|copy| copy.session.is_ahead_of(session));
         let is_restored = || async {
             match self.sessions.group.get(name).await? {
-                Some(session) if ![whole_uid, other_uid].contains(&session.uid) || is_ahead(&session) => {
-                    let message = "another session has this id, or an older state of this one: restore the archived one under another id (--as)";
-                    Err(Error::new(ErrorKind::Conflict, message).with("session", &name.id))
-                }
+                Some(session) if ![whole_uid, other_uid].contains(&session.uid) => Err(id_in_use(&name.id)),
                 session => Ok(session.is_some()),
             }
         };
@@ -212,52 +269,69 @@ impl Node {
         }
         tier.archive.refresh(Some(id.scope())).await?;
         let copy = tier.archive.inventory().copy(id).ok_or_else(deleted)?;
+        tier.archive.inventory().check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms)?;
         self.check_space(&copy)?;
-        let unfinished = SessionName {
-            namespace: namespace.id,
-            id: SessionId::internal(&format!("restore {:016x}", rand::random::<u64>())),
-        };
-        let declared =
-            Declared { durability: Some(copy.session.durability), ttl_ms: UNFINISHED_TTL_MS, ..Declared::default() };
-        self.open_session(Caller::node(namespace.tenant), namespace.handle(), unfinished.id.clone(), declared, None)
-            .await?;
-        let finishing = async {
-            self.append_copy(tier, namespace, &unfinished, &copy, blocks).await?;
-            let built = self
-                .sessions
-                .group
-                .get(&unfinished)
-                .await?
-                .filter(|_| !self.has_tombstone(id.scope()))
-                .ok_or_else(deleted)?;
+        let copy = &copy;
+        let finish = |unfinished: SessionName| async move {
+            let built = self.append_copy(tier, namespace, &unfinished, copy, &state.blocks).await?;
             let is_whole = (built.blocks(), built.tokens) == (copy.blocks(), copy.session.tokens);
-            if !is_whole && copy.is_damaged() && on_damage == OnDamage::Fail {
+            if !is_whole && copy.is_damaged() && !state.may_shorten.load(Ordering::Relaxed) {
                 let message = "the archived copy of the session is damaged: `kvkeepctl archive restore` restores the rest, or delete the session";
                 return Err(Error::new(ErrorKind::Corrupt, message)
                     .with("session", &name.id)
                     .with("readable_blocks", built.blocks()));
             }
-            let (uid, properties) =
-                (if is_whole { whole_uid } else { other_uid }, Box::new(copy.session.applied_to(&built)));
-            let rename = SessionCommand::Rename { name: unfinished.clone(), id: name.id.clone(), uid, properties };
-            self.sessions.group.change(&rename).await
-        };
-        if let Err(error) = finishing.await {
-            self.drop_session(&unfinished).await?;
-            if error.kind() == ErrorKind::Full {
-                // Its blocks fill the disk. The second run releases them.
-                self.collect_garbage().await?;
-                self.collect_garbage().await?;
+            let restored =
+                Session { uid: if is_whole { whole_uid } else { other_uid }, ..copy.session.applied_to(&built) };
+            let (uid, revision, properties) = (restored.uid, restored.revision(), Box::new(restored));
+            self.sessions
+                .group
+                .change(&SessionCommand::Rename { name: unfinished, id: name.id.clone(), uid, properties })
+                .await?;
+            if uid != id.uid {
+                // Before the restore of a backup, the same restore may have begun a copy with this number.
+                tier.lineage.doubt(name, revision);
             }
+            Ok(())
+        };
+        if let Err(error) = self.build_session(namespace, copy.session.durability, None, finish).await {
             // Another node may have restored it at the same time.
             return if is_restored().await? { Ok(()) } else { Err(error) };
         }
-        tracing::info!(namespace = ?namespace.name, session = %name.id, blocks = blocks.load(Ordering::Relaxed), "restored a session from the archive");
+        tracing::info!(namespace = ?namespace.name, session = %name.id, blocks = state.blocks.load(Ordering::Relaxed), "restored a session from the archive");
         Ok(())
     }
 
+    /// Opens an internal session, which `finish` fills and gives its name. If that fails, the session is deleted.
+    pub(super) async fn build_session<F: Future<Output = Result<()>>>(
+        self: &Arc<Self>,
+        namespace: &NamespaceRecord,
+        durability: Durability,
+        from: Option<(SessionId, SessionCut)>,
+        finish: impl FnOnce(SessionName) -> F,
+    ) -> Result<()> {
+        if durability == Durability::Durable && !self.blocks.has_nvme() {
+            let message = "durable sessions need an NVMe tier, and this node has none";
+            return Err(Error::new(ErrorKind::InvalidArgument, message));
+        }
+        let uid = rand::random::<u64>().max(1);
+        let name = SessionName { namespace: namespace.id, id: SessionId::internal(&format!("restore {uid:016x}")) };
+        let declared = Declared { durability: Some(durability), ttl_ms: UNFINISHED_TTL_MS, ..Declared::default() };
+        let (tenant, weights_version) = (namespace.tenant, namespace.weights_version);
+        let open = SessionCommand::Open { name: name.clone(), tenant, weights_version, uid, declared, from };
+        self.sessions.group.change(&open).await?;
+        let Err(error) = finish(name.clone()).await else { return Ok(()) };
+        self.drop_session(&name).await?;
+        if error.kind() == ErrorKind::Full {
+            // Its blocks fill the disk. The second run releases them.
+            self.collect_garbage().await?;
+            self.collect_garbage().await?;
+        }
+        Err(error)
+    }
+
     /// Refuses a durable session that is larger than the NVMe tier.
-    fn check_space(&self, copy: &SessionCopy) -> Result<()> {
+    pub(super) fn check_space(&self, copy: &SessionCopy) -> Result<()> {
         // The last blocks of an object can belong to an earlier state.
         let used =
             |link: &ChainLink| link.object.name.bytes * u64::from(link.blocks) / u64::from(link.object.blocks.max(1));
@@ -269,15 +343,16 @@ impl Node {
         Ok(())
     }
 
-    /// Appends the blocks of a copy up to the first damaged one, and its token ids unless they are damaged.
-    async fn append_copy(
+    /// Appends the blocks of a copy up to the first damaged one, and its token ids unless they are damaged. Returns the session.
+    pub(super) async fn append_copy(
         self: &Arc<Self>,
         tier: &Arc<ArchiveTier>,
         namespace: &NamespaceRecord,
         name: &SessionName,
         copy: &SessionCopy,
         blocks: &AtomicU64,
-    ) -> Result<()> {
+    ) -> Result<Arc<Session>> {
+        blocks.store(0, Ordering::Relaxed);
         let (caller, handle) = (Caller::node(namespace.tenant), namespace.handle());
         let append = |keys, tokens| {
             self.append_session(
@@ -310,18 +385,29 @@ impl Node {
             }
         }
         drop(loads);
-        let tokens = match tier.archive.read_tokens(&copy.last).await {
-            Err(error) if error.kind() == ErrorKind::Corrupt => {
-                self.note_damage(tier, &copy.last, &error);
-                Vec::new()
-            }
-            tokens => tokens?,
-        };
-        for tokens in tokens {
+        for tokens in self.archived_tokens(tier, copy).await? {
             append(Vec::new(), Some(tokens)).await?;
         }
-        Ok(())
+        let built = self.sessions.group.get(name).await?;
+        built.filter(|_| !self.has_tombstone(copy.last.name.copy.scope())).ok_or_else(deleted)
     }
+
+    /// Reads the token ids of a copy. It has none if they are damaged.
+    pub(super) async fn archived_tokens(&self, tier: &ArchiveTier, copy: &SessionCopy) -> Result<Vec<AppendedTokens>> {
+        match tier.archive.read_tokens(&copy.last).await {
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                self.note_damage(tier, &copy.last, &error);
+                Ok(Vec::new())
+            }
+            tokens => tokens,
+        }
+    }
+}
+
+/// The error for a copy whose id belongs to a session with other contents.
+pub(crate) fn id_in_use(id: &SessionId) -> Error {
+    let message = "another session has this id, or one that has diverged from this copy: restore the copy under another id (--as)";
+    Error::new(ErrorKind::Conflict, message).with("session", id)
 }
 
 /// Returns the keys of the blocks of a link that a load has stored. Only damage can make them fewer than all.
@@ -335,7 +421,7 @@ fn loaded_keys(state: &LoadState, link: &ChainLink) -> Result<Vec<Bytes>> {
     Ok(blocks.map(|block| Bytes::copy_from_slice(&block.key)).collect())
 }
 
-fn no_space() -> Error {
+pub(super) fn no_space() -> Error {
     Error::new(
         ErrorKind::Full,
         "this node has too little space for the archived session: delete others, or raise nvme.bytes",

@@ -1,16 +1,15 @@
 //! Chooses the sessions and prefixes to archive, and reads their blocks.
 //!
-//! A session is uploaded by its first complete replica that answers, or else by the leader of the sessions. If two nodes disagree about
+//! A session is uploaded by its best replica that answers, or else by the leader of the sessions. If two nodes disagree about
 //! that for a moment, both upload it, which only costs bandwidth.
 
-use std::collections::HashMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{ArchiveUpload, ArchivedSession, CopyId, NameHash, ObjectDescription, SessionCopy};
+use kvkeep_archive::{ArchiveUpload, ArchivedSession, CopyId, NameHash, ObjectDescription, Scope, SessionCopy};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{
@@ -19,9 +18,9 @@ use kvkeep_core::{
 use kvkeep_store::Caller;
 use kvkeep_store::get::PartBytes;
 use kvkeep_store::lookup::Lookup;
-use parking_lot::Mutex;
 
 use super::ArchiveTier;
+use super::lineage::Standing;
 use crate::api::cut_short;
 use crate::node::Node;
 use crate::sessions::is_private;
@@ -41,10 +40,6 @@ const MAX_VICTIMS_AGE: Duration = Duration::from_secs(5);
 /// A prefix that takes more than this part of the tier is not archived, because its lease would hold up the eviction.
 const MAX_PREFIX_SHARE: u64 = 4;
 
-/// The sessions whose last upload has failed, with its time and its error. Each is left out for `archive.list_interval_ms`.
-#[derive(Default)]
-pub(super) struct UploadState(Mutex<HashMap<SessionName, (Instant, Error)>>);
-
 /// A session with changes that the archive does not have.
 pub(crate) struct PendingSession {
     name: SessionName,
@@ -52,6 +47,7 @@ pub(crate) struct PendingSession {
     since_ms: u64,
     /// This node has found damage in its copy.
     is_damaged: bool,
+    standing: Standing,
 }
 
 /// The owner of the blocks determines whether an upload includes blocks with a time to live.
@@ -63,13 +59,14 @@ enum BlockOwner {
     Other,
 }
 
+/// A copy with only the token ids replaces such a copy, so that no other cluster restores the blocks.
+fn has_dropped_blocks(copy: &SessionCopy, dropped_ms: u64) -> bool {
+    copy.blocks() > 0 && copy.last.name.written_ms <= dropped_ms
+}
+
 fn needs_upload(copy: Option<&SessionCopy>, session: &Session, dropped_ms: u64) -> bool {
-    // A cluster that has continued from a backup must not replace a newer copy, unless a client changes the session.
     copy.is_none_or(|copy| {
-        // A copy with only the token ids replaces dropped blocks, so that no other cluster restores them.
-        let has_dropped_blocks = copy.blocks() > 0 && copy.last.name.written_ms <= dropped_ms;
-        !copy.session.is_ahead_of(session)
-            && (copy.is_damaged() || has_dropped_blocks || !copy.session.is_state_of(session))
+        copy.is_damaged() || has_dropped_blocks(copy, dropped_ms) || !copy.session.is_state_of(session)
     })
 }
 
@@ -80,12 +77,15 @@ impl Node {
         while let Some(page) = self.sessions.group.stored_page(&mut from) {
             for (name, session) in page.into_iter().filter(|(name, _)| name.id.as_internal().is_none()) {
                 let Some(namespace) = self.blocks.views.any(name.namespace) else { continue };
-                let copy = tier.archive.inventory().copy(self.copy_id(&namespace, &name, &session));
+                let id = self.copy_id(&namespace, &name, &session);
+                let (standing, copy) = tier.lineage.standing(&tier.archive, id, &name, &session);
+                let copies = tier.archive.inventory().copy_ids(Some(id.scope()));
+                tier.lineage.note_copies(copies, session.uid);
                 if needs_upload(copy.as_ref(), &session, self.current_blocks(&namespace).dropped_ms) {
                     let is_damaged = copy.as_ref().is_some_and(SessionCopy::is_damaged);
                     count += 1;
                     let since_ms = copy.map_or(session.created_ms, |copy| copy.last.name.written_ms);
-                    found(PendingSession { name, since_ms, is_damaged }, &session);
+                    found(PendingSession { name, since_ms, is_damaged, standing }, &session);
                 }
             }
         }
@@ -93,27 +93,20 @@ impl Node {
         count
     }
 
-    fn copy_id(&self, namespace: &NamespaceRecord, name: &SessionName, session: &Session) -> CopyId {
-        CopyId { namespace: self.namespace_hash(namespace), session: NameHash::of_session(&name.id), uid: session.uid }
-    }
-
     /// Returns the sessions that this node must upload now, first those that have waited longest. Blocks.
     fn due_sessions(&self, tier: &ArchiveTier) -> Vec<PendingSession> {
         let (now_ms, delay_ms) = (self.blocks.clock.steady_unix_ms(), u64::from(tier.archive.config.delay_ms));
-        let (own, leads, mut due) = (self.sessions.group.member(), self.sessions.group.led().is_some(), Vec::new());
-        let answers = |member| member == own || self.cluster.as_ref().is_some_and(|cluster| cluster.is_usable(member));
-        tier.uploads.0.lock().retain(|_, (failed, _)| failed.elapsed() < tier.archive.config.list_interval());
+        let mut due = Vec::new();
         self.pending_sessions(tier, |pending, session| {
             // After a restore, the time of the last change can be ahead of this cluster's clock.
             let is_due = now_ms.abs_diff(session.changed_ms) >= delay_ms
                 || now_ms.abs_diff(pending.since_ms) >= MAX_DELAYS * delay_ms;
-            let is_own =
-                session.complete_replicas().find(|member| answers(*member)).map_or(leads, |member| member == own);
             let is_deleted =
                 |namespace: Arc<_>| tier.archive.is_deleted(self.session_folder(&namespace, &pending.name.id));
             if is_due
-                && (is_own || pending.is_damaged)
-                && !tier.uploads.0.lock().contains_key(&pending.name)
+                && pending.standing == Standing::Continues
+                && (self.is_in_charge_of(session) || pending.is_damaged)
+                && !tier.failed_uploads.has(&pending.name)
                 && !self.blocks.views.any(pending.name.namespace).is_none_or(is_deleted)
             {
                 due.push(pending);
@@ -129,28 +122,22 @@ impl Node {
         let (node, searched, began) = (Arc::clone(&self), Arc::clone(&tier), Instant::now());
         let due = tokio::task::spawn_blocking(move || node.due_sessions(&searched)).await.map_err(|_| cut_short())?;
         let next_search = began + began.elapsed() * SEARCH_PAUSES;
-        let uploads = stream::iter(due).take_while(|_| std::future::ready(tier.archive.is_listed_recently()));
+        let uploads = stream::iter(due).take_while(|_| std::future::ready(tier.archive.listed().is_some()));
         let mut uploads =
             uploads.map(|pending| self.upload_session(&tier, pending.name)).buffer_unordered(MAX_UPLOADS).boxed();
         while let Some((name, result)) = uploads.next().await {
-            if let Err(error) = result {
-                let error = error.with("session", &name.id);
-                // If the archive is unreachable, all other sessions would fail, too.
-                if tier.archive.bucket.failure().is_some() {
-                    return Err(error);
-                }
-                tier.uploads.0.lock().insert(name, (Instant::now(), error));
-            }
+            tier.failed_uploads.note(&tier.archive, name, result)?;
         }
         tokio::time::sleep_until(next_search.into()).await;
-        tier.uploads.0.lock().values().next().map_or(Ok(()), |(_, error)| Err(error.clone()))
+        tier.failed_uploads.result()
     }
 
     async fn upload_session(self: &Arc<Self>, tier: &ArchiveTier, name: SessionName) -> (SessionName, Result<()>) {
+        let uid = || self.sessions.group.stored().get(&name).map(|session| session.uid);
+        let before = uid();
         let result = self.upload_changes(tier, &name).await;
-        // An upload can fail because its session was deleted.
-        let exists =
-            self.sessions.group.stored().get(&name).is_some() && self.blocks.views.any(name.namespace).is_some();
+        // An upload can fail because its session was deleted or replaced.
+        let exists = uid() == before && before.is_some() && self.blocks.views.any(name.namespace).is_some();
         (name, if exists { result } else { Ok(()) })
     }
 
@@ -159,8 +146,12 @@ impl Node {
         let Some((session, namespace)) = session.zip(self.blocks.views.any(name.namespace)) else { return Ok(()) };
         let id = self.copy_id(&namespace, name, &session);
         let current = self.current_blocks(&namespace);
+        if !tier.archive.is_listed_recently() {
+            tier.archive.refresh(Some(id.scope())).await?;
+        }
         // The inventory may have changed since the search.
-        if !needs_upload(tier.archive.inventory().copy(id).as_ref(), &session, current.dropped_ms) {
+        let (standing, copy) = tier.lineage.standing(&tier.archive, id, name, &session);
+        if standing != Standing::Continues || !needs_upload(copy.as_ref(), &session, current.dropped_ms) {
             return Ok(());
         }
         if session.tokens > MAX_ARCHIVED_TOKENS {
@@ -189,6 +180,60 @@ impl Node {
         self.write_object(&mut upload, id, &namespace).await
     }
 
+    /// Replaces the copies that have dropped blocks and no session by their token ids, as an upload does for the others.
+    pub(super) async fn drop_archived_blocks(self: Arc<Self>, tier: Arc<ArchiveTier>) -> Result<()> {
+        if self.sessions.group.led().is_none() || tier.archive.listed().is_none() {
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for namespace in self.blocks.views.all() {
+            let dropped_ms = self.current_blocks(&namespace).dropped_ms;
+            if dropped_ms == 0 {
+                continue;
+            }
+            let (searched, folder) =
+                (Arc::clone(&tier), Scope { namespace: self.namespace_hash(&namespace), session: None });
+            let search = move |node: &Self| {
+                let mut ids = searched.archive.inventory().copy_ids(Some(folder));
+                ids.retain(|id| !node.sessions.group.stored().has_uid(id.uid));
+                let copies = ids.into_iter().filter_map(|id| searched.archive.inventory().copy(id));
+                let mut copies: Vec<_> = copies.filter(|copy| has_dropped_blocks(copy, dropped_ms)).collect();
+                copies.sort_by_key(|copy| (copy.last.name.copy.session, copy.last.name.written_ms));
+                copies
+            };
+            for copies in self.spawn_walk(search).await.chunk_by(|a, b| a.session.id == b.session.id) {
+                // The copies with one id keep their order.
+                for (copy, written_ms) in copies.iter().zip(dropped_ms + 1..) {
+                    match self.keep_only_tokens(&tier, &namespace, copy, written_ms).await {
+                        Err(error) if tier.archive.bucket.failure().is_some() => return Err(error),
+                        kept => result = result.and(kept),
+                    }
+                }
+            }
+        }
+        result
+    }
+
+    async fn keep_only_tokens(
+        &self,
+        tier: &ArchiveTier,
+        namespace: &NamespaceRecord,
+        copy: &SessionCopy,
+        written_ms: u64,
+    ) -> Result<()> {
+        let (id, tokens) = (copy.last.name.copy, tier.archive.read_tokens(&copy.last).await?);
+        tier.archive.inventory().check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms)?;
+        self.sessions.group.consensus().barrier().await?;
+        if self.has_tombstone(id.scope()) {
+            return Ok(());
+        }
+        let first = ObjectDescription { first_block: 0, previous: None, ..copy.last.description.clone() };
+        let mut upload = tier.archive.upload(id, namespace.handle(), first, None).await?;
+        upload.end(0, Some(copy.session.clone()), tokens).await?;
+        upload.backdate(written_ms);
+        upload.write_object().await
+    }
+
     /// Uploads valuable prefixes that this node will evict soon.
     pub(super) async fn upload_prefixes(self: Arc<Self>, tier: Arc<ArchiveTier>) -> Result<()> {
         if tier.archive.config.prefix_bytes.0 == 0 {
@@ -206,7 +251,7 @@ impl Node {
             else {
                 continue;
             };
-            if !tier.archive.is_listed_recently() || began.elapsed() > MAX_VICTIMS_AGE {
+            if tier.archive.listed().is_none() || began.elapsed() > MAX_VICTIMS_AGE {
                 break;
             }
             let caller = Caller::node(namespace.tenant);

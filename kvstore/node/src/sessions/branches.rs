@@ -92,8 +92,14 @@ pub(super) async fn share_ttl(group: &SessionGroup, session: &SessionName, ttl_m
     Ok(())
 }
 
-/// Deletes the branches of a session, and their own branches, in the cluster and in the archive. Returns whether there were any.
-pub(super) async fn delete(node: &Arc<Node>, namespace: &NamespaceRecord, id: &SessionId) -> Result<bool> {
+/// Deletes the branches of a session, and their own branches, in the cluster and with `in_archive` also there. Returns whether there were
+/// any.
+pub(super) async fn delete(
+    node: &Arc<Node>,
+    namespace: &NamespaceRecord,
+    id: &SessionId,
+    in_archive: bool,
+) -> Result<bool> {
     let (group, mut family, mut searched) = (&node.sessions.group, vec![id.clone()], 0);
     let name = |id: &SessionId| SessionName { namespace: namespace.id, id: id.clone() };
     group.consensus().barrier().await?;
@@ -110,7 +116,7 @@ pub(super) async fn delete(node: &Arc<Node>, namespace: &NamespaceRecord, id: &S
     // A branch goes before the session through which it was found, so a repeated call finds what a crash has left.
     for branch in family[1..].iter().rev() {
         let exists = group.stored().get(&name(branch)).is_some();
-        any |= node.delete_archived_session(namespace, branch, exists).await?;
+        any |= in_archive && node.delete_archived_session(namespace, branch, exists).await?;
         any |= exists && node.drop_session(&name(branch)).await?;
     }
     Ok(any)

@@ -241,5 +241,6 @@ fn own_problems(node: &Node) -> Vec<v1::Problem> {
             format!("if this node has lost its data folder, start it with an empty one and with --join {address}"),
         )
     });
-    failed.into_iter().chain(full).chain(former).collect()
+    let archived = node.archive.iter().flat_map(|tier| tier.session_problems(node));
+    failed.into_iter().chain(full).chain(former).chain(archived).collect()
 }

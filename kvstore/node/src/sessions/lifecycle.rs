@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::catalogue::{CatalogueCommand, NamespaceRecord};
 use kvkeep_core::session::{
     Declared, Session, SessionChange, SessionCommand, SessionCut, SessionId, SessionName, SessionOutcome,
 };
@@ -117,36 +117,50 @@ impl Node {
     /// only they need.
     ///
     /// # Errors
-    /// `UnknownNamespace`.
+    /// `UnknownNamespace`; `Conflict` if the archive has a better copy of the session.
     pub async fn delete_session(self: &Arc<Self>, caller: Caller, name: &SessionName) -> Result<bool> {
         let namespace = self.blocks.views.get(caller.tenant, name.namespace)?;
         if let Some(tier) = &self.archive {
             branches::wait_for_listing(tier, &name.id).await;
+            tier.refuse_deletion(self, name).await?;
         }
         let exists = self.sessions.group.get(name).await?.is_some();
         // This comes first, so that no crash leaves a copy of a deleted session.
-        let had_copies = self.delete_copies(&namespace, &name.id, exists).await?;
+        let had_copies = self.delete_copies(&namespace, &name.id, false).await?;
         let dropped = self.drop_session(name).await?;
         if dropped && !is_owner(&namespace.name, &name.id) {
             // A client may have made another branch in the meantime.
-            branches::delete(self, &namespace, &name.id).await?;
+            branches::delete(self, &namespace, &name.id, true).await?;
         }
         Ok(dropped || exists || had_copies)
     }
 
     /// Deletes the branches and the archived copy of a session, or the namespace of a private one. Returns whether there was a copy
-    /// or a branch.
+    /// or a branch. An expiry spares the copies that are newer than the expired session.
     pub(crate) async fn delete_copies(
         self: &Arc<Self>,
         namespace: &NamespaceRecord,
         id: &SessionId,
-        existed: bool,
+        has_expired: bool,
     ) -> Result<bool> {
-        if is_owner(&namespace.name, id) {
+        let owns_namespace = is_owner(&namespace.name, id);
+        if let Some(tier) = self.archive.as_ref().filter(|_| has_expired) {
+            let is_erased = tier.expire(self, namespace, id, owns_namespace).await?;
+            if owns_namespace {
+                self.catalogue
+                    .apply(CatalogueCommand::RemoveNamespace { tenant: namespace.tenant, namespace: namespace.id })
+                    .await?;
+                return self.destroy_keys_of_removed().await.map(|()| false);
+            }
+            return branches::delete(self, namespace, id, is_erased).await;
+        }
+        if owns_namespace {
             return self.remove_namespace(namespace.tenant, namespace.id, true).await.map(|()| false);
         }
-        let had_branches = branches::delete(self, namespace, id).await?;
-        Ok(self.delete_archived_session(namespace, id, existed).await? || had_branches)
+        let had_branches = branches::delete(self, namespace, id, true).await?;
+        let exists =
+            self.sessions.group.stored().get(&SessionName { namespace: namespace.id, id: id.clone() }).is_some();
+        Ok(self.delete_archived_session(namespace, id, exists).await? || had_branches)
     }
 
     /// Deletes a session of any tenant from the cluster, and not from the archive.

@@ -20,6 +20,14 @@ pub(super) fn is_owner(namespace: &str, id: &SessionId) -> bool {
 }
 
 impl Node {
+    /// Returns the name of the namespace for a copy of a session under another id. A private one needs a namespace of its own.
+    pub(crate) fn namespace_for_copy(namespace: &str, id: &SessionId) -> String {
+        match namespace.rsplit_once('/').filter(|_| is_private(namespace)) {
+            Some((shared, _)) => format!("{shared}/{}", hash(id.as_str())),
+            None => namespace.to_owned(),
+        }
+    }
+
     /// Returns the handle for a private session. Its namespace gets the layout and the weights of `handle`.
     ///
     /// # Errors

@@ -31,8 +31,8 @@ async fn archived_blocks_stay_dropped_when_their_weights_return() {
     // This session shows when the archive has indexed the blocks of the new weights version.
     session(&ns, "later", 3, 1).await;
     archived(&node).await;
-    let objects_of_a_are_deleted = async || ask(&node, "archive status")["uncompressed_bytes"] == 11 * BLOCK_BYTES;
-    eventually(&node, "the dropped blocks of the cluster's session are deleted", objects_of_a_are_deleted).await;
+    let are_deleted = async || ask(&node, "archive status")["uncompressed_bytes"] == BLOCK_BYTES;
+    eventually(&node, "the dropped blocks of both sessions are deleted", are_deleted).await;
     assert_only_token_ids(&ns, "only-archived", 1).await;
     assert_only_token_ids(&ns, "a", 2).await;
     drop(node);
@@ -40,6 +40,7 @@ async fn archived_blocks_stay_dropped_when_their_weights_return() {
     let new = Node::start(vault.options());
     let ns = engine(&new).await;
     assert_only_token_ids(&ns, "a", 2).await;
+    assert_only_token_ids(&ns, "only-archived", 1).await;
     ns.sessions().open("later", &durable(), &call).await.unwrap();
     assert_session(&ns, "later", &[(3, 0..1)]).await;
 }

@@ -2,10 +2,13 @@
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails its test")]
 
+mod backups;
+mod bad_storage;
 mod dropped_blocks;
 mod encryption;
 mod lookups;
 mod lost_cluster;
+mod repairs;
 mod s3;
 mod sessions;
 mod support;

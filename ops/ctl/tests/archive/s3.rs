@@ -74,3 +74,60 @@ async fn an_archive_that_hangs_or_fails_only_causes_misses_and_gets_everything_w
     );
     assert_eq!(ask(&node, "archive fsck --verify")["soon_deleted"], 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO: make test-archive"]
+async fn an_object_in_a_cold_storage_class_stays_and_its_session_is_still_archived() {
+    let s3 = S3Server::start(0);
+    let mut node = Node::start(options_for(&s3));
+    for (id, prefix) in [("cold", 1), ("warm", 2)] {
+        session(&engine(&node).await, id, prefix, 4).await;
+    }
+    archived(&node).await;
+    s3.set_cold(ask(&node, "archive list cold")["archived_sessions"][0]["copy_id"].as_str());
+    node.kill();
+    node.restart();
+    reported(&node, "InvalidObjectState").await;
+    for (id, prefix) in [("cold", 1), ("warm", 2)] {
+        extend(&engine(&node).await, id, prefix, 4..6).await.unwrap();
+    }
+    archived(&node).await;
+    s3.set_cold(None);
+    assert_eq!(copies(&node), ["cold current 6", "cold replaced 4", "warm current 6"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO: make test-archive"]
+async fn slow_listings_are_reported_and_stop_no_upload_and_a_slow_upload_is_sent_once() {
+    let s3 = S3Server::start(0);
+    let node = Node::start(options_for(&s3));
+    let ns = engine(&node).await;
+    archived(&node).await;
+    s3.set_faults(&[S3Fault::SlowListing]);
+    reported(&node, "the last complete listing began").await;
+    session(&ns, "a", 1, 4).await;
+    archived(&node).await;
+
+    s3.set_faults(&[S3Fault::SlowUpload]);
+    extend(&ns, "a", 1, 4..100).await.unwrap();
+    archived(&node).await;
+    assert_eq!(s3.requests().iter().filter(|request| request.starts_with("PUT")).count(), 2);
+    assert_eq!(s3.injected(), [S3Fault::SlowListing, S3Fault::SlowUpload].into());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO: make test-archive"]
+async fn a_listing_in_ranges_finds_every_object_once() {
+    const SESSIONS: u64 = 1000;
+    let s3 = S3Server::start(0);
+    let node = Node::start(options_for(&s3));
+    let ns = engine(&node).await;
+    for id in 0..SESSIONS {
+        ns.sessions().open(&id.to_string(), &durable(), &Call::default()).await.unwrap();
+    }
+    archived(&node).await;
+    let checked = ask(&node, "archive fsck");
+    assert_eq!((&checked["objects"], &ask(&node, "archive status")["pending_sessions"]), (&SESSIONS.into(), &0.into()));
+    let count = |text| s3.requests().iter().filter(|request| request.contains(text)).count() as u64;
+    assert!(count("start-after") > 0 && count("PUT") == SESSIONS);
+}

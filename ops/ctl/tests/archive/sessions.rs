@@ -226,27 +226,6 @@ async fn other_weights_get_only_the_token_ids_of_an_archived_session_and_do_not_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_starts_from_an_older_backup_does_not_replace_a_newer_copy() {
-    let vault = Vault::new();
-    let mut node = Node::start(Options { nvme_bytes: 64 << 20, ..vault.options() });
-    let (data, backup) = (node.data_dir(), node.beside("backup"));
-    session(&engine(&node).await, "a", 1, 5).await;
-    node.terminate().await;
-    assert!(std::process::Command::new("cp").arg("-a").args([&data, &backup]).status().unwrap().success());
-    node.restart();
-    extend(&engine(&node).await, "a", 1, 5..10).await.unwrap();
-    archived(&node).await;
-    node.terminate().await;
-    fs::remove_dir_all(&data).and_then(|()| fs::rename(&backup, &data)).unwrap();
-    node.restart();
-    archived(&node).await;
-    assert_eq!(ask(&node, "archive list")["archived_sessions"][0]["state"], "ahead");
-    assert_eq!(ctl(&node, "archive restore a").0, 1);
-    ask(&node, "archive restore a --as newer");
-    assert_session(&engine(&node).await, "newer", &[(1, 0..10)]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_restore_that_does_not_fit_fails_with_full_and_releases_its_space() {
     let vault = Vault::new();
     let old = Node::start(vault.options());
@@ -258,6 +237,7 @@ async fn a_restore_that_does_not_fit_fails_with_full_and_releases_its_space() {
     session(&ns, "other", 2, 700).await;
     let (code, result) = ctl(&new, "archive restore large");
     assert!(code == 1 && result.to_string().contains("full"), "{result}");
-    assert_eq!(ask(&new, "fsck")["unreferenced_parts"], 0);
+    assert_eq!(ctl(&new, "fsck").1["unreferenced_parts"], 0);
     extend(&ns, "other", 2, 700..900).await.unwrap();
+    ask(&new, "fsck");
 }

@@ -38,7 +38,21 @@ impl Vault {
         options(self.path("archive").to_str().unwrap())
     }
 
-    /// The same with the master keys of [`Self::set_keys`].
+    /// The same with small files, which are copied quickly.
+    pub fn small_options(&self) -> Options {
+        Options { nvme_bytes: 64 << 20, ..self.options() }
+    }
+
+    /// Makes the archive unreachable, as if it were not mounted.
+    pub fn unmount(&self) {
+        fs::rename(self.path("archive"), self.path("unmounted")).unwrap();
+    }
+
+    pub fn mount(&self) {
+        fs::rename(self.path("unmounted"), self.path("archive")).unwrap();
+    }
+
+    /// Returns the settings of [`Self::options`] with the master keys of [`Self::set_keys`].
     pub fn encrypted_options(&self) -> Options {
         Options { arguments: vec!["--key-file".into(), self.key_file()], ..self.options() }
     }
@@ -114,6 +128,20 @@ pub async fn archived(node: &Node) {
         status.listed && status.pending_sessions + status.pending_deletions == 0
     };
     eventually(node, "everything is archived", is_idle).await;
+}
+
+/// Returns id, state and number of blocks of each archived copy, in this order.
+pub fn copies(node: &Node) -> Vec<String> {
+    let listed = ctl(node, "archive list").1;
+    let row = |copy: &Value| format!("{} {} {}", copy["session_id"], copy["state"], copy["blocks"]).replace('"', "");
+    let mut rows: Vec<_> = listed["archived_sessions"].as_array().into_iter().flatten().map(row).collect();
+    rows.sort();
+    rows
+}
+
+/// Waits until `archive status` reports a problem with this text.
+pub async fn reported(node: &Node, text: &str) {
+    eventually(node, text, async || ctl(node, "archive status").1["problems"].to_string().contains(text)).await;
 }
 
 pub async fn engine(node: &Node) -> Namespace {

@@ -1,0 +1,103 @@
+//! Deletes the archived copy of a session that has expired.
+//!
+//! Unlike a deletion, an expiry is nobody's decision about the id. A session from a backup can expire although its archived copy is
+//! newer, and a `replaced` copy has a time to live of its own. Such copies stay until that has ended.
+
+use std::sync::Arc;
+
+use kvkeep_archive::{CopyId, Scope};
+use kvkeep_core::Result;
+use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::session::{SessionId, SessionName};
+use parking_lot::Mutex;
+
+use super::ArchiveTier;
+use super::lineage::AtStart;
+use crate::node::Node;
+
+/// Maximum number of expired sessions that wait for the first listing. The copies of further ones expire by themselves.
+const MAX_WAITING: usize = 65_536;
+
+#[derive(Clone, Copy)]
+struct ExpiredSession {
+    folder: Scope,
+    /// The folder to delete: its own, or that of the namespace of a private session.
+    erased: Scope,
+    /// `Some`: it was not compared with its copy.
+    start: Option<AtStart>,
+    /// This node knew which copies belong to other sessions.
+    was_known: bool,
+}
+
+/// The expired sessions that wait for the first listing.
+#[derive(Default)]
+pub(super) struct Expiries(Mutex<Vec<ExpiredSession>>);
+
+impl ArchiveTier {
+    /// Deletes the copy of a session that has expired, or with `owns_namespace` the folder of its namespace. Returns `false`
+    /// if a copy stays, or may stay.
+    pub async fn expire(
+        &self,
+        node: &Node,
+        namespace: &NamespaceRecord,
+        id: &SessionId,
+        owns_namespace: bool,
+    ) -> Result<bool> {
+        let (folder, is_listed) = (node.session_folder(namespace, id), self.archive.listed().is_some());
+        let expired = ExpiredSession {
+            folder,
+            erased: if owns_namespace { folder.of_namespace() } else { folder },
+            was_known: is_listed && self.lineage.has_begun(),
+            start: self.lineage.trust(&SessionName { namespace: namespace.id, id: id.clone() }),
+        };
+        if is_listed {
+            return self.delete_expired(node, expired).await;
+        }
+        let mut waiting = self.expiries.0.lock();
+        if waiting.len() < MAX_WAITING {
+            waiting.push(expired);
+        }
+        Ok(false)
+    }
+
+    /// Deletes the copies of the sessions that have expired before the first listing.
+    pub(super) async fn delete_waiting_expiries(&self, node: &Arc<Node>) -> Result<()> {
+        let next = || self.expiries.0.lock().pop();
+        while let Some(expired) = self.archive.listed().and_then(|_| next()) {
+            self.delete_expired(node, expired).await.inspect_err(|_| self.expiries.0.lock().push(expired))?;
+        }
+        Ok(())
+    }
+
+    /// Returns the number of expired sessions whose copy waits for its deletion.
+    pub(super) fn waiting_expiries(&self) -> u64 {
+        self.expiries.0.lock().len() as u64
+    }
+
+    async fn delete_expired(&self, node: &Node, expired: ExpiredSession) -> Result<bool> {
+        let must_stay = |id: &CopyId| {
+            let copy = self.archive.inventory().copy(*id);
+            let after_ms = copy.as_ref().map_or(0, |copy| copy.last.name.written_ms);
+            let is_accessible = self.archive.inventory().check_accessible(id.scope(), Some(id.uid), after_ms).is_ok();
+            let is_own = match expired.start {
+                Some(start) => {
+                    id.uid == start.revision.uid
+                        && is_accessible
+                        && !copy.as_ref().is_some_and(|copy| self.lineage.is_lost_state(copy, start))
+                }
+                None => expired.was_known && !self.lineage.is_replaced(*id),
+            };
+            !is_own && (!is_accessible || copy.is_some_and(|copy| !node.has_expired(&copy.session, 0)))
+        };
+        let ids = self.archive.inventory().copy_ids(Some(expired.folder));
+        let (staying, ended): (Vec<_>, Vec<_>) = ids.into_iter().partition(must_stay);
+        if staying.is_empty() {
+            return node.add_tombstone(self, expired.erased).await.map(|()| true);
+        }
+        for id in ended {
+            let names: Vec<_> = self.archive.inventory().newest_first(id).map(|(name, _)| *name).collect();
+            names.into_iter().for_each(|name| self.delete_soon(name));
+        }
+        Ok(false)
+    }
+}

@@ -1,0 +1,136 @@
+//! Decides whether a session descends from its archived copy. Only then may an upload replace that copy.
+//!
+//! A cluster can continue from a backup or a recovery only through a restart. So a node notes the revision of each session at its
+//! start, and trusts the session once it has compared that revision, or the contents, with the archive. Neither the time of the last
+//! change nor the number of appends can show this, because clients may change the older state before the archive is read.
+
+use std::collections::{BTreeMap, HashSet};
+
+use kvkeep_archive::{Archive, CopyId, SessionCopy};
+use kvkeep_core::session::{Session, SessionName, SessionRevision};
+use parking_lot::Mutex;
+
+/// How a session relates to its archived copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Standing {
+    /// It descends from the copy, or has none.
+    Continues,
+    /// Only their contents can show it.
+    Unchecked,
+    /// The copy has changes that the session never had.
+    Behind,
+}
+
+/// A session that was not compared with the archive yet.
+#[derive(Clone, Copy)]
+pub(super) struct AtStart {
+    pub revision: SessionRevision,
+    /// A tombstone hid its folder from the listings, so the inventory may lack its copy.
+    pub was_hidden: bool,
+}
+
+pub(super) struct Lineage {
+    /// The start of this node, in milliseconds since 1970.
+    pub started_ms: u64,
+    /// `None`: this node does not have the current sessions yet.
+    unchecked: Mutex<Option<BTreeMap<SessionName, AtStart>>>,
+    /// The copies whose id another session has had since the start.
+    replaced: Mutex<HashSet<CopyId>>,
+}
+
+impl Lineage {
+    pub fn new(started_ms: u64) -> Self {
+        Self { started_ms, unchecked: Mutex::default(), replaced: Mutex::default() }
+    }
+
+    /// Sets the sessions of the start.
+    pub fn begin(&self, sessions: BTreeMap<SessionName, AtStart>) {
+        *self.unchecked.lock() = Some(sessions);
+    }
+
+    pub fn has_begun(&self) -> bool {
+        self.unchecked.lock().is_some()
+    }
+
+    pub fn at_start(&self, name: &SessionName) -> Option<AtStart> {
+        self.unchecked.lock().as_ref()?.get(name).copied()
+    }
+
+    /// Returns the first unchecked sessions for which `wanted` is true.
+    pub fn unchecked(&self, wanted: impl Fn(&SessionName) -> bool, most: usize) -> Vec<SessionName> {
+        self.unchecked.lock().iter().flat_map(BTreeMap::keys).filter(|name| wanted(name)).take(most).cloned().collect()
+    }
+
+    /// Ends the doubt about a session, and returns it.
+    pub fn trust(&self, name: &SessionName) -> Option<AtStart> {
+        self.unchecked.lock().as_mut()?.remove(name)
+    }
+
+    /// Treats a session like one of the start.
+    pub fn doubt(&self, name: &SessionName, revision: SessionRevision) {
+        if let Some(unchecked) = &mut *self.unchecked.lock() {
+            unchecked.entry(name.clone()).or_insert(AtStart { revision, was_hidden: false });
+        }
+    }
+
+    /// Notes which of the copies with the id of a session belong to other sessions.
+    pub fn note_copies(&self, copies: impl IntoIterator<Item = CopyId>, uid: u64) {
+        let mut replaced = self.replaced.lock();
+        for id in copies {
+            let _ = if id.uid == uid { replaced.remove(&id) } else { replaced.insert(id) };
+        }
+    }
+
+    pub fn is_replaced(&self, id: CopyId) -> bool {
+        self.replaced.lock().contains(&id)
+    }
+
+    /// Forgets the copies that were deleted.
+    pub fn forget_deleted(&self, archive: &Archive) {
+        self.replaced.lock().retain(|id| archive.inventory().newest_first(*id).next().is_some());
+    }
+
+    /// Returns whether a copy has a state that the cluster had lost when this node started.
+    pub fn is_lost_state(&self, copy: &SessionCopy, start: AtStart) -> bool {
+        start.revision.changed_ms < copy.session.changed_ms && copy.session.changed_ms < self.started_ms
+    }
+
+    /// Returns the standing of a session whose copy has this id, and that copy.
+    pub fn standing(
+        &self,
+        archive: &Archive,
+        id: CopyId,
+        name: &SessionName,
+        session: &Session,
+    ) -> (Standing, Option<SessionCopy>) {
+        // The order matters: during the first listing, the inventory can have only the older objects of a copy.
+        let (is_listed, has_begun) = (archive.listed().is_some(), self.has_begun());
+        let (copy, is_accessible) = {
+            let inventory = archive.inventory();
+            let copy = inventory.copy(id);
+            let after_ms = copy.as_ref().map_or(0, |copy| copy.last.name.written_ms);
+            (copy, inventory.check_accessible(id.scope(), Some(id.uid), after_ms).is_ok())
+        };
+        let start = self.at_start(name).filter(|start| start.revision.uid == session.uid);
+        let standing = match (&copy, start) {
+            (Some(copy), _) if copy.session.is_ahead_of(session) => {
+                self.doubt(name, session.revision());
+                Standing::Behind
+            }
+            (Some(copy), Some(start)) if self.is_lost_state(copy, start) && !copy.session.is_state_of(session) => {
+                Standing::Behind
+            }
+            _ if !has_begun => Standing::Unchecked,
+            (_, None) => Standing::Continues,
+            _ if !is_listed || !is_accessible => Standing::Unchecked,
+            (None, Some(start)) if start.was_hidden => Standing::Unchecked,
+            (Some(copy), Some(start)) if copy.session.changed_ms < start.revision.changed_ms => Standing::Unchecked,
+            // The copy has the state of the start, or one that another node has checked and uploaded since.
+            _ => Standing::Continues,
+        };
+        if standing == Standing::Continues {
+            self.trust(name);
+        }
+        (standing, copy)
+    }
+}

@@ -1,0 +1,211 @@
+//! Nodes that continue from a backup, while the archive has what came after it.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use kvkeep_client::Call;
+use kvkeep_client::sessions::{OpenSession, Restore};
+use kvkeep_tests::{Node, Options};
+
+use crate::support::*;
+
+async fn back_up(node: &mut Node) {
+    node.terminate().await;
+    assert!(Command::new("cp").arg("-a").args([node.data_dir(), node.beside("backup")]).status().unwrap().success());
+    node.restart();
+}
+
+/// Stops a node, and puts its backup back.
+async fn put_back(node: &mut Node) {
+    node.terminate().await;
+    files(node.dram_dir()).iter().try_for_each(fs::remove_file).unwrap();
+    fs::remove_dir_all(node.data_dir()).and_then(|()| fs::rename(node.beside("backup"), node.data_dir())).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_that_is_a_beginning_of_its_copy_gets_the_newer_state_under_its_own_id() {
+    let (vault, call) = (Vault::new(), Call::default());
+    let mut node = Node::start(vault.small_options());
+    let ids = ["closed", "opened", "restored", "shortened"];
+    for (id, prefix) in ids.into_iter().zip(1..) {
+        session(&engine(&node).await, id, prefix, 5).await;
+    }
+    back_up(&mut node).await;
+    let ns = engine(&node).await;
+    for (id, prefix) in ids.into_iter().zip(1..4) {
+        extend(&ns, id, prefix, 5..10).await.unwrap();
+    }
+    ns.sessions().truncate("shortened", 2, false, &call).await.unwrap();
+    let closed = ns.sessions().close("closed", &call).await.unwrap();
+    archived(&node).await;
+    put_back(&mut node).await;
+    node.restart();
+
+    let ns = engine(&node).await;
+    assert_eq!(ns.sessions().open("opened", &durable(), &call).await.unwrap().0.blocks, 10);
+    let restored = ns.sessions().restore("restored", &Restore::default(), &call).await.unwrap().finish().await.unwrap();
+    assert_eq!(restored.usable_blocks, 10);
+    archived(&node).await;
+    assert_eq!(ns.sessions().get("closed", &call).await.unwrap(), closed);
+    assert_session(&ns, "closed", &[(1, 0..10)]).await;
+    assert_session(&ns, "shortened", &[(4, 0..5)]).await;
+    let expected = [
+        "closed current 10",
+        "opened current 10",
+        "restored current 10",
+        "shortened current 5",
+        "shortened replaced 2",
+    ];
+    assert_eq!(copies(&node), expected);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_before_the_first_listing_never_replace_the_newer_copy() {
+    for restarts_again in [false, true] {
+        let (vault, call) = (Vault::new(), Call::default());
+        let mut node = Node::start(vault.small_options());
+        let ids = ["busy", "cut", "same"];
+        for (id, prefix) in ids.into_iter().zip(1..) {
+            session(&engine(&node).await, id, prefix, 5).await;
+        }
+        back_up(&mut node).await;
+        for (id, prefix) in ids.into_iter().zip(1..) {
+            extend(&engine(&node).await, id, prefix, 5..10).await.unwrap();
+        }
+        archived(&node).await;
+        put_back(&mut node).await;
+        vault.unmount();
+        node.restart();
+
+        let ns = engine(&node).await;
+        for block in 5..12 {
+            extend(&ns, "busy", 9, block..block + 1).await.unwrap();
+        }
+        ns.sessions().truncate("cut", 3, false, &call).await.unwrap();
+        extend(&ns, "same", 3, 5..11).await.unwrap();
+        if restarts_again {
+            node.kill();
+            node.restart();
+        }
+        vault.mount();
+        archived(&node).await;
+        let expected = ["busy current 12", "busy replaced 10", "cut current 3", "cut replaced 10", "same current 11"];
+        assert_eq!(copies(&node), expected);
+        let listed = ask(&node, "archive list busy");
+        let current = listed["archived_sessions"][0]["copy_id"].as_str().unwrap();
+        ask(&node, &format!("archive restore busy --as twin --copy {current}"));
+        ask(&node, "archive restore busy --as newer");
+        let ns = engine(&node).await;
+        assert_session(&ns, "newer", &[(1, 0..10)]).await;
+        assert_session(&ns, "twin", &[(1, 0..5), (9, 5..12)]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_session_that_cannot_catch_up_is_reported_and_not_deleted() {
+    let vault = Vault::new();
+    let mut node = Node::start(vault.small_options());
+    session(&engine(&node).await, "a", 1, 5).await;
+    back_up(&mut node).await;
+    extend(&engine(&node).await, "a", 1, 5..10).await.unwrap();
+    archived(&node).await;
+    put_back(&mut node).await;
+    // The quota leaves no room for the newer blocks.
+    vault.unmount();
+    node.restart();
+    ask(&node, "tenant set-quota default --nvme 1MiB");
+    let ns = engine(&node).await;
+    ns.sessions().open("filler", &durable(), &Call::default()).await.unwrap();
+    for block in 0.. {
+        if extend(&ns, "filler", 2, block..block + 1).await.is_err() {
+            break;
+        }
+    }
+    vault.mount();
+    reported(&node, "1 sessions are behind their archived copy").await;
+    assert!(ctl(&node, "status").1["warnings"].to_string().contains("behind their archived copy"));
+    assert!(ns.sessions().delete("a", &Call::default()).await.is_err());
+    ask(&node, "tenant set-quota default --nvme 32MiB");
+    eventually(&node, "the advice works", async || ctl(&node, "archive restore --all").0 == 0).await;
+    assert_session(&ns, "a", &[(1, 0..10)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_an_expiry_nor_a_tombstone_in_the_backup_deletes_a_newer_copy() {
+    const TTL: Duration = Duration::from_secs(6);
+    let (vault, call) = (Vault::new(), Call::default());
+    vault.set_keys("a");
+    let mut node = Node::start(Options { nvme_bytes: 64 << 20, ..vault.encrypted_options() });
+    let with_ttl = |ttl| OpenSession { ttl: Some(ttl), ..durable() };
+    let ns = engine(&node).await;
+    session(&ns, "reused", 1, 5).await;
+    archived(&node).await;
+    // Without the archive, the tombstone stays.
+    vault.unmount();
+    ns.sessions().delete("reused", &call).await.unwrap();
+    ns.sessions().open("expiring", &with_ttl(TTL), &call).await.unwrap();
+    ns.sessions().open_private("private", &with_ttl(TTL), &call).await.unwrap();
+    back_up(&mut node).await;
+    vault.mount();
+    let (ns, long) = (engine(&node).await, with_ttl(TTL * 1000));
+    ns.sessions().open("expiring", &long, &call).await.unwrap();
+    let (private, ..) = ns.sessions().open_private("private", &long, &call).await.unwrap();
+    extend(&private, "private", 3, 0..4).await.unwrap();
+    extend(&ns, "expiring", 2, 0..4).await.unwrap();
+    session(&ns, "reused", 4, 4).await;
+    archived(&node).await;
+
+    put_back(&mut node).await;
+    vault.unmount();
+    node.restart();
+    let has_expired = async || ask(&node, "session list")["sessions"].as_array().unwrap().is_empty();
+    eventually(&node, "the old states expire", has_expired).await;
+    vault.mount();
+    archived(&node).await;
+    assert_eq!(ask(&node, "archive restore --all")["restored_sessions"], 3);
+    ask(&node, "archive restore private --as second");
+    let ns = engine(&node).await;
+    assert_session(&ns, "expiring", &[(2, 0..4)]).await;
+    assert_session(&ns, "reused", &[(4, 0..4)]).await;
+    for id in ["private", "second"] {
+        let (private, ..) = ns.sessions().open_private(id, &long, &call).await.unwrap();
+        assert_session(&private, id, &[(3, 0..4)]).await;
+        assert!(private.sessions().delete(id, &call).await.unwrap());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_from_before_a_rotation_names_its_key_and_both_ways_out_work() {
+    let vault = Vault::new();
+    vault.set_keys("a");
+    let mut node = Node::start(Options { nvme_bytes: 64 << 20, ..vault.encrypted_options() });
+    session(&engine(&node).await, "a", 1, 5).await;
+    archived(&node).await;
+    back_up(&mut node).await;
+    vault.set_keys("ba");
+    let old_key = ask(&node, "encryption rotate")["master_keys"][1]["master_key"].as_str().unwrap().to_owned();
+    put_back(&mut node).await;
+    vault.set_keys("b");
+    let refusal = node.try_restart().unwrap_err();
+    assert!(
+        [&*old_key, "before a rotation", "--forget-lost-blocks"].iter().all(|text| refusal.contains(text)),
+        "{refusal}"
+    );
+
+    vault.set_keys("ba");
+    node.restart();
+    assert_session(&engine(&node).await, "a", &[(1, 0..5)]).await;
+    node.terminate().await;
+    vault.set_keys("b");
+    files(&node.data_dir().join("nvme/keys")).iter().try_for_each(fs::remove_file).unwrap();
+    node.options_mut().arguments.push("--forget-lost-blocks".into());
+    node.restart();
+    let ns = engine(&node).await;
+    let is_repaired = async || {
+        ctl(&node, "archive restore --all");
+        ns.sessions().tokens_all("a", &Call::default()).await.is_ok_and(|read| read.ids.len() == 80)
+    };
+    eventually(&node, "the archive repairs the session", is_repaired).await;
+    assert_session(&ns, "a", &[(1, 0..5)]).await;
+}

@@ -6,7 +6,7 @@
 //! As with an engine, only the appends make blocks durable, so they are released with the session. An interrupted import leaves
 //! the beginning of the session, from which the next one continues.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvkeep_client::put::PartOutcome;
@@ -16,7 +16,7 @@ use kvkeep_client::{
     SessionInfo, Sessions,
 };
 use kvkeep_core::ids::{GroupId, RankId};
-use kvkeep_core::{Error, ErrorKind, KvLayout};
+use kvkeep_core::{Durability, Error, ErrorKind, KvLayout};
 
 use super::tar_file::{Part, Reader};
 use super::{MAX_PAUSE, PAUSE, windows};
@@ -27,6 +27,8 @@ use crate::sessions::bar::Bar;
 const MAX_TRIES: u32 = 20;
 /// Maximum number of tries for a window whose blocks are evicted between their put and their append.
 const MAX_WINDOW_TRIES: u32 = 3;
+/// Longest wait until the server counts a repaired session as whole. It checks a damaged one at least once a minute.
+const MAX_CHECK_WAIT: Duration = Duration::from_secs(70);
 
 /// The result of an import.
 #[derive(Debug)]
@@ -169,7 +171,13 @@ impl Import<'_> {
             return Err(self.conflict(message, before));
         }
         if has_grown {
-            return Ok(sessions.get(id, call).await?);
+            // The file cannot repair what was appended after the export.
+            if sessions.manifest_all(id, call).await?.iter().any(|block| !block.is_here()) {
+                let message = "the blocks of the file are stored, but the session also lacks some that were appended after its \
+                               export: import a newer file, or let the engine compute them again";
+                return Err(self.conflict(message, before));
+            }
+            return self.checked_by_server().await;
         }
         let kept = if tokens.damaged { self.clear(before).await? } else { before.clone() };
         self.declare().await?;
@@ -179,7 +187,23 @@ impl Import<'_> {
         if session.finished {
             sessions.hint(id, &[SessionHint::Finished], call).await?;
         }
-        Ok(if session.closed { sessions.close(id, call).await? } else { sessions.get(id, call).await? })
+        if session.closed {
+            sessions.close(id, call).await?;
+        }
+        self.checked_by_server().await
+    }
+
+    /// Returns the session. After a repair, waits until the server has noticed that it is whole, so that `fsck` agrees.
+    async fn checked_by_server(&self) -> Outcome<SessionInfo> {
+        let until = Instant::now() + MAX_CHECK_WAIT;
+        loop {
+            let session = self.sessions.get(self.id, self.call).await?;
+            let needs_replica = session.tokens > 0 || session.durability == Durability::Durable && session.blocks > 0;
+            if !needs_replica || !session.replicas.is_empty() || Instant::now() >= until {
+                return Ok(session);
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
     }
 
     /// Fails unless the session is that of the file, a later state of it, or what an interrupted import leaves. Returns whether it

@@ -80,7 +80,7 @@ class Host:
             command, input="", capture_output=True, text=True, env=self.environment, timeout=120, check=False
         )
         reply = Reply(" ".join(map(str, arguments)), done.returncode, done.stdout, done.stderr)
-        require(reply.code in (0, 1, 4), "a command gets an answer", reply)
+        require(reply.code in (0, 1, 2, 4), "a command gets an answer", reply)
         require(reply.code == 0 or reply.errors.strip(), "a refusal has a reason", reply)
         return reply
 

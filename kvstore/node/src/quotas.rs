@@ -18,7 +18,7 @@ impl Node {
     /// `Unavailable` if another node is too old for quotas or does not answer; as `Registry::apply`.
     pub(crate) async fn set_quota(&self, quota: TenantQuota) -> Result<()> {
         if let Some(cluster) = &self.cluster {
-            cluster.check_catalogue_version()?;
+            cluster.check_commands(1)?;
         }
         self.catalogue.apply(CatalogueCommand::SetQuota(quota)).await?;
         tracing::info!(tenant = %quota.tenant, dram = quota.bytes[0], nvme = quota.bytes[1], "the quota of a tenant has changed");

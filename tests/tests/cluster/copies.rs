@@ -127,6 +127,21 @@ async fn a_full_node_stores_blocks_and_token_ids_on_the_others() {
 }
 
 #[tokio::test]
+async fn a_node_without_a_disk_stores_its_sessions_on_the_only_one_that_has() {
+    let mut cluster = Cluster::start(1, Options::default());
+    let mut diskless = cluster.next_node();
+    diskless.options_mut().arguments.push("--no-nvme".into());
+    diskless.restart();
+    cluster.nodes.push(diskless);
+    cluster.wait_for_voters(&[1, 2]).await;
+    cluster.wait_until_serving(2).await;
+    assert_eq!(create(&namespace_on(&cluster.nodes[1]).await, 0).await, 1);
+    let first = namespace_on(&cluster.nodes[0]).await;
+    assert_eq!((create(&first, 1).await, replicas(&first, 0).await), (1, vec![1]));
+    check(&first, 0).await;
+}
+
+#[tokio::test]
 async fn copies_go_to_different_hosts_and_move_to_a_new_zone() {
     let mut cluster = Cluster::start(0, Options::default());
     let add = |cluster: &mut Cluster, location: &str| {

@@ -88,6 +88,11 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
                 let copies = confirm(node, name, session.uid).await?.unwrap_or(copies);
                 return Ok(SessionOutcome::Appended { blocks, tokens, repeated, copies });
             }
+            // The append may have brought back the blocks that a damaged session lacked.
+            SessionOutcome::Appended { blocks, tokens, repeated, copies: 0 } if required == 1 => {
+                let copies = complete_replica(node, name, session.uid).await.is_ok().into();
+                return Ok(SessionOutcome::Appended { blocks, tokens, repeated, copies });
+            }
             outcome => return Ok(outcome),
         }
     }

@@ -170,11 +170,6 @@ impl Cluster {
         self.node(member).is_some_and(|node| node.health.lock().answers(self.now()))
     }
 
-    /// As [`Self::answers`].
-    pub(crate) fn is_usable(&self, member: MemberId) -> bool {
-        self.answers(member)
-    }
-
     /// The names of the zone and the host of a node. They are empty if they are unknown.
     pub(crate) fn location(&self, member: MemberId) -> (String, String) {
         match self.node(member) {
@@ -184,10 +179,15 @@ impl Cluster {
         }
     }
 
-    /// Fails if another node cannot apply the newest commands of the catalogue, or has not said so since the start of this node.
+    /// As [`Self::check_commands`], for the newest commands.
     pub(crate) fn check_catalogue_version(&self) -> Result<()> {
-        let is_old =
-            |node: &&Arc<RemoteNode>| node.catalogue_version.load(Ordering::Relaxed) < CatalogueCommand::VERSION;
+        self.check_commands(CatalogueCommand::VERSION)
+    }
+
+    /// Fails if another node cannot apply the commands of a [version](CatalogueCommand::VERSION), or has not said so since the start
+    /// of this node.
+    pub(crate) fn check_commands(&self, version: u32) -> Result<()> {
+        let is_old = |node: &&Arc<RemoteNode>| node.catalogue_version.load(Ordering::Relaxed) < version;
         let Some(old) = self.nodes.read().values().find(is_old).map(|node| node.id) else { return Ok(()) };
         let message = "a node has an older version of kvkeepd that cannot apply this change, or it does not answer: upgrade or \
                        start it, then try again";

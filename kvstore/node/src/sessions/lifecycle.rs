@@ -71,7 +71,7 @@ impl Node {
         from: Option<(SessionId, Option<u64>)>,
     ) -> Result<bool> {
         let namespace = self.current_namespace(caller, handle)?;
-        if declared.durability == Some(Durability::Durable) && !self.blocks.has_nvme() {
+        if declared.durability == Some(Durability::Durable) && !self.has_disks() {
             let message = "durable sessions need an NVMe tier, and this node has none";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }

@@ -41,6 +41,11 @@ impl Node {
         nvme.map_or(0, |tier| tier.free_bytes.max(1))
     }
 
+    /// Whether this node, or another member of its cluster, has an NVMe tier for sessions.
+    pub(crate) fn has_disks(&self) -> bool {
+        self.blocks.has_nvme() || self.members().with_disks().next().is_some()
+    }
+
     fn others(&self) -> Result<&Arc<Cluster>, NotStored> {
         self.cluster.as_ref().ok_or(NotStored::Silent)
     }

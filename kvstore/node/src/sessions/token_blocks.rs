@@ -112,7 +112,7 @@ impl Node {
         uid: u64,
         tokens: &AppendedTokens,
     ) -> Result<TextBlock> {
-        if !self.blocks.has_nvme() && self.cluster.is_none() {
+        if !self.has_disks() {
             return Err(Error::new(
                 ErrorKind::InvalidArgument,
                 "token ids need an NVMe tier, and this node has none: append without token ids",

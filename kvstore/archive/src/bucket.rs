@@ -204,7 +204,7 @@ impl ArchiveBucket {
         };
         let mut all = Vec::new();
         loop {
-            let next = if all.len() % LIST_PAGE == 0 {
+            let next = if all.len().is_multiple_of(LIST_PAGE) {
                 self.wait_for_budget().await;
                 self.count(objects.try_next().await)?
             } else {

@@ -9,15 +9,14 @@ use std::time::Duration;
 use kvkeep_archive::MasterKeyCounts;
 use kvkeep_core::{Digest, Error, ErrorKind, Key, NamespaceId, PartMeta, Result};
 use kvkeep_crypto::{KeyFolder, MasterKeys};
-use kvkeep_store::files;
 use kvkeep_store::namespaces::Views;
+use kvkeep_store::{BlockStore, files};
 use kvkeep_tiers::nvme::PartKeys;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
-use crate::api::cut_short;
+use crate::archive::ArchiveTier;
 use crate::config::Config;
-use crate::node::Node;
 
 /// The result of a [`KeyPass`] that no call has returned counts for this long.
 const RESULT_LIFE: Duration = Duration::from_secs(10);
@@ -118,40 +117,50 @@ impl NodeKeys {
     ///
     /// # Errors
     /// `Throttled` if the work has not ended by `until`. It continues, and a repeated call waits for it.
-    pub async fn count(&self, node: &Node, rotate: bool, until: Instant) -> Result<MasterKeyCounts> {
+    pub async fn count(
+        &self,
+        blocks: &BlockStore,
+        tier: Option<&Arc<ArchiveTier>>,
+        rotate: bool,
+        until: Instant,
+    ) -> Result<MasterKeyCounts> {
         loop {
-            let KeyPass { rotates, mut result } = self.join_or_begin(node, rotate);
+            let KeyPass { rotates, mut result } = self.join_or_begin(blocks, tier, rotate);
             let running = |_| Error::new(ErrorKind::Throttled, "the data keys are still being read; repeat the call");
             let ended = tokio::time::timeout_at(until, result.wait_for(Option::is_some)).await.map_err(running)?;
             let ended = ended.ok().and_then(|ended| ended.clone());
             self.pass.lock().take_if(|pass| pass.result.same_channel(&result));
             if rotates || !rotate {
-                return ended.map_or_else(|| Err(cut_short()), |(counts, _)| counts);
+                return ended.map_or_else(|| Err(stopping()), |(counts, _)| counts);
             }
         }
     }
 
-    fn join_or_begin(&self, node: &Node, rotates: bool) -> KeyPass {
+    fn join_or_begin(&self, blocks: &BlockStore, tier: Option<&Arc<ArchiveTier>>, rotates: bool) -> KeyPass {
         let mut pass = self.pass.lock();
         pass.take_if(|pass| pass.result.borrow().as_ref().is_some_and(|(_, at)| at.elapsed() > RESULT_LIFE));
         let begin = || {
-            let (masters, folder, tier) = (Arc::clone(&self.masters), Arc::clone(&self.folder), node.archive.clone());
+            let (masters, folder, tier) = (Arc::clone(&self.masters), Arc::clone(&self.folder), tier.cloned());
             let work = async move {
                 if rotates {
                     let rotating = tokio::task::spawn_blocking(move || masters.reload().and_then(|()| folder.rewrap()));
-                    rotating.await.map_err(|_| cut_short())??;
+                    rotating.await.map_err(|_| stopping())??;
                 }
                 let Some(tier) = tier else { return Ok(MasterKeyCounts::default()) };
                 tier.archive.masters_in_use(rotates).await
             };
-            let ((done, result), stopping) = (watch::channel(None), node.blocks.stopping().clone());
-            node.blocks.spawn(async move {
-                done.send_replace(stopping.run_until_cancelled(work).await.map(|counts| (counts, Instant::now())));
+            let ((done, result), stop) = (watch::channel(None), blocks.stopping().clone());
+            blocks.spawn(async move {
+                done.send_replace(stop.run_until_cancelled(work).await.map(|counts| (counts, Instant::now())));
             });
             KeyPass { rotates, result }
         };
         pass.get_or_insert_with(begin).clone()
     }
+}
+
+fn stopping() -> Error {
+    Error::new(ErrorKind::Unavailable, "this node is stopping")
 }
 
 /// Returns the namespace of the session that a block of token ids belongs to. It is the end of its key, after a number and a digest. `None`: the block was

@@ -25,7 +25,8 @@ impl Api {
         // The reply must arrive before the deadline of the call, also on a busy machine.
         let (now, end) = (Instant::now(), self.end_of_wait(call, request.wait_ms));
         let until = now + end.duration_since(now) / 2;
-        let MasterKeyCounts { wrapped: in_archive, refused } = keys.count(&self.node, request.rotate, until).await?;
+        let MasterKeyCounts { wrapped: in_archive, refused } =
+            keys.count(&self.node.blocks, self.node.archive.as_ref(), request.rotate, until).await?;
         if let Some((count, cause)) = refused {
             let message = "the storage refuses some data keys of the archive, so they may need an old master key: keep the old keys, \
                            make these objects accessible, and repeat the command";

@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 
 /// The error of each session, and the time of its next attempt.
 #[derive(Default)]
-pub(super) struct FailedSessions(Mutex<HashMap<SessionName, (Instant, Error)>>);
+pub(super) struct SessionFailures(Mutex<HashMap<SessionName, (Instant, Error)>>);
 
-impl FailedSessions {
+impl SessionFailures {
     /// Returns whether a session must wait.
     pub fn has(&self, name: &SessionName) -> bool {
         self.0.lock().get(name).is_some_and(|(until, _)| Instant::now() < *until)

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
-use kvkeep_archive::{ChainLink, SessionCopy};
+use kvkeep_archive::{ChainLink, CopyId, SessionCopy};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Session, SessionCommand, SessionCut, SessionName};
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, PartId, Result};
@@ -21,24 +21,44 @@ use kvkeep_store::{Caller, SLICE_KEYS};
 use super::ArchiveTier;
 use super::comparison::Comparison;
 use super::lineage::Standing;
-use super::restores::{LostEnd, MAX_LOADS_OF_OBJECT, RestoreState, no_space};
+use super::restores::{LostEnd, MAX_LOADS_OF_OBJECT, OnDamage, RestoreState, RunningRestore, no_space};
 use crate::node::Node;
 use crate::sessions::AppendRequest;
 
 /// How often a repair begins if clients keep changing its session.
 const MAX_ATTEMPTS: usize = 3;
 
+impl Node {
+    /// Joins the running repair of a session from a copy, or starts it.
+    pub(crate) fn begin_repair(
+        self: &Arc<Self>,
+        tier: &Arc<ArchiveTier>,
+        namespace: Arc<NamespaceRecord>,
+        name: SessionName,
+        copy: CopyId,
+        on_damage: OnDamage,
+    ) -> Result<RunningRestore> {
+        let (node, repairing) = (Arc::clone(self), Arc::clone(tier));
+        self.join_or_begin(tier, (name.clone(), copy), on_damage, move |state| async move {
+            Repair { node: &node, tier: &repairing, namespace: &namespace, name: &name, state: &state }.run().await?;
+            repairing.failed_repairs.forget(&name);
+            repairing.failed_uploads.forget(&name);
+            Ok(())
+        })
+    }
+}
+
 /// The repair of one session.
-pub(super) struct Repair<'a> {
-    pub node: &'a Arc<Node>,
-    pub tier: &'a Arc<ArchiveTier>,
-    pub namespace: &'a NamespaceRecord,
-    pub name: &'a SessionName,
-    pub state: &'a RestoreState,
+struct Repair<'a> {
+    node: &'a Arc<Node>,
+    tier: &'a Arc<ArchiveTier>,
+    namespace: &'a NamespaceRecord,
+    name: &'a SessionName,
+    state: &'a RestoreState,
 }
 
 impl Repair<'_> {
-    pub async fn run(&self) -> Result<()> {
+    async fn run(&self) -> Result<()> {
         let mut attempts = 1;
         loop {
             match self.attempt().await {

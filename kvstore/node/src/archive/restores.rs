@@ -22,7 +22,6 @@ use tokio::time::Instant;
 
 use super::ArchiveTier;
 use super::loads::LoadState;
-use super::repairs::Repair;
 use crate::api::cut_short;
 use crate::node::Node;
 use crate::sessions::AppendRequest;
@@ -193,25 +192,8 @@ impl Node {
         })
     }
 
-    /// Joins the running repair of a session from a copy, or starts it.
-    pub(crate) fn begin_repair(
-        self: &Arc<Self>,
-        tier: &Arc<ArchiveTier>,
-        namespace: Arc<NamespaceRecord>,
-        name: SessionName,
-        copy: CopyId,
-        on_damage: OnDamage,
-    ) -> Result<RunningRestore> {
-        let (node, repairing) = (Arc::clone(self), Arc::clone(tier));
-        self.join_or_begin(tier, (name.clone(), copy), on_damage, move |state| async move {
-            Repair { node: &node, tier: &repairing, namespace: &namespace, name: &name, state: &state }.run().await?;
-            repairing.failed_repairs.forget(&name);
-            repairing.failed_uploads.forget(&name);
-            Ok(())
-        })
-    }
-
-    fn join_or_begin<F: Future<Output = Result<()>> + Send + 'static>(
+    /// Joins the running work for a session and a copy, or starts `work`.
+    pub(super) fn join_or_begin<F: Future<Output = Result<()>> + Send + 'static>(
         self: &Arc<Self>,
         tier: &Arc<ArchiveTier>,
         key: (SessionName, CopyId),

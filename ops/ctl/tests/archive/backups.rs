@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use kvkeep_client::Call;
 use kvkeep_client::sessions::{OpenSession, Restore};
+use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::{Node, Options};
 
 use crate::support::*;
@@ -100,6 +101,34 @@ async fn changes_before_the_first_listing_never_replace_the_newer_copy() {
         assert_session(&ns, "newer", &[(1, 0..10)]).await;
         assert_session(&ns, "twin", &[(1, 0..5), (9, 5..12)]).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cluster_that_is_recovered_from_an_outdated_node_gets_the_archived_state_of_its_sessions() {
+    let vault = Vault::new();
+    let mut cluster = Cluster::start(3, vault.small_options());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    session(&engine(&cluster.nodes[2]).await, "behind", 1, 5).await;
+    let ns = engine(&cluster.nodes[0]).await;
+    session(&ns, "unchanged", 2, 5).await;
+    engine(&cluster.nodes[2]).await.sessions().get("unchanged", &Call::default()).await.unwrap();
+    archived(&cluster.nodes[2]).await;
+    cluster.nodes[2].terminate().await;
+    eventually(&cluster.nodes[0], "the others go on", async || extend(&ns, "behind", 1, 5..10).await.is_ok()).await;
+    archived(&cluster.nodes[0]).await;
+    let mut last = cluster.nodes.remove(2);
+    drop(cluster.nodes.split_off(0));
+
+    assert!(last.second(&["recover", "--yes"]).0.success());
+    last.restart();
+    reported(&last, "behind their archived copy").await;
+    for lost in [1, 2] {
+        last.client().await.admin().remove_node(lost, &Call::default()).await.unwrap();
+    }
+    eventually(&last, "both are whole", async || copies(&last) == ["behind current 10", "unchanged current 5"]).await;
+    let ns = engine(&last).await;
+    assert_session(&ns, "behind", &[(1, 0..10)]).await;
+    assert_session(&ns, "unchanged", &[(2, 0..5)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

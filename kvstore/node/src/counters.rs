@@ -24,8 +24,6 @@ kvkeep_store::counters! {
     sessions_expired => "kvkeep_sessions_expired_total",
     /// Durable blocks that the garbage collection released because no session refers to them.
     gc_collected_blocks => "kvkeep_gc_collected_blocks_total",
-    /// Blocks that were stored on this node and that clients have removed.
-    removed_blocks => "kvkeep_removed_blocks_total",
     /// Tokens whose KV cache clients loaded from DRAM.
     loaded_dram_tokens => "kvkeep_loaded_dram_tokens_total",
     /// Tokens whose KV cache clients loaded from NVMe.

@@ -452,7 +452,12 @@ impl OtherNodes for SimNode {
         self.ask(node, move |node| async move { store_replica(&node, tenant, source, &parts).await }).await
     }
 
-    async fn complete(&self, node: MemberId, name: &SessionName, session: &Session) -> Result<(), NotStored> {
+    async fn complete(
+        self: &Arc<Self>,
+        node: MemberId,
+        name: &SessionName,
+        session: &Session,
+    ) -> Result<(), NotStored> {
         let (name, uid) = (name.clone(), session.uid);
         self.ask(node, move |node| async move { complete_replica(&node, &name, uid).await }).await
     }

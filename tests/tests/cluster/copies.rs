@@ -127,6 +127,50 @@ async fn a_full_node_stores_blocks_and_token_ids_on_the_others() {
 }
 
 #[tokio::test]
+async fn a_session_moves_on_when_all_of_its_nodes_are_full() {
+    let cluster = Cluster::start(2, Options { cluster: "copies = 1".into(), ..small() });
+    cluster.wait_for_voters(&[1, 2]).await;
+    let first = namespace_on(&cluster.nodes[0]).await;
+    create(&first, 0).await;
+    fill(&cluster.nodes[0]).await;
+    assert_eq!(append(&first, BLOCKS, 100).await.unwrap().copies, 1);
+    assert_eq!(replicas(&first, 0).await, [2]);
+}
+
+#[tokio::test]
+async fn an_append_changes_nothing_while_all_copies_of_its_session_are_away() {
+    let mut cluster = Cluster::start(3, Options { cluster: "copies = 1".into(), ..Options::default() });
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    create(&namespace_on(&cluster.nodes[2]).await, 0).await;
+    cluster.nodes[2].kill();
+    let first = namespace_on(&cluster.nodes[0]).await;
+    let error = append(&first, BLOCKS, 100).await.unwrap_err();
+    assert!(error.is_retryable() && error.to_string().contains("nothing was appended"), "{error}");
+    let session = first.sessions().get(&id(0), &Call::default()).await.unwrap();
+    assert_eq!((session.blocks, session.replicas), (BLOCKS as u64, vec![3]));
+}
+
+#[tokio::test]
+async fn a_block_that_was_removed_a_moment_ago_does_not_count_as_a_copy() {
+    let cluster = Cluster::start(2, Options::default());
+    cluster.wait_for_voters(&[1, 2]).await;
+    let first = namespace_on(&cluster.nodes[0]).await;
+    create(&first, 0).await;
+    first.remove(&keys_of(0)[..1], &Call::default()).await.unwrap();
+    assert!(append(&first, BLOCKS, 100).await.is_err());
+    store(&first, &keys_of(0)[..1], BYTES, Durability::Cached).await;
+    assert_eq!(append(&first, BLOCKS, 100).await.unwrap().copies, 2, "an engine has computed the block again");
+}
+
+#[tokio::test]
+async fn a_drained_node_takes_the_second_copy_if_no_other_one_can() {
+    let cluster = Cluster::start(2, Options::default());
+    cluster.wait_for_voters(&[1, 2]).await;
+    cluster.nodes[0].client().await.admin().drain_node(2, false, &Call::default()).await.unwrap();
+    assert_eq!(create(&namespace_on(&cluster.nodes[0]).await, 0).await, 2);
+}
+
+#[tokio::test]
 async fn a_node_without_a_disk_stores_its_sessions_on_the_only_one_that_has() {
     let mut cluster = Cluster::start(1, Options::default());
     let mut diskless = cluster.next_node();

@@ -12,7 +12,7 @@ use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId
 
 use super::copies::Copies;
 use super::gc::gc_epoch;
-use super::repair::{complete_replica, verify};
+use super::repair::{complete_replica, report_losses};
 use super::{NotStored, PartList, SessionNode};
 
 /// Maximum number of parts that are made durable at the same time.
@@ -54,13 +54,11 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
     // An empty append only asks whether the session is safe.
     let is_empty = digests.is_empty() && text.is_none();
     let is_durable = session.durability == Durability::Durable;
-    let needs_copies = match is_empty {
-        true => session.tokens > 0 || is_durable && session.blocks() > 0,
-        false => text.is_some() || is_durable,
-    };
-    let required = if needs_copies { Copies::new(&**node).required() } else { 0 };
-    if required > 1 {
-        verify(node).await?;
+    let needs_copies = if is_empty { has_durable_data(session) } else { text.is_some() || is_durable };
+    let members = Copies::new(&**node);
+    let (required, is_strict) = (members.required(), needs_copies && members.is_strict());
+    if is_strict {
+        report_losses(node).await?;
     }
     // If this node has a complete replica, or if nobody has one, blocks may have been lost and put again. So their durability is
     // checked even if the append is a repetition.
@@ -69,6 +67,9 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
     let mut is_known = !is_checked && !digests.is_empty() && session.names(from_block, digests);
     for _ in 0..MAX_ATTEMPTS {
         let acks = if is_known { Vec::new() } else { store(node, new, &store_text).await? };
+        if is_strict {
+            keep_one_whole(node, name, session, &acks).await?;
+        }
         let command = SessionCommand::Append {
             name: name.clone(),
             uid: session.uid,
@@ -83,13 +84,13 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
             SessionOutcome::StaleAcks => is_known = false,
             // The replicas of a repeated or empty append have not acknowledged anything, and may have been lost since.
             SessionOutcome::Appended { blocks, tokens, repeated, copies }
-                if required > 1 && (repeated || is_empty || usize::from(copies) < required) =>
+                if is_strict && (repeated || is_empty || usize::from(copies) < required) =>
             {
                 let copies = confirm(node, name, session.uid).await?.unwrap_or(copies);
                 return Ok(SessionOutcome::Appended { blocks, tokens, repeated, copies });
             }
             // The append may have brought back the blocks that a damaged session lacked.
-            SessionOutcome::Appended { blocks, tokens, repeated, copies: 0 } if required == 1 => {
+            SessionOutcome::Appended { blocks, tokens, repeated, copies: 0 } if needs_copies => {
                 let copies = complete_replica(node, name, session.uid).await.is_ok().into();
                 return Ok(SessionOutcome::Appended { blocks, tokens, repeated, copies });
             }
@@ -98,6 +99,10 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
     }
     Err(Error::new(ErrorKind::Throttled, "a garbage collection began during each attempt to append; try again")
         .with("attempts", MAX_ATTEMPTS))
+}
+
+fn has_durable_data(session: &Session) -> bool {
+    session.tokens > 0 || session.durability == Durability::Durable && session.blocks() > 0
 }
 
 /// Stores the new blocks and token ids on enough nodes, and returns their acknowledgements. That of this node comes first. If it is
@@ -170,16 +175,49 @@ async fn make_durable<N: SessionNode>(node: &Arc<N>, handle: Handle, parts: &[Pa
     raised.into_iter().collect()
 }
 
+/// An append makes every replica incomplete that has not acknowledged it. If that would be all complete ones, because they are full or
+/// away, one of the acknowledging nodes copies the session first.
+async fn keep_one_whole<N: SessionNode>(
+    node: &Arc<N>,
+    name: &SessionName,
+    session: &Session,
+    acks: &[ReplicaAck],
+) -> Result<()> {
+    let is_complete = |ack: &ReplicaAck| session.complete_replicas().any(|complete| complete == ack.node);
+    if acks.is_empty() || acks.iter().any(is_complete) || !has_durable_data(session) {
+        return Ok(());
+    }
+    let mut copies = Copies::new(&**node);
+    for ack in acks {
+        if copies.record(ack.node, complete(node, ack.node, name, session).await).is_some() {
+            return Ok(());
+        }
+    }
+    Err(copies.error(
+        "no node can read all earlier blocks of the session, so nothing was appended; see `kvkeepctl cluster status`",
+    ))
+}
+
+/// Makes a node a complete replica. It can be this one.
+async fn complete<N: SessionNode>(
+    node: &Arc<N>,
+    replica: MemberId,
+    name: &SessionName,
+    session: &Session,
+) -> Result<(), NotStored> {
+    match replica == node.member() {
+        true => complete_replica(node, name, session.uid).await.map_err(NotStored::Refused),
+        false => node.complete(replica, name, session).await,
+    }
+}
+
 /// Lets enough nodes confirm that they have the whole session. A node that has taken the place of a lost replica has only the new
 /// blocks, and copies the others first. Returns the number of copies. `None`: the session was deleted.
 async fn confirm<N: SessionNode>(node: &Arc<N>, name: &SessionName, uid: u64) -> Result<Option<u8>> {
     let Some(session) = node.current(name).await?.filter(|session| session.uid == uid) else { return Ok(None) };
     let mut copies = Copies::new(&**node);
     while let Some(next) = copies.next(&session.replicas) {
-        let answer = match next == node.member() {
-            true => complete_replica(node, name, uid).await.map_err(NotStored::Refused),
-            false => node.complete(next, name, &session).await,
-        };
+        let answer = complete(node, next, name, &session).await;
         // The node is still copying a long session, which another one would have to begin.
         let is_copying = matches!(&answer, Err(NotStored::Refused(error)) if error.kind() == ErrorKind::Late);
         copies.record(next, answer);
@@ -205,7 +243,7 @@ pub async fn store_replica<N: SessionNode>(
     source: MemberId,
     parts: &[PartList],
 ) -> Result<u64> {
-    verify(node).await?;
+    report_losses(node).await?;
     // The order matters, as in an append on this node: get the epoch, protect the parts, then make them durable.
     let gc_epoch = gc_epoch(&**node).await?;
     for list in parts {

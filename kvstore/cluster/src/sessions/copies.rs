@@ -42,6 +42,11 @@ impl Copies {
         self.members.0.len() == 1
     }
 
+    /// Whether an append needs whole copies. Otherwise it is enough that one node has its new blocks.
+    pub(super) fn is_strict(&self) -> bool {
+        !self.is_alone() && !self.accepts_fewer
+    }
+
     /// Whether another node is a member and answers.
     pub(super) fn answers(&self, node: MemberId) -> bool {
         self.members.get(node).is_some_and(|member| member.answers)
@@ -67,13 +72,12 @@ impl Copies {
             return None;
         }
         let replica = |node| replicas.iter().find(|replica| replica.node == node);
-        let left = self.members.0.iter().filter(|member| {
-            !self.asked.contains(&member.node) && (member.takes_replicas() || replica(member.node).is_some())
-        });
-        let answering = left.clone().filter(|member| member.answers);
+        let left = self.members.0.iter().filter(|member| !self.asked.contains(&member.node) && !member.status.no_disk);
+        let answering =
+            left.clone().filter(|member| member.answers && (!member.leaves || replica(member.node).is_some()));
         let is_complete = |member: &&ReplicaNode| replica(member.node).is_some_and(Replica::is_complete);
         let is_replica = |member: &&ReplicaNode| replica(member.node).is_some() && member.has_room();
-        // Heartbeats can be late, so a node that seems to be away is asked before the append fails.
+        // Heartbeats can be late, so a node that seems to be away is asked before the append fails. So is one that is drained.
         let last_resort = || left.clone().min_by_key(|member| member.silent_for).filter(|_| !self.is_enough());
         (self.members.best(&self.holders, answering.clone().filter(is_complete)))
             .or_else(|| self.members.best(&self.holders, answering.clone().filter(is_replica)))
@@ -92,17 +96,19 @@ impl Copies {
 
     /// Fails with `message` if there are too few copies.
     pub(super) fn check(self, message: &'static str) -> Result<()> {
-        if self.is_enough() {
-            return Ok(());
-        }
+        if self.is_enough() { Ok(()) } else { Err(self.error(message)) }
+    }
+
+    /// An error with the reasons of all nodes that have no copy.
+    pub(super) fn error(self, message: &'static str) -> Error {
         let is_full = self.silent.is_empty()
             && !self.refusals.is_empty()
             && self.refusals.iter().all(|(_, error)| error.kind() == ErrorKind::Full);
         let silent = self.silent.iter().map(|node| format!("node {node} does not answer"));
         let causes: Vec<_> = silent.chain(self.refusals.iter().map(|(node, e)| format!("node {node}: {e}"))).collect();
-        Err(Error::new(if is_full { ErrorKind::Full } else { ErrorKind::Unavailable }, message)
+        Error::new(if is_full { ErrorKind::Full } else { ErrorKind::Unavailable }, message)
             .with("copies", self.count())
             .with("required", self.required())
-            .with("cause", causes.join("; ")))
+            .with("cause", causes.join("; "))
     }
 }

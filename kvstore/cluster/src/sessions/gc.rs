@@ -10,7 +10,7 @@
 //! `kvkeep_core::directory` explains why this never releases a block of an append, even if the append is committed much later.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::lock::Mutex;
 use futures_util::{StreamExt as _, stream};
@@ -30,10 +30,10 @@ pub struct GcState {
     pub running: Mutex<()>,
     /// The epoch for acknowledgements. 0 until one is needed after a start.
     epoch: Mutex<u64>,
-    /// The number of losses at the last comparison of sessions and blocks. `None`: there was none since the start.
-    pub(super) compared: Mutex<Option<u64>>,
-    /// There was such a comparison since the start.
-    pub(super) is_verified: AtomicBool,
+    /// Locked while sessions and blocks are compared.
+    pub(super) comparing: Mutex<()>,
+    /// One more than the number of losses at the last comparison. 0: there was none since the start.
+    pub(super) compared: AtomicU64,
     /// Number of garbage collections since the start.
     pub runs: AtomicU64,
     /// Number of released blocks since the start.

@@ -139,6 +139,12 @@ pub enum NotStored {
     Refused(Error),
 }
 
+impl From<Error> for NotStored {
+    fn from(error: Error) -> Self {
+        Self::Refused(error)
+    }
+}
+
 /// The other nodes, as this one sees them, and the time.
 pub trait OtherNodes: Send + Sync + 'static {
     /// Number of nodes that must have the durable blocks of a session.
@@ -166,7 +172,7 @@ pub trait OtherNodes: Send + Sync + 'static {
 
     /// Lets another node run [`repair::complete_replica`].
     fn complete(
-        &self,
+        self: &Arc<Self>,
         node: MemberId,
         name: &SessionName,
         session: &Session,

@@ -79,7 +79,8 @@ impl Members {
     /// member has a disk. `silent` are nodes that have not answered a call, whatever their heartbeats say.
     pub fn required_copies(&self, wanted: usize, silent: &[MemberId]) -> usize {
         let answering = self.with_disks().filter(|member| member.answers && !silent.contains(&member.node)).count();
-        wanted.min(answering.max(self.with_disks().count().min(2))).max(1)
+        let disks = self.0.iter().filter(|member| !member.status.no_disk).count();
+        wanted.min(answering.max(disks.min(2))).max(1)
     }
 
     /// Whether `node` is in another zone, and on another host, than all of `others`. Greater is safer.
@@ -163,6 +164,8 @@ pub(super) mod tests {
         (three.0[1].answers, three.0[2].answers) = (false, false);
         assert_eq!([1, 2, 3].map(|wanted| three.required_copies(wanted, &[])), [1, 2, 2]);
         (three.0[1].status.no_disk, three.0[2].leaves) = (true, true);
+        assert_eq!(three.required_copies(2, &[]), 2, "a drained node has a disk, too");
+        three.0[2].status.no_disk = true;
         assert_eq!(three.required_copies(2, &[]), 1);
     }
 

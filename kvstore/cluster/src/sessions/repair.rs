@@ -21,13 +21,11 @@ use kvkeep_core::{Digest, Error, ErrorKind, Handle, MemberId, Result};
 
 use super::append::store_parts;
 use super::gc::gc_epoch;
-use super::{BlockParts, Members, PartList, SessionNode};
+use super::{BlockParts, Members, NotStored, PartList, SessionNode};
 use crate::peer_health::SILENT_AFTER;
 
 /// Time between two searches for incomplete replicas on this node.
 const COMPLETE_EVERY: Duration = Duration::from_secs(1);
-/// After a loss, sessions and blocks are compared at most once in this many searches.
-const COMPARE_EVERY: u32 = 10;
 /// Sessions whose blocks cannot be copied wait for at most this many searches.
 const MAX_WAIT: u32 = 60;
 /// Time between two searches for replicas to add or to remove.
@@ -82,9 +80,8 @@ pub fn sources<N: SessionNode>(node: &N, session: &Session) -> Vec<MemberId> {
 /// Completes the replicas of this node until it stops.
 pub async fn complete_replicas<N: SessionNode>(node: Arc<N>) {
     let mut failed = FailedSessions::default();
-    for search in (0..COMPARE_EVERY).cycle() {
-        let reported = if search == 0 { report_losses(&node).await } else { verify(&node).await };
-        match reported {
+    loop {
+        match report_losses(&node).await {
             Ok(()) => {
                 failed.begin_search();
                 if let Err(error) = complete_once(&node, &mut failed).await {
@@ -104,27 +101,60 @@ pub async fn complete_replicas<N: SessionNode>(node: Arc<N>) {
 /// # Errors
 /// `Unavailable` if blocks cannot be read from any node; errors of making them durable, and of the raft group.
 pub async fn complete_replica<N: SessionNode>(node: &Arc<N>, name: &SessionName, uid: u64) -> Result<()> {
-    verify(node).await?;
-    let own = node.member();
-    let mut is_added = false;
-    while let Some(session) = node.current(name).await?.filter(|session| session.uid == uid) {
-        match session.replicas.iter().find(|replica| replica.node == own) {
-            Some(replica) if replica.is_complete() => break,
-            Some(replica) => {
-                copy_session(node, name, &session).await?;
-                return report_complete(&**node, vec![(name.clone(), uid, replica.incomplete_since)]).await;
-            }
-            None if is_added => {
-                let message = "the session has the maximum number of replicas";
-                return Err(Error::new(ErrorKind::Unavailable, message).with("max_replicas", MAX_REPLICAS));
-            }
-            None => {
-                node.change(&SessionCommand::AddReplica { name: name.clone(), uid, node: own }).await?;
-                is_added = true;
-            }
+    report_losses(node).await?;
+    let Some((session, since)) = incomplete_replica(&**node, node.member(), name, uid).await? else { return Ok(()) };
+    copy_session(node, name, &session).await?;
+    report_complete(&**node, vec![(name.clone(), uid, since)]).await
+}
+
+/// As [`complete_replica`], for another node that can only store the parts that it is given. This node must have all of them.
+///
+/// # Errors
+/// The reason why the other node has no complete replica.
+pub async fn push_replica<N: SessionNode>(
+    node: &Arc<N>,
+    other: MemberId,
+    name: &SessionName,
+    uid: u64,
+) -> Result<(), NotStored> {
+    let Some((session, since)) = incomplete_replica(&**node, other, name, uid).await? else { return Ok(()) };
+    // This node may lack blocks as well.
+    if session.complete_replicas().all(|complete| complete != node.member()) {
+        complete_replica(node, name, uid).await?;
+    }
+    for (handle, blocks) in node.needed_parts(name, &session).await? {
+        for slice in blocks.chunks(SLICE) {
+            let (digests, mut parts): (Vec<Digest>, _) = (slice.iter().map(|block| block.0).collect(), Vec::new());
+            let lacks = |_| Error::new(ErrorKind::Unavailable, "it has an older version of kvkeepd: upgrade it");
+            node.durability(&digests, &mut parts).map_err(lacks)?;
+            let ids = parts.into_iter().map(|part| part.id).collect();
+            node.replicate(other, session.tenant, &[PartList { handle, ids }]).await?;
         }
     }
+    let complete = vec![(name.clone(), uid, since)];
+    node.change(&SessionCommand::Report { node: other, complete, missing: Vec::new() }).await?;
     Ok(())
+}
+
+/// Makes a node a replica of a session, unless it is one. Returns the session and the change that the replica has missed. `None`: it
+/// has missed none, or the session was deleted.
+async fn incomplete_replica<N: SessionNode>(
+    node: &N,
+    member: MemberId,
+    name: &SessionName,
+    uid: u64,
+) -> Result<Option<(Arc<Session>, u64)>> {
+    for is_added in [false, true] {
+        let Some(session) = node.current(name).await?.filter(|session| session.uid == uid) else { return Ok(None) };
+        if let Some(&replica) = session.replicas.iter().find(|replica| replica.node == member) {
+            return Ok((!replica.is_complete()).then_some((session, replica.incomplete_since)));
+        }
+        if !is_added {
+            node.change(&SessionCommand::AddReplica { name: name.clone(), uid, node: member }).await?;
+        }
+    }
+    let message = "the session has the maximum number of replicas";
+    Err(Error::new(ErrorKind::Unavailable, message).with("max_replicas", MAX_REPLICAS))
 }
 
 /// Sessions whose blocks could not be copied. They wait longer after each attempt, and the other sessions do not.
@@ -149,29 +179,18 @@ impl FailedSessions {
     }
 }
 
-/// Returns when this node has reported the blocks that it lacked at its start. Until then it may count as a complete replica
-/// although its disk is new, so it must not acknowledge anything.
-///
-/// # Errors
-/// Errors of the raft group.
-pub async fn verify<N: SessionNode>(node: &Arc<N>) -> Result<()> {
-    if node.gc_state().is_verified.load(Ordering::Acquire) { Ok(()) } else { report_losses(node).await }
-}
-
-/// As [`report_missing`], unless this node has lost nothing since its last report.
+/// As [`report_missing`], unless this node has lost nothing since its last report. Until then it may count as a complete replica
+/// although it is none, so it must not acknowledge anything.
 ///
 /// # Errors
 /// Errors of the raft group.
 pub async fn report_losses<N: SessionNode>(node: &Arc<N>) -> Result<()> {
-    let mut compared = node.gc_state().compared.lock().await;
-    let losses = node.losses();
-    if *compared != Some(losses) {
-        report_missing(node).await?;
-        *compared = Some(losses);
-        node.set_verified();
-        node.gc_state().is_verified.store(true, Ordering::Release);
+    let is_reported = || node.gc_state().compared.load(Ordering::Acquire) > node.losses();
+    if is_reported() {
+        return Ok(());
     }
-    Ok(())
+    let _comparing = node.gc_state().comparing.lock().await;
+    if is_reported() { Ok(()) } else { report_missing(node).await }
 }
 
 /// Reports the sessions for which this node counts as a complete replica although it lacks blocks.
@@ -179,10 +198,14 @@ pub async fn report_losses<N: SessionNode>(node: &Arc<N>) -> Result<()> {
 /// # Errors
 /// Errors of the raft group.
 pub async fn report_missing<N: SessionNode>(node: &Arc<N>) -> Result<()> {
+    let losses = node.losses();
     // The disk may have been replaced before the start. Acknowledgements of the old one are not valid in a new epoch.
     gc_epoch(&**node).await?;
     // If a session was forked before its report, the fork counts this node as complete, too. The next search finds it.
     while report_missing_once(node).await? {}
+    if node.gc_state().compared.fetch_max(losses + 1, Ordering::AcqRel) == 0 {
+        node.set_verified();
+    }
     Ok(())
 }
 

@@ -86,8 +86,7 @@ impl Api {
     pub async fn remove(&self, call: &ApiCall, request: v1::RemoveRequest) -> Result<v1::RemoveReply> {
         let batch = self.batch(call, request.handle, &request.keys)?;
         self.node.remove_archived_prefixes(batch.handle, &batch.digests);
-        let (removed, absent) = self.node.blocks.remove(&batch.digests).await;
-        self.node.counters.removed_blocks.add(removed.into());
+        let (removed, absent) = self.node.remove_blocks(&batch.digests).await;
         let unreachable_nodes = match &self.node.cluster {
             Some(cluster) => cluster.remove_everywhere(call.caller.tenant, &batch.digests).await,
             None => 0,

@@ -245,8 +245,7 @@ impl ConnectionReader {
                 self.spawn_call(running, async move { api.lease(&call, m).await.map(Message::LeaseReply) }).await
             }
             Message::RemoveCopies(m) if hello.is_node => {
-                let (removed, _) = api.node.blocks.remove(&digests_from_proto(&m.digests)?).await;
-                api.node.counters.removed_blocks.add(removed.into());
+                let (removed, _) = api.node.remove_blocks(&digests_from_proto(&m.digests)?).await;
                 Ok(Some(Message::RemoveCopiesReply(v1::RemoveCopiesReply { removed })))
             }
             Message::Status(m) if hello.is_node => {

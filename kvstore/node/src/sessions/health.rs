@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use kvkeep_cluster::sessions::repair::report_losses;
 use kvkeep_cluster::sessions::{LocalBlocks as _, Members, OtherNodes as _};
-use kvkeep_core::MemberId;
+use kvkeep_core::directory::Level;
 use kvkeep_core::session::{MAX_BLOCKS, MAX_TEXTS, Session, SessionName};
+use kvkeep_core::{MemberId, TenantId};
 use kvkeep_proto::v1;
 
 use crate::node::Node;
@@ -34,7 +35,7 @@ pub(crate) struct SessionCopies {
     pub(crate) short: u64,
     /// Of these, those without any.
     pub(crate) unreadable: u64,
-    /// Of these, those that have none on a node that is away either.
+    /// Of these, those that no node that is away may have either.
     lost: u64,
     /// The nodes that have the other unreadable ones.
     awaited: BTreeSet<MemberId>,
@@ -69,7 +70,7 @@ impl SessionCopies {
         if is_lost(session, members) {
             self.lost += 1;
         } else if complete == 0 {
-            self.awaited.extend(session.complete_replicas().filter(|node| members.get(*node).is_some()));
+            self.awaited.extend(possible_holders(session, members));
         } else if complete < wanted {
             self.missing_bytes += (wanted - complete) as u64 * bytes();
         }
@@ -82,15 +83,22 @@ pub(super) fn has_promise(node: &Node, name: &SessionName, session: &Session) ->
     is_listed && (session.tokens > 0 || session.blocks() > 0 && node.needs_blocks(name, session))
 }
 
-/// Whether no member has all that a session needs.
-pub(super) fn is_lost(session: &Session, members: &Members) -> bool {
-    session.complete_replicas().all(|node| members.get(node).is_none())
+/// The members that have all that a session needs. If there are none, those replicas that are away, and may have what the others lack.
+fn possible_holders(session: &Session, members: &Members) -> Vec<MemberId> {
+    let complete: Vec<_> = session.complete_replicas().filter(|node| members.get(*node).is_some()).collect();
+    let replicas = session.replicas.iter().filter_map(|replica| members.get(replica.node));
+    if complete.is_empty() { replicas.filter(|m| !m.answers).map(|m| m.node).collect() } else { complete }
 }
 
-/// Number of sessions that no other member than this one has completely.
+/// Whether no member has all that a session needs.
+pub(super) fn is_lost(session: &Session, members: &Members) -> bool {
+    session.complete_replicas().all(|node| members.get(node).is_none()) && possible_holders(session, members).is_empty()
+}
+
+/// Number of sessions that no other member than this one may have completely.
 pub(crate) fn only_copies(node: &Node, holder: MemberId) -> u64 {
     let (members, sessions) = (node.members(), node.sessions.group.stored().of_replica(holder));
-    let is_only = |session: &Session| session.complete_replicas().filter(|n| members.get(*n).is_some()).eq([holder]);
+    let is_only = |session: &Session| possible_holders(session, &members) == [holder];
     sessions.iter().filter(|(name, session)| has_promise(node, name, session) && is_only(session)).count() as u64
 }
 
@@ -179,9 +187,10 @@ fn shared_problems(node: &Node, copies: &SessionCopies) -> Vec<v1::Problem> {
         ));
     }
     let required = if node.accepts_fewer_copies() { 1 } else { members.required_copies(node.copies(), &[]) };
-    let answering = || members.with_disks().filter(|member| member.answers);
-    let with_room = answering().filter(|member| member.has_room()).count();
-    if with_room < required && members.with_disks().count() > 0 && node.sessions.group.usage().0 > 0 {
+    let answering = || members.0.iter().filter(|member| member.answers && !member.status.no_disk);
+    // A drained node reports no free space, but takes a copy if no other node can.
+    let with_room = answering().filter(|member| member.has_room() || member.leaves).count();
+    if with_room < required && node.has_disks() && node.sessions.group.usage().0 > 0 {
         let next_step = match answering().count() < required {
             true => "start the nodes that are away, or remove those that are lost for good",
             false => {
@@ -224,7 +233,12 @@ fn own_problems(node: &Node) -> Vec<v1::Problem> {
         .group
         .failure()
         .map(|error| problem("raft: sessions cannot be changed", format!("check the disk, then restart: {error}")));
-    let full = node.blocks.full_quotas().into_iter().map(|tenant| {
+    // The store remembers a refusal for minutes, also if the operator has made room since.
+    let is_full = |tenant: &TenantId| {
+        let quota = node.blocks.directory().quota(*tenant, Level::Lower);
+        quota.is_none_or(|(used, quota)| used > quota / 2)
+    };
+    let full = node.blocks.full_quotas().into_iter().filter(is_full).map(|tenant| {
         problem(
             format!(
                 "tenant {}: durable blocks were refused, because its part of NVMe is full of blocks that cannot be evicted",

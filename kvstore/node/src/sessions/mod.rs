@@ -36,6 +36,8 @@ mod private;
 mod replicate;
 mod token_blocks;
 
+use std::sync::atomic::AtomicU64;
+
 use kvkeep_cluster::sessions::GcState;
 use kvkeep_core::{Error, ErrorKind, Result};
 
@@ -52,14 +54,16 @@ pub(crate) struct SessionStore {
     gc: GcState,
     archived_branches: branches::ArchivedBranches,
     slow_count: health::SlowCount,
+    /// Number of calls that have removed durable blocks.
+    removals: AtomicU64,
 }
 
 impl SessionStore {
     /// Opens the raft group. Blocks.
     pub(crate) fn open(consensus: &Consensus) -> Result<Self> {
         let group = group::SessionGroup::open(consensus)?;
-        let (pins, due, gc, archived_branches, slow_count) = Default::default();
-        Ok(Self { group, pins, due, gc, archived_branches, slow_count })
+        let (pins, due, gc, archived_branches, slow_count, removals) = Default::default();
+        Ok(Self { group, pins, due, gc, archived_branches, slow_count, removals })
     }
 }
 

@@ -7,11 +7,12 @@
 
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvkeep_cluster::NodeStatus;
 use kvkeep_cluster::sessions::append::store_replica;
-use kvkeep_cluster::sessions::repair::{complete_replica, sources};
+use kvkeep_cluster::sessions::repair::{complete_replica, push_replica, sources};
 use kvkeep_cluster::sessions::{
     BlockParts, GcState, LocalBlocks, Members, NamedSessions, NotStored, OtherNodes, PartList, ReplicaNode, SessionLog,
 };
@@ -44,6 +45,19 @@ impl Node {
     /// Whether this node, or another member of its cluster, has an NVMe tier for sessions.
     pub(crate) fn has_disks(&self) -> bool {
         self.blocks.has_nvme() || self.members().with_disks().next().is_some()
+    }
+
+    /// Removes blocks from this node, although sessions may need them. Returns how many were stored, and how many were not.
+    pub(crate) async fn remove_blocks(self: &Arc<Self>, digests: &[Digest]) -> (u32, u32) {
+        let (node, digests) = (Arc::clone(self), digests.to_vec());
+        let removing = tokio::spawn(async move {
+            let is_durable = digests.iter().any(|digest| node.keeps(digest));
+            let counts = node.blocks.remove(&digests).await;
+            node.sessions.removals.fetch_add(is_durable.into(), Ordering::Release);
+            counts
+        });
+        // Only the end of the process can interrupt it.
+        removing.await.unwrap_or_default()
     }
 
     fn others(&self) -> Result<&Arc<Cluster>, NotStored> {
@@ -136,7 +150,7 @@ impl LocalBlocks for Node {
     }
 
     fn losses(&self) -> u64 {
-        self.blocks.counters.corrupt_copies.get() + self.counters.removed_blocks.get()
+        self.blocks.counters.corrupt_copies.get() + self.sessions.removals.load(Ordering::Acquire)
     }
 
     fn begin_gc(&self) {
@@ -259,12 +273,17 @@ impl OtherNodes for Node {
         self.others()?.replicate(node, tenant, parts).await
     }
 
-    async fn complete(&self, node: MemberId, name: &SessionName, session: &Session) -> Result<(), NotStored> {
-        // A node of release 0.2 does not know the request, and completes its replicas only by itself.
-        if self.others()?.complete(node, name, session).await? || session.complete_replicas().any(|n| n == node) {
-            return Ok(());
+    async fn complete(
+        self: &Arc<Self>,
+        node: MemberId,
+        name: &SessionName,
+        session: &Session,
+    ) -> Result<(), NotStored> {
+        match self.others()?.complete(node, name, session).await? {
+            true => Ok(()),
+            // A node of release 0.2 does not know this request.
+            false => push_replica(self, node, name, session.uid).await,
         }
-        Err(NotStored::Refused(Error::new(ErrorKind::Unavailable, "it has an older version of kvkeepd: upgrade it")))
     }
 
     async fn repair(&self, copy: impl Future<Output = Result<()>> + Send) -> Result<()> {

@@ -3,7 +3,7 @@
 //! Lower bound for 1 GiB: 32 requests, and one pass for the compression. Encryption and the signature of S3 add one pass each.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use kvkeep_codec::Encoding;
 use kvkeep_core::session::text::AppendedTokens;
@@ -174,11 +174,11 @@ impl ArchiveUpload<'_> {
         self.written_ms = Some(written_ms);
     }
 
-    /// Writes the blocks since the last call.
+    /// Writes the blocks since the last call. `now_ms` is the time at which the caller last knew that they are wanted.
     ///
     /// # Errors
     /// `Conflict` if the folder is being deleted; errors of the request.
-    pub async fn write_object(&mut self) -> Result<()> {
+    pub async fn write_object(&mut self, now_ms: u64) -> Result<()> {
         let (archive, builder) = (self.archive, self.builder.take());
         self.turn = None;
         let head = builder.head(&self.description);
@@ -186,7 +186,6 @@ impl ArchiveUpload<'_> {
         if archive.is_deleted(self.id.scope()) {
             return Err(Error::new(ErrorKind::Conflict, "the folder of an upload is being deleted"));
         }
-        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         // The order of the objects must not depend on the clocks of the nodes.
         let after_ms = {
             let inventory = archive.inventory();

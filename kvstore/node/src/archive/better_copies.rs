@@ -102,8 +102,7 @@ impl ArchiveTier {
         node.spawn_walk(move |node| tier.better_copy(node, &name)).await
     }
 
-    /// Returns a problem for the sessions that are behind their archived copy, and one for the damaged sessions that have a copy.
-    /// It reads only memory, and a bounded number of sessions.
+    /// Returns a problem for each kind of better copy. It reads only memory, and a bounded number of sessions.
     pub fn session_problems(&self, node: &Node) -> Vec<v1::Problem> {
         let unchecked = self.lineage.unchecked(|name| node.sessions.group.stored().get(name).is_some(), MAX_REPORTED);
         let kinds = [
@@ -127,7 +126,25 @@ impl ArchiveTier {
             let problem = format!("{at_least}{} sessions {what}", names.len());
             (!names.is_empty()).then(|| v1::Problem { problem, next_step: next_step.into() })
         };
-        kinds.into_iter().filter_map(problem).collect()
+        kinds.into_iter().filter_map(problem).chain(self.newer_replaced_copies(node)).collect()
+    }
+
+    /// Reports the `replaced` copies that have changed later than the session with their id. Only an operator can choose between them.
+    fn newer_replaced_copies(&self, node: &Node) -> Option<v1::Problem> {
+        let is_newer = |id: &CopyId| {
+            let copy = self.archive.inventory().copy(*id)?;
+            let name = SessionName { namespace: self.archive.namespace_id(id.namespace)?, id: copy.session.id.clone() };
+            stored(node, &name).map(|(_, session)| session.uid != id.uid && copy.session.is_ahead_of(&session))
+        };
+        let ids = self.lineage.replaced(MAX_REPORTED);
+        let at_least = if ids.len() == MAX_REPORTED { "at least " } else { "" };
+        let count = ids.iter().filter(|id| is_newer(id) == Some(true)).count();
+        (count > 0).then(|| v1::Problem {
+            problem: format!("{at_least}{count} archived copies are newer than their session, and have diverged from it"),
+            next_step: "`kvkeepctl archive list` shows them as `replaced`. Keep one with `kvkeepctl archive restore ID --as NEW_ID` if \
+                        you need it, then delete it with `kvkeepctl archive prune ID`"
+                .into(),
+        })
     }
 
     /// Fails if deleting a session would also delete a better copy. A private session is always erased.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, stream};
 use kvkeep_archive::{CopyId, ObjectName, OtherPaths, Scope, SessionCopy};
 use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::reserved_names::RETIRED_WEIGHTS;
 use kvkeep_core::session::{Declared, SessionCommand, SessionId, SessionName, SessionTable};
 use kvkeep_core::{Digest, Error, ErrorKind, Handle, NamespaceId, Result, TenantId, WeightsVersion};
 use parking_lot::Mutex;
@@ -120,7 +121,14 @@ impl Node {
     /// Fails if the session or the namespace of an upload was deleted. It needs a majority, so a node that is cut off uploads nothing.
     pub(super) async fn check_not_deleted(&self, id: CopyId, namespace: &NamespaceRecord) -> Result<()> {
         self.sessions.group.consensus().barrier().await?;
-        if namespace.weights_version < DroppedBlocks::of(&self.sessions.group.stored(), namespace.id).before {
+        // A drop retires the weights first, and writes its record afterwards.
+        let is_retired =
+            self.blocks.views.any(namespace.id).is_some_and(|now| {
+                now.weights_id == RETIRED_WEIGHTS && now.weights_version != namespace.weights_version
+            });
+        if is_retired
+            || namespace.weights_version < DroppedBlocks::of(&self.sessions.group.stored(), namespace.id).before
+        {
             return Err(Error::new(ErrorKind::Conflict, "the blocks of the namespace were dropped during the upload"));
         }
         let exists = self.blocks.views.any(namespace.id).is_some()

@@ -85,6 +85,11 @@ impl Lineage {
         self.replaced.lock().contains(&id)
     }
 
+    /// Returns some of the copies whose id another session has had.
+    pub fn replaced(&self, most: usize) -> Vec<CopyId> {
+        self.replaced.lock().iter().take(most).copied().collect()
+    }
+
     /// Forgets the copies that were deleted.
     pub fn forget_deleted(&self, archive: &Archive) {
         self.replaced.lock().retain(|id| archive.inventory().newest_first(*id).next().is_some());

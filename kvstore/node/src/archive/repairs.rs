@@ -125,7 +125,10 @@ impl Repair<'_> {
             }
             tracing::info!(namespace = ?namespace.name, session = %name.id, "repaired a session from the archive");
         } else if !may_replace_copy {
-            tier.set_copy_aside(node, name, &session).await?;
+            // A copy that was only truncated has nothing for an operator to rescue, so it must not count as newer.
+            let changed_ms = session.changed_ms.max(if found.includes_copy { copy.session.changed_ms } else { 0 });
+            let renumbered = Session { uid: new_uid(), changed_ms, ..Session::clone(&session) };
+            tier.replace(node, name.clone(), name, &session, renumbered).await?;
         }
         tier.lineage.trust(name);
         Ok(())
@@ -185,7 +188,7 @@ impl Repair<'_> {
             let lost =
                 Some(self.allow_loss(session, found, blocks, tokens)?).filter(|lost| *lost != LostEnd::default());
             let keeps_uid = may_replace_copy || (descends && lost.is_none());
-            let uid = if keeps_uid { session.uid } else { rand::random::<u64>().max(1) };
+            let uid = if keeps_uid { session.uid } else { new_uid() };
             self.replace(unfinished, session, Session { uid, ..session.clone() }, lost).await
         };
         node.build_session(namespace, session.durability, parent, finish).await
@@ -309,10 +312,14 @@ impl Repair<'_> {
     }
 }
 
+fn new_uid() -> u64 {
+    rand::random::<u64>().max(1)
+}
+
 impl ArchiveTier {
     /// Gives a session a new uid. Its archived copy stays as `replaced`, and the next upload begins another one.
     pub(super) async fn set_copy_aside(&self, node: &Arc<Node>, name: &SessionName, session: &Session) -> Result<()> {
-        let renumbered = Session { uid: rand::random::<u64>().max(1), ..session.clone() };
+        let renumbered = Session { uid: new_uid(), ..session.clone() };
         self.replace(node, name.clone(), name, session, renumbered).await
     }
 
@@ -333,7 +340,7 @@ impl ArchiveTier {
         if uid != old.uid {
             let copy = node.copy_id(&namespace, name, old);
             self.lineage.note_copies([copy], uid);
-            tracing::warn!(namespace = ?namespace.name, session = %name.id, %copy, "the archived copy of a session has data that the session lacks, and stays as `replaced`: `kvkeepctl archive restore ID --as NEW_ID` restores it");
+            tracing::warn!(namespace = ?namespace.name, session = %name.id, %copy, "the archived copy of a session differs from it, and stays as `replaced`: `kvkeepctl archive restore ID --as NEW_ID` restores it");
         }
         Ok(())
     }

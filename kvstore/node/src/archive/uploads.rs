@@ -16,6 +16,7 @@ use kvkeep_core::{
     Digest, Durability, Error, ErrorKind, Lifetime, PartId, PartMeta, RequestId, RequestInfo, Result, Rule,
 };
 use kvkeep_store::Caller;
+use kvkeep_store::clock::Clock;
 use kvkeep_store::get::PartBytes;
 use kvkeep_store::lookup::Lookup;
 
@@ -231,7 +232,7 @@ impl Node {
         let mut upload = tier.archive.upload(id, namespace.handle(), first, None).await?;
         upload.end(0, Some(copy.session.clone()), tokens).await?;
         upload.backdate(written_ms);
-        upload.write_object().await
+        upload.write_object(Clock::unix_ms()).await
     }
 
     /// Uploads valuable prefixes that this node will evict soon.
@@ -342,8 +343,10 @@ impl Node {
         id: CopyId,
         namespace: &NamespaceRecord,
     ) -> Result<()> {
+        // The order matters: a drop of blocks that the check does not see has a later time than the object.
+        let now_ms = Clock::unix_ms();
         self.check_not_deleted(id, namespace).await?;
-        upload.write_object().await
+        upload.write_object(now_ms).await
     }
 
     /// Reads all parts of a block, from another node if necessary. `None`: no lookup would find the block, or it may not be archived.

@@ -28,7 +28,7 @@ async fn put_back(node: &mut Node) {
 async fn a_session_that_is_a_beginning_of_its_copy_gets_the_newer_state_under_its_own_id() {
     let (vault, call) = (Vault::new(), Call::default());
     let mut node = Node::start(vault.small_options());
-    let ids = ["closed", "opened", "restored", "shortened"];
+    let ids = ["closed", "opened", "restored", "shortened", "diverged"];
     for (id, prefix) in ids.into_iter().zip(1..) {
         session(&engine(&node).await, id, prefix, 5).await;
     }
@@ -38,6 +38,8 @@ async fn a_session_that_is_a_beginning_of_its_copy_gets_the_newer_state_under_it
         extend(&ns, id, prefix, 5..10).await.unwrap();
     }
     ns.sessions().truncate("shortened", 2, false, &call).await.unwrap();
+    ns.sessions().truncate("diverged", 2, false, &call).await.unwrap();
+    extend(&ns, "diverged", 9, 2..3).await.unwrap();
     let closed = ns.sessions().close("closed", &call).await.unwrap();
     archived(&node).await;
     put_back(&mut node).await;
@@ -53,12 +55,20 @@ async fn a_session_that_is_a_beginning_of_its_copy_gets_the_newer_state_under_it
     assert_session(&ns, "shortened", &[(4, 0..5)]).await;
     let expected = [
         "closed current 10",
+        "diverged current 5",
+        "diverged replaced 3",
         "opened current 10",
         "restored current 10",
         "shortened current 5",
         "shortened replaced 2",
     ];
     assert_eq!(copies(&node), expected);
+    node.kill();
+    node.restart();
+    reported(&node, "1 archived copies are newer than their session").await;
+    ask(&node, "archive restore diverged --as newer");
+    ask(&node, "archive prune diverged --yes");
+    assert!(!ctl(&node, "status").1["warnings"].to_string().contains("archived copies"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

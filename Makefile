@@ -117,10 +117,11 @@ unit: ## Run all Rust tests
 	  exit $$status
 
 .PHONY: python
-python: ## Test the Python package, and gRPC from Python, with a real server
+python: ## Test the Python package, gRPC from Python, and some sequences of an operator's actions, with a real server
 	@$(DEBUG)
 	@python/tests/run.sh
 	@tests/python/run.sh
+	@PYTHONPATH=$(CURDIR)/target/kvkeep-package tests/procedures/run --programs target/debug --seeds 12
 
 # Folder with the programs for the wheel. Not set: those of `make build`
 PROGRAMS ?=

@@ -201,6 +201,11 @@ struct Flags {
 
 impl Flags {
     fn config(self) -> kvkeep_core::Result<Config> {
+        self.settings()?.resolve()
+    }
+
+    /// Returns the settings of the file and the flags, without the defaults for this machine.
+    fn settings(self) -> kvkeep_core::Result<Config> {
         let mut c = match &self.config {
             Some(path) => Config::from_file(path)?,
             None => Config::default(),
@@ -244,7 +249,7 @@ impl Flags {
         c.nvme.no_io_uring |= self.no_io_uring;
         c.nvme.forget_lost_blocks = self.forget_lost_blocks;
         c.listen.insecure_off_loopback |= self.insecure_off_loopback;
-        c.resolve()
+        Ok(c)
     }
 }
 
@@ -268,7 +273,7 @@ pub fn main() -> ExitCode {
     let run = check_environment(names).and_then(|()| match cli.command {
         Some(Command::Config { what }) => look(cli.flags, what),
         Some(Command::Recover { yes }) => recover::recover(&cli.flags.config()?.data_dir, yes),
-        None => start(cli.flags.config()?),
+        None => start(cli.flags.settings()?),
     });
     match run {
         Ok(()) => ExitCode::SUCCESS,
@@ -355,7 +360,11 @@ fn log_to_stderr() {
         .init();
 }
 
-fn start(config: Config) -> anyhow::Result<()> {
+fn start(mut config: Config) -> anyhow::Result<()> {
+    if config.dram.bytes.0 == 0 {
+        config.dram.bytes = config.dram_for_stored_parts(machine::memory()?.available);
+    }
+    let config = config.resolve()?;
     allow_open_files();
     if let Some(listen) = config.listen.grpc.address()
         && !listen.ip().is_loopback()

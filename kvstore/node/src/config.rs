@@ -262,6 +262,10 @@ impl Default for ClusterSection {
     }
 }
 
+fn default_dram_bytes(available_bytes: u64) -> ByteSize {
+    ByteSize(available_bytes / 4 / (1 << 20) * (1 << 20))
+}
+
 /// Smallest DRAM tier: one arena file with its tables, and space to evict in advance.
 const MIN_ARENA_BYTES: u64 = 64 << 20;
 /// Smallest NVMe tier.
@@ -301,12 +305,29 @@ impl Config {
         toml::to_string_pretty(self).expect("TOML can represent all fields")
     }
 
+    /// Returns the default of `dram.bytes` for this much available memory, raised to what the stored durable parts need. Otherwise a
+    /// start with unchanged settings could be refused. It can open the data folder, so only a server that starts may call it.
+    pub fn dram_for_stored_parts(&self, available_bytes: u64) -> ByteSize {
+        let default = default_dram_bytes(available_bytes);
+        // The start itself reports a folder that is in use or cannot be read.
+        if default.0 / 8 < self.limits.max_part_bytes.0
+            && !self.nvme.off
+            && self.data_dir.join("nvme").is_dir()
+            && let Ok(_lock) = crate::node::lock(&self.data_dir)
+            && let Ok(needed) = kvkeep_store::stored_data::needed_dram_bytes(&self.data_dir)
+            && needed > default
+        {
+            tracing::warn!(%default, raised_to = %needed, "little memory is available, but stored durable blocks need a larger dram.bytes");
+            return needed;
+        }
+        default
+    }
+
     /// Replaces each 0 that means "default" by the value for this machine, and `auto` by a path. Then checks all settings.
     pub fn resolve(mut self) -> Result<Self> {
         self.listen.unix = address::unix_socket(&self.listen.unix, &self.data_dir);
         if self.dram.bytes.0 == 0 {
-            let quarter = machine::memory()?.available / 4;
-            self.dram.bytes = ByteSize(quarter / (1 << 20) * (1 << 20));
+            self.dram.bytes = default_dram_bytes(machine::memory()?.available);
         }
         if self.dram.max_dirty_bytes.0 == 0 {
             self.dram.max_dirty_bytes = ByteSize(self.dram.bytes.0 / 4);

@@ -50,7 +50,8 @@ pub struct StoreLimits {
 #[serde(default, deny_unknown_fields)]
 pub struct DramSection {
     /// Memory for blocks, at least 64MiB. When it is full, blocks are evicted. 0: 25 % of the available memory, or of what
-    /// the limits of the cgroup and its ancestors leave if that is less. Page cache counts as available.
+    /// the limits of the cgroup and its ancestors leave if that is less. Page cache counts as available. The start
+    /// raises this default to 8 times the largest durable part.
     pub bytes: ByteSize,
     /// Folder on tmpfs or hugetlbfs for the memory of the DRAM tier. Blocks in it survive a restart of the server, but not
     /// of the machine.

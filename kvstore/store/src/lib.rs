@@ -41,7 +41,7 @@ pub mod recovery;
 mod removal;
 pub mod reservations;
 pub mod scrub;
-mod stored_data;
+pub mod stored_data;
 pub mod transfer;
 mod types;
 pub mod upload;

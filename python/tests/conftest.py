@@ -74,14 +74,14 @@ class Server:
         self.process: subprocess.Popen | None = None
         self.start()
 
-    def start(self) -> None:
+    def start(self, *flags: str) -> None:
         with open(self.folder / "log", "ab") as log:
             self.process = subprocess.Popen(
                 [
                     os.environ["KVKEEP_KVKEEPD"],
                     *("--data-dir", self.folder / "data", "--unix-socket", self.socket, "--listen", "127.0.0.1:0"),
                     *("--dram-dir", self.arena, "--dram-bytes", "256MiB", "--nvme-bytes", "256MiB"),
-                    *("--keep-free-bytes", "0"),
+                    *("--keep-free-bytes", "0", *flags),
                 ],
                 stdout=subprocess.PIPE,
                 stderr=log,

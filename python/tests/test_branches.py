@@ -26,6 +26,11 @@ def keys_of(ids, salt=""):
     return [hashlib.sha256(f"{salt}{ids[:end]}".encode()).digest() for end in range(TOKENS, len(ids) + 1, TOKENS)]
 
 
+def branch_id(session):
+    checked = f"{session}~branch-0123456789ab"
+    return checked + hashlib.sha256(checked.encode()).hexdigest()[:8]
+
+
 def put(ns, keys):
     if keys:
         assert ns.put_from(keys, [key * 2 for key in keys]).all_kept
@@ -43,12 +48,12 @@ def stored(ns, session="bob"):
     ]
 
 
-def ctl(server, *words):
+def ctl(server, *words, code=0):
     program = Path(os.environ["KVKEEP_KVKEEPD"]).with_name("kvkeepctl")
     command = [program, "--endpoint", server.endpoint, "--json", *map(str, words)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return json.loads(done.stdout)
+    assert done.returncode == code, done.stderr
+    return json.loads(done.stdout or done.stderr)
 
 
 def open_namespace(server, name="chat", weights="weights"):
@@ -168,7 +173,7 @@ def test_the_pin_stays_with_the_session_and_a_branch_has_its_attributes(ns):
 
 @pytest.mark.parametrize("steps", [1, 2, 3])
 def test_a_client_that_crashes_between_two_steps_loses_nothing(ns, steps):
-    chat, title, s, branch = text(1, 100), text(2, 20), ns.sessions, "bob~branch-0123456789ab"
+    chat, title, s, branch = text(1, 100), text(2, 20), ns.sessions, branch_id("bob")
     say(ns, chat)
     for step in [lambda: s.fork("bob", branch), lambda: s.truncate("bob", 0), lambda: s.close(branch)][:steps]:
         step()
@@ -183,7 +188,7 @@ def test_a_client_that_crashes_between_two_steps_loses_nothing(ns, steps):
 def test_a_turn_survives_a_truncation_whose_fork_came_before_it(ns):
     chat = text(1, 100)
     say(ns, chat[:50])
-    ns.sessions.fork("bob", "bob~branch-0123456789ab")
+    ns.sessions.fork("bob", branch_id("bob"))
     say(ns, chat)
     ns.sessions.truncate("bob", 0)
     assert chat in stored(ns)
@@ -245,7 +250,7 @@ def test_new_weights_keep_the_token_ids_of_every_conversation(own):
     assert stored(ns, "left") == [chat, title] and ns.sessions.restore("left").usable_blocks == 6
 
 
-@pytest.mark.parametrize("stem", ["bob", "x" * 235, "x" * 255, "€" * 85])
+@pytest.mark.parametrize("stem", ["bob", "x" * 227, "x" * 228, "x" * 255, "€" * 85])
 def test_deleting_a_session_deletes_its_branches_and_no_other_session(ns, stem):
     for session in (stem + "1", stem + "2"):
         say(ns, text(1, 20), session)
@@ -308,3 +313,112 @@ def test_the_archive_has_the_branches_and_deletes_them_with_their_session(monkey
     assert ns.sessions.restore(branches["ada"]).usable_blocks == 4 and stored(ns, branches["ada"]) == [chat]
     with pytest.raises(kvkeep.Error, match="does not exist"):
         ns.sessions.restore(branches["bob"])
+
+
+def start_with(settings, monkeypatch, tmp_path, request):
+    (tmp_path / "kvkeep.toml").write_text(settings)
+    monkeypatch.setenv("KVKEEP_CONFIG", str(tmp_path / "kvkeep.toml"))
+    server = Server()
+    request.addfinalizer(server.end)
+    return server
+
+
+def archived_tokens(server):
+    return sorted(each["tokens"] for each in ctl(server, "archive", "list")["archived_sessions"])
+
+
+def test_an_id_that_only_looks_like_that_of_a_branch_is_an_ordinary_session(ns):
+    others = {"eve~branch-202612260001", "eve~branch-20261226000100000001"}
+    for session in others:
+        say(ns, text(1, 20), session)
+        ns.sessions.close(session)
+    say(ns, text(1, 40), "eve")
+    assert ns.sessions.branches("eve") == [] and ns.sessions.delete("eve")
+    assert {each.id for each in ns.sessions.list()} == others
+
+
+def test_appends_that_catch_up_with_a_branch_delete_it(ns):
+    chat = text(1, 100)
+    say(ns, chat)
+    say(ns, text(2, 20))
+    say(ns, chat[:32], replace=True)
+    say(ns, chat[:50])
+    assert stored(ns) == [chat[:50], chat]
+    say(ns, chat + [1])
+    assert stored(ns) == [chat + [1]]
+
+
+def test_an_export_names_the_branches_that_it_leaves_out(own, tmp_path):
+    ns = open_namespace(own)
+    say(ns, text(1, 100))
+    branch = say(ns, text(2, 20)).branch
+    exported = ctl(own, "session", "export", "bob", tmp_path / "file")
+    assert (exported["tokens"], exported["branches"]) == (20, [{"session_id": branch, "blocks": 6, "tokens": 100}])
+
+
+def test_an_import_over_a_live_session_keeps_its_properties(own, tmp_path):
+    ns = open_namespace(own)
+    ns.sessions.open("bob", durability="durable", ttl=600, priority=1, attributes={"user": "u1"})
+    ns.sessions.pin("bob")
+    say(ns, text(1, 100))
+    ns.sessions.close("bob")
+    ctl(own, "session", "export", "bob", tmp_path / "file")
+    ns.sessions.open("bob", ttl=86400, priority=2, attributes={"user": "u2"})
+    ns.sessions.unpin("bob")
+    ctl(own, "session", "import", tmp_path / "file")
+    s = ns.sessions.get("bob")
+    assert (s.ttl, s.priority, s.attributes, s.pinned, s.state) == (86400, 2, {"user": "u2"}, None, "open")
+
+
+@pytest.mark.parametrize("has_archive", [False, True])
+def test_a_failed_import_deletes_only_what_it_has_created(own, monkeypatch, tmp_path, request, has_archive):
+    ns, chat = open_namespace(own), text(1, 100)
+    say(ns, chat)
+    branch = say(ns, text(2, 64)).branch
+    ns.sessions.pin("bob")
+    for name, session in {"branch": branch, "session": "bob"}.items():
+        ctl(own, "session", "export", session, tmp_path / name)
+    archive = f'[archive]\nurl = "{tmp_path}/archive"\ndelay_ms = 100\n' * has_archive
+    there = start_with(f"[limits]\nmax_pinned_blocks = 1\n{archive}", monkeypatch, tmp_path, request)
+    ctl(there, "session", "import", tmp_path / "branch", "--register")
+    eventually(lambda: not has_archive or archived_tokens(there) == [100])
+    assert ctl(there, "session", "import", tmp_path / "session", code=1)["kind"] == "too_large"
+    ns = open_namespace(there)
+    assert [each.id for each in ns.sessions.list()] == [branch] and stored(ns, branch) == [chat]
+    assert not has_archive or archived_tokens(there) == [100]
+
+
+def test_the_history_makes_a_session_whole_after_a_lost_disk(own):
+    ns, chat = open_namespace(own), text(1, 100)
+    say(ns, text(2, 20))
+    say(ns, chat)
+    own.kill()
+    shutil.rmtree(own.folder / "data/nvme")
+    shutil.rmtree(own.arena)
+    own.start("--forget-lost-blocks")
+    ns = open_namespace(own)
+    ctl(own, "fsck", code=4)
+    assert say(ns, chat + [1]).branch is None and stored(ns) == [chat + [1]]
+    ctl(own, "fsck")
+
+
+@pytest.mark.parametrize("is_put_again", [False, True])
+def test_a_save_heals_a_session_that_has_lost_a_block(own, is_put_again):
+    ns, chat = open_namespace(own), text(1, 100)
+    say(ns, chat[:70])
+    keys = put(ns, keys_of(chat))
+    ns.remove(keys[2:3])
+    ctl(own, "fsck", code=4)
+    saved = say(ns, chat) if is_put_again else ns.sessions.save("bob", chat, keys)
+    assert (saved.session.blocks, saved.appended.copies, stored(ns)) == (6 if is_put_again else 2, 1, [chat])
+    ctl(own, "fsck")
+
+
+def test_a_save_succeeds_if_the_archive_keeps_a_branch_from_being_dropped(monkeypatch, tmp_path, request):
+    server = start_with(f'[archive]\nurl = "{tmp_path}/archive"\ndelay_ms = 100\n', monkeypatch, tmp_path, request)
+    ns, short = open_namespace(server), text(1, 16)
+    for ids in (short, *(text(side, 40) for side in range(2, 2 + MAX_BRANCHES))):
+        say(ns, ids)
+    eventually(lambda: archived_tokens(server) == [16] + [40] * MAX_BRANCHES)
+    ns.remove(keys_of(short))
+    assert say(ns, text(0, 40)).session.tokens == 40

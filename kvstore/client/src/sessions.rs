@@ -252,7 +252,18 @@ impl Sessions {
     /// Deletes a session, its branches, and the data that only they use. Returns whether it existed. If the call was repeated,
     /// this can be `false` although the first attempt deleted it.
     pub async fn delete(&self, id: &str, call: &Call) -> Result<bool> {
-        let reply = self.ask(call, |ctx| v1::DeleteSessionRequest { ctx: Some(ctx), name: self.name(id) }).await?;
-        Ok(reply.deleted)
+        self.delete_as(id, v1::DeleteSessionRequest::default(), call).await
+    }
+
+    /// Deletes a session that the caller has just created, and nothing that was there before: branches with its id stay, and so do
+    /// archived copies of other sessions. Returns whether it existed.
+    pub async fn undo_creation(&self, created: &SessionInfo, call: &Call) -> Result<bool> {
+        self.delete_as(&created.id, v1::DeleteSessionRequest { only_uid: created.uid, ..Default::default() }, call)
+            .await
+    }
+
+    async fn delete_as(&self, id: &str, how: v1::DeleteSessionRequest, call: &Call) -> Result<bool> {
+        let request = |ctx| v1::DeleteSessionRequest { ctx: Some(ctx), name: self.name(id), ..how };
+        Ok(self.ask(call, request).await?.deleted)
     }
 }

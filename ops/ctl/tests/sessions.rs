@@ -5,10 +5,11 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use bytes::Bytes;
-use kvkeep_client::sessions::{Append, OpenSession};
+use kvkeep_client::sessions::{Append, Conversation, OpenSession, SaveOptions, Saved};
 use kvkeep_client::{Call, GetItem, Namespace, Put, PutBlock};
 use kvkeep_core::{Durability, Tier};
 use kvkeep_tests::blocks::{found, store};
+use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::node::{Node, Options};
 use kvkeep_tests::{layouts, leaks, payload};
 use serde_json::Value;
@@ -386,8 +387,8 @@ async fn an_imported_session_has_the_properties_of_its_original() {
 fn encrypted_node() -> Node {
     let mut node = Node::new(Options::default());
     let key_file = node.beside("key");
-    std::fs::write(&key_file, "7".repeat(64)).unwrap();
-    std::fs::set_permissions(&key_file, std::fs::Permissions::from_mode(0o600)).unwrap();
+    std::fs::write(&key_file, "7".repeat(64)).expect("a key file");
+    std::fs::set_permissions(&key_file, std::fs::Permissions::from_mode(0o600)).expect("the permissions");
     node.options_mut().arguments = vec!["--key-file".into(), key_file.display().to_string()];
     node.restart();
     node
@@ -503,4 +504,41 @@ async fn dropped_blocks_are_freed_and_their_sessions_keep_the_token_ids() {
     let back = namespace(&node).await.update_weights("weights-1", &call).await.unwrap();
     assert_eq!(found(&back, &keys, BLOCK_BYTES).await, 0);
     assert_eq!(back.sessions().tokens_all("a", &call).await.unwrap().ids, tokens);
+}
+
+/// Saves a conversation in the durable session `bob`. The keys of its blocks must be stored.
+async fn save(ns: &Namespace, token_ids: std::ops::Range<u32>, keys: &[Bytes]) -> Saved {
+    let conversation =
+        Conversation { token_ids: token_ids.collect(), keys: keys.to_vec(), tokens_per_block: layouts::TOKENS_PER_KEY };
+    let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
+    let options = SaveOptions { open, replace: false };
+    ns.sessions().save("bob", &conversation, &options, &Call::default()).await.expect("a save")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_branch_whose_node_is_down_is_not_dropped() {
+    let mut cluster = Cluster::start(3, Options { cluster: "copies = 1".into(), ..Options::default() });
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    let (first, last) = (namespace(&cluster.nodes[0]).await, namespace(&cluster.nodes[2]).await);
+    save(&last, 0..900, &[]).await;
+    cluster.nodes[2].kill();
+    let branch = save(&first, 1000..1010, &[]).await.branch.unwrap();
+    for side in 2..12 {
+        save(&first, side * 1000..side * 1000 + 10, &[]).await;
+    }
+    assert_eq!(first.sessions().get(&branch, &Call::default()).await.unwrap().tokens, 900);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_save_heals_a_session_that_has_lost_a_block_on_all_nodes() {
+    let (cluster, keys) = (Cluster::start(2, Options::default()), payload::prefix(PREFIX, 6));
+    cluster.wait_for_voters(&[1, 2]).await;
+    let ns = namespace(&cluster.nodes[0]).await;
+    store(&ns, &keys, BLOCK_BYTES, Durability::Cached).await;
+    save(&ns, 0..70, &keys[..4]).await;
+    ns.remove(&keys[2..3], &Call::default()).await.unwrap();
+    cluster.nodes.iter().for_each(|node| drop(ctl(node, &["fsck"])));
+    let saved = save(&ns, 0..100, &keys).await;
+    assert_eq!((saved.session.blocks, saved.session.tokens, saved.appended.copies, saved.branch), (2, 100, 2, None));
+    assert!(read(&cluster.nodes[0], &["fsck"]).contains("OK: "));
 }

@@ -1,6 +1,7 @@
 //! The former branches of a session: which of them are duplicates, and which one is dropped if there are too many.
 
 use kvkeep_core::ErrorKind as CoreKind;
+use kvkeep_proto::v1;
 use kvkeep_wire::branch_ids;
 
 use crate::call::Call;
@@ -30,11 +31,16 @@ impl Transcript {
         (self.info.tokens, self.usable_blocks())
     }
 
-    /// Whether `other` has all token ids of this session, and at least as many blocks and copies.
+    /// Whether [`Self::ids`] are all that can still be read. A node that does not answer makes them fewer only for a while.
+    fn is_known(&self) -> bool {
+        self.ids.len() as u64 == self.info.tokens || self.info.is_damaged()
+    }
+
+    /// Whether `other` has all token ids of this session that are not lost, and at least as many copies.
     fn is_beginning_of(&self, other: &Self) -> bool {
-        self.ids.len() as u64 == self.info.tokens
+        let has_as_much = self.ids.len() as u64 == self.info.tokens && self.usable_blocks() <= other.usable_blocks();
+        (has_as_much || self.info.is_damaged() && !other.info.is_damaged())
             && other.ids.starts_with(&self.ids)
-            && self.usable_blocks() <= other.usable_blocks()
             && self.info.replicas.len() <= other.info.replicas.len()
     }
 }
@@ -60,6 +66,17 @@ impl BranchList {
     /// Whether a client has forked the session, and may still truncate it.
     pub(super) fn has_pending(&self) -> bool {
         self.all.iter().any(|branch| self.is_pending(branch))
+    }
+
+    /// Whether [`Self::prune`] can have work after appends have taken the session from `from_token` token ids to those of `now`.
+    pub(super) fn needs_pruning(&self, from_token: u64, now: &SessionInfo) -> bool {
+        let may_be_duplicate = |branch: &SessionInfo| {
+            branch.state == SessionState::Open
+                || branch.is_damaged()
+                || (from_token..=now.tokens).contains(&branch.tokens)
+        };
+        let unpinned = || self.all.iter().filter(|branch| branch.pinned.is_none());
+        self.has_pending() || unpinned().count() > MAX_BRANCHES || unpinned().any(may_be_duplicate)
     }
 
     /// Deletes the branches that the session or another branch continues, and then those beyond [`MAX_BRANCHES`]. Returns both.
@@ -90,23 +107,34 @@ impl BranchList {
                 let known = (other.info.id == current.info.id).then_some(current_blocks);
                 is_duplicate = if_exists(has_blocks_of(sessions, other, known, branch, call).await)? == Some(true);
             }
-            if is_duplicate {
-                sessions.delete(&branch.info.id, call).await?;
+            if is_duplicate && try_to_delete(sessions, &branch.info, true, call).await? {
                 duplicates.push(kept.remove(at).info);
             }
         }
-        kept.retain(may_delete);
+        kept.retain(|branch| may_delete(branch) && branch.is_known());
         while kept.len() > MAX_BRANCHES {
             let ids: Vec<_> = kept.iter().map(|branch| &branch.ids[..]).collect();
             let branch = kept.remove(least_valuable(&current.ids, &ids)).info;
-            sessions.delete(&branch.id, call).await?;
-            dropped.push(branch);
+            if try_to_delete(sessions, &branch, false, call).await? {
+                dropped.push(branch);
+            }
         }
         Ok((duplicates, dropped))
     }
 }
 
-/// Whether `other` begins with the blocks of `branch`. Equal token ids can have other blocks, for example with another image.
+/// Deletes a branch. `false`: the server keeps it, because the archive has or may have a better copy.
+async fn try_to_delete(sessions: &Sessions, branch: &SessionInfo, superseded: bool, call: &Call) -> Result<bool> {
+    match sessions.delete_as(&branch.id, v1::DeleteSessionRequest { superseded, ..Default::default() }, call).await {
+        Err(error) if matches!(error.kind(), ErrorKind::Refused(CoreKind::Conflict | CoreKind::Unavailable)) => {
+            Ok(false)
+        }
+        result => result.map(|_| true),
+    }
+}
+
+/// Whether `other` begins with the blocks of `branch`, unless the first one that differs is lost. Equal token ids can have other blocks,
+/// for example with another image.
 async fn has_blocks_of(
     sessions: &Sessions,
     other: &Transcript,
@@ -122,7 +150,9 @@ async fn has_blocks_of(
         Some(blocks) => digests(blocks),
         None => digests(&sessions.manifest_all(&other.info.id, call).await?),
     };
-    Ok(theirs.starts_with(&digests(&sessions.manifest_all(&branch.info.id, call).await?)))
+    let ours = sessions.manifest_all(&branch.info.id, call).await?;
+    let differing = ours.get(common_length(&theirs, &digests(&ours)));
+    Ok(differing.is_none_or(|block| branch.info.is_damaged() && !block.is_here()))
 }
 
 /// Returns the index of the branch with the fewest token ids that neither the session nor a newer branch has. The branches are
@@ -141,7 +171,7 @@ fn least_valuable(current: &[u32], branches: &[&[u32]]) -> usize {
 }
 
 /// Returns the length of the beginning that two lists have in common.
-pub(super) fn common_length(a: &[u32], b: &[u32]) -> usize {
+pub(super) fn common_length<T: PartialEq>(a: &[T], b: &[T]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
@@ -158,7 +188,10 @@ impl Sessions {
     pub async fn branches(&self, id: &str, call: &Call) -> Result<Vec<SessionInfo>> {
         let which = ListSessions { id_prefix: branch_ids::prefix(id), ..ListSessions::default() };
         let (mut all, _) = self.list(&which, usize::MAX, call).await?;
-        all.retain(|session| branch_ids::is_branch_of(&session.id, id));
+        // The server empties a duplicate, and deletes it when the archive has what superseded it.
+        let is_emptied =
+            |branch: &SessionInfo| branch.state == SessionState::Closed && (branch.blocks, branch.tokens) == (0, 0);
+        all.retain(|session| branch_ids::is_branch_of(&session.id, id) && !is_emptied(session));
         all.sort_by(|a, b| (b.created_unix_ms, &b.id).cmp(&(a.created_unix_ms, &a.id)));
         Ok(all)
     }

@@ -80,6 +80,11 @@ pub struct ForkOrigin {
 }
 
 impl SessionInfo {
+    /// Whether the session has durable blocks or token ids, and no node has all of them.
+    pub fn is_damaged(&self) -> bool {
+        self.replicas.is_empty() && (self.tokens > 0 || self.durability == Durability::Durable && self.blocks > 0)
+    }
+
     pub(crate) fn from_proto(info: Option<v1::SessionInfo>) -> Result<Self> {
         let nothing = || Error::protocol("the answer has no session");
         let info = info.ok_or_else(nothing)?;

@@ -78,6 +78,8 @@ struct Saving<'a> {
     replace: bool,
     appended: Option<Appended>,
     branch: Option<String>,
+    /// The number of token ids that the session had, as long as this call has only continued it.
+    continues_from: Option<u64>,
 }
 
 impl Sessions {
@@ -103,7 +105,9 @@ impl Sessions {
         }
         let (mut info, _) = self.open(id, &options.open, call).await?;
         let (replace, appended, branch) = (options.replace, None, None);
-        let mut saving = Saving { sessions: self, id, call, ids, keys, tokens_per_block, replace, appended, branch };
+        let continues_from = Some(info.tokens).filter(|tokens| *tokens < ids.len() as u64);
+        let mut saving =
+            Saving { sessions: self, id, call, ids, keys, tokens_per_block, replace, appended, branch, continues_from };
         for _ in 0..MAX_READS {
             let dropped = saving.advance(info).await?;
             info = self.get(id, call).await?;
@@ -159,6 +163,13 @@ impl Saving<'_> {
             let blocks = if continues { same_blocks } else { same_blocks.min(blocks_by_tokens) };
             return NextChange::Truncate { blocks: blocks as u64, keep_tokens: false };
         }
+        // No append gets its copies while the session names a lost block. The caller's keys replace it, if their blocks are stored.
+        if session.info.is_damaged()
+            && session.info.durability == Durability::Durable
+            && let Some(lost) = blocks.iter().position(|block| !block.is_here())
+        {
+            return NextChange::Truncate { blocks: lost as u64, keep_tokens: true };
+        }
         let keys = self.keys.get(from_block as usize..).unwrap_or_default().to_vec();
         let token_ids = self.ids[same_tokens..].to_vec();
         if keys.is_empty() && token_ids.is_empty() {
@@ -185,6 +196,7 @@ impl Saving<'_> {
     }
 
     async fn truncate(&mut self, session: &SessionInfo, blocks: u64, keep_tokens: bool) -> Result<()> {
+        self.continues_from = None;
         let began = Instant::now();
         let keeps_branch = session.durability == Durability::Durable && !self.replace;
         let branch = if keeps_branch { Some(self.fork().await?) } else { None };
@@ -243,6 +255,9 @@ impl Saving<'_> {
         let state = |info: &SessionInfo| (info.uid, info.appends, info.blocks, info.tokens);
         if state(&sessions.get(id, call).await?) != state(&current.info) {
             return Ok(None);
+        }
+        if self.continues_from.is_some_and(|from_token| !branches.needs_pruning(from_token, &current.info)) {
+            return Ok(Some(Vec::new()));
         }
         let (duplicates, dropped) = branches.prune(sessions, (current, blocks), call).await?;
         let deleted = || duplicates.iter().chain(&dropped);

@@ -13,8 +13,8 @@ use kvkeep_store::SLICE_KEYS;
 use kvkeep_wire::convert;
 
 use super::{Api, ApiCall, check_keys, finish, page_size, unknown_page};
-use crate::sessions::AppendRequest;
 use crate::sessions::group::SessionFilter;
+use crate::sessions::{AppendRequest, branches};
 
 /// How often a session is opened for one call, if other clients delete it at once.
 const MAX_OPENS: u32 = 3;
@@ -290,7 +290,12 @@ impl Api {
         request: v1::DeleteSessionRequest,
     ) -> Result<v1::DeleteSessionReply> {
         let (_, name) = named(request.name)?;
-        Ok(v1::DeleteSessionReply { deleted: self.node.delete_session(call.caller, &name).await? })
+        let deleted = if request.only_uid != 0 {
+            branches::undo_creation(&self.node, call.caller, &name, request.only_uid).await?
+        } else {
+            self.node.delete_session(call.caller, &name).await?
+        };
+        Ok(v1::DeleteSessionReply { deleted })
     }
 
     async fn session_info(&self, call: &ApiCall, name: &SessionName) -> Result<Option<v1::SessionInfo>> {

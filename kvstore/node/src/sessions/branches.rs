@@ -5,14 +5,16 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvkeep_archive::NameHash;
+use kvkeep_archive::{NameHash, Scope};
 use kvkeep_cluster::sessions::NamedSessions;
 use kvkeep_core::Result;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Declared, SessionChange, SessionCommand, SessionId, SessionName, SessionTable};
+use kvkeep_store::Caller;
 use kvkeep_wire::branch_ids;
 
 use super::group::SessionGroup;
+use super::private::is_owner;
 use crate::api::cut_short;
 use crate::archive::ArchiveTier;
 use crate::node::Node;
@@ -62,9 +64,9 @@ pub(super) async fn wait_for_listing(tier: &ArchiveTier, id: &SessionId) {
     }
 }
 
-/// Returns the branches of a session in the state of this node.
-fn stored(group: &SessionGroup, session: &SessionName) -> NamedSessions {
-    let (prefix, table) = (branch_ids::prefix(session.id.as_str()), group.stored());
+/// Returns the branches of a session.
+pub(crate) fn stored(table: &SessionTable, session: &SessionName) -> NamedSessions {
+    let prefix = branch_ids::prefix(session.id.as_str());
     table
         .from(SessionTable::first_name(session.namespace, &prefix))
         .take_while(|(name, _)| name.namespace == session.namespace && name.id.as_str().starts_with(&prefix))
@@ -73,9 +75,35 @@ fn stored(group: &SessionGroup, session: &SessionName) -> NamedSessions {
         .collect()
 }
 
+fn folder(node: &Node, namespace: &NamespaceRecord, id: &SessionId) -> Scope {
+    Scope { namespace: node.namespace_hash(namespace), session: Some(NameHash::of_session(id)) }
+}
+
+/// Deletes the session with this uid, but neither its branches nor archived copies of other sessions. Returns whether it existed.
+pub(crate) async fn undo_creation(node: &Arc<Node>, caller: Caller, name: &SessionName, uid: u64) -> Result<bool> {
+    let namespace = node.blocks.views.get(caller.tenant, name.namespace)?;
+    if node.sessions.group.get(name).await?.is_none_or(|session| session.uid != uid) {
+        return Ok(false);
+    }
+    if is_owner(&namespace.name, &name.id) {
+        return node.delete_session(caller, name).await;
+    }
+    if let Some(tier) = &node.archive {
+        // A tombstone deletes the whole folder.
+        let folder = folder(node, &namespace, &name.id);
+        if tier.archive.refresh(Some(folder)).await.is_ok()
+            && tier.archive.inventory().copy_ids(Some(folder)).iter().all(|copy| copy.uid == uid)
+        {
+            node.add_tombstone(tier, folder).await?;
+        }
+    }
+    node.drop_session(name).await
+}
+
 /// Gives the branches of a session its time to live. Otherwise they would expire after the one that they have inherited.
 pub(super) async fn share_ttl(group: &SessionGroup, session: &SessionName, ttl_ms: u64) -> Result<()> {
-    for (name, branch) in stored(group, session).into_iter().filter(|(_, branch)| branch.ttl_ms != ttl_ms) {
+    let branches = stored(&group.stored(), session);
+    for (name, branch) in branches.into_iter().filter(|(_, branch)| branch.ttl_ms != ttl_ms) {
         let open = SessionCommand::Open {
             name: name.clone(),
             tenant: branch.tenant,
@@ -108,7 +136,7 @@ pub(super) async fn delete(
             Some(tier) => node.sessions.archived_branches.of(tier, node.namespace_hash(namespace), parent).await?,
             None => BTreeSet::new(),
         };
-        found.extend(stored(group, &name(parent)).into_iter().map(|(branch, _)| branch.id));
+        found.extend(stored(&group.stored(), &name(parent)).into_iter().map(|(branch, _)| branch.id));
         family.extend(found);
         searched += 1;
     }

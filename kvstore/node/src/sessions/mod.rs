@@ -17,7 +17,7 @@
 //! Put, get and lookup never use this module.
 
 mod append;
-mod branches;
+pub(crate) mod branches;
 pub(crate) mod dropped_blocks;
 mod due;
 mod fsck;

@@ -13,10 +13,10 @@ use kvkeep_client::put::PartOutcome;
 use kvkeep_client::sessions::{Append, ContentPart, Tokens};
 use kvkeep_client::{
     Call, ErrorKind as ClientErrorKind, Namespace, OpenSession, Put, PutBlock, PutPart, Retention, SessionHint,
-    SessionInfo, Sessions,
+    SessionInfo, SessionState, Sessions,
 };
 use kvkeep_core::ids::{GroupId, RankId};
-use kvkeep_core::{Durability, Error, ErrorKind, KvLayout};
+use kvkeep_core::{Error, ErrorKind, KvLayout};
 
 use super::tar_file::{Part, Reader};
 use super::{MAX_PAUSE, PAUSE, windows};
@@ -81,11 +81,11 @@ pub async fn import(
     let content = verified_content(file, tokens_only, bar)?;
     let (sessions, before, created) = find_or_create(to, id, file, call).await?;
     let import = Import { sessions: &sessions, id, file, content: &content, call, bar };
-    let failure = match import.complete(&before).await {
+    let failure = match import.complete(&before, created).await {
         Ok(session) => return Ok(Imported { session, created, blocks: content.keys.len() }),
         Err(failure) => failure,
     };
-    if created && let Err(undo) = sessions.delete(id, call).await {
+    if created && let Err(undo) = sessions.undo_creation(&before, call).await {
         let advice =
             format!("the session {id} is incomplete and could not be removed ({undo}): import it again, or delete it");
         return Err(failure.advise(advice));
@@ -151,7 +151,7 @@ struct Import<'a> {
 
 impl Import<'_> {
     /// Gives the session everything of the file that it lacks, if it is the same session.
-    async fn complete(&self, before: &SessionInfo) -> Outcome<SessionInfo> {
+    async fn complete(&self, before: &SessionInfo, created: bool) -> Outcome<SessionInfo> {
         let Self { sessions, id, content, call, .. } = *self;
         let tokens = sessions.tokens_all(id, call).await?;
         let lacks_blocks = self.compare(before, &tokens).await?;
@@ -180,14 +180,20 @@ impl Import<'_> {
             return self.checked_by_server().await;
         }
         let kept = if tokens.damaged { self.clear(before).await? } else { before.clone() };
-        self.declare().await?;
+        let is_unfinished = created || before.blocks < blocks || before.tokens < all_tokens;
+        // An import declares the properties before its first append. After that, they may have been changed on purpose.
+        if is_unfinished && (before.blocks, before.tokens) == (0, 0) {
+            self.declare().await?;
+        } else if is_unfinished || tokens.damaged {
+            sessions.open(id, &OpenSession::default(), call).await?;
+        }
         self.append_tokens(kept.tokens).await?;
         self.store_blocks(kept.blocks as usize, content.keys.len()).await?;
         let session = &self.file.manifest.session;
-        if session.finished {
+        if is_unfinished && session.finished || tokens.damaged && before.finished {
             sessions.hint(id, &[SessionHint::Finished], call).await?;
         }
-        if session.closed {
+        if is_unfinished && session.closed || before.state == SessionState::Closed {
             sessions.close(id, call).await?;
         }
         self.checked_by_server().await
@@ -198,8 +204,7 @@ impl Import<'_> {
         let until = Instant::now() + MAX_CHECK_WAIT;
         loop {
             let session = self.sessions.get(self.id, self.call).await?;
-            let needs_replica = session.tokens > 0 || session.durability == Durability::Durable && session.blocks > 0;
-            if !needs_replica || !session.replicas.is_empty() || Instant::now() >= until {
+            if !session.is_damaged() || Instant::now() >= until {
                 return Ok(session);
             }
             tokio::time::sleep(PAUSE).await;

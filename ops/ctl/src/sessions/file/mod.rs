@@ -82,6 +82,7 @@ pub async fn export(
     )
     .await?;
     drop(bar);
+    let branches = sessions.branches(id, &server.call).await?;
     let kept = if overwrite { part.persist(path) } else { part.persist_noclobber(path) };
     kept.map_err(|e| Failure::failed(format!("cannot write {}: {}", path.display(), e.error)))?;
     let mut fields = count_fields(&manifest);
@@ -90,7 +91,15 @@ pub async fn export(
     fields["encrypted"] = masters.is_some().into();
     fields["file_bytes"] = file_bytes.into();
     fields["tokens_lost"] = (manifest.session.tokens - manifest.tokens).into();
-    server.out.print("session_export", fields)
+    fields["branches"] =
+        show::list(&branches, |b| json!({ "session_id": b.id, "blocks": b.blocks, "tokens": b.tokens }));
+    server.out.print("session_export", fields)?;
+    if !branches.is_empty() {
+        server.out.line(
+            "\nthe file does not contain these branches, and one of them may be the main conversation: export each one by its id",
+        )?;
+    }
+    Ok(())
 }
 
 /// `encryption rotate-file`

@@ -72,7 +72,8 @@ async fn an_archive_that_hangs_or_fails_only_causes_misses_and_gets_everything_w
         (listed["archived_sessions"].as_array().unwrap().len(), &listed["archived_sessions"][0]["session_id"]),
         (1, &"new".into())
     );
-    assert_eq!(ask(&node, "archive fsck --verify")["soon_deleted"], 0);
+    // An upload of the session before its append leaves an orphan for the grace time.
+    eventually(&node, "nothing is left over", async || ask(&node, "archive fsck --verify")["soon_deleted"] == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,6 +7,7 @@ import pickle
 import random
 import shutil
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -325,6 +326,43 @@ def start_with(settings, monkeypatch, tmp_path, request):
 
 def archived_tokens(server):
     return sorted(each["tokens"] for each in ctl(server, "archive", "list")["archived_sessions"])
+
+
+def test_the_archive_keeps_a_conversation_that_moves_between_session_and_branch(monkeypatch, tmp_path, request):
+    def watch_until(expected):
+        def has_settled():
+            found = archived_tokens(server)
+            assert max(found) >= 900, found
+            return found == expected
+
+        eventually(has_settled)
+
+    server = start_with(f'[archive]\nurl = "{tmp_path}/archive"\ndelay_ms = 1500\n', monkeypatch, tmp_path, request)
+    ns, chat = open_namespace(server), text(1, 900)
+    say(ns, chat)
+    eventually(lambda: archived_tokens(server) == [900])
+    branch = say(ns, text(2, 40)).branch
+    # A branch that keeps changing is not due, unlike its session.
+    for turn in range(600):
+        ns.sessions.open(branch, priority=turn + 1)
+        ns.sessions.close(branch)
+        found = archived_tokens(server)
+        assert 900 in found, found
+        if 40 in found:
+            break
+        time.sleep(0.05)
+    watch_until([40, 900])
+    chat += text(3, 50)
+    say(ns, chat)
+    assert stored(ns) == [chat, text(2, 40)]
+    watch_until([40, 950])
+    eventually(lambda: len(ns.sessions.list()) == 2)
+
+    say(ns, text(4, 30))
+    watch_until([30, 40, 950])
+    say(ns, chat + [1])
+    assert ns.sessions.delete("bob") and ns.sessions.list() == []
+    eventually(lambda: not list(tmp_path.glob("archive/v1/*/sessions/*/*")))
 
 
 def test_an_id_that_only_looks_like_that_of_a_branch_is_an_ordinary_session(ns):

@@ -292,6 +292,8 @@ impl Api {
         let (_, name) = named(request.name)?;
         let deleted = if request.only_uid != 0 {
             branches::undo_creation(&self.node, call.caller, &name, request.only_uid).await?
+        } else if request.superseded {
+            branches::delete_superseded(&self.node, call.caller, &name).await?
         } else {
             self.node.delete_session(call.caller, &name).await?
         };

@@ -7,12 +7,13 @@
 //! repairs    a session that is damaged or behind its copy ──> the same ──> replace
 //! deletions  delete ──> tombstone in the raft log ──> the leader deletes the objects
 //! ```
-//! Read in this order: `background` (the tasks) -> `uploads` -> `loads` -> `restores` -> `lineage` (may an upload replace the copy?)
+//! Read in this order: `background` (the tasks) -> `uploads` (with `branches`) -> `loads` -> `restores` -> `lineage` (may an upload replace the copy?)
 //! -> `better_copies` -> `repairs` (with `comparison`) -> `deletions` -> `expiry`. Puts never wait for the archive, and lookups make no
 //! request to it.
 
 mod background;
 mod better_copies;
+mod branches;
 mod comparison;
 mod deletions;
 mod expiry;

@@ -3,6 +3,7 @@
 //! A session is uploaded by its best replica that answers, or else by the leader of the sessions. If two nodes disagree about
 //! that for a moment, both upload it, which only costs bandwidth.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -108,11 +109,15 @@ impl Node {
                 && pending.standing == Standing::Continues
                 && (self.is_in_charge_of(session) || pending.is_damaged)
                 && !tier.failed_uploads.has(&pending.name)
+                && !tier.waits_for_session(self, &pending.name, session)
                 && !self.blocks.views.any(pending.name.namespace).is_none_or(is_deleted)
             {
-                due.push(pending);
+                due.push((tier.uploaded_with(self, &pending.name, session), pending));
             }
         });
+        let names: BTreeSet<_> = due.iter().map(|(_, pending)| pending.name.clone()).collect();
+        due.retain(|(owner, _)| owner.as_ref().is_none_or(|owner| !names.contains(owner)));
+        let mut due: Vec<_> = due.into_iter().map(|(_, pending)| pending).collect();
         due.sort_by_key(|pending| pending.since_ms);
         due.truncate(MAX_ROUND);
         due
@@ -143,16 +148,25 @@ impl Node {
     }
 
     async fn upload_changes(self: &Arc<Self>, tier: &ArchiveTier, name: &SessionName) -> Result<()> {
-        let session = self.sessions.group.get(name).await?;
-        let Some((session, namespace)) = session.zip(self.blocks.views.any(name.namespace)) else { return Ok(()) };
-        let id = self.copy_id(&namespace, name, &session);
+        let Some(session) = tier.state_to_upload(self, name).await? else { return Ok(()) };
+        self.upload_state(tier, name, &session).await
+    }
+
+    pub(super) async fn upload_state(
+        self: &Arc<Self>,
+        tier: &ArchiveTier,
+        name: &SessionName,
+        session: &Session,
+    ) -> Result<()> {
+        let Some(namespace) = self.blocks.views.any(name.namespace) else { return Ok(()) };
+        let id = self.copy_id(&namespace, name, session);
         let current = self.current_blocks(&namespace);
         if !tier.archive.is_listed_recently() {
             tier.archive.refresh(Some(id.scope())).await?;
         }
         // The inventory may have changed since the search.
-        let (standing, copy) = tier.lineage.standing(&tier.archive, id, name, &session);
-        if standing != Standing::Continues || !needs_upload(copy.as_ref(), &session, current.dropped_ms) {
+        let (standing, copy) = tier.lineage.standing(&tier.archive, id, name, session);
+        if standing != Standing::Continues || !needs_upload(copy.as_ref(), session, current.dropped_ms) {
             return Ok(());
         }
         if session.tokens > MAX_ARCHIVED_TOKENS {
@@ -167,7 +181,7 @@ impl Node {
         let (archived, previous) = tier.archive.archived_blocks(id, &current, &digests).await?;
         let owner =
             if session.durability == Durability::Durable { BlockOwner::DurableSession } else { BlockOwner::Other };
-        let tokens = self.all_tokens(&session).await?;
+        let tokens = self.all_tokens(session).await?;
         let mut upload = self
             .begin_upload(tier, id, &namespace, &digests[..archived as usize], previous.map(|name| name.to_string()))
             .await?;
@@ -177,7 +191,7 @@ impl Node {
             return Err(Error::new(ErrorKind::Unavailable, message).with("block", end));
         }
         let usable_blocks = self.usable_blocks(&namespace, &digests[..end]).await?;
-        upload.end(usable_blocks, Some(ArchivedSession::of(&name.id, &session)), tokens).await?;
+        upload.end(usable_blocks, Some(ArchivedSession::of(&name.id, session)), tokens).await?;
         self.write_object(&mut upload, id, &namespace).await
     }
 

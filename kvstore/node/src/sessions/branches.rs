@@ -1,5 +1,8 @@
 //! The former branches of a session, which the SDK creates as forks with [special ids](branch_ids). They share the time to live of their
 //! session, and are deleted with it.
+//!
+//! The archived copy of a superseded branch can be the only one of its conversation. Such a branch is therefore only *emptied*, which
+//! frees its data in the cluster. The uploads delete it when the archive has caught up with its session.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -7,9 +10,11 @@ use std::time::{Duration, Instant};
 
 use kvkeep_archive::{NameHash, Scope};
 use kvkeep_cluster::sessions::NamedSessions;
-use kvkeep_core::Result;
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::{Declared, SessionChange, SessionCommand, SessionId, SessionName, SessionTable};
+use kvkeep_core::session::{
+    Declared, Session, SessionChange, SessionCommand, SessionCut, SessionId, SessionName, SessionTable,
+};
+use kvkeep_core::{ErrorKind, Result};
 use kvkeep_store::Caller;
 use kvkeep_wire::branch_ids;
 
@@ -21,6 +26,8 @@ use crate::node::Node;
 
 /// Time between two checks whether the archive was read.
 const LISTING_POLL: Duration = Duration::from_millis(20);
+/// If a session has this many emptied branches, because the archive is down, further ones without a known copy are deleted at once.
+const MAX_EMPTIED: usize = 64;
 
 /// The ids of archived branches, by their namespace and their prefix.
 type ByPrefix = HashMap<(NameHash, String), BTreeSet<SessionId>>;
@@ -75,8 +82,49 @@ pub(crate) fn stored(table: &SessionTable, session: &SessionName) -> NamedSessio
         .collect()
 }
 
+/// Returns the session to which a branch belongs. `None`: it is no branch.
+pub(crate) fn session_of(name: &SessionName, branch: &Session) -> Option<SessionName> {
+    let stem = branch_ids::stem_in(name.id.as_str())?;
+    // The stem lacks the end of a long id, and an imported branch has no parent.
+    let parent = branch.parent.as_ref().filter(|(id, _)| branch_ids::is_branch_of(name.id.as_str(), id.as_str()));
+    let id = parent.map(|(id, _)| id.clone()).or_else(|| SessionId::new(stem).ok())?;
+    Some(SessionName { namespace: name.namespace, id })
+}
+
+/// Returns whether a session is what [`delete_superseded`] leaves of a branch.
+pub(crate) fn is_emptied(name: &SessionName, session: &Session) -> bool {
+    !session.open && (session.blocks(), session.tokens) == (0, 0) && branch_ids::prefix_in(name.id.as_str()).is_some()
+}
+
 fn folder(node: &Node, namespace: &NamespaceRecord, id: &SessionId) -> Scope {
     Scope { namespace: node.namespace_hash(namespace), session: Some(NameHash::of_session(id)) }
+}
+
+/// Deletes or empties a branch whose content its session or another branch has. Returns whether it existed.
+pub(crate) async fn delete_superseded(node: &Arc<Node>, caller: Caller, name: &SessionName) -> Result<bool> {
+    let (namespace, group) = (node.blocks.views.get(caller.tenant, name.namespace)?, &node.sessions.group);
+    let Some(branch) = group.get(name).await? else { return Ok(false) };
+    let Some((tier, session)) = node.archive.as_ref().zip(session_of(name, &branch)) else {
+        return node.delete_session(caller, name).await;
+    };
+    let emptied = stored(&group.stored(), &session).iter().filter(|(name, other)| is_emptied(name, other)).count();
+    let has_copy = tier.archive.inventory().newest_copy(folder(node, &namespace, &name.id)).is_some();
+    // The deletion of a damaged branch is refused if the archive can repair it.
+    if branch.complete_replicas().next().is_none() || (emptied >= MAX_EMPTIED && !has_copy) {
+        return node.delete_session(caller, name).await;
+    }
+    tier.refuse_deletion(node, name).await?;
+    let (weights_version, cut) = (branch.weights_version, SessionCut { blocks: Some(0), tokens: 0 });
+    let empty = async {
+        if branch.open {
+            group.change(&SessionCommand::Set { name: name.clone(), change: SessionChange::Open(false) }).await?;
+        }
+        node.change_with_pins(name, SessionCommand::Truncate { name: name.clone(), weights_version, cut }).await
+    };
+    match empty.await {
+        Err(error) if error.kind() == ErrorKind::UnknownSession => Ok(false),
+        result => result.map(|_| true),
+    }
 }
 
 /// Deletes the session with this uid, but neither its branches nor archived copies of other sessions. Returns whether it existed.
@@ -103,7 +151,9 @@ pub(crate) async fn undo_creation(node: &Arc<Node>, caller: Caller, name: &Sessi
 /// Gives the branches of a session its time to live. Otherwise they would expire after the one that they have inherited.
 pub(super) async fn share_ttl(group: &SessionGroup, session: &SessionName, ttl_ms: u64) -> Result<()> {
     let branches = stored(&group.stored(), session);
-    for (name, branch) in branches.into_iter().filter(|(_, branch)| branch.ttl_ms != ttl_ms) {
+    for (name, branch) in
+        branches.into_iter().filter(|(name, branch)| branch.ttl_ms != ttl_ms && !is_emptied(name, branch))
+    {
         let open = SessionCommand::Open {
             name: name.clone(),
             tenant: branch.tenant,

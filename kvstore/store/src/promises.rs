@@ -132,6 +132,8 @@ impl BlockStore {
             if directory.view(digest).is_none() || directory.is_spared(digest) {
                 return false;
             }
+            // The block can be evicted from here on, so the next part will find room.
+            self.nvme_refused.set(0);
             directory.unkeep(digest).map(|removed| self.taken_out(removed, MissReason::Removed).collect())
         };
         if let Some(removed) = removed {

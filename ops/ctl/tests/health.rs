@@ -76,6 +76,26 @@ async fn a_server_reports_a_session_that_has_lost_a_block_or_its_disk() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_server_that_is_full_of_sessions_says_so_until_its_advice_is_followed() {
+    let node = Node::start(Options { nvme_bytes: 64 << 20, nvme: "codec = \"raw\"".into(), ..Options::default() });
+    let (ns, call) = (namespace(&node.client().await, &layouts::plain(4 << 20)).await, Call::default());
+    let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
+    ns.sessions().open("chat", &open, &call).await.unwrap();
+    for from_block in 0.. {
+        let keys = payload::prefix(from_block, 1);
+        store(&ns, &keys, 4 << 20, Durability::Cached).await;
+        if ns.sessions().append("chat", &Append { from_block, keys, ..Append::default() }, &call).await.is_err() {
+            break;
+        }
+    }
+    assert_says(&node, "status", 0, "durable sessions cannot be appended to");
+    assert_says(&node, "fsck", 1, "delete sessions and run `kvkeepctl fsck --collect-garbage`");
+    ns.sessions().open("next", &open, &call).await.unwrap();
+    assert_says(&node, "session delete --yes chat", 0, "");
+    assert_says(&node, "fsck --collect-garbage", 0, "OK");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_only_holder_of_a_session_is_not_removed_by_accident_and_its_loss_is_reported() {
     let mut cluster = Cluster::start(3, Options { cluster: "copies = 1".into(), ..Options::default() });
     cluster.wait_for_voters(&[1, 2, 3]).await;

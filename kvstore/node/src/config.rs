@@ -313,7 +313,7 @@ impl Config {
         if default.0 / 8 < self.limits.max_part_bytes.0
             && !self.nvme.off
             && self.data_dir.join("nvme").is_dir()
-            && let Ok(_lock) = crate::node::lock(&self.data_dir)
+            && let Ok(_lock) = crate::data_folder::lock(&self.data_dir)
             && let Ok(needed) = kvkeep_store::stored_data::needed_dram_bytes(&self.data_dir)
             && needed > default
         {

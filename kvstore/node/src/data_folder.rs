@@ -1,12 +1,12 @@
 //! Keeps other users away from the data folder's contents. A folder that exists keeps its mode, because other programs may need it.
 
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_tiers::nvme::make_dir;
-use rustix::fs::{Access, Mode};
+use rustix::fs::{Access, FlockOperation, Mode, flock};
 
 /// The bits of a mode for the group and for all users.
 const OTHERS: u32 = 0o077;
@@ -63,6 +63,20 @@ pub(crate) fn socket_mode(dir: &Path, socket: &Path) -> u32 {
     let is_inside = std::path::absolute(dir).is_ok_and(|dir| socket.starts_with(dir));
     let is_open = fs::metadata(dir).is_ok_and(|folder| folder.mode() & OTHERS != 0);
     if is_inside && is_open { 0o600 } else { 0o666 }
+}
+
+/// Locks the folder against a second server, until the file is closed.
+pub(crate) fn lock(data_dir: &Path) -> Result<File> {
+    let path = data_dir.join("lock");
+    let failed = |e: std::io::Error| {
+        Error::new(ErrorKind::Config, "cannot create the lock file").with("path", path.display()).with("cause", e)
+    };
+    let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
+    flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
+        Error::new(ErrorKind::Config, "another kvkeepd has this data folder open: stop it, or set another --data-dir")
+            .with("path", data_dir.display())
+    })?;
+    Ok(file)
 }
 
 #[cfg(test)]

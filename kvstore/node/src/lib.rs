@@ -33,6 +33,7 @@ mod data_folder;
 mod detach;
 pub mod durations;
 mod encryption;
+mod fsck_runs;
 mod gpu_tiers;
 mod grpc;
 mod idle;

@@ -5,22 +5,19 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::Path;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kvkeep_cluster::sessions::repair::{complete_replicas, place_replicas};
-use kvkeep_core::{Error, ErrorKind, InstanceId, NamespaceId, Result, TenantId};
+use kvkeep_core::{InstanceId, NamespaceId, Result, TenantId};
 use kvkeep_store::BlockStore;
 use kvkeep_store::clock::Clock;
 use kvkeep_store::namespaces::Views;
 use kvkeep_store::recovery::{self, Background};
 use parking_lot::Mutex;
-use rustix::fs::{FlockOperation, flock};
 use tokio::sync::Semaphore;
 
 use crate::admission::Admission;
-use crate::api::fsck::FsckRuns;
 use crate::archive::ArchiveTier;
 use crate::auth::Authenticator;
 use crate::catalogue::{Registry, refuse_orphans, stored_cluster_id};
@@ -31,6 +28,7 @@ use crate::consensus::Consensus;
 use crate::counters::NodeCounters;
 use crate::durations::RequestDurations;
 use crate::encryption::NodeKeys;
+use crate::fsck_runs::FsckRuns;
 use crate::gpu_tiers::GpuTiers;
 use crate::loads::TopLabels;
 use crate::plan_check::PlanCheck;
@@ -149,7 +147,7 @@ impl Node {
     ) -> Result<(Arc<Self>, Background)> {
         let data_dir = &config.data_dir;
         crate::data_folder::prepare(data_dir)?;
-        let lock = lock(data_dir)?;
+        let lock = crate::data_folder::lock(data_dir)?;
         let auth = Arc::new(Authenticator::open(config.auth.tokens_file.as_deref())?);
         let traces = Traces::open(&config.traces, &config.node_name)?;
         let (recorder, plan_check) = (Recorder::open(&config.record)?, PlanCheck::open(&config.plan)?);
@@ -329,17 +327,4 @@ impl Node {
         }
         self.instances.ended(instance);
     }
-}
-
-pub(crate) fn lock(data_dir: &Path) -> Result<File> {
-    let path = data_dir.join("lock");
-    let failed = |e: std::io::Error| {
-        Error::new(ErrorKind::Config, "cannot create the lock file").with("path", path.display()).with("cause", e)
-    };
-    let file = File::options().create(true).truncate(false).write(true).open(&path).map_err(failed)?;
-    flock(&file, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-        Error::new(ErrorKind::Config, "another kvkeepd has this data folder open: stop it, or set another --data-dir")
-            .with("path", data_dir.display())
-    })?;
-    Ok(file)
 }

@@ -19,7 +19,7 @@ use kvkeep_raft::{Journal, NodeId, RaftGroupId, RocksLog, StoredGroup};
 use crate::catalogue::machine::{member_key, read_identity, read_member, recovery_mark};
 use crate::cluster::{Cluster, recovered_cluster, store_recovered_cluster};
 use crate::consensus::{Consensus, raft_error, unusable};
-use crate::{catalogue, node, sessions};
+use crate::{catalogue, data_folder, sessions};
 
 /// Longest time in which a node that has returned already asks again at a start.
 const ASK_AGAIN: Duration = Duration::from_secs(5);
@@ -96,7 +96,7 @@ pub(crate) fn recover(data_dir: &Path, yes: bool) -> anyhow::Result<()> {
     let no_node =
         || format!("the folder {} has no node of a cluster: name its data folder with --data-dir", data_dir.display());
     anyhow::ensure!(data_dir.exists(), no_node());
-    let _lock = node::lock(data_dir)?;
+    let _lock = data_folder::lock(data_dir)?;
     let log = StoppedLog::open(data_dir)?.with_context(no_node)?;
     let groups = StoppedLog::groups()?;
     let [namespaces, sessions] = groups.map(|group| log.journal.stored(group).map_err(|e| raft_error(&e)));
@@ -159,7 +159,7 @@ fn explanation(log: &StoppedLog, namespaces: &StoredGroup, sessions: &StoredGrou
 pub(crate) async fn rejoin(cluster: &Arc<Cluster>, data_dir: &Path, seed: &str) -> anyhow::Result<()> {
     let folder = data_dir.to_path_buf();
     let open = move || {
-        let _lock = folder.exists().then(|| node::lock(&folder)).transpose()?;
+        let _lock = folder.exists().then(|| data_folder::lock(&folder)).transpose()?;
         let Some(log) = StoppedLog::open(&folder)? else { return Ok(None) };
         Ok::<_, kvkeep_core::Error>(Some((MemberId(log.node.number()), log.identity()?)))
     };
@@ -186,7 +186,7 @@ pub(crate) async fn rejoin(cluster: &Arc<Cluster>, data_dir: &Path, seed: &str) 
     }
     let folder = data_dir.to_path_buf();
     let reset = move || {
-        let _lock = node::lock(&folder)?;
+        let _lock = data_folder::lock(&folder)?;
         let Some(log) = StoppedLog::open(&folder)? else { return Ok(()) };
         log.journal.reset(&StoppedLog::groups()?).and_then(|()| log.journal.close()).map_err(|e| raft_error(&e))
     };

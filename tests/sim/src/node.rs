@@ -7,9 +7,10 @@ use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use kvkeep_cluster::sessions::append::store_replica;
 use kvkeep_cluster::sessions::gc::{GcState, collect_garbage, for_needed_blocks};
-use kvkeep_cluster::sessions::repair::{complete_replica, complete_replicas, place_replicas, report_missing};
+use kvkeep_cluster::sessions::losses::report_missing;
+use kvkeep_cluster::sessions::repair::{complete_replicas, place_replicas};
+use kvkeep_cluster::sessions::replica::{complete_replica, store_replica};
 use kvkeep_cluster::sessions::{
     BlockParts, LocalBlocks, Members, NamedSessions, NotStored, OtherNodes, PartList, SessionLog,
 };

@@ -8,15 +8,14 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use kvkeep_core::directory::{PartDurability, SLICE};
 use kvkeep_core::session::{ReplicaAck, Session, SessionCommand, SessionName, SessionOutcome, TokenBlock};
-use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Result, TenantId};
+use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Result};
 
 use super::copies::Copies;
 use super::gc::gc_epoch;
-use super::repair::{complete_replica, report_losses};
+use super::losses::report_losses;
+use super::replica::{MAX_PARTS, complete_replica};
 use super::{NotStored, PartList, SessionNode};
 
-/// Maximum number of parts that are made durable at the same time.
-const MAX_PARTS: usize = 32;
 /// Maximum number of attempts for one append. Another attempt is needed only if a garbage collection has begun in the meantime.
 const MAX_ATTEMPTS: usize = 4;
 
@@ -231,44 +230,6 @@ async fn confirm<N: SessionNode>(node: &Arc<N>, name: &SessionName, uid: u64) ->
          `kvkeepctl cluster status`",
     )?;
     Ok(Some(count))
-}
-
-/// Stores parts for a session of another node. Returns the epoch for the acknowledgement.
-///
-/// # Errors
-/// `Unavailable` if a part cannot be read from `source`; errors of making it durable.
-pub async fn store_replica<N: SessionNode>(
-    node: &Arc<N>,
-    tenant: TenantId,
-    source: MemberId,
-    parts: &[PartList],
-) -> Result<u64> {
-    report_losses(node).await?;
-    // The order matters, as in an append on this node: get the epoch, protect the parts, then make them durable.
-    let gc_epoch = gc_epoch(&**node).await?;
-    for list in parts {
-        store_parts(node, tenant, source, list).await?;
-    }
-    Ok(gc_epoch)
-}
-
-/// Protects parts from the garbage collection, and makes them durable for sessions. Those that this node does not have are read
-/// from the node `source`.
-pub(super) async fn store_parts<N: SessionNode>(
-    node: &Arc<N>,
-    tenant: TenantId,
-    source: MemberId,
-    parts: &PartList,
-) -> Result<()> {
-    let digests: Vec<Digest> = parts.ids.iter().map(|id| id.digest).collect();
-    node.protect(&digests);
-    let handle = parts.handle;
-    let stored = stream::iter(parts.ids.clone()).map(|id| {
-        let node = Arc::clone(node);
-        async move { node.copy_durable(tenant, handle, id, source).await }
-    });
-    let stored: Vec<Result<()>> = stored.buffer_unordered(MAX_PARTS).collect().await;
-    stored.into_iter().collect()
 }
 
 /// If it is unknown whether the append was made, the client can simply repeat it.

@@ -6,7 +6,8 @@
 //! gc       begin a new epoch ──> list the blocks of sessions ──> release all others
 //! repair   each replica copies what it has missed. The leader replaces lost replicas
 //! ```
-//! Read in this order: the traits of this module -> [`placement`] -> `copies` -> [`append`] -> [`gc`] -> [`repair`].
+//! Read in this order: the traits of this module -> [`placement`] -> `copies` -> [`append`] -> [`replica`] -> [`gc`] ->
+//! [`losses`] -> [`repair`].
 //!
 //! `kvkeep_core::session::replicas` has the rules of the replicated state, and `kvkeep_core::directory` those of the blocks of one
 //! node. This module has the order of the steps between them. A server implements the traits with raft, disks and
@@ -15,8 +16,10 @@
 pub mod append;
 mod copies;
 pub mod gc;
+pub mod losses;
 pub mod placement;
 pub mod repair;
+pub mod replica;
 
 use std::future::Future;
 use std::ops::Bound;
@@ -162,7 +165,7 @@ pub trait OtherNodes: Send + Sync + 'static {
     /// This node has reported all durable blocks that it has lost.
     fn set_verified(&self);
 
-    /// Lets another node run [`append::store_replica`]. Returns the epoch for its acknowledgement.
+    /// Lets another node run [`replica::store_replica`]. Returns the epoch for its acknowledgement.
     fn replicate(
         &self,
         node: MemberId,
@@ -170,7 +173,7 @@ pub trait OtherNodes: Send + Sync + 'static {
         parts: &[PartList],
     ) -> impl Future<Output = Result<u64, NotStored>> + Send;
 
-    /// Lets another node run [`repair::complete_replica`].
+    /// Lets another node run [`replica::complete_replica`].
     fn complete(
         self: &Arc<Self>,
         node: MemberId,

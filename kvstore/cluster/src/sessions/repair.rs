@@ -1,8 +1,7 @@
 //! Keeps enough replicas of the durable blocks of each session.
 //!
 //! ```text
-//! each node   after its start, a damaged block and each garbage collection: reports the blocks that it has lost
-//!             every second:    copies the blocks that its replicas have missed, and reports the complete ones
+//! each node   every second:    reports lost blocks, copies those that its replicas have missed, and reports the complete ones
 //! the leader  every 5 seconds: replaces replicas on lost nodes, moves them apart, and removes those that are not needed any more
 //! ```
 //! None of this keeps a state of its own. After any failure, the next node continues from the replicated sessions.
@@ -11,17 +10,15 @@ use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
-use kvkeep_core::directory::SLICE;
-use kvkeep_core::session::{CheckedRuns, MAX_REPLICAS, Replica, Session, SessionCommand, SessionName};
-use kvkeep_core::{Digest, Error, ErrorKind, Handle, MemberId, Result};
+use kvkeep_core::session::{MAX_REPLICAS, Replica, SessionCommand};
+use kvkeep_core::{MemberId, Result};
 
-use super::append::store_parts;
-use super::gc::gc_epoch;
-use super::{BlockParts, Members, NotStored, PartList, SessionNode};
+use super::losses::{MAX_REPORT, report_losses};
+use super::replica::{copy_session, report_complete};
+use super::{Members, SessionNode};
 use crate::peer_health::SILENT_AFTER;
 
 /// Time between two searches for incomplete replicas on this node.
@@ -30,8 +27,6 @@ const COMPLETE_EVERY: Duration = Duration::from_secs(1);
 const MAX_WAIT: u32 = 60;
 /// Time between two searches for replicas to add or to remove.
 const PLACE_EVERY: Duration = Duration::from_secs(5);
-/// Maximum number of sessions in one report.
-const MAX_REPORT: usize = 256;
 
 /// What is to be done about the replicas of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,14 +64,6 @@ fn next_change(
     is_safe.then(|| ReplicaChange::Remove(*other, nodes(&kept)))
 }
 
-/// The other nodes that may have the durable blocks of a session and send heartbeats. Those with all blocks come first.
-pub fn sources<N: SessionNode>(node: &N, session: &Session) -> Vec<MemberId> {
-    let (mut replicas, members) = (session.replicas.clone(), node.members());
-    replicas.sort_by_key(|replica| !replica.is_complete());
-    let others = replicas.iter().map(|replica| replica.node).filter(|other| *other != node.member());
-    others.filter(|other| members.get(*other).is_some_and(|member| member.silent_for < SILENT_AFTER)).collect()
-}
-
 /// Completes the replicas of this node until it stops.
 pub async fn complete_replicas<N: SessionNode>(node: Arc<N>) {
     let mut failed = FailedSessions::default();
@@ -94,67 +81,6 @@ pub async fn complete_replicas<N: SessionNode>(node: Arc<N>) {
             return;
         }
     }
-}
-
-/// Makes this node a complete replica of a session, because an append waits for that. Does nothing if the session was deleted.
-///
-/// # Errors
-/// `Unavailable` if blocks cannot be read from any node; errors of making them durable, and of the raft group.
-pub async fn complete_replica<N: SessionNode>(node: &Arc<N>, name: &SessionName, uid: u64) -> Result<()> {
-    report_losses(node).await?;
-    let Some((session, since)) = incomplete_replica(&**node, node.member(), name, uid).await? else { return Ok(()) };
-    copy_session(node, name, &session).await?;
-    report_complete(&**node, vec![(name.clone(), uid, since)]).await
-}
-
-/// As [`complete_replica`], for another node that can only store the parts that it is given. This node must have all of them.
-///
-/// # Errors
-/// The reason why the other node has no complete replica.
-pub async fn push_replica<N: SessionNode>(
-    node: &Arc<N>,
-    other: MemberId,
-    name: &SessionName,
-    uid: u64,
-) -> Result<(), NotStored> {
-    let Some((session, since)) = incomplete_replica(&**node, other, name, uid).await? else { return Ok(()) };
-    // This node may lack blocks as well.
-    if session.complete_replicas().all(|complete| complete != node.member()) {
-        complete_replica(node, name, uid).await?;
-    }
-    for (handle, blocks) in node.needed_parts(name, &session).await? {
-        for slice in blocks.chunks(SLICE) {
-            let (digests, mut parts): (Vec<Digest>, _) = (slice.iter().map(|block| block.0).collect(), Vec::new());
-            let lacks = |_| Error::new(ErrorKind::Unavailable, "it has an older version of kvkeepd: upgrade it");
-            node.durability(&digests, &mut parts).map_err(lacks)?;
-            let ids = parts.into_iter().map(|part| part.id).collect();
-            node.replicate(other, session.tenant, &[PartList { handle, ids }]).await?;
-        }
-    }
-    let complete = vec![(name.clone(), uid, since)];
-    node.change(&SessionCommand::Report { node: other, complete, missing: Vec::new() }).await?;
-    Ok(())
-}
-
-/// Makes a node a replica of a session, unless it is one. Returns the session and the change that the replica has missed. `None`: it
-/// has missed none, or the session was deleted.
-async fn incomplete_replica<N: SessionNode>(
-    node: &N,
-    member: MemberId,
-    name: &SessionName,
-    uid: u64,
-) -> Result<Option<(Arc<Session>, u64)>> {
-    for is_added in [false, true] {
-        let Some(session) = node.current(name).await?.filter(|session| session.uid == uid) else { return Ok(None) };
-        if let Some(&replica) = session.replicas.iter().find(|replica| replica.node == member) {
-            return Ok((!replica.is_complete()).then_some((session, replica.incomplete_since)));
-        }
-        if !is_added {
-            node.change(&SessionCommand::AddReplica { name: name.clone(), uid, node: member }).await?;
-        }
-    }
-    let message = "the session has the maximum number of replicas";
-    Err(Error::new(ErrorKind::Unavailable, message).with("max_replicas", MAX_REPLICAS))
 }
 
 /// Sessions whose blocks could not be copied. They wait longer after each attempt, and the other sessions do not.
@@ -177,62 +103,6 @@ impl FailedSessions {
             self.sessions.clear();
         }
     }
-}
-
-/// As [`report_missing`], unless this node has lost nothing since its last report. Until then it may count as a complete replica
-/// although it is none, so it must not acknowledge anything.
-///
-/// # Errors
-/// Errors of the raft group.
-pub async fn report_losses<N: SessionNode>(node: &Arc<N>) -> Result<()> {
-    let is_reported = || node.gc_state().compared.load(Ordering::Acquire) > node.losses();
-    if is_reported() {
-        return Ok(());
-    }
-    let _comparing = node.gc_state().comparing.lock().await;
-    if is_reported() { Ok(()) } else { report_missing(node).await }
-}
-
-/// Reports the sessions for which this node counts as a complete replica although it lacks blocks.
-///
-/// # Errors
-/// Errors of the raft group.
-pub async fn report_missing<N: SessionNode>(node: &Arc<N>) -> Result<()> {
-    let losses = node.losses();
-    // The disk may have been replaced before the start. Acknowledgements of the old one are not valid in a new epoch.
-    gc_epoch(&**node).await?;
-    // If a session was forked before its report, the fork counts this node as complete, too. The next search finds it.
-    while report_missing_once(node).await? {}
-    if node.gc_state().compared.fetch_max(losses + 1, Ordering::AcqRel) == 0 {
-        node.set_verified();
-    }
-    Ok(())
-}
-
-/// Returns whether anything was missing.
-async fn report_missing_once<N: SessionNode>(node: &Arc<N>) -> Result<bool> {
-    let own = node.member();
-    let sessions = node.own_sessions().await?;
-    let find = move |node: &N| {
-        let mut checked = CheckedRuns::default();
-        let mut is_missing = |name: &SessionName, session: &Session| {
-            session.complete_replicas().any(|member| member == own)
-                && !(session.token_blocks.iter().all(|text| node.keeps(&text.digest))
-                    && (!node.needs_blocks(name, session)
-                        || session.manifest.all_runs(&mut checked, |run| run.iter().all(|d| node.keeps(d)))))
-        };
-        let missing = sessions.iter().filter(|(name, session)| is_missing(name, session));
-        missing.map(|(name, session)| (name.clone(), session.uid)).collect::<Vec<_>>()
-    };
-    let missing = node.search(find).await;
-    if !missing.is_empty() {
-        tracing::warn!(sessions = missing.len(), "this node has lost blocks of sessions: see `kvkeepctl status`");
-    }
-    for missing in missing.chunks(MAX_REPORT) {
-        let report = SessionCommand::Report { node: own, complete: Vec::new(), missing: missing.to_vec() };
-        node.change(&report).await?;
-    }
-    Ok(!missing.is_empty())
 }
 
 /// Copies what the replicas of this node have missed. Returns the last error, after all sessions were tried.
@@ -264,57 +134,6 @@ async fn complete_once<N: SessionNode>(node: &Arc<N>, failed: &mut FailedSession
     }
     report_complete(&**node, complete).await?;
     result
-}
-
-async fn report_complete<N: SessionNode>(node: &N, complete: Vec<(SessionName, u64, u64)>) -> Result<()> {
-    if complete.is_empty() {
-        return Ok(());
-    }
-    let report = SessionCommand::Report { node: node.member(), complete, missing: Vec::new() };
-    node.change(&report).await.map(|_| ())
-}
-
-/// Copies all durable blocks of a session that this node does not have.
-async fn copy_session<N: SessionNode>(node: &Arc<N>, name: &SessionName, session: &Session) -> Result<()> {
-    // Protected blocks stay from now on. If the node has no epoch yet, a collection of an earlier start could have its list.
-    gc_epoch(&**node).await?;
-    let mut missing = Ok(());
-    for (handle, blocks) in node.needed_parts(name, session).await? {
-        for slice in blocks.chunks(SLICE) {
-            match node.repair(copy_blocks(node, session, handle, slice.to_vec())).await {
-                // If no node has some blocks, the others are copied all the same.
-                Err(error) if error.kind() == ErrorKind::Unavailable => missing = Err(error),
-                copied => copied?,
-            }
-        }
-    }
-    missing
-}
-
-/// Makes blocks durable on this node. Not every block has all of the parts that its layout allows.
-async fn copy_blocks<N: SessionNode>(
-    node: &Arc<N>,
-    session: &Session,
-    handle: Handle,
-    mut blocks: Vec<BlockParts>,
-) -> Result<()> {
-    let digests: Vec<Digest> = blocks.iter().map(|(digest, _)| *digest).collect();
-    node.protect(&digests);
-    blocks.retain(|(digest, _)| !node.keeps(digest));
-    let mut last = Error::new(ErrorKind::Unavailable, "no other node has all blocks of the session");
-    // Blocks that are only cached here need no other node.
-    for source in sources(&**node, session).into_iter().chain([node.member()]) {
-        for (_, ids) in &blocks {
-            let parts = PartList { handle, ids: ids.clone() };
-            if let Err(error) = store_parts(node, session.tenant, source, &parts).await {
-                last = error;
-            }
-        }
-        // If a garbage collection began during the copy, its list of blocks lacks those that were not here yet.
-        node.protect(&digests);
-        blocks.retain(|(digest, _)| !node.keeps(digest));
-    }
-    if blocks.is_empty() { Ok(()) } else { Err(last.with("missing_blocks", blocks.len())) }
 }
 
 /// The nodes whose replicas need not be replaced.

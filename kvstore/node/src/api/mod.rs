@@ -8,7 +8,7 @@
 
 mod archive;
 pub mod call_meter;
-pub(crate) mod fsck;
+mod fsck;
 pub mod get;
 pub mod hello;
 mod inspect;

@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kvkeep_cluster::sessions::repair::report_missing;
+use kvkeep_cluster::sessions::losses::report_missing;
 use kvkeep_cluster::sessions::{Members, OtherNodes as _};
 use kvkeep_core::directory::Marks;
 use kvkeep_core::session::{SeenRuns, Session, SessionName};

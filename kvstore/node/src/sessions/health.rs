@@ -5,7 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use kvkeep_cluster::sessions::repair::report_losses;
+use kvkeep_cluster::sessions::losses::report_losses;
 use kvkeep_cluster::sessions::{LocalBlocks as _, Members, OtherNodes as _};
 use kvkeep_core::directory::Level;
 use kvkeep_core::session::{MAX_BLOCKS, MAX_TEXTS, Session, SessionName};

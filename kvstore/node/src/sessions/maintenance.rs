@@ -4,7 +4,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvkeep_cluster::sessions::repair::report_missing;
+use kvkeep_cluster::sessions::losses::report_missing;
 use kvkeep_core::Result;
 use kvkeep_core::session::{SessionCommand, SessionOutcome};
 

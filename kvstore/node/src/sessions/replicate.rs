@@ -11,8 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvkeep_cluster::NodeStatus;
-use kvkeep_cluster::sessions::append::store_replica;
-use kvkeep_cluster::sessions::repair::{complete_replica, push_replica, sources};
+use kvkeep_cluster::sessions::replica::{complete_replica, push_replica, sources, store_replica};
 use kvkeep_cluster::sessions::{
     BlockParts, GcState, LocalBlocks, Members, NamedSessions, NotStored, OtherNodes, PartList, ReplicaNode, SessionLog,
 };

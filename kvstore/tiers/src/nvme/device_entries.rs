@@ -1,9 +1,11 @@
 //! The records in the index that are not parts: the record of the device, and one per quarantined extent. Their keys are
 //! shorter than those of parts, so they cannot be confused.
 
+use std::ops::ControlFlow;
+
 use kvkeep_core::error::{Error, ErrorKind, Result};
 
-use super::index::{IndexChange, IndexFamily};
+use super::index::{IndexChange, IndexFamily, PartIndex};
 use super::place::{DeviceId, Extent, PAGE_UNITS, SegmentNo, Sequence};
 
 /// Common version of all files of a device: segment headers and names, index keys and values, records. A device of the version
@@ -108,6 +110,16 @@ pub(crate) fn quarantine(e: Extent) -> IndexChange {
 /// Deletes this record.
 pub(crate) fn unquarantine(e: Extent) -> IndexChange {
     IndexChange::Delete(IndexFamily, quarantine_key(e))
+}
+
+/// Reads the quarantined extents.
+pub(super) fn quarantined(index: &PartIndex) -> Result<Vec<Extent>> {
+    let mut all = Vec::new();
+    index.scan(QUARANTINE_PREFIX, &mut |key, value| {
+        all.extend(as_quarantine(key, value));
+        if key.starts_with(QUARANTINE_PREFIX) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    Ok(all)
 }
 
 /// The extent of a quarantine record. `None` if the record is damaged or of another kind.

@@ -10,9 +10,7 @@ use std::sync::Arc;
 use kvkeep_core::error::{Error, ErrorKind, Result};
 use kvkeep_rocks::{Database, Family, MemStore, Settings, Store, StoreChange, Visit};
 
-use super::device_entries::{QUARANTINE_PREFIX, as_quarantine};
 use super::entry::{IndexEntry, IndexKey};
-use super::place::Extent;
 
 /// Memory for tables that are being filled, in bytes.
 pub const WRITE_BUFFER_BYTES: usize = 64 * 1024 * 1024;
@@ -101,15 +99,5 @@ impl PartIndex {
             let entry = <&IndexKey>::try_from(key).ok().and_then(|key| IndexEntry::decode(key, value).ok());
             entry.map_or(ControlFlow::Continue(()), &mut *visit)
         })
-    }
-
-    /// The quarantined extents. Errors: as [`Store::scan`].
-    pub(super) fn quarantined(&self) -> Result<Vec<Extent>> {
-        let mut all = Vec::new();
-        self.scan(QUARANTINE_PREFIX, &mut |key, value| {
-            all.extend(as_quarantine(key, value));
-            if key.starts_with(QUARANTINE_PREFIX) { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
-        })?;
-        Ok(all)
     }
 }

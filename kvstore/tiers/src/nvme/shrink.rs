@@ -82,7 +82,7 @@ impl NvmeStore {
 
     /// Returns the map of the device, and its quarantined extents.
     fn map(&self) -> Result<(DeviceMap, Vec<Extent>)> {
-        let quarantined = self.shared.index.quarantined()?;
+        let quarantined = super::device_entries::quarantined(&self.shared.index)?;
         let mut used: Vec<_> = quarantined.iter().map(|extent| (*extent, Occupant::Quarantined)).collect();
         self.shared.index.scan_parts(&[], &mut |entry| {
             let occupant = match (entry.meta.durability, form_of(&entry)) {

@@ -1,0 +1,70 @@
+//! Reports the durable blocks that this node has lost: after its start, a damaged or removed block, and each garbage collection. Its
+//! replicas of their sessions count as incomplete then.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use kvkeep_core::Result;
+use kvkeep_core::session::{CheckedRuns, Session, SessionCommand, SessionName};
+
+use super::SessionNode;
+use super::gc::gc_epoch;
+
+/// Maximum number of sessions in one report.
+pub(super) const MAX_REPORT: usize = 256;
+
+/// As [`report_missing`], unless this node has lost nothing since its last report. Until then it may count as a complete replica
+/// although it is none, so it must not acknowledge anything.
+///
+/// # Errors
+/// Errors of the raft group.
+pub async fn report_losses<N: SessionNode>(node: &Arc<N>) -> Result<()> {
+    let is_reported = || node.gc_state().compared.load(Ordering::Acquire) > node.losses();
+    if is_reported() {
+        return Ok(());
+    }
+    let _comparing = node.gc_state().comparing.lock().await;
+    if is_reported() { Ok(()) } else { report_missing(node).await }
+}
+
+/// Reports the sessions for which this node counts as a complete replica although it lacks blocks.
+///
+/// # Errors
+/// Errors of the raft group.
+pub async fn report_missing<N: SessionNode>(node: &Arc<N>) -> Result<()> {
+    let losses = node.losses();
+    // The disk may have been replaced before the start. Acknowledgements of the old one are not valid in a new epoch.
+    gc_epoch(&**node).await?;
+    // If a session was forked before its report, the fork counts this node as complete, too. The next search finds it.
+    while report_missing_once(node).await? {}
+    if node.gc_state().compared.fetch_max(losses + 1, Ordering::AcqRel) == 0 {
+        node.set_verified();
+    }
+    Ok(())
+}
+
+/// Returns whether anything was missing.
+async fn report_missing_once<N: SessionNode>(node: &Arc<N>) -> Result<bool> {
+    let own = node.member();
+    let sessions = node.own_sessions().await?;
+    let find = move |node: &N| {
+        let mut checked = CheckedRuns::default();
+        let mut is_missing = |name: &SessionName, session: &Session| {
+            session.complete_replicas().any(|member| member == own)
+                && !(session.token_blocks.iter().all(|text| node.keeps(&text.digest))
+                    && (!node.needs_blocks(name, session)
+                        || session.manifest.all_runs(&mut checked, |run| run.iter().all(|d| node.keeps(d)))))
+        };
+        let missing = sessions.iter().filter(|(name, session)| is_missing(name, session));
+        missing.map(|(name, session)| (name.clone(), session.uid)).collect::<Vec<_>>()
+    };
+    let missing = node.search(find).await;
+    if !missing.is_empty() {
+        tracing::warn!(sessions = missing.len(), "this node has lost blocks of sessions: see `kvkeepctl status`");
+    }
+    for missing in missing.chunks(MAX_REPORT) {
+        let report = SessionCommand::Report { node: own, complete: Vec::new(), missing: missing.to_vec() };
+        node.change(&report).await?;
+    }
+    Ok(!missing.is_empty())
+}

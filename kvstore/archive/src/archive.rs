@@ -194,20 +194,37 @@ impl Archive {
 
     async fn list(&self, scope: Option<Scope>, max_retries: usize) -> Result<OtherPaths> {
         let began = Instant::now();
+        let mut unlisted = std::collections::BTreeMap::new();
         let listing = match scope {
             Some(scope) => self.bucket.list(&scope.to_string()).await?,
-            None => self.bucket.list_in_ranges(ROOT, &self.list_bounds()).await?,
+            None => {
+                let listing = self.bucket.list_in_ranges(ROOT, &self.list_bounds()).await?;
+                let folders = listing
+                    .unlisted
+                    .iter()
+                    .filter_map(|(path, cause)| Some((Scope::around(path)?, crate::bucket::unlisted(path, cause))));
+                unlisted.extend(folders);
+                self.inventory.write().unlisted.clone_from(&unlisted);
+                listing.objects
+            }
         };
+        let is_listed =
+            |folder: Scope| !unlisted.contains_key(&folder) && !unlisted.contains_key(&folder.of_namespace());
         if scope.is_none() {
             let keys: HashSet<_> = listing.iter().filter_map(|(path, _)| KeyName::parse(path)).collect();
-            for namespace in self.keyring.forget(|key, since| since < began && !keys.contains(&key)) {
+            let is_gone =
+                |key: KeyName| !keys.contains(&key) && is_listed(Scope { namespace: key.namespace, session: None });
+            for namespace in self.keyring.forget(|key, since| since < began && is_gone(key)) {
                 self.forget_folder(Scope { namespace, session: None });
             }
         }
         let sizes: HashMap<_, _> =
             listing.iter().filter_map(|(path, bytes)| Some((ObjectName::parse(path)?, *bytes))).collect();
-        let gone: Vec<_> =
-            self.inventory().known_before(scope, began).filter(|name| !sizes.contains_key(name)).collect();
+        let gone: Vec<_> = self
+            .inventory()
+            .known_before(scope, began)
+            .filter(|name| !sizes.contains_key(name) && is_listed(name.copy.scope()))
+            .collect();
         gone.iter().for_each(|name| self.forget(name));
         let (mut new, mut unreadable) = (Vec::new(), Vec::new());
         for (name, bytes) in sizes.iter().filter(|(name, _)| !self.is_deleted(name.copy.scope())) {
@@ -235,7 +252,11 @@ impl Archive {
             *listed = listed.max(Some(began));
         }
         let is_foreign = |path: &String| ObjectName::parse(path).is_none() && KeyName::parse(path).is_none();
-        let used: HashSet<_> = sizes.keys().map(|name| name.copy.namespace).collect();
+        let used: HashSet<_> = sizes
+            .keys()
+            .map(|name| name.copy.namespace)
+            .chain(unlisted.keys().map(|folder| folder.namespace))
+            .collect();
         let keys =
             listing.iter().filter_map(|(path, _)| KeyName::parse(path)).filter(|key| !used.contains(&key.namespace));
         Ok(OtherPaths {

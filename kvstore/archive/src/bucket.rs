@@ -21,7 +21,7 @@ use object_store::{
 use parking_lot::Mutex;
 
 use crate::budget::RateBudget;
-use crate::folder::ArchiveFolder;
+use crate::folder::{ArchiveFolder, Listing};
 use crate::names::ROOT;
 
 /// How often a failed request is repeated. The pauses grow from 100 ms on.
@@ -103,7 +103,7 @@ impl ArchiveBucket {
             store: connect(&[NO_TIMEOUT, READ_TIMEOUT])?,
             writer: connect(&[NO_TIMEOUT])?,
             // The directory buckets of S3 Express have this suffix.
-            lists_ranges: folder.is_none() && !url.contains("--x-s3"),
+            lists_ranges: !url.contains("--x-s3"),
             folder,
             budget: RateBudget::new(requests_per_s.into()),
             traffic: BucketTraffic::default(),
@@ -181,18 +181,32 @@ impl ArchiveBucket {
 
     /// Returns path and size of all objects in a folder.
     pub(crate) async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>> {
-        self.check_mounted().await?;
-        self.list_range(folder, None, None).await
+        let listing = self.list_in_ranges(folder, &[]).await?;
+        listing.unlisted.first().map_or(Ok(listing.objects), |(path, cause)| Err(unlisted(path, cause)))
     }
 
-    /// As [`Self::list`], but it lists the ranges between some sorted paths at the same time.
-    pub(crate) async fn list_in_ranges(&self, folder: &str, bounds: &[String]) -> Result<Vec<(String, u64)>> {
-        if !self.lists_ranges {
-            return self.list(folder).await;
+    /// As [`Self::list`], but it lists the ranges between some sorted paths at the same time, and goes on after an unreadable subfolder.
+    pub(crate) async fn list_in_ranges(&self, folder: &str, bounds: &[String]) -> Result<Listing> {
+        if let Some(root) = &self.folder {
+            self.wait_for_budget().await;
+            self.check_mounted().await?;
+            let (file, path, mut listing) = (root.path.join(folder), folder.to_owned(), Listing::default());
+            let walk = tokio::task::spawn_blocking(move || {
+                listing.walk(&file, path);
+                listing
+            });
+            let listing = walk.await.map_err(|_| stopping())?;
+            if let Some((_, cause)) = listing.unlisted.iter().find(|(path, _)| path == ROOT) {
+                return Err(self.failed(cause));
+            }
+            self.check_mounted().await?;
+            return self.count(Ok(listing));
         }
+        let bounds = if self.lists_ranges { bounds } else { &[] };
         let bound = |n: usize| bounds.get(n).map(String::as_str);
         let ranges = (0..=bounds.len()).map(|n| self.list_range(folder, n.checked_sub(1).and_then(bound), bound(n)));
-        Ok(futures_util::future::try_join_all(ranges).await?.into_iter().flatten().collect())
+        let objects = futures_util::future::try_join_all(ranges).await?.into_iter().flatten().collect();
+        Ok(Listing { objects, unlisted: Vec::new() })
     }
 
     /// Lists the paths after `after`, up to and including `last`.
@@ -368,6 +382,12 @@ fn file_chunks(file: std::fs::File, range: Range<u64>) -> BoxStream<'static, obj
 
 fn is_missing(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::NotFound { .. })
+}
+
+/// The error for a subfolder that cannot be listed.
+pub(crate) fn unlisted(path: &str, cause: &std::io::Error) -> Error {
+    let message = "a folder of the archive cannot be listed: check its access rights";
+    Error::new(ErrorKind::Unavailable, message).with("path", path).with("cause", cause)
 }
 
 pub(crate) fn stopping() -> Error {

@@ -14,6 +14,43 @@ pub(crate) struct ArchiveFolder {
     pub path: PathBuf,
 }
 
+/// No object lies this deep, so a walk ends there, also in a loop of links.
+const MAX_DEPTH: usize = 6;
+
+/// The result of a listing.
+#[derive(Default)]
+pub(crate) struct Listing {
+    /// Path and size of each object.
+    pub objects: Vec<(String, u64)>,
+    /// The paths that could not be read, and why. Their contents are unknown.
+    pub unlisted: Vec<(String, std::io::Error)>,
+}
+
+impl Listing {
+    /// Adds a file, or everything in a folder. `object_store` would end at the first bad name or unreadable folder. Blocks.
+    pub fn walk(&mut self, file: &Path, path: String) {
+        match self.try_walk(file, &path) {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => self.unlisted.push((path, error)),
+            _ => {}
+        }
+    }
+
+    fn try_walk(&mut self, file: &Path, path: &str) -> std::io::Result<()> {
+        let metadata = fs::metadata(file)?;
+        // `object_store` writes to `NAME#NUMBER`, and renames that file when it is complete.
+        let is_unfinished = path.rsplit_once('#').is_some_and(|(_, number)| number.parse::<u64>().is_ok());
+        if metadata.is_file() && !is_unfinished {
+            self.objects.push((path.to_owned(), metadata.len()));
+        } else if metadata.is_dir() && path.split('/').count() < MAX_DEPTH {
+            for entry in fs::read_dir(file)? {
+                let entry = entry?;
+                self.walk(&entry.path(), format!("{path}/{}", entry.file_name().to_string_lossy().escape_debug()));
+            }
+        }
+        Ok(())
+    }
+}
+
 impl ArchiveFolder {
     /// Creates the archive, unless the file `record` says that this node has used it before. Blocks.
     pub fn open(path: &Path, record: &Path) -> std::io::Result<Self> {

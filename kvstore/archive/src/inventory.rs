@@ -130,7 +130,7 @@ pub struct InventoryTotals {
     pub prefix_bytes: u64,
     /// Objects that are not encrypted.
     pub unencrypted_objects: u64,
-    /// Objects whose head cannot be read.
+    /// Objects whose head cannot be read. A folder that cannot be listed counts as one.
     pub unreadable_objects: u64,
     /// Those of them that need another master key.
     pub locked_objects: u64,
@@ -155,12 +155,25 @@ pub struct Inventory {
     /// Each object, and the time since which it is known.
     objects: BTreeMap<ObjectName, (ReadHead, Instant)>,
     totals: InventoryTotals,
+    /// The folders that the last complete listing could not read, and why. They may have any object.
+    pub(crate) unlisted: BTreeMap<Scope, Error>,
 }
 
 impl Inventory {
     /// Returns the sums over all objects.
     pub fn totals(&self) -> InventoryTotals {
-        self.totals
+        let unreadable_objects = self.totals.unreadable_objects + self.unlisted.len() as u64;
+        InventoryTotals { unreadable_objects, ..self.totals }
+    }
+
+    /// Returns why folders could not be listed.
+    pub fn unlisted(&self) -> impl Iterator<Item = (&Scope, &Error)> {
+        self.unlisted.iter()
+    }
+
+    /// Returns why a folder, or that of its namespace, could not be listed.
+    pub(crate) fn why_unlisted(&self, folder: Scope) -> Option<&Error> {
+        self.unlisted.get(&folder).or_else(|| self.unlisted.get(&folder.of_namespace()))
     }
 
     pub(crate) fn get(&self, name: &ObjectName) -> Option<&ReadHead> {
@@ -230,6 +243,7 @@ impl Inventory {
     /// # Errors
     /// The reason why it cannot be read.
     pub fn check_accessible(&self, folder: Scope, uid: Option<u64>, after_ms: u64) -> Result<(), Error> {
+        self.why_unlisted(folder).map_or(Ok(()), |error| Err(error.clone()))?;
         let objects = self.within(Some(folder)).take_while(|_| self.totals.unreadable_objects > 0);
         let mut newer =
             objects.filter(|(name, _)| name.written_ms > after_ms && uid.is_none_or(|uid| uid == name.copy.uid));
@@ -307,6 +321,9 @@ impl Inventory {
     /// continue it, or any newer object. So an orphan is older than that copy, and is in none of these chains. An
     /// inaccessible object stays, and so do all objects that its chain can have.
     pub fn orphans(&self, id: CopyId, young_ms: u64, exists: bool) -> Vec<ObjectName> {
+        if self.why_unlisted(id.scope()).is_some() {
+            return Vec::new();
+        }
         let Some(settled) = self.copies(id).find(|copy| copy.last.name.written_ms < young_ms && !copy.is_damaged())
         else {
             // If no upload has ever ended, and none will, the blocks have no session id.

@@ -92,7 +92,8 @@ impl Keyring {
         rewrap: bool,
         is_deleted: impl Fn(NameHash) -> bool + Sync,
     ) -> Result<MasterKeyCounts> {
-        let names: Vec<_> = self.bucket.list(ROOT).await?.iter().filter_map(|(path, _)| KeyName::parse(path)).collect();
+        let listing = self.bucket.list_in_ranges(ROOT, &[]).await?;
+        let names: Vec<_> = listing.objects.iter().filter_map(|(path, _)| KeyName::parse(path)).collect();
         let is_deleted = &is_deleted;
         let master_of = |name: KeyName| async move {
             let mut wrapped = self.read(name).await?;
@@ -108,6 +109,11 @@ impl Keyring {
         };
         let mut masters = stream::iter(names).map(master_of).buffer_unordered(MAX_KEY_REQUESTS).boxed();
         let mut counts = MasterKeyCounts::default();
+        for (path, cause) in &listing.unlisted {
+            if crate::names::Scope::around(path).is_some_and(|folder| folder.session.is_none()) {
+                counts.refused.get_or_insert((0, crate::bucket::unlisted(path, cause))).0 += 1;
+            }
+        }
         while let Some(master) = masters.next().await {
             let error = match master {
                 Ok(master) => {

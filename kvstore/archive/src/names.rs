@@ -65,6 +65,14 @@ impl Scope {
         Some(Self { namespace: NameHash::parse(namespace)?, session })
     }
 
+    /// Returns the smallest folder that includes a path. `None`: the path cannot lead to an object or a key.
+    pub(crate) fn around(path: &str) -> Option<Self> {
+        let parts: Vec<_> = path.split('/').collect();
+        let of_first = |count: usize| Self::parse(&parts.get(..count)?.join("/"));
+        let is_shared = matches!(parts[..], [_, _] | [_, _, "sessions"] | [_, _, "keys", ..]);
+        of_first(4).or_else(|| of_first(3)).or_else(|| of_first(2).filter(|_| is_shared))
+    }
+
     /// Returns the folder of the whole namespace.
     #[must_use]
     pub fn of_namespace(self) -> Self {

@@ -247,6 +247,10 @@ fn check_inventory(node: &Node, tier: &ArchiveTier, will_verify: bool) -> v1::Ch
         reply.damaged += 1;
         add_problem(&mut reply, name, why);
     }
+    for (folder, error) in inventory.unlisted() {
+        reply.damaged += 1;
+        add_problem(&mut reply, folder, error);
+    }
     for (name, session) in inventory.copy_ids(None).into_iter().filter_map(|id| inventory.broken_upload(id)) {
         reply.damaged += 1;
         add_problem(&mut reply, &name, format!("an earlier object of the session {session} is missing or unreadable"));

@@ -9,6 +9,12 @@ use kvkeep_tests::{Node, Options};
 
 use crate::support::*;
 
+/// Returns a wrapper with which a node cannot read this file. Root can read any file, unless it gives up that right.
+fn without_root_rights(forbidden: &Path) -> Vec<String> {
+    let wrapper = ["setpriv", "--bounding-set=-dac_override,-dac_read_search", "--inh-caps=-all"].map(String::from);
+    if fs::read(forbidden).is_ok() { wrapper.into() } else { Vec::new() }
+}
+
 fn set_mode(path: &Path, mode: u32) {
     fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
 }
@@ -32,9 +38,7 @@ async fn a_refused_object_or_key_affects_only_its_session_and_is_read_when_it_is
     drop(old);
     let object = vault.files("sessions").into_iter().find(|path| !before.contains(path)).unwrap();
     [&key, &object].iter().for_each(|path| set_mode(path, 0));
-    // Root can read any file, unless it gives up that right.
-    let wrapper = ["setpriv", "--bounding-set=-dac_override,-dac_read_search", "--inh-caps=-all"].map(String::from);
-    let wrapper = if fs::read(&key).is_ok() { wrapper.into() } else { Vec::new() };
+    let wrapper = without_root_rights(&key);
 
     let node = Node::start(Options { wrapper, ..vault.encrypted_options() });
     let ns = engine(&node).await;
@@ -121,4 +125,37 @@ async fn a_rotation_finishes_although_the_keys_take_longer_than_any_call() {
         let keys = &ask(&node, command)["master_keys"];
         assert_eq!([&keys[0]["archive_keys"], &keys[1]["archive_keys"]], [KEYS, 0], "{command}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_bad_name_or_an_unreadable_subfolder_affects_only_itself() {
+    let (vault, call) = (Vault::new(), Call::default());
+    vault.set_keys("a");
+    let old = Node::start(vault.encrypted_options());
+    let ns = engine(&old).await;
+    session(&ns, "hidden", 1, 4).await;
+    archived(&old).await;
+    let object = vault.files("sessions").remove(0);
+    session(&ns, "healthy", 2, 4).await;
+    archived(&old).await;
+    drop(old);
+    let folder = object.parent().unwrap();
+    fs::write(folder.with_file_name("two\nlines"), "").unwrap();
+    set_mode(folder, 0);
+
+    let node = Node::start(Options { wrapper: without_root_rights(&object), ..vault.encrypted_options() });
+    reported(&node, "cannot be read").await;
+    let ns = engine(&node).await;
+    assert_eq!(ctl(&node, "archive restore --all").1["restored_sessions"], 1);
+    extend(&ns, "healthy", 2, 4..6).await.unwrap();
+    archived(&node).await;
+    let refused = ns.sessions().open("hidden", &durable(), &call).await.unwrap_err();
+    assert!(refused.to_string().contains("cannot be listed"), "no empty session takes its place: {refused}");
+    let problems = ctl(&node, "archive fsck").1.to_string();
+    assert!(problems.contains("cannot be listed") && problems.contains("lines"), "{problems}");
+    ask(&node, "archive prune --yes");
+
+    set_mode(folder, 0o700);
+    ask(&node, "archive restore --all");
+    assert_session(&ns, "hidden", &[(1, 0..4)]).await;
 }

@@ -13,7 +13,7 @@ use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_proto::v1;
 
 use super::ArchiveTier;
-use super::lineage::{AtStart, Standing};
+use super::lineage::{AtStart, SetAside, Standing};
 use super::restores::OnDamage;
 use crate::api::cut_short;
 use crate::node::Node;
@@ -71,7 +71,8 @@ impl ArchiveTier {
         has_no_other_copy(node, &session) && node.spawn_walk(move |node| has_lost_data(node, &name, &session)).await
     }
 
-    /// Returns the copy that is better than a session of the cluster, as far as the inventory knows. Blocks.
+    /// Returns the copy that is better than a session of the cluster, as far as the inventory knows. For a fork without a copy, it is
+    /// one of its parent. Blocks.
     pub fn better_copy(&self, node: &Node, name: &SessionName) -> Option<(BetterCopy, SessionCopy)> {
         self.better_copy_if(node, name, |session| has_lost_data(node, name, session))
     }
@@ -85,7 +86,9 @@ impl ArchiveTier {
         let (namespace, session) = stored(node, name)?;
         let id = node.copy_id(&namespace, name, &session);
         let (standing, copy) = self.lineage.standing(&self.archive, id, name, &session);
-        let copy = copy.or_else(|| self.archive.inventory().newest_copy(id.scope()))?;
+        let of_parent = session.parent.as_ref().map(|(parent, _)| node.session_folder(&namespace, parent));
+        let mut folders = std::iter::once(id.scope()).chain(of_parent);
+        let copy = copy.or_else(|| folders.find_map(|folder| self.archive.inventory().newest_copy(folder)))?;
         match standing {
             Standing::Behind => Some((BetterCopy::Ahead, copy)),
             _ => is_damaged(&session).then_some((BetterCopy::Needed, copy)),
@@ -116,7 +119,8 @@ impl ArchiveTier {
                 BetterCopy::Needed,
                 reported_as_damaged(node, MAX_REPORTED),
                 "have lost data, and have a copy in the archive",
-                "`kvkeepctl archive restore --all` repairs them, and names those whose end was lost before it was archived",
+                "`kvkeepctl archive restore --all` repairs them, and names those whose end was lost before it was archived. For a \
+                 fork or a branch that `archive list` lacks, run `kvkeepctl session restore ID`",
             ),
         ];
         let problem = |(kind, mut names, what, next_step): (BetterCopy, Vec<SessionName>, &str, &str)| {
@@ -129,12 +133,15 @@ impl ArchiveTier {
         kinds.into_iter().filter_map(problem).chain(self.newer_replaced_copies(node)).collect()
     }
 
-    /// Reports the `replaced` copies that have changed later than the session with their id. Only an operator can choose between them.
+    /// Reports the `replaced` copies with changes that the session with their id never had. Only an operator can choose between them.
     fn newer_replaced_copies(&self, node: &Node) -> Option<v1::Problem> {
         let is_newer = |id: &CopyId| {
             let copy = self.archive.inventory().copy(*id)?;
             let name = SessionName { namespace: self.archive.namespace_id(id.namespace)?, id: copy.session.id.clone() };
-            stored(node, &name).map(|(_, session)| session.uid != id.uid && copy.session.is_ahead_of(&session))
+            let (_, session) = stored(node, &name).filter(|(_, session)| session.uid != id.uid)?;
+            let has_diverged = SetAside::are_siblings(id.uid, session.uid)
+                || SetAside::Diverged.applies(&self.archive, *id, Some(session.uid));
+            Some(has_diverged || copy.session.is_ahead_of(&session))
         };
         let ids = self.lineage.replaced(MAX_REPORTED);
         let at_least = if ids.len() == MAX_REPORTED { "at least " } else { "" };
@@ -161,7 +168,9 @@ impl ArchiveTier {
             let message = "the session has lost data, and the archive, which may have the only good copy, was not read yet: try again";
             return Err(Error::new(ErrorKind::Unavailable, message).with("session", &name.id));
         }
-        let Some((_, copy)) = self.better_copy_if(node, name, |_| is_damaged) else { return Ok(()) };
+        let is_deleted = |copy: &SessionCopy| copy.session.id == name.id;
+        let better = self.better_copy_if(node, name, |_| is_damaged);
+        let Some((_, copy)) = better.filter(|(_, copy)| is_deleted(copy)) else { return Ok(()) };
         let message = "the archive has a better copy of the session, which this would delete: `kvkeepctl archive restore ID` brings it back. \
                        To delete both, run `kvkeepctl archive prune ID` first";
         Err(Error::new(ErrorKind::Conflict, message).with("session", &name.id).with("archived_blocks", copy.blocks()))

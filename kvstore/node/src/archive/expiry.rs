@@ -1,7 +1,8 @@
 //! Deletes the archived copy of a session that has expired.
 //!
 //! Unlike a deletion, an expiry is nobody's decision about the id. A session from a backup can expire although its archived copy is
-//! newer, and a `replaced` copy has a time to live of its own. Such copies stay until that has ended.
+//! newer, and a `replaced` copy has a time to live of its own. Such copies stay until that has ended, except for a former state that
+//! the session itself has superseded.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use kvkeep_core::session::{SessionId, SessionName};
 use parking_lot::Mutex;
 
 use super::ArchiveTier;
-use super::lineage::AtStart;
+use super::lineage::{AtStart, SetAside};
 use crate::node::Node;
 
 /// Maximum number of expired sessions that wait for the first listing. The copies of further ones expire by themselves.
@@ -85,8 +86,12 @@ impl ArchiveTier {
                         && is_accessible
                         && !copy.as_ref().is_some_and(|copy| self.lineage.is_lost_state(copy, start))
                 }
-                None => expired.was_known && !self.lineage.is_replaced(*id),
+                None => expired.was_known && self.lineage.replaced_by(*id).is_none(),
             };
+            let uid = expired.start.map(|start| start.revision.uid).or_else(|| self.lineage.replaced_by(*id));
+            let is_own = is_own
+                || (SetAside::Superseded.applies(&self.archive, *id, uid)
+                    && !SetAside::Diverged.applies(&self.archive, *id, uid));
             !is_own && (!is_accessible || copy.is_some_and(|copy| !node.has_expired(&copy.session, 0)))
         };
         let ids = self.archive.inventory().copy_ids(Some(expired.folder));

@@ -4,10 +4,11 @@
 //! start, and trusts the session once it has compared that revision, or the contents, with the archive. Neither the time of the last
 //! change nor the number of appends can show this, because clients may change the older state before the archive is read.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 
 use kvkeep_archive::{Archive, CopyId, SessionCopy};
 use kvkeep_core::session::{Session, SessionName, SessionRevision};
+use kvkeep_crypto::hash_of_names;
 use parking_lot::Mutex;
 
 /// How a session relates to its archived copy.
@@ -19,6 +20,39 @@ pub(crate) enum Standing {
     Unchecked,
     /// The copy has changes that the session never had.
     Behind,
+}
+
+/// Why a session has left its copy behind as `replaced`. The upper half of its next uid records this, so that every node knows it,
+/// also after a restart.
+#[derive(Clone, Copy)]
+pub(super) enum SetAside {
+    /// The copy has changes that the cluster has lost.
+    Diverged,
+    /// The session has all data of the copy, or has discarded it since.
+    Superseded,
+}
+
+impl SetAside {
+    fn mark(self, uid: u64) -> u64 {
+        let [a, b, c, d, ..] = hash_of_names(&[&uid.to_le_bytes(), &[self as u8]]);
+        u32::from_le_bytes([a, b, c, d]).into()
+    }
+
+    /// The lower half is random, because a backup can bring the same uid back several times.
+    pub fn next_uid(self, uid: u64) -> u64 {
+        (self.mark(uid) << 32) | u64::from(rand::random::<u32>().max(1))
+    }
+
+    /// Returns whether two uids have followed the same one. Only a backup or a recovery leads to that.
+    pub fn are_siblings(uid: u64, other: u64) -> bool {
+        uid >> 32 == other >> 32
+    }
+
+    /// Returns whether the session with this uid, or one of its other copies, has left a copy behind for this reason.
+    pub fn applies(self, archive: &Archive, copy: CopyId, uid: Option<u64>) -> bool {
+        let (mark, others) = (self.mark(copy.uid), archive.inventory().copy_ids(Some(copy.scope())));
+        others.into_iter().map(|other| other.uid).chain(uid).any(|uid| uid >> 32 == mark)
+    }
 }
 
 /// A session that was not compared with the archive yet.
@@ -34,8 +68,8 @@ pub(super) struct Lineage {
     pub started_ms: u64,
     /// `None`: this node does not have the current sessions yet.
     unchecked: Mutex<Option<BTreeMap<SessionName, AtStart>>>,
-    /// The copies whose id another session has had since the start.
-    replaced: Mutex<HashSet<CopyId>>,
+    /// The copies whose id another session has had since the start, and the uid of that session.
+    replaced: Mutex<HashMap<CopyId, u64>>,
 }
 
 impl Lineage {
@@ -77,22 +111,23 @@ impl Lineage {
     pub fn note_copies(&self, copies: impl IntoIterator<Item = CopyId>, uid: u64) {
         let mut replaced = self.replaced.lock();
         for id in copies {
-            let _ = if id.uid == uid { replaced.remove(&id) } else { replaced.insert(id) };
+            let _ = if id.uid == uid { replaced.remove(&id) } else { replaced.insert(id, uid) };
         }
     }
 
-    pub fn is_replaced(&self, id: CopyId) -> bool {
-        self.replaced.lock().contains(&id)
+    /// Returns the uid of the last other session with the id of a copy.
+    pub fn replaced_by(&self, id: CopyId) -> Option<u64> {
+        self.replaced.lock().get(&id).copied()
     }
 
     /// Returns some of the copies whose id another session has had.
     pub fn replaced(&self, most: usize) -> Vec<CopyId> {
-        self.replaced.lock().iter().take(most).copied().collect()
+        self.replaced.lock().keys().take(most).copied().collect()
     }
 
     /// Forgets the copies that were deleted.
     pub fn forget_deleted(&self, archive: &Archive) {
-        self.replaced.lock().retain(|id| archive.inventory().newest_first(*id).next().is_some());
+        self.replaced.lock().retain(|id, _| archive.inventory().newest_first(*id).next().is_some());
     }
 
     /// Returns whether a copy has a state that the cluster had lost when this node started.

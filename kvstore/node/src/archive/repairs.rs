@@ -13,14 +13,15 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use kvkeep_archive::{ChainLink, CopyId, SessionCopy};
-use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_cluster::sessions::LocalBlocks as _;
+use kvkeep_core::catalogue::{CatalogueCommand, NamespaceRecord};
 use kvkeep_core::session::{Session, SessionCommand, SessionCut, SessionName};
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, PartId, Result};
 use kvkeep_store::{Caller, SLICE_KEYS};
 
 use super::ArchiveTier;
 use super::comparison::Comparison;
-use super::lineage::Standing;
+use super::lineage::{SetAside, Standing};
 use super::restores::{LostEnd, MAX_LOADS_OF_OBJECT, OnDamage, RestoreState, RunningRestore, no_space};
 use crate::node::Node;
 use crate::sessions::AppendRequest;
@@ -93,7 +94,11 @@ impl Repair<'_> {
             };
         }
         let is_own = own_copy.is_some();
-        let Some(copy) = own_copy.or_else(|| archive.inventory().newest_copy(folder).filter(|_| is_damaged)) else {
+        let mut copy = own_copy.or_else(|| archive.inventory().newest_copy(folder).filter(|_| is_damaged));
+        if copy.is_none() && is_damaged {
+            copy = self.copy_of_parent(&session).await?;
+        }
+        let Some(copy) = copy else {
             tier.lineage.trust(name);
             return Ok(());
         };
@@ -103,6 +108,9 @@ impl Repair<'_> {
             let message = "no node that answers has the token ids of the session: see `kvkeepctl cluster status`";
             return Err(Error::new(ErrorKind::Unavailable, message));
         }
+        if let Some(block) = session.token_blocks.iter().find(|b| b.first + u64::from(b.count) > found.token_count()) {
+            self.confirm_loss(&session, block.digest).await?;
+        }
         let is_usable =
             is_own && !copy.is_damaged() && (copy.blocks() == 0 || node.current_blocks(namespace).includes(&copy.last));
         // A truncation since the start also makes a beginning of the copy, and must not be undone.
@@ -111,6 +119,7 @@ impl Repair<'_> {
         });
         let is_ahead = is_own && copy.session.is_ahead_of(&session);
         let may_replace_copy = !is_own || (found.includes_copy && !is_ahead);
+        let has_diverged = !found.includes_copy && standing == Standing::Behind;
         if standing == Standing::Behind && is_usable && found.is_beginning_of_copy && (is_ahead || has_only_grown) {
             self.take_copy(&session, &copy, None).await?;
             tracing::info!(namespace = ?namespace.name, session = %name.id, "a session has got its newer state from the archive");
@@ -121,22 +130,48 @@ impl Repair<'_> {
                 let lost = self.allow_loss(&session, &found, copy.blocks(), copy.session.tokens)?;
                 self.take_copy(&session, &copy, Some(lost)).await?;
             } else {
-                self.rebuild(&session, &copy, &found, may_replace_copy, descends).await?;
+                let other_uid = if has_diverged { SetAside::Diverged.next_uid(session.uid) } else { new_uid() };
+                self.rebuild(&session, &copy, &found, (!may_replace_copy).then_some(other_uid), descends).await?;
             }
             tracing::info!(namespace = ?namespace.name, session = %name.id, "repaired a session from the archive");
         } else if !may_replace_copy {
             // A copy that was only truncated has nothing for an operator to rescue, so it must not count as newer.
             let changed_ms = session.changed_ms.max(if found.includes_copy { copy.session.changed_ms } else { 0 });
-            let renumbered = Session { uid: new_uid(), changed_ms, ..Session::clone(&session) };
+            let reason = if has_diverged { SetAside::Diverged } else { SetAside::Superseded };
+            let renumbered = Session { uid: reason.next_uid(session.uid), changed_ms, ..Session::clone(&session) };
             tier.replace(node, name.clone(), name, &session, renumbered).await?;
         }
         tier.lineage.trust(name);
         Ok(())
     }
 
+    /// Returns the copy of its parent that has most blocks of a fork or a branch that was never archived itself.
+    async fn copy_of_parent(&self, session: &Session) -> Result<Option<SessionCopy>> {
+        let Self { node, tier, namespace, .. } = *self;
+        let Some((parent, _)) = &session.parent else { return Ok(None) };
+        let (archive, folder) = (&tier.archive, node.session_folder(namespace, parent));
+        archive.refresh(Some(folder)).await?;
+        archive.inventory().check_accessible(folder, None, 0)?;
+        let (current, digests) = (node.current_blocks(namespace), session.manifest.iter().collect::<Vec<_>>());
+        let (ids, mut best) = (archive.inventory().copy_ids(Some(folder)), (0, None));
+        for id in &ids {
+            let Some(copy) = archive.inventory().copy(*id) else { continue };
+            let (blocks, _) = archive.common_blocks(&copy.links, &current, &digests).await?;
+            if blocks > best.0 {
+                best = (blocks, Some(copy));
+            }
+        }
+        if best.1.is_none() && !ids.is_empty() {
+            let message = "the archive has no block of a damaged fork: import the session again, or delete it";
+            return Err(Error::new(ErrorKind::Corrupt, message));
+        }
+        Ok(best.1)
+    }
+
     /// Replaces the session by the state in its copy. With `lost`, that state is an older one, so the session keeps its properties.
     async fn take_copy(&self, session: &Session, copy: &SessionCopy, lost: Option<LostEnd>) -> Result<()> {
         let Self { node, tier, namespace, state, .. } = *self;
+        check_versions(node)?;
         node.check_space(copy)?;
         let finish = |unfinished: SessionName| async move {
             let built = node.append_copy(tier, namespace, &unfinished, copy, &state.blocks).await?;
@@ -150,16 +185,17 @@ impl Repair<'_> {
         node.build_session(namespace, session.durability, None, finish).await
     }
 
-    /// Replaces the session by what remains of it in the cluster and in a copy.
+    /// Replaces the session by what remains of it in the cluster and in a copy. `other_uid`: the session gets it if the copy has more.
     async fn rebuild(
         &self,
         session: &Session,
         copy: &SessionCopy,
         found: &Comparison,
-        may_replace_copy: bool,
+        other_uid: Option<u64>,
         descends: bool,
     ) -> Result<()> {
         let Self { node, namespace, name, .. } = *self;
+        check_versions(node)?;
         let (tokens, mut blocks) = (found.token_count(), found.digests.len() as u64);
         if tokens < session.tokens {
             // The next append must be able to continue both lists.
@@ -167,7 +203,11 @@ impl Repair<'_> {
         }
         let is_durable = session.durability == Durability::Durable;
         if is_durable {
-            blocks = found.common_blocks + self.gather(session, &found.digests, found.common_blocks..blocks).await;
+            let end = found.common_blocks + self.gather(session, &found.digests, found.common_blocks..blocks).await;
+            if end < blocks {
+                self.confirm_loss(session, found.digests[end as usize]).await?;
+            }
+            blocks = end;
         }
         self.allow_loss(session, found, blocks, tokens)?;
         // A cached session also names evicted blocks, which no append would accept.
@@ -187,33 +227,38 @@ impl Repair<'_> {
             }
             let lost =
                 Some(self.allow_loss(session, found, blocks, tokens)?).filter(|lost| *lost != LostEnd::default());
-            let keeps_uid = may_replace_copy || (descends && lost.is_none());
-            let uid = if keeps_uid { session.uid } else { new_uid() };
+            let uid = other_uid.filter(|_| !descends || lost.is_some()).unwrap_or(session.uid);
             self.replace(unfinished, session, Session { uid, ..session.clone() }, lost).await
         };
         node.build_session(namespace, session.durability, parent, finish).await
     }
 
-    /// Returns what the session loses if it ends here. Fails if nobody has asked for that, or if the end may still exist.
+    /// Fails unless every replica has answered that it lacks a part of this block. A failed read proves no loss.
+    async fn confirm_loss(&self, session: &Session, digest: Digest) -> Result<()> {
+        let replicas = session.replicas.iter().map(|replica| replica.node);
+        let members: Vec<_> = replicas.filter(|member| !self.node.is_removed(*member)).collect();
+        for (handle, blocks) in self.node.needed_parts(self.name, session).await? {
+            let parts = blocks.into_iter().find(|(other, _)| *other == digest).map(|(_, parts)| parts);
+            for part in parts.unwrap_or_default() {
+                if self.node.is_part_lost(session.tenant, handle, part, &members).await? {
+                    return Ok(());
+                }
+            }
+        }
+        Err(Error::new(ErrorKind::Throttled, "a block of a damaged session could not be read at once; try again"))
+    }
+
+    /// Returns what the session loses if it ends here. Fails if nobody has asked for that.
     fn allow_loss(&self, session: &Session, found: &Comparison, blocks: u64, tokens: u64) -> Result<LostEnd> {
         let lost = LostEnd {
             blocks: (found.digests.len() as u64).saturating_sub(blocks),
             tokens: session.tokens.saturating_sub(tokens),
         };
-        let mut replicas = session.replicas.iter().map(|replica| replica.node);
-        let error = match replicas.find(|member| !self.node.is_removed(*member) && !self.node.answers(*member)) {
-            _ if lost == LostEnd::default() => return Ok(lost),
-            Some(member) => {
-                let message = "the archive lacks the end of a damaged session, and a node that may have it does not answer: start or remove that node";
-                Error::new(ErrorKind::Unavailable, message).with("node", member)
-            }
-            None if self.state.may_shorten.load(Ordering::Relaxed) => return Ok(lost),
-            None => {
-                let message = "the end of a damaged session was lost before it was archived: `kvkeepctl archive restore ID` continues without it";
-                Error::new(ErrorKind::Corrupt, message)
-            }
-        };
-        Err(error.with("lost_blocks", lost.blocks).with("lost_tokens", lost.tokens))
+        if lost == LostEnd::default() || self.state.may_shorten.load(Ordering::Relaxed) {
+            return Ok(lost);
+        }
+        let message = "the end of a damaged session was lost before it was archived: `kvkeepctl session restore ID` continues without it";
+        Err(Error::new(ErrorKind::Corrupt, message).with("lost_blocks", lost.blocks).with("lost_tokens", lost.tokens))
     }
 
     async fn replace(&self, by: SessionName, old: &Session, mut new: Session, lost: Option<LostEnd>) -> Result<()> {
@@ -312,6 +357,11 @@ impl Repair<'_> {
     }
 }
 
+/// Fails if another node may be unable to apply the replacement.
+fn check_versions(node: &Node) -> Result<()> {
+    node.cluster.as_ref().map_or(Ok(()), |cluster| cluster.check_commands(CatalogueCommand::VERSION))
+}
+
 fn new_uid() -> u64 {
     rand::random::<u64>().max(1)
 }
@@ -332,7 +382,7 @@ impl ArchiveTier {
         old: &Session,
         new: Session,
     ) -> Result<()> {
-        node.cluster.as_ref().map_or(Ok(()), |cluster| cluster.check_catalogue_version())?;
+        check_versions(node)?;
         let namespace = node.blocks.views.get(old.tenant, name.namespace)?;
         let (id, expected, uid) = (name.id.clone(), old.revision(), new.uid);
         let replace = SessionCommand::Replace { name: by, id, expected, uid, properties: Box::new(new) };

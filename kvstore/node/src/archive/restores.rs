@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
@@ -85,6 +86,8 @@ pub(crate) struct RunningRestore {
     pub total_blocks: u64,
     /// The caller can go on if this fails, because the session exists.
     is_optional: bool,
+    /// The session is readable as it is, so the caller goes on if no block arrives for this long.
+    patience: Option<Duration>,
     state: Arc<RestoreState>,
     result: watch::Receiver<Option<Result<()>>>,
 }
@@ -102,9 +105,15 @@ impl RunningRestore {
 
     /// Waits for the end, and returns `false` if it has not come in time.
     pub async fn wait(&self, until: Instant) -> Result<bool> {
-        match tokio::time::timeout_at(until, self.end()).await {
-            Ok(Err(error)) if !self.is_optional => Err(error),
-            ended => Ok(ended.is_ok()),
+        loop {
+            let blocks = self.blocks();
+            let step = self.patience.map_or(until, |patience| until.min(Instant::now() + patience));
+            match tokio::time::timeout_at(step, self.end()).await {
+                Ok(Err(error)) if !self.is_optional => return Err(error),
+                Err(_) if step == until => return Ok(false),
+                Err(_) if self.blocks() != blocks => {}
+                _ => return Ok(true),
+            }
         }
     }
 
@@ -125,16 +134,18 @@ impl Node {
         let Some(tier) = &self.archive else { return Ok(None) };
         let namespace = self.blocks.views.of_client(caller.tenant, name.namespace)?;
         let folder = self.session_folder(&namespace, &name.id);
-        let exists = self.sessions.group.stored().get(name).is_some();
+        let session = self.sessions.group.stored().get(name).cloned();
         if tier.archive.listed().is_none() {
             // Sessions must not depend on the archive. If this fails, `archive list` later shows a copy with this id as `replaced`.
             tier.list_early(folder).await;
         }
-        if exists {
+        if let Some(session) = session {
             let better = tier.find_better_copy(self, name).await.filter(|_| !tier.loads.is_paused());
             let Some((_, copy)) = better else { return Ok(None) };
             let repair = self.begin_repair(tier, namespace, name.clone(), copy.last.name.copy, OnDamage::KeepRest)?;
-            return Ok(Some(RunningRestore { is_optional: true, ..repair }));
+            let is_readable = !tier.is_damaged(self, name, &session).await;
+            let patience = is_readable.then(|| Duration::from_millis(tier.archive.config.get_timeout_ms.into()));
+            return Ok(Some(RunningRestore { is_optional: true, patience, ..repair }));
         }
         let newest = tier.archive.inventory().newest_copy(folder);
         // Neither an empty session nor an older state may take the place of one that only needs the right key or storage class.
@@ -212,7 +223,8 @@ impl Node {
         }
         let (done, result) = watch::channel(None);
         let state = Arc::new(RestoreState { may_shorten: may_shorten.into(), ..RestoreState::default() });
-        let restore = RunningRestore { total_blocks, is_optional: false, state: Arc::clone(&state), result };
+        let restore =
+            RunningRestore { total_blocks, is_optional: false, patience: None, state: Arc::clone(&state), result };
         running.insert(key.clone(), restore.clone());
         let (stopping, tier, work) = (self.blocks.stopping().clone(), Arc::clone(tier), Box::pin(work(state)));
         self.blocks.spawn(async move {

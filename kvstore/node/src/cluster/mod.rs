@@ -35,7 +35,6 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kvkeep_cluster::{Advertisements, Location, NodeStatus, PeerHealth, PrefixIndex};
-use kvkeep_core::catalogue::CatalogueCommand;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_raft::{GroupHandle, RaftGroupId};
 use parking_lot::{Mutex, RwLock};
@@ -179,18 +178,13 @@ impl Cluster {
         }
     }
 
-    /// As [`Self::check_commands`], for the newest commands.
-    pub(crate) fn check_catalogue_version(&self) -> Result<()> {
-        self.check_commands(CatalogueCommand::VERSION)
-    }
-
-    /// Fails if another node cannot apply the commands of a [version](CatalogueCommand::VERSION), or has not said so since the start
+    /// Fails if another node cannot apply the commands of a [version](kvkeep_core::catalogue::CatalogueCommand::VERSION), or has not said so since the start
     /// of this node.
     pub(crate) fn check_commands(&self, version: u32) -> Result<()> {
         let is_old = |node: &&Arc<RemoteNode>| node.catalogue_version.load(Ordering::Relaxed) < version;
         let Some(old) = self.nodes.read().values().find(is_old).map(|node| node.id) else { return Ok(()) };
         let message = "a node has an older version of kvkeepd that cannot apply this change, or it does not answer: upgrade or \
-                       start it, then try again";
+                       start it, or remove a lost node with `kvkeepctl node remove`, then try again";
         Err(Error::new(ErrorKind::Unavailable, message).with("node", old))
     }
 

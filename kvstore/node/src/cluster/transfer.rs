@@ -19,8 +19,8 @@ use kvkeep_cluster::{Holder, PrefixHash, SILENT_AFTER};
 use kvkeep_codec::{Frames, Isa};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{
-    ChunkSums, Digest, Durability, Handle, Key, LeaseId, Lifetime, MemberId, MissReason, PartId, PartMeta, PartStatus,
-    RetainedBy, TenantId,
+    ChunkSums, Digest, Durability, Error, ErrorKind, Handle, Key, LeaseId, Lifetime, MemberId, MissReason, PartId,
+    PartMeta, PartStatus, RetainedBy, TenantId,
 };
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -50,6 +50,11 @@ pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Number of attempts to read a part for a replica. A lost packet can delay a connection beyond [`SILENCE_TIMEOUT`].
 const REPLICA_ATTEMPTS: usize = 4;
+/// After a miss for one of these reasons, the other node may still have the part.
+const INCONCLUSIVE: [MissReason; 6] = {
+    use MissReason::{Cancelled, Io, Late, Pending, Unreachable, Weights};
+    [Cancelled, Io, Late, Pending, Unreachable, Weights]
+};
 /// Maximum number of parts for which a get without a lease searches the advertisements.
 const MAX_SEARCHED_PARTS: usize = 1024;
 /// Time to live of a copy of a block that only sessions keep. When they end, the copy is useless.
@@ -140,6 +145,25 @@ impl Cluster {
     ) -> Fetched {
         let transfer = || Arc::clone(self).transfer(Arc::clone(blocks), node, tenant, handle, id, None);
         blocks.fetch_from_peer(&whole(id), transfer).await
+    }
+
+    /// As [`Self::read_whole`], but it repeats a late read while the node answers.
+    async fn read_patiently(
+        self: &Arc<Self>,
+        blocks: &Arc<BlockStore>,
+        source: MemberId,
+        tenant: TenantId,
+        handle: Handle,
+        id: PartId,
+    ) -> Fetched {
+        for _ in 0..REPLICA_ATTEMPTS {
+            let Some(node) = self.node(source) else { break };
+            match self.read_whole(blocks, node, tenant, handle, id).await {
+                Fetched::No(_, MissReason::Unreachable | MissReason::Late) if self.answers(source) => {}
+                fetched => return fetched,
+            }
+        }
+        Fetched::No(PartStatus::Miss, MissReason::Unreachable)
     }
 
     /// The node that has the parts of a get: that of the lease, or the one that advertises the last of these blocks.
@@ -274,14 +298,36 @@ impl Node {
         source: MemberId,
     ) -> Option<Fetched> {
         let cluster = self.cluster.as_ref().filter(|_| !self.blocks.has_part(&id))?;
-        for _ in 0..REPLICA_ATTEMPTS {
-            match cluster.read_whole(&self.blocks, cluster.node(source)?, tenant, handle, id).await {
-                hit @ Fetched::Hit { .. } => return Some(hit),
-                Fetched::No(_, MissReason::Unreachable | MissReason::Late) if cluster.answers(source) => {}
-                _ => break,
+        let fetched = cluster.read_patiently(&self.blocks, source, tenant, handle, id).await;
+        matches!(fetched, Fetched::Hit { .. }).then_some(fetched)
+    }
+
+    /// Returns whether a part is lost: this node lacks it, and each of `members` has answered that it does, too.
+    ///
+    /// # Errors
+    /// `Unavailable` if a read has failed for any other reason.
+    pub(crate) async fn is_part_lost(
+        &self,
+        tenant: TenantId,
+        handle: Handle,
+        id: PartId,
+        members: &[MemberId],
+    ) -> kvkeep_core::Result<bool> {
+        let Some(cluster) = self.cluster.as_ref().filter(|_| !self.blocks.has_part(&id)) else {
+            return Ok(!self.blocks.has_part(&id));
+        };
+        let mut result = Ok(true);
+        for member in members.iter().filter(|member| **member != cluster.member()) {
+            match cluster.read_patiently(&self.blocks, *member, tenant, handle, id).await {
+                Fetched::Hit { .. } => return Ok(false),
+                Fetched::No(PartStatus::Miss, reason) if !INCONCLUSIVE.contains(&reason) => {}
+                _ => {
+                    let message = "a node that may have the end of a damaged session does not answer: try again, or start or remove that node";
+                    result = Err(Error::new(ErrorKind::Unavailable, message).with("node", member));
+                }
             }
         }
-        None
+        result
     }
 
     /// The properties of a part that another node needs to store it.

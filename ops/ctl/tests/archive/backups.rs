@@ -7,6 +7,7 @@ use std::time::Duration;
 use kvkeep_client::Call;
 use kvkeep_client::sessions::{OpenSession, Restore};
 use kvkeep_tests::cluster::Cluster;
+use kvkeep_tests::s3::{S3Fault, S3Server};
 use kvkeep_tests::{Node, Options};
 
 use crate::support::*;
@@ -103,6 +104,11 @@ async fn changes_before_the_first_listing_never_replace_the_newer_copy() {
         archived(&node).await;
         let expected = ["busy current 12", "busy replaced 10", "cut current 3", "cut replaced 10", "same current 11"];
         assert_eq!(copies(&node), expected);
+        if !restarts_again {
+            node.kill();
+            node.restart();
+            reported(&node, "2 archived copies are newer than their session").await;
+        }
         let listed = ask(&node, "archive list busy");
         let current = listed["archived_sessions"][0]["copy_id"].as_str().unwrap();
         ask(&node, &format!("archive restore busy --as twin --copy {current}"));
@@ -247,4 +253,47 @@ async fn a_backup_from_before_a_rotation_names_its_key_and_both_ways_out_work() 
     };
     eventually(&node, "the archive repairs the session", is_repaired).await;
     assert_session(&ns, "a", &[(1, 0..5)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_discarded_conversation_expires_with_its_session() {
+    let (vault, call) = (Vault::new(), Call::default());
+    let mut node = Node::start(vault.small_options());
+    let ns = engine(&node).await;
+    session(&ns, "a", 1, 20).await;
+    archived(&node).await;
+    vault.unmount();
+    ns.sessions().truncate("a", 0, false, &call).await.unwrap();
+    extend(&ns, "a", 2, 0..3).await.unwrap();
+    node.terminate().await;
+    vault.mount();
+    node.restart();
+    archived(&node).await;
+    assert_eq!(copies(&node), ["a current 3", "a replaced 20"]);
+
+    let (ns, brief) = (engine(&node).await, OpenSession { ttl: Some(Duration::from_secs(1)), ..durable() });
+    ns.sessions().open("a", &brief, &call).await.unwrap();
+    eventually(&node, "both copies are deleted", async || vault.files("sessions").is_empty()).await;
+    assert_eq!(ns.sessions().open("a", &durable(), &call).await.unwrap().0.blocks, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MinIO: make test-archive"]
+async fn a_session_that_is_behind_its_copy_opens_while_the_archive_hangs() {
+    let (s3, call) = (S3Server::start(0), Call::default());
+    let options = crate::s3::options_for(&s3);
+    let sections = options.sections.replace("get_timeout_ms = 60000", "get_timeout_ms = 1000");
+    let mut node = Node::start(Options { sections, nvme_bytes: 64 << 20, ..options });
+    session(&engine(&node).await, "a", 1, 5).await;
+    // The quota in the backup leaves no room for the newer blocks, so the session stays behind.
+    ask(&node, "tenant set-quota default --nvme 1MiB");
+    back_up(&mut node).await;
+    ask(&node, "tenant set-quota default --nvme 32MiB");
+    extend(&engine(&node).await, "a", 1, 5..60).await.unwrap();
+    archived(&node).await;
+    put_back(&mut node).await;
+    node.restart();
+    reported(&node, "1 sessions are behind their archived copy").await;
+    s3.set_faults(&[S3Fault::Hang]);
+    assert_eq!(engine(&node).await.sessions().open("a", &durable(), &call).await.unwrap().0.blocks, 5);
 }

@@ -158,3 +158,52 @@ async fn changes_of_a_damaged_session_keep_its_copy_but_a_private_one_is_erased(
         assert_session(&ns, id, &[(prefix, 0..blocks)]).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_fork_that_was_never_archived_is_repaired_from_the_copy_of_its_parent() {
+    let (vault, call) = (Vault::new(), Call::default());
+    let mut node = Node::start(vault.small_options());
+    let ns = engine(&node).await;
+    session(&ns, "a", 1, 20).await;
+    archived(&node).await;
+    vault.unmount();
+    ns.sessions().fork("a", "former", None, &call).await.unwrap();
+    ns.sessions().truncate("a", 2, false, &call).await.unwrap();
+    extend(&ns, "a", 2, 2..4).await.unwrap();
+    node.terminate().await;
+    replace_disk(&mut node);
+    vault.mount();
+    node.restart();
+
+    let ns = engine(&node).await;
+    eventually(&node, "the fork is repaired", async || has_tokens(&ns, "former", 1, 20).await).await;
+    assert_session(&ns, "former", &[(1, 0..20)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_end_is_given_up_only_after_every_replica_has_answered_that_it_lacks_it() {
+    let (vault, call) = (Vault::new(), Call::default());
+    let mut cluster = Cluster::start(3, vault.small_options());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    let ns = engine(&cluster.nodes[1]).await;
+    session(&ns, "a", 1, 10).await;
+    archived(&cluster.nodes[1]).await;
+    vault.unmount();
+    extend(&ns, "a", 1, 10..12).await.unwrap();
+    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().for_each(replace_disk);
+    vault.mount();
+    cluster.nodes.iter_mut().for_each(Node::restart);
+    cluster.wait_until_serving(3).await;
+    reported(&cluster.nodes[0], "1 sessions have lost data").await;
+
+    // The node that took the appends is a replica. Directly after its crash, it still counts as answering.
+    let ns = engine(&cluster.nodes[0]).await;
+    let open = async || ns.sessions().open("a", &durable(), &call).await.map(|(session, _)| session.blocks).ok();
+    cluster.nodes[1].kill();
+    eventually(&cluster.nodes[0], "the session opens", async || open().await.is_some()).await;
+    assert_eq!(ns.sessions().get("a", &call).await.unwrap().blocks, 12);
+    cluster.nodes[1].restart();
+    eventually(&cluster.nodes[0], "the end is given up", async || open().await == Some(10)).await;
+    assert_session(&ns, "a", &[(1, 0..10)]).await;
+}

@@ -9,7 +9,7 @@ use kvkeep_tests::{Node, Options, rounds, seed};
 use crate::lost_cluster::lose_clusters;
 use crate::support::*;
 
-fn options_for(s3: &S3Server) -> Options {
+pub fn options_for(s3: &S3Server) -> Options {
     let options = options(&format!("s3://{BUCKET}/cluster-1"));
     // Repetitions take seconds, and uploads must end within the grace time.
     Options {

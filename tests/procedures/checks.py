@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from engine import SHARED
 from host import MIB
-from model import ANY_PIN
+from model import ANY_PIN, Stored
 from promises import eventually, expect, require
 
 
@@ -91,6 +91,14 @@ def check_session(world, listed, options, is_reported):
     return replace(session, pin=listed["pinned"], is_damaged=session.is_damaged and bool(loss or is_reported))
 
 
+def without_lost_end(world, name):
+    """A repair that reports it may drop the end of a session, but nothing that the archive has of it."""
+    state, listed = world.model.stored[name].state, listed_session(world, name)
+    rest = state.cut(listed["blocks"], listed["tokens"])
+    is_enough = all(rest.contains(copy) for copy in world.model.copies(name) if state.contains(copy))
+    return [Stored(rest, ANY_PIN)] if is_enough else []
+
+
 def await_archive(world):
     """Waits until the archive has done all that is due, and checks that it has kept its copies and no others."""
     model = world.model
@@ -104,7 +112,8 @@ def await_archive(world):
             state = model.stored[name].state
             own = {c["state"]: (c["blocks"], c["tokens"]) for c in copies if c["session_id"] == name}
             if own.get("current") == (len(state.keys), len(state.tokens)):
-                model.upload(name)
+                replaced = [c for c in copies if c["session_id"] == name and c["state"] == "replaced"]
+                model.upload(name, {(c["blocks"], c["tokens"]) for c in replaced})
             else:
                 is_older = any(copy.serial > state.serial for copy in model.copies(name))
                 expect(is_older, "the archive gets the last change", f"{name} has {state}, the archive {own}")

@@ -1,7 +1,7 @@
 """The actions of clients. Each returns False if there is no session for it."""
 
 import kvkeep
-from checks import check
+from checks import check, without_lost_end
 from engine import SHARED
 from model import TOKENS_PER_BLOCK, State, Stored
 from promises import require
@@ -67,15 +67,25 @@ def resume(world, name):
     """Opens a session. Returns its namespace, or None after a justified refusal."""
     model = world.model
     was_absent, may_change = name not in model.stored, name not in intact(world)
+    logged = world.host.log.stat().st_size
     try:
         namespace = world.engine.open(name, name in model.private)
     except kvkeep.Error as error:
         return refused(world, name, error)
+    allowed = model.allowed(name)
+    if name in set(model.damaged()) - set(model.repairable()) and has_logged_loss(world, name, logged):
+        allowed += model.restored(name) + without_lost_end(world, name)
+        world.count("an open has given up the lost end of a session, and logged that")
     if may_change:
-        check(world, whole=[name] if was_absent else [])
+        check(world, {name: allowed}, whole=[name] if was_absent else [])
     if was_absent:
         world.count("a client has fetched its session from the archive")
     return namespace
+
+
+def has_logged_loss(world, name, since_bytes):
+    lines = world.host.log.read_bytes()[since_bytes:].decode(errors="replace").splitlines()
+    return any("continues without its end" in line and name in line for line in lines)
 
 
 def add_turn(world, namespace, name):

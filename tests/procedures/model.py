@@ -126,9 +126,12 @@ class Model:
     def change(self, name, **fields):
         self.stored[name] = replace(self.stored[name], **fields)
 
-    def upload(self, name):
+    def upload(self, name, replaced_sizes):
+        """The archive may keep a superseded copy as `replaced`, for example one that was truncated after a backup."""
         state = self.stored[name].state
-        self.archived[name] = [copy for copy in self.copies(name) if not state.supersedes(copy)] + [state]
+        others = [copy for copy in self.copies(name) if copy is not state]
+        kept = [c for c in others if not state.supersedes(c) or (len(c.keys), len(c.tokens)) in replaced_sizes]
+        self.archived[name] = [*kept, state]
 
     def lose_nvme(self):
         for name, session in self.stored.items():

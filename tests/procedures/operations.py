@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 import kvkeep
-from checks import archived_sessions, await_archive, check, listed_session, namespace_of
+from checks import archived_sessions, await_archive, check, listed_session, namespace_of, without_lost_end
 from engine import SHARED
 from host import MIB
 from model import ANY_PIN, Backup, SessionFile, Stored
@@ -340,14 +340,6 @@ def restore_from_archive(world, name=None):
             world.count(f"`archive restore` has {'left' if name in model.behind() else 'updated'} an older session")
         elif name in due:
             world.count("`archive restore` has brought a session back")
-
-
-def without_lost_end(world, name):
-    """A repair that reports it may drop the end of a session, but nothing that the archive has of it."""
-    state, listed = world.model.stored[name].state, listed_session(world, name)
-    rest = state.cut(listed["blocks"], listed["tokens"])
-    is_enough = all(rest.contains(copy) for copy in world.model.copies(name) if state.contains(copy))
-    return [Stored(rest, ANY_PIN)] if is_enough else []
 
 
 def restore_under_new_id(world, name=None, *flags):

@@ -139,8 +139,7 @@ impl ArchiveTier {
             let copy = self.archive.inventory().copy(*id)?;
             let name = SessionName { namespace: self.archive.namespace_id(id.namespace)?, id: copy.session.id.clone() };
             let (_, session) = stored(node, &name).filter(|(_, session)| session.uid != id.uid)?;
-            let has_diverged = SetAside::are_siblings(id.uid, session.uid)
-                || SetAside::Diverged.applies(&self.archive, *id, Some(session.uid));
+            let has_diverged = SetAside::Diverged.applies(&self.archive, *id, Some(session.uid));
             Some(has_diverged || copy.session.is_ahead_of(&session))
         };
         let ids = self.lineage.replaced(MAX_REPORTED);

@@ -43,11 +43,6 @@ impl SetAside {
         (self.mark(uid) << 32) | u64::from(rand::random::<u32>().max(1))
     }
 
-    /// Returns whether two uids have followed the same one. Only a backup or a recovery leads to that.
-    pub fn are_siblings(uid: u64, other: u64) -> bool {
-        uid >> 32 == other >> 32
-    }
-
     /// Returns whether the session with this uid, or one of its other copies, has left a copy behind for this reason.
     pub fn applies(self, archive: &Archive, copy: CopyId, uid: Option<u64>) -> bool {
         let (mark, others) = (self.mark(copy.uid), archive.inventory().copy_ids(Some(copy.scope())));
@@ -133,6 +128,16 @@ impl Lineage {
     /// Returns whether a copy has a state that the cluster had lost when this node started.
     pub fn is_lost_state(&self, copy: &SessionCopy, start: AtStart) -> bool {
         start.revision.changed_ms < copy.session.changed_ms && copy.session.changed_ms < self.started_ms
+    }
+
+    /// Returns the uid of another copy with lost changes that are newer than a session's own copy. A backup that is restored twice
+    /// leaves such a copy.
+    pub fn other_lost_copy(&self, archive: &Archive, name: &SessionName, own: &SessionCopy) -> Option<u64> {
+        let (start, inventory) = (self.at_start(name)?, archive.inventory());
+        let is_lost =
+            |copy: SessionCopy| copy.session.changed_ms > own.session.changed_ms && self.is_lost_state(&copy, start);
+        let ids = inventory.copy_ids(Some(own.last.name.copy.scope()));
+        ids.into_iter().find(|id| inventory.copy(*id).is_some_and(is_lost)).map(|id| id.uid)
     }
 
     /// Returns the standing of a session whose copy has this id, and that copy.

@@ -137,8 +137,11 @@ impl Repair<'_> {
         } else if !may_replace_copy {
             // A copy that was only truncated has nothing for an operator to rescue, so it must not count as newer.
             let changed_ms = session.changed_ms.max(if found.includes_copy { copy.session.changed_ms } else { 0 });
-            let reason = if has_diverged { SetAside::Diverged } else { SetAside::Superseded };
-            let renumbered = Session { uid: reason.next_uid(session.uid), changed_ms, ..Session::clone(&session) };
+            let lost =
+                has_diverged.then_some(session.uid).or_else(|| tier.lineage.other_lost_copy(archive, name, &copy));
+            let uid =
+                lost.map_or_else(|| SetAside::Superseded.next_uid(session.uid), |uid| SetAside::Diverged.next_uid(uid));
+            let renumbered = Session { uid, changed_ms, ..Session::clone(&session) };
             tier.replace(node, name.clone(), name, &session, renumbered).await?;
         }
         tier.lineage.trust(name);

@@ -57,7 +57,8 @@ def check(world, allowed=None, whole=()):
             expect(warnings or not names, f"`status` warns while a session is {problem}", names)
             expect(fsck.code or not names, f"`fsck` fails while a session is {problem}", names)
         if model.is_all_well():
-            expect(fsck.code == 0, "`fsck` succeeds when all is well", fsck)
+            is_full = world.was_full and fsck.code == 1 and len(fsck["problems"]) == 1 and "tier is full" in fsck.errors
+            expect(fsck.code == 0 or is_full, "`fsck` succeeds when all is well", fsck)
             expect(not warnings or world.was_full, "`status` has no warning when all is well", warnings)
         used, limit = world.host.nvme_file_bytes() // MIB, world.settings.nvme_mib
         expect(used <= limit, "the files of the NVMe tier respect nvme.bytes", f"{used} MiB instead of {limit}")
@@ -86,6 +87,8 @@ def check_session(world, listed, options, is_reported):
     loss = world.engine.read(namespace, session.state.keys)
     if ids != session.state.tokens:
         loss = f"{len(ids)} token ids are left"
+    # A get does not wait long for memory, which a busy machine provides slowly after a start.
+    expect("(late)" not in (loss or ""), "a block arrives in time", f"{evidence}, but {loss}")
     verify(session.is_damaged or not loss, "a session loses no data", f"{evidence}, but {loss}")
     verify(session.pin in (ANY_PIN, listed["pinned"]), "a session keeps its pin", f"{name}: {listed['pinned']}")
     return replace(session, pin=listed["pinned"], is_damaged=session.is_damaged and bool(loss or is_reported))

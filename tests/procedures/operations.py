@@ -321,7 +321,11 @@ def restore_from_archive(world, name=None):
     names = [name] if name else list(model.archived)
     due = [name for name in names if name in model.only_archived() + model.repairable()]
     damaged, behind = ([name for name in names if name in group] for group in (model.damaged(), model.behind()))
-    has_conflict = any(name not in due and model.unique_copies(name) for name in names)
+    copies = eventually(lambda: archived_sessions(world), world.wait_s)
+    # A truncation that was not archived before a restart leaves a second copy, whose id is in use.
+    has_conflict = any(name not in due and model.unique_copies(name) for name in names) or any(
+        sum(copy["session_id"] == name for copy in copies) > 1 for name in names
+    )
     reply = world.ctl("archive", "restore", name or "--all")
     if reply.code and world.is_full(reply):
         due = []

@@ -207,6 +207,7 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
         let next_step = match repair_ms(s) {
             _ if usable < s.copies as usize => format!("start more nodes: {} copies need {} nodes", s.copies, s.copies),
             Some(ms) => format!("wait: the missing copies are made in about {}", millis(ms.max(1000) / 1000 * 1000)),
+            None if usable == members.len() => "wait: the missing copies are being made".to_owned(),
             None => {
                 "wait: the copies are made when the nodes answer again, or when cluster.replace_after_ms has passed"
                     .to_owned()
@@ -224,7 +225,8 @@ fn after_refusal(reason: &str) -> &'static str {
     } else if reason.contains("secret") {
         "copy the file cluster.secret_file from a node that works, and restart the other one"
     } else if reason.contains("cannot connect to") {
-        "open this port in the firewall, or correct cluster.address on that node"
+        "open this port in the firewall, or correct cluster.address on that node. If it has never been ready, also empty its data \
+         folder, so that it joins again"
     } else if reason.contains("does not connect to this node") {
         "run `kvkeepctl cluster status` on that node: it may not accept the certificate of this one, or not reach its address"
     } else if reason.contains("different clusters") {
@@ -264,7 +266,7 @@ pub async fn remove(server: &Server, node: u64, yes: bool, force: bool) -> Outco
             format!("node {node} has the only complete copy of {only_copies} sessions, so it was not removed");
         return Err(Failure::failed(problem).advise(format!(
             "start it if it is away, and run `kvkeepctl node drain {node}` first. If its disk is lost for good, add --force: this \
-             gives these sessions up"
+             gives these sessions up, unless the archive has them"
         )));
     }
     if !yes {

@@ -117,6 +117,17 @@ async fn the_only_holder_of_a_session_is_not_removed_by_accident_and_its_loss_is
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_names_the_holders_of_a_session_that_it_does_not_store_and_exports_it() {
+    let cluster = Cluster::start(2, Options { cluster: "copies = 1".into(), ..Options::default() });
+    cluster.wait_for_voters(&[1, 2]).await;
+    store_session(&cluster.nodes[1]).await;
+    let first = &cluster.nodes[0];
+    assert_says(first, "session explain chat", 0, "not on this node, but on the nodes 2");
+    let export = format!("--json session export chat {}", first.beside("chat.kvsession").display());
+    assert_says(first, &export, 0, &format!("\"bytes\":{}", 4 * BYTES));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn too_few_copies_and_different_settings_are_reported() {
     let mut cluster = Cluster::start(1, Options::default());
     store_session(&cluster.nodes[0]).await;

@@ -166,6 +166,7 @@ impl Api {
                 slice.iter().zip(keys).map(|((d, _), key)| self.node.manifest_block(d, handle, key, is_current)),
             );
         }
+        self.node.name_holders(&name, &session, &mut blocks);
         Ok(v1::ManifestReply { blocks, total: session.blocks() })
     }
 

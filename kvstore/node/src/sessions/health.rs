@@ -183,7 +183,11 @@ fn shared_problems(node: &Node, copies: &SessionCopies) -> Vec<v1::Problem> {
                 "{} sessions have their only complete copies on the nodes {nodes}",
                 copies.unreadable - copies.lost
             ),
-            "start these nodes, and wait until they serve. If you remove them, the sessions are lost",
+            match node.archive {
+                Some(_) => "start these nodes. If they are lost for good, remove them with --force: the archive then repairs the \
+                            sessions, without the changes since their last upload",
+                None => "start these nodes, and wait until they serve. If you remove them, the sessions are lost",
+            },
         ));
     }
     let required = if node.accepts_fewer_copies() { 1 } else { members.required_copies(node.copies(), &[]) };
@@ -194,7 +198,7 @@ fn shared_problems(node: &Node, copies: &SessionCopies) -> Vec<v1::Problem> {
         let next_step = match answering().count() < required {
             true => "start the nodes that are away, or remove those that are lost for good",
             false => {
-                "delete sessions and run `kvkeepctl fsck --collect-garbage`, or free disk space, or raise nvme.bytes"
+                "delete sessions and run `kvkeepctl fsck --collect-garbage` on each full node, or free disk space, or raise nvme.bytes"
             }
         };
         let what = match node.cluster {

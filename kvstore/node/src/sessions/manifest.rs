@@ -1,6 +1,8 @@
 //! The tiers of each block of a session, and why a block is missing.
 
 use bytes::Bytes;
+use kvkeep_cluster::sessions::LocalBlocks as _;
+use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{Digest, Handle, Key, MissReason, PartStatus, Tier};
 use kvkeep_proto::v1;
 use kvkeep_wire::convert;
@@ -43,6 +45,16 @@ impl Node {
             tiers: complete.map(|(_, tier)| convert::tier_to_proto(tier)).collect(),
             durability: parts.iter().map(|p| p.durability).min().map_or(0, convert::durability_to_proto),
             ..block
+        }
+    }
+
+    /// Explains the missing blocks of a durable session that other nodes store.
+    pub(crate) fn name_holders(&self, name: &SessionName, session: &Session, blocks: &mut [v1::ManifestBlock]) {
+        let holders: Vec<_> = session.complete_replicas().collect();
+        if self.needs_blocks(name, session) && !holders.is_empty() && !holders.contains(&self.sessions.group.member()) {
+            let nodes = holders.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            let why = format!("it is not on this node, but on the nodes {nodes}: a restore loads it");
+            blocks.iter_mut().filter(|block| !block.why.is_empty()).for_each(|block| block.why.clone_from(&why));
         }
     }
 

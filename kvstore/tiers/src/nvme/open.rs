@@ -212,7 +212,7 @@ impl Opening<'_> {
 
     /// The quarantined extents of the segments that exist.
     fn quarantined(&mut self) -> Result<Vec<Extent>> {
-        let all = super::device_entries::quarantined(&self.index)?;
+        let all = super::device_entries::quarantined(self.index)?;
         for extent in all.iter().filter(|extent| !self.forget_lost && !self.extents.is_inside(**extent)) {
             self.lost.entry(extent.segment).or_default();
         }

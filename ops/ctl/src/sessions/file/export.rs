@@ -3,9 +3,9 @@
 use std::fs::File;
 
 use kvkeep_client::convert::layout_from_proto;
-use kvkeep_client::sessions::{ContentPart, ManifestBlock};
+use kvkeep_client::sessions::{ContentPart, ManifestBlock, Restore};
 use kvkeep_client::{Call, GetItem, GetResult, Namespace, SessionInfo, SessionState, Sessions, proto};
-use kvkeep_core::{Error, ErrorKind, MissReason, PartStatus};
+use kvkeep_core::{Durability, Error, ErrorKind, MissReason, PartStatus};
 use kvkeep_crypto::MasterKeys;
 
 use super::tar_file::{Block, Content, Manifest, Session, Writer, within_limits};
@@ -56,6 +56,12 @@ pub async fn export(
     manifest.content = whole.map(content).collect();
 
     let mut blocks = sessions.manifest_all(id, call).await?;
+    let is_whole = session.durability == Durability::Durable && session.weights_current && !session.replicas.is_empty();
+    if is_whole && blocks.iter().any(|block| block.key.is_none()) {
+        // Other nodes of the cluster store the session.
+        sessions.restore(id, &Restore::default(), call).await?.finish().await?;
+        blocks = sessions.manifest_all(id, call).await?;
+    }
     if (blocks.len() as u64) < session.blocks {
         return Err(changed(id).into());
     }

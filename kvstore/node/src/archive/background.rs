@@ -26,6 +26,7 @@ impl Node {
     pub(crate) fn start_archive(self: &Arc<Self>) {
         let Some(tier) = &self.archive else { return };
         self.follow_cluster(tier);
+        self.blocks.spawn(super::restores::drop_unfinished(Arc::clone(self)));
         let interval = tier.archive.config.list_interval();
         self.repeat("follow the cluster", TICK.min(interval), |node, tier| async move {
             node.count_archive_traffic(&tier);

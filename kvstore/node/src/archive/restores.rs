@@ -1,9 +1,10 @@
 //! Creates a session from its archived copy.
 //!
 //! The blocks and token ids are appended to an internal session, so they get the same durability and replicas as those of a client.
-//! One command then gives it its name. After a crash, the internal session expires.
+//! One command then gives it its name. After a crash, the next start deletes the internal session. If the node does not return, it expires.
 
 use std::collections::HashMap;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -309,7 +310,8 @@ impl Node {
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
         let uid = rand::random::<u64>().max(1);
-        let name = SessionName { namespace: namespace.id, id: SessionId::internal(&format!("restore {uid:016x}")) };
+        let id = SessionId::internal(&format!("{}{uid:016x}", unfinished_prefixes(self).1));
+        let name = SessionName { namespace: namespace.id, id };
         let declared = Declared { durability: Some(durability), ttl_ms: UNFINISHED_TTL_MS, ..Declared::default() };
         let (tenant, weights_version) = (namespace.tenant, namespace.weights_version);
         let open = SessionCommand::Open { name: name.clone(), tenant, weights_version, uid, declared, from };
@@ -427,4 +429,25 @@ fn deleted() -> Error {
         ErrorKind::UnknownSession,
         "the session was deleted during its restore, or its objects have vanished from the archive",
     )
+}
+
+/// How the ids of unfinished sessions begin: those of this node, and those of its current run.
+fn unfinished_prefixes(node: &Node) -> (String, String) {
+    let of_node = format!("restore {} ", node.sessions.group.member());
+    let of_run = format!("{of_node}{:016x} ", node.epoch);
+    (of_node, of_run)
+}
+
+/// Deletes the unfinished sessions that a crash of this node has left, because their blocks are durable.
+pub(super) async fn drop_unfinished(node: Arc<Node>) {
+    let ((of_node, of_run), mut from) = (unfinished_prefixes(&node), Bound::Unbounded);
+    let is_left = |id: &str| id.starts_with(&of_node) && !id.starts_with(&of_run);
+    while let Some(page) = node.sessions.group.stored_page(&mut from) {
+        for (name, _) in page.iter().filter(|(name, _)| name.id.as_internal().is_some_and(is_left)) {
+            if let Err(error) = node.drop_session(name).await {
+                return tracing::debug!(%error, "an unfinished restore stays until it expires");
+            }
+        }
+        tokio::task::yield_now().await;
+    }
 }

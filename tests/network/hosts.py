@@ -51,9 +51,16 @@ class Hosts:
         streams = {"stdin": subprocess.PIPE, "stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         self.relays.append(subprocess.Popen(["vde_switch", "--hub", "--tap", near, "--sock", socket], **streams))
         wait_until((socket / "ctl").exists, "the switch starts")
-        self.relays.append(
-            subprocess.Popen(["wirefilter", "-v", f"{socket}:tap://{far}", "-d", str(delay_ms)], **streams)
-        )
+        self.relays.append(None)
+
+        def is_connected():
+            # The filter ends if the switch does not listen yet.
+            if not self.relays[-1] or self.relays[-1].poll() is not None:
+                command = ["wirefilter", "-v", f"{socket}:tap://{far}", "-d", str(delay_ms)]
+                self.relays[-1] = subprocess.Popen(command, **streams)
+            return "LOWER_UP" in shell(f"ip link show {far}").stdout and self.relays[-1].poll() is None
+
+        wait_until(is_connected, "the filter starts")
         return bridge
 
     def enter(self, host):

@@ -205,10 +205,14 @@ def rotate_key(world):
     host, keys = world.host, (world.new_master_key(), *world.settings.master_keys)
     host.write_keys("master-keys", keys)
     host.settings = replace(host.settings, master_keys=keys)
-    host.must("encryption", "rotate")
-    status = host.must("encryption", "status")
-    old = [key for key in status["master_keys"] if key["state"] != "current"]
-    require(not any(key["nvme_keys"] or key["archive_keys"] for key in old), "a rotation frees the old keys", status)
+    # An upload can create a data key during the first rotation, and the manual then asks for a second one.
+    for _ in range(2):
+        host.must("encryption", "rotate")
+        status = host.must("encryption", "status")
+        old = [key for key in status["master_keys"] if key["state"] != "current"]
+        if is_free := not any(key["nvme_keys"] or key["archive_keys"] for key in old):
+            break
+    require(is_free, "a rotation frees the old keys", status)
     if world.chance(0.7):
         host.write_keys("master-keys", keys[:1])
         host.settings = replace(host.settings, master_keys=keys[:1])
@@ -322,9 +326,16 @@ def restore_from_archive(world, name=None):
     due = [name for name in names if name in model.only_archived() + model.repairable()]
     damaged, behind = ([name for name in names if name in group] for group in (model.damaged(), model.behind()))
     copies = eventually(lambda: archived_sessions(world), world.wait_s)
-    # A truncation that was not archived before a restart leaves a second copy, whose id is in use.
-    has_conflict = any(name not in due and model.unique_copies(name) for name in names) or any(
-        sum(copy["session_id"] == name for copy in copies) > 1 for name in names
+    # A truncation that was not archived before a restart leaves a copy whose id is in use.
+    has_conflict = any(
+        (
+            name not in due
+            and not all(
+                name in model.whole() and model.stored[name].state.contains(copy) for copy in model.copies(name)
+            )
+        )
+        or sum(copy["session_id"] == name for copy in copies) > 1
+        for name in names
     )
     reply = world.ctl("archive", "restore", name or "--all")
     if reply.code and world.is_full(reply):

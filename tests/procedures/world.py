@@ -78,7 +78,7 @@ class World:
 
     def is_full(self, refusal):
         """Whether a lack of space justifies a refusal."""
-        is_full = self.is_tight() and any(word in str(refusal) for word in ("full", "space"))
+        is_full = self.is_tight() and any(word in str(refusal) for word in ("full", "space", "not completely cached"))
         self.was_full |= is_full
         return is_full
 

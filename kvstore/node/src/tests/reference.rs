@@ -20,7 +20,7 @@ use crate::size::ByteSize;
 /// Length of the lines in docs/kvkeep.toml.
 const LINE_BYTES: usize = 110;
 /// Values in docs/kvkeep.toml for settings that are not set by default.
-const EXAMPLES: [(&str, &str); 15] = [
+const EXAMPLES: [(&str, &str); 17] = [
     ("url", "s3://bucket/kvkeep"),
     ("key_file", "/etc/kvkeep/master-key"),
     ("key_env", "MASTER_KEY"),
@@ -31,6 +31,8 @@ const EXAMPLES: [(&str, &str); 15] = [
     ("secret_file", "/etc/kvkeep/secret"),
     ("address", "10.0.0.5:7073"),
     ("ca_file", "/etc/kvkeep/ca.pem"),
+    ("zone", "rack-2"),
+    ("host", "machine-17"),
     ("metrics", "127.0.0.1:7072"),
     ("tls_cert", "/etc/kvkeep/cert.pem"),
     ("tls_key", "/etc/kvkeep/key.pem"),
@@ -253,6 +255,7 @@ fn the_sample_configuration_has_all_settings_with_their_defaults() {
     assert!(config.listen.tls_cert.take().is_some() && config.listen.tls_key.take().is_some());
     assert!(config.listen.nodes.take().is_some() && config.cluster.address.take().is_some());
     assert!(config.cluster.secret_file.take().is_some() && config.cluster.ca_file.take().is_some());
+    assert!(config.cluster.zone.take().is_some() && config.cluster.host.take().is_some());
     assert!(config.traces.otlp_endpoint.take().is_some() && config.traces.ca_file.take().is_some());
     assert!(config.archive.url.take().is_some() && std::mem::take(&mut config.encryption).key_command.is_some());
     assert_eq!(config, Config::default());

@@ -63,6 +63,27 @@ async fn the_server_repairs_durable_cached_forked_and_private_sessions_by_itself
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_crash_during_a_repair_leaves_no_durable_blocks_behind() {
+    let vault = Vault::new();
+    let mut node = Node::start(vault.options());
+    session(&engine(&node).await, "a", 1, 5).await;
+    archived(&node).await;
+    node.terminate().await;
+    replace_disk(&mut node);
+    node.options_mut().environment = vec![("KVKEEP_FAILPOINT".into(), "session.append.applied".into())];
+    // The repair can end the server before it is ready.
+    if node.try_restart().is_ok() {
+        assert!((0..12).any(|_| node.has_ended()), "the repair has not begun");
+        node.kill();
+    }
+    node.options_mut().environment.clear();
+    node.restart();
+    eventually(&node, "it is repaired", async || ctl(&node, "fsck").0 == 0).await;
+    assert!(engine(&node).await.sessions().delete("a", &Call::default()).await.unwrap());
+    eventually(&node, "nothing is left", async || ask(&node, "fsck --collect-garbage")["durable_parts"] == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_repairs_a_session_whose_replicas_have_all_lost_their_disks() {
     let vault = Vault::new();
     let mut cluster = Cluster::start(3, vault.small_options());

@@ -84,6 +84,10 @@ impl Cluster {
         if self.identity.is_mistaken_by(&hello) {
             *self.former_peer.lock() = Some((Instant::now(), hello.address.clone()));
         }
+        // A node that is about to join has no number yet. One that begins a cluster cannot recognize the nodes of another one yet, and
+        // must not get their raft messages: it may have been their member until it lost its data folder.
+        let is_unidentified =
+            self.member().0 == 0 || self.member() == MemberId::FIRST && self.identity.cluster_id() == 0;
         let opened = async {
             self.identity.check(&hello)?;
             match &hello.purpose {
@@ -96,8 +100,7 @@ impl Cluster {
                     reply = self.readmit(&api, join, &hello.address).await?;
                 }
                 Some(Purpose::Calls(_)) if api.is_none() => return Err(starting()),
-                // This node is about to join, and has no number yet.
-                _ if self.member().0 == 0 => return Err(starting()),
+                _ if is_unidentified => return Err(starting()),
                 _ => {
                     self.check_sender(sender, api.as_ref())?;
                     self.check_start(sender, hello.start)?;

@@ -33,17 +33,17 @@ help: ## List all commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@printf '\n  make run TRACE=file.jsonl.zst   replay a recorded trace\n'
 
-# The programs that `make build` compiles. `make run` needs only two of them.
-PROGRAM_CRATES := kvkeep-node kvkeep-bench kvkeep-ctl kvkeep-agent
+# What `make build` compiles, as flags of cargo. Not set: all programs and the Python module.
+TARGETS :=
 
 .PHONY: build
-build: ## Build kvkeepd, kvkeepctl, kvkeep-bench and kvkeep-agent in release mode
-	@printf 'kvkeep: building the release binaries (6 minutes the first time, on two cores) ...\n' >&2
-	@started=$$SECONDS; $(WITH) cargo build --release $(LOCK) $(PROGRAM_CRATES:%=-p %) --bins && \
+build: ## Build kvkeepd, kvkeepctl, kvkeep-bench, kvkeep-agent and the Python module in release mode
+	@printf 'kvkeep: building in release mode (about 10 minutes the first time, on two cores) ...\n' >&2
+	@started=$$SECONDS; $(WITH) cargo release-build $(LOCK) $(TARGETS) && \
 	  printf 'kvkeep: built in %s s\n' "$$((SECONDS - started))" >&2
 
 .PHONY: run
-run: PROGRAM_CRATES := kvkeep-node kvkeep-bench
+run: TARGETS := --bin kvkeepd --bin kvkeep-bench
 run: build ## Run a workload against a server that is killed half-way, and compare every byte
 	@$(BIN)/kvkeep-bench main $(if $(TRACE),--trace "$(TRACE)") $(ARGS)
 
@@ -53,12 +53,12 @@ MODEL    ?= llama-3.3-70b
 
 .PHONY: plan
 plan: ## Predict hit rate, time to first token and cost, and write target/plan.html: make plan TRACE=file MODEL=qwen3-32b
-	@cargo build --release $(LOCK) -p kvkeep-bench --bins
+	@cargo release-build $(LOCK) --bin kvkeep-bench
 	@$(BIN)/kvkeep-bench plan $(if $(TRACE),--trace "$(TRACE)",--workload "$(WORKLOAD)") --model "$(MODEL)" \
 	  --report target/plan.html --json target/plan.json $(ARGS)
 
 .PHONY: cluster
-cluster: PROGRAM_CRATES := kvkeep-node kvkeep-bench
+cluster: TARGETS := --bin kvkeepd --bin kvkeep-bench
 cluster: build ## Run a workload against three nodes, kill one of them, and compare every byte
 	@$(BIN)/kvkeep-bench cluster $(ARGS)
 
@@ -128,15 +128,14 @@ PROGRAMS ?=
 
 .PHONY: wheel
 wheel: ## Build the Python package with the programs inside
-	@$(if $(PROGRAMS),,$(MAKE) build)
-	@PROGRAMS="$(or $(PROGRAMS),$(BIN))" python/wheel.sh
+	@KVKEEP_BUILD_PROGRAMS="$(PROGRAMS)" ops/dist/python target/wheels --wheel
 
 .PHONY: dist
-dist: ## Build all packages in target/dist: wheel, archive, Debian package, image, Helm chart
+dist: ## Build all packages in target/dist: wheel, sources, archive, Debian package, image, Helm chart
 	@ops/dist/build
 
 .PHONY: dist-check
-dist-check: dist ## Install the packages of `make dist` in test systems (needs root)
+dist-check: dist ## Install the packages of `make dist`, and from git with pip and cargo (needs root)
 	@tests/packages/check
 
 # Arguments for tests/engines/run. Not set: all tests. `make test-engines ENGINES=bench` writes docs/benchmarks-engines.json.

@@ -1,4 +1,4 @@
-"""The programs `kvkeepd`, `kvkeepctl` and `kvkeep-agent`, which a wheel can include."""
+"""The programs `kvkeepd`, `kvkeepctl`, `kvkeep-agent` and `kvkeep-bench`, which the wheel includes."""
 
 import os
 import shutil
@@ -8,16 +8,30 @@ from pathlib import Path
 VARIABLE = "KVKEEP_KVKEEPD"
 """Environment variable with the path of the `kvkeepd` that `local:` endpoints start."""
 
+_STARTED = "_KVKEEP_STARTED"
 _CARRIED = Path(__file__).parent / "bin"
+
+
+def _is_launcher(path: str) -> bool:
+    """Returns whether a file is one of the scripts that pip writes for this module. Starting it would start the search again."""
+    try:
+        with open(path, "rb") as file:
+            start = file.read(4096)
+    except OSError:
+        return False
+    return start.startswith(b"#!") and __name__.encode() in start
 
 
 def find(name: str) -> str | None:
     """Returns the path of a program: from the environment variable (only `kvkeepd`), from this package, or from the PATH, in this order."""
     named = os.environ.get(VARIABLE) if name == "kvkeepd" else None
-    if named:
+    if named and not _is_launcher(shutil.which(named) or named):
         return named
     carried = _CARRIED / name
-    return str(carried) if os.access(carried, os.X_OK) else shutil.which(name)
+    if os.access(carried, os.X_OK):
+        return str(carried)
+    on_path = (shutil.which(name, path=folder) for folder in os.get_exec_path())
+    return next((path for path in on_path if path and not _is_launcher(path)), None)
 
 
 def announce() -> None:
@@ -30,8 +44,11 @@ def announce() -> None:
 def _run(name: str) -> None:
     program = find(name)
     if program is None:
-        sys.exit(f"{name} was not found: it is neither in this package nor on the PATH")
-    os.execv(program, [name, *sys.argv[1:]])
+        sys.exit(f"{name} was not found: it is neither in {_CARRIED} nor on the PATH. Install the package kvkeep again")
+    # A wrapper on the PATH, such as a shim of pyenv, can lead back here.
+    if os.environ.get(_STARTED) == name:
+        sys.exit(f"{name} was not found: {program} only starts this script again. Install the package kvkeep again")
+    os.execve(program, [name, *sys.argv[1:]], os.environ | {_STARTED: name})
 
 
 def kvkeepd() -> None:
@@ -47,3 +64,8 @@ def kvkeepctl() -> None:
 def kvkeep_agent() -> None:
     """Entry point of the command `kvkeep-agent`."""
     _run("kvkeep-agent")
+
+
+def kvkeep_bench() -> None:
+    """Entry point of the command `kvkeep-bench`."""
+    _run("kvkeep-bench")

@@ -63,6 +63,8 @@ __all__ = [
     "Events",
     "Geometry",
     "GetResult",
+    "Gpu",
+    "GpuOrder",
     "Group",
     "KvLayout",
     "Lease",

@@ -112,13 +112,14 @@ impl Sessions {
         replace: bool,
         call: Option<&Call>,
     ) -> PyResult<Saved> {
-        let conversation = Conversation {
-            token_ids: ids(token_ids)?,
-            keys: keys.map_or_else(|| Ok(Vec::new()), |keys| args::keys(keys, key_len))?,
-            tokens_per_block: self.0.get().layout.get().0.tokens_per_block,
-        };
-        let open = OpenSession { durability: args::durability(durability)?, ..OpenSession::default() };
-        let options = SaveOptions { open, replace };
+        let conversation = Conversation::new(
+            ids(token_ids)?,
+            keys.map_or_else(|| Ok(Vec::new()), |keys| args::keys(keys, key_len))?,
+            self.0.get().layout.get().0.tokens_per_block,
+        );
+        let mut options = SaveOptions::default();
+        options.open.durability = args::durability(durability)?;
+        options.replace = replace;
         let method = async move |ns: sdk::Namespace, call: sdk::Call| {
             ns.sessions().save(&id, &conversation, &options, &call).await
         };

@@ -80,7 +80,7 @@ impl Client {
 
     /// Returns the limits, version and tenant from the last hello of the server.
     pub fn hello(&self) -> Arc<Hello> {
-        self.shared.hello()
+        Arc::clone(&self.shared.hello().public)
     }
 
     /// Returns a number that changes when the server restarts. Leases and reservations end with a restart.

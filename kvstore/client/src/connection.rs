@@ -102,10 +102,6 @@ pub struct Hello {
 pub struct Limits {
     /// Keys per call.
     pub max_batch_keys: usize,
-    /// Keys per lookup or touch. The client looks up only the beginning of a longer prompt.
-    pub max_prompt_keys: usize,
-    /// Size of a request without its payload, in bytes.
-    pub max_envelope_bytes: usize,
     /// Prefixes per lookup call.
     pub max_lookup_queries: usize,
     /// Size of one part, in bytes.
@@ -118,7 +114,25 @@ pub struct Limits {
     pub max_runs: u32,
 }
 
-impl Limits {
+/// The whole answer to a hello. New values belong here: programs can build and destructure [`Hello`] and [`Limits`], so a further
+/// field would break them.
+pub(crate) struct Greeting {
+    pub(crate) public: Arc<Hello>,
+    /// Keys per lookup or touch. The client looks up only the beginning of a longer prompt.
+    max_prompt_keys: usize,
+    /// Size of a request without its payload, in bytes.
+    max_envelope_bytes: usize,
+}
+
+impl std::ops::Deref for Greeting {
+    type Target = Hello;
+
+    fn deref(&self) -> &Hello {
+        &self.public
+    }
+}
+
+impl Greeting {
     /// Returns how many bytes of a request can be used for its lists.
     pub(crate) fn list_bytes(&self) -> usize {
         self.max_envelope_bytes.saturating_sub(REQUEST_HEAD_BYTES)
@@ -134,9 +148,7 @@ impl Limits {
         });
         &keys[..fit.count().max(1).min(keys.len())]
     }
-}
 
-impl Hello {
     /// Reads the answer to a hello. Missing limits get small values that every server supports.
     pub(crate) fn from_proto(reply: v1::HelloReply) -> Result<Self> {
         if reply.major != PROTOCOL_MAJOR {
@@ -150,15 +162,13 @@ impl Hello {
         }
         let l = reply.limits.unwrap_or_default();
         let or = |n: u32, default: u32| if n == 0 { default } else { n };
-        Ok(Self {
+        let public = Arc::new(Hello {
             server: reply.server,
             server_epoch: reply.server_epoch,
             tenant: reply.tenant,
             node: reply.node,
             limits: Limits {
                 max_batch_keys: or(l.max_batch_keys, 256) as usize,
-                max_prompt_keys: or(l.max_prompt_keys, or(l.max_batch_keys, 256)) as usize,
-                max_envelope_bytes: or(l.max_envelope_bytes, 64 << 10) as usize,
                 max_lookup_queries: or(l.max_lookup_queries, 1) as usize,
                 max_part_bytes: match l.max_part_bytes {
                     0 => MAX_PART_BYTES,
@@ -175,6 +185,11 @@ impl Hello {
             may_register: reply.may_register,
             whole_put: reply.features.iter().any(|feature| feature == "whole_put"),
             features: reply.features,
+        });
+        Ok(Self {
+            public,
+            max_prompt_keys: or(l.max_prompt_keys, or(l.max_batch_keys, 256)) as usize,
+            max_envelope_bytes: or(l.max_envelope_bytes, 64 << 10) as usize,
         })
     }
 
@@ -276,7 +291,7 @@ impl GrpcConnection {
         config: &ClientConfig,
         target: &Target,
         within: Duration,
-    ) -> Result<(u64, Option<Arc<Hello>>)> {
+    ) -> Result<(u64, Option<Arc<Greeting>>)> {
         let Target::Local(local) = target else { return self.greet(config, within).await };
         let mut tries = 0;
         loop {
@@ -294,7 +309,7 @@ impl GrpcConnection {
     }
 
     /// Sends a hello unless one is valid. Returns its number, and the answer of the server if a hello was sent.
-    pub(crate) async fn greet(&self, config: &ClientConfig, within: Duration) -> Result<(u64, Option<Arc<Hello>>)> {
+    pub(crate) async fn greet(&self, config: &ClientConfig, within: Duration) -> Result<(u64, Option<Arc<Greeting>>)> {
         let held = self.greeted.load(Ordering::Acquire);
         if held != 0 {
             return Ok((held, None));
@@ -308,7 +323,7 @@ impl GrpcConnection {
             let mut request = tonic::Request::new(hello_request(config));
             request.set_timeout(within);
             let reply = blocks(self.channel()).hello(request).await.map_err(|s| Error::from_status("hello", s))?;
-            let hello = Arc::new(Hello::from_proto(reply.into_inner())?);
+            let hello = Arc::new(Greeting::from_proto(reply.into_inner())?);
             *last += 1;
             self.greeted.store(*last, Ordering::Release);
             Ok((*last, Some(hello)))

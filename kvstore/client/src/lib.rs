@@ -78,6 +78,8 @@ pub use engine::{Engine, EngineConfig};
 pub use error::{Error, ErrorKind, Result};
 pub use events::{EventStream, Watch};
 pub use get::item::{GetItem, GetResult};
+/// The generated types of the protocol. Like the protocol, they gain fields, variants and calls in later releases: build messages with
+/// `..Default::default()`, and end each `match` with `_`.
 pub use kvkeep_proto::v1 as proto;
 pub use kvkeep_wire::convert::{self, Retention, SessionHint, SessionState};
 pub use lookup::{CachedPrefix, LookupQuery};

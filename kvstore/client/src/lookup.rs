@@ -9,7 +9,7 @@ use kvkeep_core::{MissReason, PartStatus, RequestId, Tier};
 use kvkeep_proto::v1;
 
 use crate::call::Call;
-use crate::connection::Limits;
+use crate::connection::Greeting;
 use crate::convert;
 use crate::error::{Error, Result};
 use crate::namespace::{Lease, Namespace};
@@ -88,12 +88,12 @@ impl CachedPrefix {
         }
     }
 
-    /// `limits` says how many keys of the query were sent.
-    pub(crate) fn from_proto(mut result: v1::LookupResult, query: &LookupQuery, limits: &Limits) -> Result<Self> {
+    /// `hello` says how many keys of the query were sent.
+    pub(crate) fn from_proto(mut result: v1::LookupResult, query: &LookupQuery, hello: &Greeting) -> Result<Self> {
         if let Some(detail) = result.error.take() {
             return Err(Error::from_detail(detail));
         }
-        let keys = limits.fitting(&query.keys).len();
+        let keys = hello.fitting(&query.keys).len();
         let fits = |n: usize| n == keys || n == 0;
         if result.prefix_blocks as usize > keys || !fits(result.statuses.len()) || !fits(result.tiers.len()) {
             return Err(
@@ -153,9 +153,8 @@ impl Namespace {
                     .with("queries", queries.len())
                     .with("answers", reply.results.len()));
             }
-            let limits = shared.hello().limits;
-            results
-                .extend(reply.results.into_iter().zip(queries).map(|(r, q)| CachedPrefix::from_proto(r, q, &limits)));
+            let hello = shared.hello();
+            results.extend(reply.results.into_iter().zip(queries).map(|(r, q)| CachedPrefix::from_proto(r, q, &hello)));
         }
         Ok(results)
     }
@@ -163,7 +162,7 @@ impl Namespace {
     /// Call this with a connection, because the limits of the server are unknown before. A prompt is not split, because windows and
     /// states, other nodes and the archive all need its beginning.
     pub(crate) fn query_to_proto(&self, query: &LookupQuery, call: &Call) -> v1::LookupQuery {
-        let keys = self.client.hello().limits.fitting(&query.keys);
+        let keys = self.client.shared.hello().fitting(&query.keys);
         if keys.len() < query.keys.len() && !self.client.shared.warned_of_long_prompt.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 blocks = query.keys.len(),

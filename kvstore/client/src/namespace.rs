@@ -164,7 +164,7 @@ impl Namespace {
     pub async fn touch(&self, keys: &[Bytes], call: &Call) -> Result<u32> {
         let (mut touched, mut rest) = (0, keys);
         while !rest.is_empty() {
-            let keys = self.client.hello().limits.fitting(rest);
+            let keys = self.client.shared.hello().fitting(rest);
             rest = &rest[keys.len()..];
             let request = |ctx| v1::TouchRequest { ctx: Some(ctx), handle: self.wire_handle(), keys: keys.to_vec() };
             let reply = self.client.shared.call(call, request).await;

@@ -18,7 +18,7 @@ use kvkeep_wire::frame::MAX_SUM_BYTES;
 
 use crate::block_protocol::pool::PooledConnection;
 use crate::call::Call;
-use crate::connection::Limits;
+use crate::connection::Greeting;
 use crate::convert::{self, Retention};
 use crate::error::{Error, Result};
 use crate::namespace::Namespace;
@@ -254,7 +254,7 @@ impl Namespace {
         let mut state = PutCall { put, call, tries: shared.begin(call), leases: Vec::new() };
         let mut done = 0;
         while done < put.blocks.len() {
-            let asked = done..done + blocks_of_call(&put.blocks[done..], &shared.hello().limits);
+            let asked = done..done + blocks_of_call(&put.blocks[done..], &shared.hello());
             match self.store_prefix(&mut state, asked).await {
                 Ok((blocks, some)) => {
                     done += blocks;
@@ -482,7 +482,7 @@ impl Namespace {
 }
 
 /// Returns how many of these blocks fit into one call, at least one. The server counts parts and runs, not blocks.
-fn blocks_of_call<D: PutData>(blocks: &[PutBlock<D>], limits: &Limits) -> usize {
+fn blocks_of_call<D: PutData>(blocks: &[PutBlock<D>], hello: &Greeting) -> usize {
     /// Upper bound for a part or a run in a request, and for a block without its key.
     const ENTRY_BYTES: usize = 48;
     /// Upper bound for a token id.
@@ -494,7 +494,7 @@ fn blocks_of_call<D: PutData>(blocks: &[PutBlock<D>], limits: &Limits) -> usize 
         runs += own_runs;
         bytes += block.key.len() + TOKEN_BYTES * block.token_ids.len();
         bytes += ENTRY_BYTES * (1 + block.parts.len() + own_runs as usize);
-        parts <= limits.max_batch_keys && runs <= u64::from(limits.max_runs) && bytes <= limits.list_bytes()
+        parts <= hello.limits.max_batch_keys && runs <= u64::from(hello.limits.max_runs) && bytes <= hello.list_bytes()
     });
     fit.count().max(1)
 }

@@ -207,7 +207,7 @@ impl Namespace {
             let mut reply = v1::LookupRequest::unpack(borrowed.conn().call(METHOD, request.pack()).await?)?;
             let mut result = reply.results.pop().ok_or_else(|| Error::protocol("the answer to a lookup is empty"))?;
             let mapped = result.mapped.take().unwrap_or_default();
-            let found = CachedPrefix::from_proto(result, query, &shared.hello().limits)?;
+            let found = CachedPrefix::from_proto(result, query, &shared.hello())?;
             let parts = shared.files.read(borrowed.conn(), mapped).await?;
             Ok(MappedPrefix { found, parts })
         };

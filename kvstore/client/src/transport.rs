@@ -17,7 +17,7 @@ use crate::block_protocol::pool::Pool;
 use crate::budget::Bucket;
 use crate::call::Call;
 use crate::config::{ClientConfig, OnUnreachable, Route};
-use crate::connection::{GrpcChannel, GrpcConnection, Hello};
+use crate::connection::{Greeting, GrpcChannel, GrpcConnection};
 use crate::endpoint::Target;
 use crate::error::{Error, ErrorKind, Result};
 use crate::region::cancel_flags::CancelFlags;
@@ -74,7 +74,7 @@ pub(crate) struct ClientInner {
     pub(crate) reserve_first: AtomicBool,
     pub(crate) warned_of_long_prompt: AtomicBool,
     pub(crate) warned_of_refused_region: AtomicBool,
-    pub(crate) hello: RwLock<Arc<Hello>>,
+    pub(crate) hello: RwLock<Arc<Greeting>>,
     bucket: Bucket,
     pub(crate) counts: Mutex<Counters>,
 }
@@ -121,7 +121,7 @@ impl ClientInner {
             reserve_first: AtomicBool::new(false),
             warned_of_long_prompt: AtomicBool::new(false),
             warned_of_refused_region: AtomicBool::new(false),
-            hello: RwLock::new(Arc::new(Hello::unknown())),
+            hello: RwLock::new(Arc::new(Greeting::unknown())),
             counts: Mutex::default(),
         })
     }
@@ -131,7 +131,7 @@ impl ClientInner {
         *self.route.write() = None;
     }
 
-    pub(crate) fn hello(&self) -> Arc<Hello> {
+    pub(crate) fn hello(&self) -> Arc<Greeting> {
         Arc::clone(&self.hello.read())
     }
 
@@ -155,7 +155,7 @@ impl ClientInner {
     }
 
     /// Stores the answer to a hello, if there was one.
-    pub(crate) fn store_hello(&self, hello: Option<Arc<Hello>>) {
+    pub(crate) fn store_hello(&self, hello: Option<Arc<Greeting>>) {
         let Some(hello) = hello else { return };
         self.counts.lock().hellos += 1;
         let mut known = self.hello.write();

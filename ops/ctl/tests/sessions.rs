@@ -508,10 +508,9 @@ async fn dropped_blocks_are_freed_and_their_sessions_keep_the_token_ids() {
 
 /// Saves a conversation in the durable session `bob`. The keys of its blocks must be stored.
 async fn save(ns: &Namespace, token_ids: std::ops::Range<u32>, keys: &[Bytes]) -> Saved {
-    let conversation =
-        Conversation { token_ids: token_ids.collect(), keys: keys.to_vec(), tokens_per_block: layouts::TOKENS_PER_KEY };
-    let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
-    let options = SaveOptions { open, replace: false };
+    let conversation = Conversation::new(token_ids.collect(), keys.to_vec(), layouts::TOKENS_PER_KEY);
+    let mut options = SaveOptions::default();
+    options.open.durability = Some(Durability::Durable);
     ns.sessions().save("bob", &conversation, &options, &Call::default()).await.expect("a save")
 }
 

@@ -20,7 +20,7 @@ use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use tokio_rustls::rustls;
 
 use crate::config::ClientConfig;
-use crate::connection::{self, Hello};
+use crate::connection::{self, Greeting};
 use crate::error::{Error, ErrorKind, Result};
 use crate::{endpoint, unix_socket};
 
@@ -49,7 +49,7 @@ pub(crate) struct Conn {
     /// Instance id of the client.
     pub(crate) instance: InstanceId,
     /// Answer to the hello.
-    pub(crate) hello: Arc<Hello>,
+    pub(crate) hello: Arc<Greeting>,
     /// The server's process, if it is on this host.
     pub(crate) server: Option<Arc<OwnedFd>>,
 }
@@ -85,10 +85,10 @@ impl Conn {
         let mut frames = FrameReader::new(read);
         frames.peer = peer;
         let calls = CallConnection::new(frames, write, liveness_timeout);
-        let mut conn = Self { calls, instance: config.instance, hello: Arc::new(Hello::unknown()), server };
+        let mut conn = Self { calls, instance: config.instance, hello: Arc::new(Greeting::unknown()), server };
         let request = connection::hello_request(config);
         match conn.call("hello", Message::Hello(request)).await.map_err(Error::in_hello)? {
-            Message::HelloReply(reply) => conn.hello = Arc::new(Hello::from_proto(reply)?),
+            Message::HelloReply(reply) => conn.hello = Arc::new(Greeting::from_proto(reply)?),
             _ => return Err(Error::protocol("the answer to the hello has the wrong type")),
         }
         Ok(conn)

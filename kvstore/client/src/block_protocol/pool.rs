@@ -14,7 +14,7 @@ use super::breaker::{Breaker, BreakerState};
 use super::conn::{Address, Conn};
 use super::faults::Fault;
 use crate::config::ClientConfig;
-use crate::connection::Hello;
+use crate::connection::Greeting;
 use crate::error::{Error, ErrorKind, Result};
 
 /// The connections to one server.
@@ -58,7 +58,7 @@ impl Pool {
     }
 
     /// Borrows a connection. Returns the answer to the hello if the connection is new.
-    pub(crate) async fn borrow(&self, config: &ClientConfig) -> Result<(PooledConnection<'_>, Option<Arc<Hello>>)> {
+    pub(crate) async fn borrow(&self, config: &ClientConfig) -> Result<(PooledConnection<'_>, Option<Arc<Greeting>>)> {
         // Each waiting call has a deadline, which limits the queue.
         let opened = self.breaker.counts().0;
         let permit = Arc::clone(&self.permits).acquire_owned().await;

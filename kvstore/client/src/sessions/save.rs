@@ -26,6 +26,7 @@ const MAX_FORK_AGE: Duration = Duration::from_millis(MAX_PENDING_MS / 5);
 
 /// A whole conversation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Conversation {
     /// All token ids, also those after the last whole block.
     pub token_ids: Vec<u32>,
@@ -35,8 +36,16 @@ pub struct Conversation {
     pub tokens_per_block: u32,
 }
 
-/// Options of [`Sessions::save`].
+impl Conversation {
+    /// Returns the conversation with these token ids, and the keys of its first blocks.
+    pub fn new(token_ids: Vec<u32>, keys: Vec<Bytes>, tokens_per_block: u32) -> Self {
+        Self { token_ids, keys, tokens_per_block }
+    }
+}
+
+/// Options of [`Sessions::save`]. Begin with the default, and set the fields that differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct SaveOptions {
     /// The properties with which the session is opened.
     pub open: OpenSession,
@@ -46,6 +55,7 @@ pub struct SaveOptions {
 
 /// The result of [`Sessions::save`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Saved {
     /// The session afterwards. It has another conversation if another client has saved one at the same time.
     pub session: SessionInfo,

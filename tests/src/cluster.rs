@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use kvkeep_client::Call;
+use kvkeep_proto::v1::NodeInfo;
 
 use crate::node::{Node, Options, address_to_keep};
 
@@ -67,36 +68,63 @@ impl Cluster {
         arguments.extend(["--rejoin".to_owned(), seed]);
     }
 
-    /// Waits until these nodes vote in the raft group of the sessions, and no others.
+    /// Waits until these nodes vote in the raft group of the sessions, and no others, and until those that run have heard from each
+    /// other. A node can get its vote before its first heartbeat has arrived, and gets no copies until then.
     ///
     /// # Panics
     /// If this takes longer than 30 s.
     pub async fn wait_for_voters(&self, voters: &[u64]) {
-        let (client, began) = (self.nodes[0].client().await, Instant::now());
-        loop {
-            let nodes = client.admin().nodes(&Call::default()).await.expect("the nodes can be listed");
-            if nodes.iter().filter(|node| node.votes).map(|node| node.node).eq(voters.iter().copied()) {
-                return;
-            }
-            assert!(began.elapsed() < Duration::from_secs(30), "{nodes:?}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        let began = Instant::now();
+        let members = wait_for_members(&self.nodes[0], |members| {
+            members.iter().filter(|member| member.votes).map(|member| member.node).eq(voters.iter().copied())
+        })
+        .await;
+        self.wait_for_heartbeats(members.iter().filter(|member| member.votes), began).await;
     }
 
-    /// Waits until the first node counts this many nodes as serving.
+    /// Waits until the first node counts this many nodes as serving, and until they know each other's free space.
     ///
     /// # Panics
     /// If this takes longer than 30 s.
     pub async fn wait_until_serving(&self, nodes: usize) {
-        let (client, began) = (self.nodes[0].client().await, Instant::now());
-        loop {
-            let all = client.admin().nodes(&Call::default()).await.expect("the nodes can be listed");
-            if all.iter().filter(|node| node.state == "serving").count() == nodes {
-                return;
-            }
-            assert!(began.elapsed() < Duration::from_secs(30), "{all:?}");
-            tokio::time::sleep(Duration::from_millis(50)).await;
+        let is_serving = |member: &&NodeInfo| member.state == "serving";
+        let members =
+            wait_for_members(&self.nodes[0], |members| members.iter().filter(is_serving).count() == nodes).await;
+        // A node sends heartbeats while it still opens its tiers, and these report no free space. One of them can be on its way.
+        for _ in 0..2 {
+            self.wait_for_heartbeats(members.iter().filter(is_serving), Instant::now()).await;
         }
+    }
+
+    /// Waits until each of these members that runs has received a heartbeat from all the others after `since`.
+    async fn wait_for_heartbeats(&self, members: impl Iterator<Item = &NodeInfo>, since: Instant) {
+        let running = |member: &NodeInfo| {
+            let is_member = |node: &&Node| node.is_running() && argument(node, "--nodes-listen") == member.address;
+            Some((member.node, self.nodes.iter().find(is_member)?))
+        };
+        let running: Vec<_> = members.filter_map(running).collect();
+        let is_heard = |member: &NodeInfo| {
+            member.state != "unreachable" && Duration::from_millis(member.silent_ms) < since.elapsed()
+        };
+        let has_heard_all = |seen: &[NodeInfo]| {
+            running.iter().all(|(number, _)| seen.iter().any(|member| member.node == *number && is_heard(member)))
+        };
+        for (_, node) in &running {
+            wait_for_members(node, has_heard_all).await;
+        }
+    }
+}
+
+/// Returns the members of the cluster, as `node` sees them, when they meet a condition.
+async fn wait_for_members(node: &Node, condition: impl Fn(&[NodeInfo]) -> bool) -> Vec<NodeInfo> {
+    let (client, began) = (node.client().await, Instant::now());
+    loop {
+        let members = client.admin().nodes(&Call::default()).await.expect("the nodes can be listed");
+        if condition(&members) {
+            return members;
+        }
+        assert!(began.elapsed() < Duration::from_secs(30), "{members:?}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 

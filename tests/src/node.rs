@@ -226,6 +226,11 @@ impl Node {
         self.address.expect("the server runs").to_string()
     }
 
+    /// Whether the server was started, and neither killed nor terminated since.
+    pub fn is_running(&self) -> bool {
+        self.child.is_some()
+    }
+
     /// Returns the TCP port of the block protocol.
     ///
     /// # Panics

@@ -1,7 +1,5 @@
 //! The life of a cluster: nodes join, restart and are refused.
 
-use std::time::Duration;
-
 use kvkeep_client::Call;
 use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{found, namespace, store};
@@ -87,7 +85,7 @@ async fn a_removed_node_is_refused_and_the_others_continue() {
     let states: Vec<_> = nodes.iter().map(|node| (node.node, &node.state[..], node.votes)).collect();
     assert_eq!(states, [(1, "serving", true), (2, "removed", false), (3, "serving", true), (4, "serving", true)]);
     cluster.add();
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    cluster.wait_until_serving(4).await;
     let nodes = client.admin().nodes(&Call::default()).await.unwrap();
     assert_eq!(nodes.last().map(|node| node.node), Some(5), "a number is never used again");
 }

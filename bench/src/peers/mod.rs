@@ -230,16 +230,21 @@ mod tests {
 
     #[test]
     fn lanes_run_at_once_and_each_makes_a_call() {
+        let begun = std::sync::Arc::new((parking_lot::Mutex::new(0), parking_lot::Condvar::new()));
         let lane = || -> Lane {
-            Box::new(|| {
-                std::thread::sleep(Duration::from_millis(20));
+            let begun = std::sync::Arc::clone(&begun);
+            // A call ends when all four have begun.
+            Box::new(move || {
+                let mut calls = begun.0.lock();
+                *calls += 1;
+                begun.1.notify_all();
+                begun.1.wait_while_for(&mut calls, |calls| *calls < 4, Duration::from_secs(60));
+                assert_eq!(*calls, 4, "the lanes run one after the other");
                 Ok(Duration::from_millis(1))
             })
         };
-        let began = Instant::now();
         let latencies = run(&mut [lane(), lane(), lane(), lane()], Duration::ZERO).unwrap();
         assert_eq!(latencies.count(), 4);
-        assert!(began.elapsed() < Duration::from_millis(80));
     }
 
     #[test]

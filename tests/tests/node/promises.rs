@@ -107,23 +107,24 @@ async fn an_acknowledged_part_is_durable_although_another_client_left_while_it_w
     let ns = namespace(&node).await;
     // Over gRPC, the server drops a call when its client disconnects.
     let mut grpc = Raw::connect(&node).await;
-    let keys = payload::prefix(1, 60);
-    put(&ns, &keys, Durability::Durable, Some(SHORT)).await;
-    let begun = Instant::now();
+    // A block that expires early on a slow machine is stored again by its next put.
+    let (keys, ttl) = (payload::prefix(1, 60), Duration::from_secs(1));
+    let durable_for = |key, more| put(&ns, key, Durability::Durable, Some(ttl + Duration::from_millis(more)));
     for (n, one) in keys.iter().enumerate() {
         let key = std::slice::from_ref(one);
-        // Other puts keep the index busy with this block, so this one has to wait.
-        let longer = |more: u64| put(&ns, key, Durability::Durable, Some(SHORT + Duration::from_millis(more)));
-        let liveness_timeout = Duration::from_micros(500 + 80 * n as u64);
+        durable_for(key, 0).await;
+        let patience = Duration::from_micros(500 + 80 * n as u64);
         let data = payload::block(one, BYTES);
-        let goes_away = tokio::time::timeout(liveness_timeout, grpc.put(ns.handle, one, &data, Durability::Durable));
-        let _ = tokio::join!(longer(50), longer(100), longer(150), goes_away);
+        let goes_away = tokio::time::timeout(patience, grpc.put(ns.handle, one, &data, Durability::Durable));
+        // Other puts keep the index busy with this block, so this one has to wait.
+        let _ = tokio::join!(durable_for(key, 50), durable_for(key, 100), durable_for(key, 150), goes_away);
+        put(&ns, key, Durability::Durable, None).await;
     }
-    put(&ns, &keys, Durability::Durable, None).await;
-    assert!(begun.elapsed() < SHORT, "the machine is too slow for a result");
     node.kill();
     node.restart();
-    tokio::time::sleep(SHORT).await;
-    let ns = namespace(&node).await;
+    // This time to live ends after all the others.
+    let (ns, last) = (namespace(&node).await, payload::prefix(2, 1));
+    put(&ns, &last, Durability::Durable, Some(ttl + Duration::from_millis(150))).await;
+    ended(&ns, &last[0]).await;
     assert_eq!(super::found(&ns, &keys, BYTES).await, keys.len(), "every put was acknowledged without a time limit");
 }

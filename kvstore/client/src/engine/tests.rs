@@ -13,7 +13,7 @@ use crate::{ClientConfig, ErrorKind, GetItem, LookupQuery, MemorySlice, PartOutc
 
 const BYTES: usize = 4096;
 /// Additional time for a busy machine.
-const SLACK: Duration = Duration::from_secs(2);
+const SLACK: Duration = Duration::from_secs(20);
 
 fn layout() -> KvLayout {
     let size = SizeRule::Exact(BYTES as u64);

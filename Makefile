@@ -114,6 +114,7 @@ unit: ## Run all Rust tests
 	       /^(stack backtrace:|note: run with)/ { left = 0 } left-- > 0' $(LOG); \
 	  awk '/^test result:/ { passed += $$4; failed += $$6; ignored += $$8 } \
 	       END { printf "\nkvkeep: all Rust tests: %d passed, %d failed, %d ignored\n", passed, failed, ignored }' $(LOG); \
+	  python3 tests/skips/skip_list.py $(LOG) || status=1; \
 	  exit $$status
 
 .PHONY: python

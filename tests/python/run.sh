@@ -9,17 +9,8 @@ cd "$(dirname "$0")/../.."
 
 readonly BIN=target/${PROFILE:-debug} VENV=target/python-venv
 
-skip() { printf '\nSKIPPED tests/python: %s\n' "$*" >&2; exit 0; }
-
 [[ -x $BIN/kvkeepd ]] || { printf '%s/kvkeepd is missing: cargo build -p kvkeep-node\n' "$BIN" >&2; exit 1; }
-command -v python3 >/dev/null || skip 'no python3'
-if ! cmp -s tests/python/requirements.txt "$VENV/requirements.txt"; then
-  python3 -m venv --clear "$VENV" >/dev/null 2>&1 || skip 'python3 has no venv module'
-  printf 'kvkeep: installing stock gRPC for Python in %s ...\n' "$VENV" >&2
-  "$VENV/bin/pip" install --quiet --disable-pip-version-check --requirement tests/python/requirements.txt ||
-    skip 'pip cannot install grpcio'
-  cp tests/python/requirements.txt "$VENV/requirements.txt"
-fi
+ops/deps/venv "$VENV" tests/python/requirements.txt
 
 work=$(mktemp -d target/python-test.XXXXXX)
 arena=$(mktemp -d /dev/shm/kvkeep-python.XXXXXX 2>/dev/null) || arena=$work

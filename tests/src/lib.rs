@@ -26,6 +26,7 @@ pub mod raw_block;
 pub mod s3;
 pub mod sessions;
 pub mod shared_blocks;
+mod skip;
 pub mod workload;
 
 use std::fs::{self, Permissions};
@@ -34,6 +35,7 @@ use std::path::Path;
 use std::process::Command;
 
 pub use node::{Node, Options, address_to_keep};
+pub use skip::skipped;
 
 /// Environment variable with the seed of a test run.
 pub const SEED_VARIABLE: &str = "KVKEEP_SEED";
@@ -68,12 +70,6 @@ pub fn rounds(default: u64) -> u64 {
 fn number(variable: &str) -> Option<u64> {
     let text = std::env::var(variable).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, and it is {text:?}")))
-}
-
-/// Prints that a test was skipped, and why. Cargo hides the output of `print!` for tests that pass, but not this.
-pub fn skipped(test: &str, why: &str) {
-    use std::io::Write as _;
-    let _ = writeln!(std::io::stderr(), "\nSKIPPED {test}: {why}"); // if this fails, there is no other place to report it
 }
 
 /// Creates a certificate for `localhost` and 127.0.0.1 that signs itself, and its key with mode 0600. Returns false if no program for

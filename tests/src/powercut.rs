@@ -242,7 +242,7 @@ mod tests {
     fn the_shim_loses_what_no_flush_covered_and_nothing_else() {
         let everything = match after(Cut::Everything) {
             Ok(state) => state,
-            Err(why) => return crate::skipped("the_shim_loses_what_no_flush_covered", why),
+            Err(why) => return crate::skipped(why),
         };
         assert_eq!(everything, ["pages=aa", "removed=kept", "renamed=old"].map(String::from).into());
         let mut all = BTreeSet::new();

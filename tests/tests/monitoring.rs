@@ -102,7 +102,7 @@ fn alert_conditions(rules: &Value) -> Vec<String> {
 #[ignore = "it needs Prometheus: make test-monitoring"]
 async fn every_query_of_the_dashboard_and_of_the_alerts_returns_data() {
     if let Err(why) = http::program("prometheus", &["prometheus"]) {
-        return kvkeep_tests::skipped("every_query_of_the_dashboard_and_of_the_alerts_returns_data", &why);
+        return kvkeep_tests::skipped(&why);
     }
     let metrics = free_address();
     let arguments = vec!["--metrics-listen".to_owned(), metrics.clone()];

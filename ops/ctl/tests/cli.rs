@@ -62,10 +62,7 @@ fn a_refused_certificate_or_token_is_named_with_the_next_step() {
     let [cert, key, other, other_key] =
         ["cert.pem", "key.pem", "other.pem", "other-key.pem"].map(|name| folder.path().join(name));
     if !certificate(&cert, &key) || !certificate(&other, &other_key) {
-        return skipped(
-            "a_refused_certificate_or_token_is_named_with_the_next_step",
-            "no openssl to make a certificate",
-        );
+        return skipped("no openssl to make a certificate");
     }
     let [cert, key, other] = [cert, key, other].map(|path| path.display().to_string());
     let node = Node::start(Options {

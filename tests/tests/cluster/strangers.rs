@@ -86,7 +86,7 @@ async fn a_node_whose_certificate_is_not_valid_is_named_as_such() {
     let [cert, key, other, other_key] =
         ["cert.pem", "key.pem", "other.pem", "other-key.pem"].map(|name| folder.path().join(name));
     if !certificate(&cert, &key) || !certificate(&other, &other_key) {
-        return skipped("a_node_whose_certificate_is_not_valid_is_named_as_such", "no openssl to make a certificate");
+        return skipped("no openssl to make a certificate");
     }
     let [cert, key, other] = [cert, key, other].map(|path| path.display().to_string());
     let tls = |ca: &str| ["--tls-cert", &cert, "--tls-key", &key, "--node-ca", ca].map(str::to_owned).to_vec();

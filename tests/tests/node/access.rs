@@ -251,7 +251,7 @@ fn with_certificate(folder: &tempfile::TempDir) -> Option<(PathBuf, PathBuf, Opt
 async fn a_new_certificate_is_used_while_clients_work() {
     let folder = tempfile::tempdir().unwrap();
     let Some((cert, key, options)) = with_certificate(&folder) else {
-        return skipped("a_new_certificate_is_used_while_clients_work", "no openssl to make a certificate");
+        return skipped("no openssl to make a certificate");
     };
     let node = Node::start(options);
     let connect = async |ca: PathBuf| {
@@ -281,7 +281,7 @@ async fn a_new_certificate_is_used_while_clients_work() {
 async fn a_certificate_that_is_not_valid_yet_does_not_replace_a_valid_one() {
     let folder = tempfile::tempdir().unwrap();
     let Some((cert, key, options)) = with_certificate(&folder) else {
-        return skipped("a_certificate_that_is_not_valid_yet_does_not_replace_a_valid_one", "no openssl");
+        return skipped("no openssl");
     };
     let (node, old) = (Node::start(options), folder.path().join("old.pem"));
     fs::copy(&cert, &old).unwrap();
@@ -361,7 +361,7 @@ async fn scrape(address: &str, token: &str, ca: Option<&str>) -> String {
 async fn metrics_beyond_loopback_need_a_token_and_use_tls() {
     let folder = tempfile::tempdir().unwrap();
     let Some((cert, _, mut options)) = with_certificate(&folder) else {
-        return skipped("metrics_beyond_loopback_need_a_token_and_use_tls", "no openssl to make a certificate");
+        return skipped("no openssl to make a certificate");
     };
     let address = address_to_keep().replace("127.0.0.1", "0.0.0.0");
     options.arguments.extend(["--metrics-listen".to_owned(), address.clone()]);

@@ -419,7 +419,7 @@ async fn a_flipped_bit_of_the_index_never_brings_wrong_bytes() {
 async fn a_full_disk_refuses_and_loses_nothing() {
     let can_mount = Command::new("unshare").args(["--mount", "true"]).status().is_ok_and(|s| s.success());
     if !can_mount {
-        return kvkeep_tests::skipped("a_full_disk_refuses_and_loses_nothing", "no right to mount a small file system");
+        return kvkeep_tests::skipped("no right to mount a small file system");
     }
     let mut node = Node::new(Options { nvme_bytes: 512 << 20, ..Options::default() });
     fs::create_dir_all(node.data_dir()).unwrap();

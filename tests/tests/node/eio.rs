@@ -12,12 +12,12 @@ use super::restart::forget_memory;
 const BYTES: usize = 20_000;
 
 /// Returns a node whose segment files can be made to fail. `None`: there is no shim.
-fn node(test: &str) -> Option<(Node, PowerCut)> {
-    failing(test, "/segments/")
+fn node() -> Option<(Node, PowerCut)> {
+    failing("/segments/")
 }
 
 /// Returns a node that can be made to fail for files with this text in their path.
-fn failing(test: &str, path: &str) -> Option<(Node, PowerCut)> {
+fn failing(path: &str) -> Option<(Node, PowerCut)> {
     let mut node = Node::new(Options::default());
     match PowerCut::under(&mut node) {
         Ok(power) => {
@@ -26,7 +26,7 @@ fn failing(test: &str, path: &str) -> Option<(Node, PowerCut)> {
             Some((node, power))
         }
         Err(why) => {
-            kvkeep_tests::skipped(test, why);
+            kvkeep_tests::skipped(why);
             None
         }
     }
@@ -44,7 +44,7 @@ async fn refused(ns: &Namespace, keys: &[bytes::Bytes]) {
 /// from it, and report the error.
 #[tokio::test]
 async fn a_failed_flush_ends_all_writing_and_is_reported_and_a_restart_has_what_was_acknowledged() {
-    let Some((mut node, power)) = node("a_failed_flush_ends_all_writing") else { return };
+    let Some((mut node, power)) = node() else { return };
     let client = node.client().await;
     let ns = super::namespace(&client, &layouts::any_size(1 << 20)).await;
     let kept = payload::prefix(1, 8);
@@ -74,7 +74,7 @@ async fn a_failed_flush_ends_all_writing_and_is_reported_and_a_restart_has_what_
 
 #[tokio::test]
 async fn a_failed_write_refuses_its_put_and_harms_no_other_block() {
-    let Some((mut node, power)) = node("a_failed_write_refuses_its_put") else { return };
+    let Some((mut node, power)) = node() else { return };
     let client = node.client().await;
     let ns = super::namespace(&client, &layouts::any_size(1 << 20)).await;
     let kept = payload::prefix(1, 8);
@@ -96,7 +96,7 @@ async fn a_failed_write_refuses_its_put_and_harms_no_other_block() {
 /// A failed read must be a miss with its reason, and the block must be found when the disk works again.
 #[tokio::test]
 async fn a_failed_read_is_a_miss_and_the_block_is_there_when_the_device_is_well_again() {
-    let Some((mut node, power)) = node("a_failed_read_is_a_miss") else { return };
+    let Some((mut node, power)) = node() else { return };
     node.options_mut().nvme = "warm_bytes_per_s = 0\nscrub_bytes_per_s = 0\n".into();
     let client = node.client().await;
     let ns = super::namespace(&client, &layouts::any_size(1 << 20)).await;
@@ -123,7 +123,7 @@ async fn a_failed_read_is_a_miss_and_the_block_is_there_when_the_device_is_well_
 /// namespaces must still work, and clients must be able to register them again.
 #[tokio::test]
 async fn a_failed_raft_log_ends_registrations_and_nothing_else() {
-    let Some((mut node, power)) = failing("a_failed_raft_log_ends_registrations", "/raft/") else { return };
+    let Some((mut node, power)) = failing("/raft/") else { return };
     let client = node.client().await;
     let layout = layouts::any_size(1 << 20);
     let ns = super::namespace(&client, &layout).await;

@@ -75,7 +75,7 @@ async fn a_note_survives_a_power_cut() {
     let mut node = Node::new(Options::default());
     let power = match PowerCut::under(&mut node) {
         Ok(power) => power,
-        Err(why) => return kvkeep_tests::skipped("a_note_survives_a_power_cut", why),
+        Err(why) => return kvkeep_tests::skipped(why),
     };
     node.restart();
     note(&namespace(&node).await, "owner", Some("a")).await;

@@ -27,7 +27,7 @@ async fn a_power_cut_loses_nothing_durable_and_returns_nothing_wrong() {
     let mut node = Node::new(options());
     let power = match PowerCut::under(&mut node) {
         Ok(power) => power,
-        Err(why) => return kvkeep_tests::skipped("a_power_cut_loses_nothing_durable", why),
+        Err(why) => return kvkeep_tests::skipped(why),
     };
     node.restart();
     let engine = node.client().await.admin().status(&Default::default()).await.unwrap().io_engine;
@@ -79,7 +79,7 @@ async fn without_any_one_flush_a_power_cut_shows() {
             let mut node = Node::new(options());
             let power = match PowerCut::under(&mut node) {
                 Ok(power) => power,
-                Err(why) => return kvkeep_tests::skipped("without_any_one_flush_a_power_cut_shows", why),
+                Err(why) => return kvkeep_tests::skipped(why),
             };
             power.ignore_flushes_of(&mut node, paths);
             node.restart();

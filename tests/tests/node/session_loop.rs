@@ -143,7 +143,7 @@ async fn power_cuts_lose_no_acknowledged_append_and_bring_no_deleted_session_bac
     let mut node = Node::new(options());
     let power = match PowerCut::under(&mut node) {
         Ok(power) => power,
-        Err(why) => return kvkeep_tests::skipped("power_cuts_lose_no_acknowledged_append", why),
+        Err(why) => return kvkeep_tests::skipped(why),
     };
     node.restart();
     let mut clients: Vec<_> = (0..CLIENTS).map(|n| SessionWork::new(seed, n)).collect();
@@ -172,7 +172,7 @@ async fn without_the_flush_of_the_raft_log_a_power_cut_shows() {
     let mut node = Node::new(options());
     let power = match PowerCut::under(&mut node) {
         Ok(power) => power,
-        Err(why) => return kvkeep_tests::skipped("without_the_flush_of_the_raft_log", why),
+        Err(why) => return kvkeep_tests::skipped(why),
     };
     node.restart();
     let mut clients = vec![SessionWork::new(seed, 0)];

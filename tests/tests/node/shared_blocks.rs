@@ -111,7 +111,7 @@ async fn clients_that_share_blocks_lose_none_through_power_cuts() {
     let mut node = Node::new(options());
     let power = match PowerCut::under(&mut node) {
         Ok(power) => power,
-        Err(why) => return kvkeep_tests::skipped("clients_that_share_blocks_lose_none_through_power_cuts", why),
+        Err(why) => return kvkeep_tests::skipped(why),
     };
     node.restart();
     play(node, Some(power), seed).await;

@@ -32,8 +32,7 @@ async fn a_put_a_lookup_and_a_get_are_spans_in_the_trace_of_their_request() {
     let folder = tempfile::tempdir().unwrap();
     let (cert, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
     if !certificate(&cert, &key) {
-        let test = "a_put_a_lookup_and_a_get_are_spans_in_the_trace_of_their_request";
-        return skipped(test, "no openssl to make a certificate");
+        return skipped("no openssl to make a certificate");
     }
     let collector = Collector::start(Some((&cert, &key))).await;
     let sections = format!("[traces]\notlp_endpoint = {:?}\nca_file = {cert:?}\n", collector.url);

@@ -18,7 +18,7 @@ async fn tls_lets_in_who_trusts_the_certificate_and_has_the_token() {
     let folder = tempfile::tempdir().unwrap();
     let (cert, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
     if !certificate(&cert, &key) {
-        return skipped("tls_lets_in_who_trusts_the_certificate_and_has_the_token", "no openssl to make a certificate");
+        return skipped("no openssl to make a certificate");
     }
     let environment = [("KVKEEP_TLS_CERT", &cert), ("KVKEEP_TLS_KEY", &key)]
         .map(|(name, path)| (name.into(), path.display().to_string()));

@@ -99,7 +99,7 @@ async fn few_documented_commands_lead_to_a_console_with_all_nodes_and_the_tenant
     let commands: Vec<_> = commands.lines().filter(|line| !line.trim().is_empty()).collect();
     assert!(commands.len() <= MAX_COMMANDS && !commands.iter().any(|line| line.contains("&&")), "{commands:#?}");
     if let Err(why) = http::program("openssl", &["openssl"]) {
-        return kvkeep_tests::skipped("few_documented_commands_lead_to_a_console_with_all_nodes_and_the_tenant", &why);
+        return kvkeep_tests::skipped(&why);
     }
 
     let (home, memory) = (disk_folder(), tempfile::tempdir_in("/dev/shm").expect("a folder in memory"));

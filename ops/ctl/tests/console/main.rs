@@ -69,7 +69,7 @@ async fn use_cache(namespace: &Namespace, session: &str) {
 #[ignore = "it needs Chromium: make test-monitoring"]
 async fn the_page_shows_what_the_cache_does_and_when_the_server_stops() {
     if let Err(why) = http::program("chromedriver", &["chromium", "chromium-driver"]) {
-        return kvkeep_tests::skipped("the_page_shows_what_the_cache_does_and_when_the_server_stops", &why);
+        return kvkeep_tests::skipped(&why);
     }
     let mut node = Node::start(Options { listen: address_to_keep(), ..Options::default() });
     let console = Console::start(&node);

@@ -193,7 +193,7 @@ async fn when_the_raft_log_has_failed_sessions_refuse_changes_and_blocks_go_on()
     let mut node = Node::new(Options::default());
     let power = match PowerCut::under(&mut node) {
         Ok(power) => power,
-        Err(why) => return kvkeep_tests::skipped("when_the_raft_log_has_failed", why),
+        Err(why) => return kvkeep_tests::skipped(why),
     };
     power.may_fail(&mut node, "/raft/");
     node.restart();

@@ -41,7 +41,7 @@ async fn cached_puts_of_a_durable_session_survive_a_power_cut() {
     let mut node = Node::new(Options::default());
     let power = match PowerCut::under(&mut node) {
         Ok(power) => power,
-        Err(why) => return kvkeep_tests::skipped("what_a_durable_session_names_survives_a_power_cut", why),
+        Err(why) => return kvkeep_tests::skipped(why),
     };
     node.restart();
     for round in 0..4 {

@@ -128,7 +128,7 @@ async fn token_ids_of_a_cache_session_survive_the_loss_of_power() {
     let mut node = Node::new(Options::default());
     let power = match PowerCut::under(&mut node) {
         Ok(power) => power,
-        Err(why) => return kvkeep_tests::skipped("token_ids_of_a_cache_session_survive", why),
+        Err(why) => return kvkeep_tests::skipped(why),
     };
     node.restart();
     let ns = namespace(&node).await;

@@ -34,7 +34,7 @@ fn engines(queue_depth: u32) -> Vec<(&'static str, Arc<dyn Disk>, tempfile::Temp
             let shared = FlushCoordinator::new(Arc::new(UringDisk::open(at.path(), options).unwrap()));
             engines.push(("uring, coordinated", Arc::new(shared), at));
         }
-        Err(e) => eprintln!("uring is skipped: {e}"),
+        Err(e) => skip::skipped(&format!("the other engines were tested, but not io_uring: {e}")),
     }
     engines.push(("sim", Arc::new(SimDisk::with_options(1 << 30, 1, options)), dir()));
     let unkind = || {

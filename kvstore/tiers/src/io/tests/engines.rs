@@ -10,7 +10,7 @@ fn uring(dir: &tempfile::TempDir) -> Option<UringDisk> {
     match UringDisk::open(dir.path(), DiskOptions::default()) {
         Ok(disk) => Some(disk),
         Err(e) => {
-            eprintln!("skipped on this host: {e}");
+            skip::skipped(&format!("no io_uring: {e}"));
             None
         }
     }

@@ -4,6 +4,8 @@
 mod conformance;
 mod engines;
 mod flushing;
+#[path = "../../../../../tests/src/skip.rs"]
+mod skip;
 mod unkind;
 
 use std::sync::Arc;

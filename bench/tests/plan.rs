@@ -2,18 +2,19 @@
 
 #![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
 
+mod public_traces;
+
 use std::fmt::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use public_traces::public_trace;
 use serde_json::Value;
-
-const CHAT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/traces/mooncake_chat.jsonl.zst");
 
 fn bench(folder: &Path, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvkeep-bench"));
-    command.current_dir(folder).args(arguments.split_whitespace().map(|word| if word == "CHAT" { CHAT } else { word }));
+    command.current_dir(folder).args(arguments.split_whitespace());
     command
 }
 
@@ -200,8 +201,9 @@ fn prompts_that_never_return_need_no_store() {
 
 #[test]
 fn a_killed_search_continues_and_has_the_same_result() {
-    let folder = tempfile::tempdir().unwrap();
-    let search = "plan --trace CHAT --limit 1000 --model qwen3-32b --policy lru --set nvme=0 --sweep dram=8G..1T:100 --json plan.json";
+    let folder = skewed(5000);
+    let search =
+        "plan --trace trace.jsonl --model qwen3-32b --policy lru --set nvme=0 --sweep dram=8G..1T:100 --json plan.json";
     let (partial, result) = (folder.path().join("plan.json.partial"), folder.path().join("plan.json"));
     let mut killed = bench(folder.path(), search).stdout(Stdio::null()).spawn().unwrap();
     while partial.metadata().map_or(0, |file| file.len()) < 30_000 {
@@ -221,7 +223,9 @@ fn a_killed_search_continues_and_has_the_same_result() {
 
 #[test]
 fn a_sample_is_within_a_point_and_within_its_stated_error() {
-    let report = json(Path::new("."), "policy --trace CHAT --policies sage,lru --sample 5%");
+    let Some(trace) = public_trace("mooncake_chat") else { return };
+    let report =
+        json(trace.parent().unwrap(), "policy --trace mooncake_chat.jsonl.zst --policies sage,lru --sample 5%");
     for case in report["cases"].as_array().unwrap() {
         let [difference, stated] =
             ["sampled_less_full", "stated_error"].map(|name| case["medians"][name].as_f64().unwrap());
@@ -254,11 +258,28 @@ fn characterise_finds_the_numbers_of_a_generated_workload_again() {
 }
 
 #[test]
+fn built_in_workloads_need_no_file_and_a_file_with_their_name_comes_first() {
+    let folder = tempfile::tempdir().unwrap();
+    let requests = |name: &str| {
+        let command = format!("policy --workload {name} --limit 100 --policies lru --capacities 50");
+        json(folder.path(), &command)["figures"]["requests"].as_f64()
+    };
+    // A folder is no description.
+    std::fs::create_dir(folder.path().join("agents")).unwrap();
+    assert_eq!(["agents", "documents"].map(requests), [Some(100.0); 2]);
+    let own =
+        "hours = 1\nconversations_per_hour = 7\nturns = 1\nfirst_tokens = 500\nadded_tokens = 1\npause_seconds = 1";
+    std::fs::write(folder.path().join("chat"), own).unwrap();
+    assert_eq!(requests("chat"), Some(7.0));
+}
+
+#[test]
 fn mistakes_are_named_with_the_next_step() {
     let folder = skewed(3);
     std::fs::write(folder.path().join("text"), "a text\n").unwrap();
     for (flags, expected) in [
         ("--model qwen3-8b", "--workload"),
+        ("--workload caht --model qwen3-8b", "built-in workload (chat, documents, agents)"),
         ("--trace trace.jsonl", "--model"),
         ("--trace trace.jsonl --model llama-3.3-7b", "most similar one is llama-3.3-70b"),
         ("--trace trace.jsonl --model qwen3-8b --set nvme.raed=1G", "most similar one is nvme.read"),

@@ -1,10 +1,13 @@
-//! The targets of eviction, with their traces.
+//! The hits of the eviction policies, for generated workloads and for the public traces.
 
-use std::path::{Path, PathBuf};
+mod public_traces;
+
+use std::path::Path;
 
 use clap::Parser;
 use kvkeep_bench::compare::Report;
 use kvkeep_bench::policy::{PolicyCommand, measure};
+use public_traces::public_trace;
 
 #[derive(Parser)]
 struct Flags {
@@ -12,14 +15,12 @@ struct Flags {
     policy: PolicyCommand,
 }
 
-fn run(trace: &Path, flags: &[&str]) -> Report {
-    let trace = trace.display().to_string();
-    let all = ["policy", "--trace", &trace].into_iter().chain(flags.iter().copied());
-    measure(&Flags::parse_from(all).policy).expect("the trace replays")
+fn policy<'a>(flags: impl IntoIterator<Item = &'a str>) -> Report {
+    measure(&Flags::parse_from(["policy"].into_iter().chain(flags)).policy).expect("the trace replays")
 }
 
-fn trace(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("traces").join(name)
+fn run(trace: &Path, flags: &[&str]) -> Report {
+    policy([&["--trace", &trace.display().to_string()], flags].concat())
 }
 
 fn hit(report: &Report, policy: &str, capacity: f64) -> f64 {
@@ -34,7 +35,7 @@ fn never_above_belady(report: &Report) {
 
 #[test]
 fn chat_reaches_the_bar_and_lru_is_where_it_was_measured() {
-    let trace = trace("mooncake_chat.jsonl.zst");
+    let Some(trace) = public_trace("mooncake_chat") else { return };
     let report = run(&trace, &[]);
     never_above_belady(&report);
     assert!(report.figures["M of sage"] >= 66.0, "{:?}", report.figures);
@@ -52,7 +53,7 @@ fn chat_reaches_the_bar_and_lru_is_where_it_was_measured() {
 
 #[test]
 fn agents_reach_the_bar_where_room_is_scarce() {
-    let trace = trace("agentic_coding.jsonl.zst");
+    let Some(trace) = public_trace("agentic_coding") else { return };
     let report = run(&trace, &["--capacities", "1"]);
     never_above_belady(&report);
     let (sage, lru) = (hit(&report, "sage", 1.0), hit(&report, "lru", 1.0));
@@ -62,7 +63,7 @@ fn agents_reach_the_bar_where_room_is_scarce() {
 
 #[test]
 fn hints_close_the_gap_on_chat_and_bad_ones_do_not_hurt() {
-    let trace = trace("mooncake_chat.jsonl.zst");
+    let Some(trace) = public_trace("mooncake_chat") else { return };
     let at = |capacities, hints| run(&trace, &["--policies", "sage", "--capacities", capacities, "--hints", hints]);
     let with = |hints| at("1,2,5,10,20", hints);
     let none = with("none");
@@ -86,15 +87,40 @@ fn hints_close_the_gap_on_chat_and_bad_ones_do_not_hurt() {
     }
 }
 
+/// Runs the command for an hour of generated conversations.
+fn generated(flags: &[&str]) -> Report {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let chat = include_str!("../workloads/chat.toml").replace("hours = 4", "hours = 1\nblock_tokens = 1024");
+    std::fs::write(&file, chat).expect("the file can be written");
+    policy([&["--workload", &file.path().display().to_string(), "--capacities", "1,2"], flags].concat())
+}
+
+#[test]
+fn on_generated_chat_sage_beats_lru_where_room_is_scarce_and_hints_add_to_it() {
+    let free = generated(&["--policies", "sage,lru"]);
+    let hinted = generated(&["--policies", "sage", "--hints", "end,due:2"]);
+    never_above_belady(&free);
+    never_above_belady(&hinted);
+    for capacity in [1.0, 2.0] {
+        let hits = [hit(&free, "lru", capacity), hit(&free, "sage", capacity), hit(&hinted, "sage", capacity)];
+        assert!(hits.is_sorted_by(|less, more| less < more), "{capacity} %: {hits:?}");
+    }
+}
+
 /// Session ids without hints must have no effect.
 #[test]
 fn without_hints_results_are_those_of_no_hints() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/sessions.jsonl");
-    for trace in [trace("mooncake_chat.jsonl.zst"), file] {
-        let flags = ["--policies", "sage,lru", "--capacities", "2,10"];
-        let free = run(&trace, &flags);
-        let named = run(&trace, &[&flags[..], &["--hints", "half"]].concat());
-        let hits = |r: &Report| r.cases.iter().map(|case| case.medians["token_hit_pct"]).collect::<Vec<_>>();
-        assert_eq!(hits(&free), hits(&named));
-    }
+    let hits = |r: Report| r.cases.iter().map(|case| case.medians["token_hit_pct"]).collect::<Vec<_>>();
+    let (free, named) = (["--policies", "sage,lru"], ["--policies", "sage,lru", "--hints", "half"]);
+    assert_eq!(hits(generated(&free)), hits(generated(&named)));
+    assert_eq!(hits(run(&file, &free)), hits(run(&file, &named)));
+}
+
+#[test]
+fn the_example_for_contributors_has_the_result_that_it_shows() {
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../CONTRIBUTING.md")).expect("the page");
+    let first = |start| page.lines().find_map(|line| line.strip_prefix(start)).expect("the page has the example");
+    let report = policy(first("cargo run -p kvkeep-bench -- policy ").split(' '));
+    assert_eq!(format!("{:.1}", report.figures["M of lru"]), first("M of lru: "));
 }

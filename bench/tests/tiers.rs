@@ -1,12 +1,15 @@
 //! Two tiers: a simulation of the traces that have targets, and a small replay through a real node, which needs
 //! `kvkeepd`.
 
+mod public_traces;
+
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use clap::Parser;
 use kvkeep_bench::compare::Report;
 use kvkeep_bench::tiers::{TiersCommand, measure};
+use public_traces::public_trace;
 
 #[derive(Parser)]
 struct Flags {
@@ -22,7 +25,7 @@ async fn run(trace: &Path, flags: &[&str]) -> Report {
 
 /// With `sage`, DRAM serves `times` as many tokens as with `lru`, and both tiers together not fewer.
 async fn reaches(name: &str, dram: &str, nvme: &str, times: f64, lru_dram: f64) {
-    let trace = Path::new(env!("CARGO_MANIFEST_DIR")).join("traces").join(name);
+    let Some(trace) = public_trace(name) else { return };
     let report = run(&trace, &["--simulate-only", "--dram-pct", dram, "--nvme-pct", nvme]).await;
     let share = |case, number| report.median(case, number).expect("it was asked for");
     let over = share("sage, simulated", "dram_pct") / share("lru, simulated", "dram_pct");
@@ -35,12 +38,12 @@ async fn reaches(name: &str, dram: &str, nvme: &str, times: f64, lru_dram: f64) 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn chat_reaches_its_bar_simulated() {
-    reaches("mooncake_chat.jsonl.zst", "2", "20", 1.75, 8.5).await;
+    reaches("mooncake_chat", "2", "20", 1.75, 8.5).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn agents_reach_their_bar_simulated() {
-    reaches("agentic_coding.jsonl.zst", "1", "5", 1.5, 29.0).await;
+    reaches("agentic_coding", "1", "5", 1.5, 29.0).await;
 }
 
 /// Writes a trace of sessions with 4 blocks. Sessions with lower numbers return more often.

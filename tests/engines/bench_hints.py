@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING
 import kvkeep
 from connector_pair import ConnectorPair, request_of
 from harness import KVKEEPD, Server
+from public_traces import public_trace
 
 if TYPE_CHECKING:
     from bench import Bench
 
 ROOT = Path(__file__).resolve().parents[2]
-TRACE = ROOT / "bench" / "traces" / "agentic_coding.jsonl.zst"
 CAPACITIES = (1, 2, 5)
 """In percent of all different blocks."""
 TOKENS, PART_BYTES = 512, 16 << 10
@@ -48,7 +48,7 @@ def hints(bench: Bench) -> dict:
 
 def _whole_blocks() -> list[dict]:
     """Returns the requests without the tokens after the last whole block, because vLLM gives a key to whole blocks only."""
-    text = subprocess.run(["zstd", "-dc", TRACE], capture_output=True, check=True, text=True).stdout
+    text = subprocess.run(["zstd", "-dc", public_trace("agentic_coding")], capture_output=True, check=True, text=True).stdout
     rows = [json.loads(line) for line in text.splitlines()]
     for row in rows:
         row["hash_ids"] = row["hash_ids"][: row["input_length"] // TOKENS]

@@ -3,7 +3,7 @@
     tests/engines/run bench beside                          all stores, four pieces of the trace, then with enough disk space (45 minutes)
     KVKEEP_BESIDE=kvkeep,native tests/engines/run bench beside      some stores, the first 30 requests of the first piece
 
-The requests are those of coding agents (bench/traces/agentic_coding.jsonl.zst), shortened to 1/16, so that a block of the trace is a block
+The requests are those of coding agents (agentic_coding.jsonl.zst in KVKEEP_TRACES), shortened to 1/16, so that a block of the trace is a block
 of the engine. In 100 requests, evictions depend much on chance, so there are four pieces, two hours apart. vLLM's `fs` tier has no limit, so there is a second comparison without
 evictions.
 """
@@ -21,8 +21,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from harness import BLOCK, ENVIRONMENT, VOCABULARY, Engine, Server, connector, wait_until
+from public_traces import public_trace
 
-TRACE = Path(__file__).resolve().parents[2] / "bench" / "traces" / "agentic_coding.jsonl.zst"
 HOURS, BEFORE, LONGEST, REQUESTS = (1, 3, 5, 7), 0, 131_072, 100
 """Start times of the pieces in the trace, and of one that is only used for statistics; the longest prompt; the requests per piece."""
 TRACE_BLOCK = 512
@@ -99,7 +99,7 @@ def _tokens(index: int, block: int) -> list[int]:
 
 
 def _of_trace(hours: tuple[int, ...]) -> list[list[dict]]:
-    text = subprocess.run(["zstd", "-dc", TRACE], capture_output=True, check=True, text=True).stdout
+    text = subprocess.run(["zstd", "-dc", public_trace("agentic_coding")], capture_output=True, check=True, text=True).stdout
     all_rows = [json.loads(line) for line in text.splitlines()]
     longest: dict[int, int] = {}
     for row in all_rows:

@@ -1,6 +1,7 @@
 """The planner, checked by programs of others: its hit rates by kvcache-simulator, and its report by Chromium."""
 
 import json
+import os
 import shutil
 import subprocess
 import sys
@@ -22,8 +23,10 @@ def output_of(*command) -> str:
 
 @pytest.mark.parametrize(("name", "unique_blocks"), [("mooncake_chat", 91_931), ("agentic_coding", 183_105)])
 def test_lru_has_the_hit_rates_of_kvcache_simulator(name, unique_blocks, tmp_path):
+    if not (folder := os.environ.get("KVKEEP_TRACES")):
+        pytest.skip(f"set KVKEEP_TRACES to a folder with {name}.jsonl.zst (docs/planning.md#public-traces)")
     trace = tmp_path / "trace.jsonl"
-    with zstandard.open(ROOT / f"bench/traces/{name}.jsonl.zst") as packed:
+    with zstandard.open(ROOT / folder / f"{name}.jsonl.zst") as packed:
         trace.write_bytes(packed.read())
     # The simulator leaves out caches that are not full after half of the requests.
     blocks = [unique_blocks * percent // 100 for percent in (1, 2, 5, 10, 20, 40)]
@@ -53,8 +56,8 @@ def test_lru_has_the_hit_rates_of_kvcache_simulator(name, unique_blocks, tmp_pat
 def report(tmp_path_factory) -> Path:
     folder = tmp_path_factory.mktemp("report")
     # The name of a file is a text of the user in the report.
-    trace = shutil.copy(ROOT / "bench/traces/mooncake_chat.jsonl.zst", folder / "<img src=x onerror=fail()>.zst")
-    output_of(BENCH, "plan", "--trace", trace, "--limit", 2000, "--model", "llama-3.3-70b", "--report", folder / "plan.html")
+    workload = shutil.copy(ROOT / "bench/workloads/chat.toml", folder / "<img src=x onerror=fail()>.toml")
+    output_of(BENCH, "plan", "--workload", workload, "--limit", 2000, "--model", "llama-3.3-70b", "--report", folder / "plan.html")
     return folder / "plan.html"
 
 

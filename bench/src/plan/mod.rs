@@ -85,9 +85,7 @@ impl SetupArgs {
 
 /// Flags of `kvkeep-bench plan`.
 #[derive(Args, Clone, Debug)]
-#[command(
-    after_help = "Example:\n  kvkeep-bench plan --trace bench/traces/mooncake_chat.jsonl.zst --model llama-3.3-70b --report plan.html"
-)]
+#[command(after_help = "Example:\n  kvkeep-bench plan --workload chat --model llama-3.3-70b --report plan.html")]
 pub struct PlanCommand {
     #[command(flatten)]
     workload: WorkloadArgs,

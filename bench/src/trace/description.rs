@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::path::Path;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use kvkeep_core::{RequestInfo, RequestKind};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -15,6 +15,12 @@ use super::merge::MAX_REQUESTS;
 use crate::blocks::PrefixId;
 
 const DESCRIPTION: &Dialect = &Dialect { name: "description", tokens_per_part: 128, is_log: false };
+/// The descriptions that the program includes, by name.
+const BUILT_IN: [(&str, &str); 3] = [
+    ("chat", include_str!("../../workloads/chat.toml")),
+    ("documents", include_str!("../../workloads/documents.toml")),
+    ("agents", include_str!("../../workloads/agents.toml")),
+];
 /// The percentiles of a distribution, each with its distance from the median in a standard normal distribution.
 const PERCENTILES: [(&str, f64, f64); 8] = [
     ("p1", 0.01, -2.326),
@@ -152,12 +158,17 @@ struct SharedStart {
 }
 
 impl Description {
-    /// Reads a file.
+    /// Reads a file. If there is none, `path` can be the name of a built-in description.
     ///
     /// # Errors
     /// The file cannot be read, or has a wrong value.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let own: Self = toml::from_str(&std::fs::read_to_string(path)?)?;
+        let own: Self = match BUILT_IN.iter().find(|(name, _)| path.as_os_str() == *name && !path.is_file()) {
+            Some((_, text)) => toml::from_str(text)?,
+            None => toml::from_str(&std::fs::read_to_string(path).with_context(|| {
+                format!("name a TOML file or a built-in workload ({})", BUILT_IN.map(|(name, _)| name).join(", "))
+            })?)?,
+        };
         ensure!(own.hours > 0.0 && own.hours <= 8760.0, "hours must be above 0 and at most 8760, and is {}", own.hours);
         let conversations = own.hours * own.conversations_per_hour;
         ensure!(

@@ -42,8 +42,8 @@ pub struct WorkloadArgs {
     /// --record-dir`. The files of a folder are one workload, and several workloads run at the same time
     #[arg(long, value_name = "FILE", num_args = 1..)]
     pub trace: Vec<PathBuf>,
-    /// Generate requests from these descriptions of workloads (TOML). bench/workloads has examples
-    #[arg(long, value_name = "FILE", num_args = 1..)]
+    /// Generate requests from these descriptions of workloads: TOML files, or the built-in chat, documents and agents
+    #[arg(long, value_name = "FILE|NAME", num_args = 1..)]
     pub workload: Vec<PathBuf>,
     /// Set the tokens per hash for traces whose lines do not have this number [default: that of the format]
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_BLOCK_TOKENS)))]
@@ -324,8 +324,7 @@ impl WorkloadArgs {
     pub fn load(&self) -> anyhow::Result<MergedTrace> {
         ensure!(
             !self.trace.is_empty() || !self.workload.is_empty(),
-            "name a trace with --trace, or a description of the workload with --workload (bench/traces and bench/workloads have \
-             examples)"
+            "name a trace with --trace, or a description of the workload with --workload, such as `--workload chat`"
         );
         let mut merger = Merger::new();
         for named in &self.trace {

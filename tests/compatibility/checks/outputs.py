@@ -67,12 +67,10 @@ def connector_metrics(build: Build) -> Iterator[str]:
     """Reads the tables of metrics and the loops that register them. The module cannot be imported without vLLM."""
     module = ast.parse((build.source / "python/kvkeep/connectors/vllm/metrics.py").read_text())
     tables = {ast.unparse(node.targets[0]): node.value for node in module.body if isinstance(node, ast.Assign)}
-    for loop in (node for node in ast.walk(module) if isinstance(node, ast.For)):
-        if found := re.search(
-            r"in (\w+)\.items.*?\[(\w+)\]\(name=f'(.*?)'.*?labelnames=([^,)]+)", ast.unparse(loop), re.DOTALL
-        ):
-            table, kind, pattern, labels = found.groups()
-            yield from (f"{pattern.format(name=key.value)} {kind.lower()} with {labels}" for key in tables[table].keys)
+    loops = "\n\n".join(ast.unparse(node) for node in ast.walk(module) if isinstance(node, ast.For))
+    registration = r"in (\w+)\.items\(\):\n.*\[(\w+)\]\(name=f'(.*?)'.*labelnames=([^,)]+)"
+    for table, kind, pattern, labels in re.findall(registration, loops):
+        yield from (f"{pattern.format(name=key.value)} {kind.lower()} with {labels}" for key in tables[table].keys)
 
 
 def observe(build: Build) -> Facts:

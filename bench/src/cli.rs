@@ -105,7 +105,7 @@ pub async fn main() -> ExitCode {
     let mut terminated = signal(SignalKind::terminate()).expect("a process may watch its signals");
     // Dropping a command's future ends the processes that it started and removes their folders.
     let result = tokio::select! {
-        result = run(Cli::parse().command) => result,
+        result = run(kvkeep_deprecated::parse::<Cli>("kvkeep-bench").command) => result,
         _ = tokio::signal::ctrl_c() => Err(anyhow::anyhow!("interrupted")),
         _ = terminated.recv() => Err(anyhow::anyhow!("terminated")),
     };

@@ -12,11 +12,12 @@ unreachable, lookups and gets return misses and raise nothing.
 import atexit as _atexit
 import os as _os
 
-from . import _native, _programs
+from . import _deprecated, _native, _programs
 from ._appended import Appended as Appended
 from ._doctor import doctor as doctor
 from ._native import *  # noqa: F403
 
+_deprecated.install(globals())
 _programs.announce()
 _os.register_at_fork(after_in_child=_native._after_fork)
 _atexit.register(_native._close_all)

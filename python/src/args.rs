@@ -9,7 +9,7 @@ use kvkeep_core::{Hint, Instant, RequestId, RequestKind, Tier};
 use pyo3::buffer::PyUntypedBuffer;
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyString};
+use pyo3::types::{PyBytes, PyInt, PyString};
 
 use crate::error::{invalid, invalid_with, raise_core};
 use crate::gpu::GpuOrder;
@@ -120,6 +120,20 @@ impl Parts {
     }
 }
 
+/// Warns of a value of KVKeep 0.1. `kvkeep/_deprecated.py` translates all others, but would slow down every request for these.
+fn deprecated(value: &Bound<'_, PyAny>, old: &str, new: &str) -> PyResult<()> {
+    value.py().import("kvkeep._deprecated")?.call_method1("warn", (old, new)).map(drop)
+}
+
+/// Converts the id of a session into its number for the eviction policy.
+fn session_number(value: &Bound<'_, PyAny>) -> PyResult<u64> {
+    if value.is_instance_of::<PyInt>() {
+        deprecated(value, "a number in RequestInfo(session=)", "the id of the session, a str")?;
+        return value.extract();
+    }
+    Ok(sdk::convert::session_number(value.extract()?))
+}
+
 /// Properties of a request for the eviction policy.
 #[pyclass(frozen, module = "kvkeep")]
 pub(crate) struct RequestInfo(kvkeep_core::RequestInfo);
@@ -127,12 +141,15 @@ pub(crate) struct RequestInfo(kvkeep_core::RequestInfo);
 #[pymethods]
 impl RequestInfo {
     #[new]
-    #[pyo3(signature = (kind = "unspecified", *, input_tokens = 0, output_tokens = 0, session = "", client = 0, hint = None, priority = None))]
+    #[pyo3(
+        signature = (kind = "unspecified", *, input_tokens = 0, output_tokens = 0, session = 0, client = 0, hint = None, priority = None),
+        text_signature = r#"(kind="unspecified", *, input_tokens=0, output_tokens=0, session="", client=0, hint=None, priority=None)"#
+    )]
     fn new(
         kind: &str,
         input_tokens: u32,
         output_tokens: u32,
-        session: &str,
+        #[pyo3(from_py_with = session_number)] session: u64,
         client: u64,
         hint: Option<&Bound<'_, PyAny>>,
         priority: Option<i32>,
@@ -141,12 +158,13 @@ impl RequestInfo {
         let hint = hint.map(|value| match value.extract::<&str>() {
             Ok("finished") => Ok(Hint::Ends),
             Ok("paused") => Ok(Hint::PAUSED),
+            Ok("ends") => deprecated(value, "RequestInfo(hint='ends')", "hint='finished'").map(|()| Hint::Ends),
             _ => {
                 let due = seconds(value.extract()?)?;
                 Ok::<_, PyErr>(Hint::DueIn(u32::try_from(due.as_millis()).unwrap_or(u32::MAX)))
             }
         });
-        let (hint, session) = (hint.transpose()?, sdk::convert::session_number(session));
+        let hint = hint.transpose()?;
         let kind = word(kind, RequestKind::ALL, RequestKind::word)?;
         Ok(Self(kvkeep_core::RequestInfo { kind, input_tokens, output_tokens, session, client, hint, priority }))
     }

@@ -14,7 +14,7 @@ use crate::logging::forward_warnings;
 use crate::namespace::Namespace;
 
 /// Configuration of a client. Each namespace has its own connections.
-#[pyclass(frozen, module = "kvkeep")]
+#[pyclass(frozen, subclass, module = "kvkeep")]
 pub(crate) struct Client(sdk::ClientConfig);
 
 #[pymethods]

@@ -7,7 +7,7 @@ use pyo3::prelude::*;
 use crate::error::raise_core;
 
 /// One KV-cache group.
-#[pyclass(frozen, module = "kvkeep")]
+#[pyclass(frozen, subclass, module = "kvkeep")]
 #[derive(Clone)]
 pub(crate) struct Group(kvkeep_core::Group);
 
@@ -52,7 +52,7 @@ impl Group {
 }
 
 /// The layout of a model's KV cache.
-#[pyclass(frozen, module = "kvkeep")]
+#[pyclass(frozen, subclass, module = "kvkeep")]
 pub(crate) struct KvLayout(pub(crate) kvkeep_core::KvLayout);
 
 #[pymethods]

@@ -111,7 +111,7 @@ def test_the_stubs_say_what_there_is():
         cls = getattr(_native, name)
         said = {n.name for n in node.body if isinstance(n, ast.FunctionDef) and not n.name.startswith("__")}
         said |= {n.target.id for n in node.body if isinstance(n, ast.AnnAssign)}
-        public = {n for n in vars(cls) if not n.startswith("_")}
+        public = {n for n, v in vars(cls).items() if not n.startswith("_") and not (v.__doc__ or "").startswith("Deprecated")}
         if name != "Error":  # its attributes are set on each instance
             assert said == public, name
         for function in node.body:

@@ -10,6 +10,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("kvkeep-codec", &[]),
     ("kvkeep-proto", &[]),
     ("kvkeep-rocks", &[]),
+    ("kvkeep-deprecated", &[]),
     ("kvkeep-crypto", &["kvkeep-core"]),
     ("kvkeep-archive", &["kvkeep-codec", "kvkeep-core", "kvkeep-crypto"]),
     ("kvkeep-tiers", &["kvkeep-codec", "kvkeep-core", "kvkeep-crypto", "kvkeep-rocks"]),
@@ -24,6 +25,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "kvkeep-archive",
             "kvkeep-codec",
             "kvkeep-crypto",
+            "kvkeep-deprecated",
             "kvkeep-store",
             "kvkeep-cluster",
             "kvkeep-tiers",
@@ -34,9 +36,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("kvkeep-agent", &["kvkeep-client", "kvkeep-wire", "kvkeep-core", "kvkeep-proto"]),
-    ("kvkeep-bench", &["kvkeep-client", "kvkeep-codec", "kvkeep-core", "kvkeep-tiers"]),
+    ("kvkeep-bench", &["kvkeep-client", "kvkeep-codec", "kvkeep-core", "kvkeep-deprecated", "kvkeep-tiers"]),
     // The interface of the client has types of core.
-    ("kvkeep-ctl", &["kvkeep-client", "kvkeep-codec", "kvkeep-core", "kvkeep-crypto"]),
+    ("kvkeep-ctl", &["kvkeep-client", "kvkeep-codec", "kvkeep-core", "kvkeep-crypto", "kvkeep-deprecated"]),
     ("kvkeep-python", &["kvkeep-agent", "kvkeep-client", "kvkeep-core"]),
     ("kvkeep-sim", &["kvkeep-cluster", "kvkeep-raft", "kvkeep-core"]),
     // A CUDA driver for tests.

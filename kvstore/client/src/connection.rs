@@ -160,6 +160,11 @@ impl Greeting {
             .with("theirs", reply.major)
             .with("server", reply.server));
         }
+        // That release has the same major version, but other meanings for the same fields.
+        if reply.server == "kvkeepd 0.1.0" {
+            let message = "the server uses the protocol of KVKeep 0.1: upgrade the server (docs/upgrading.md)";
+            return Err(Error::new(ErrorKind::Version, message).with("server", reply.server));
+        }
         let l = reply.limits.unwrap_or_default();
         let or = |n: u32, default: u32| if n == 0 { default } else { n };
         let public = Arc::new(Hello {

@@ -260,7 +260,7 @@ pub(crate) fn command() -> clap::Command {
 
 /// Runs `kvkeepd`, and prints an error if it fails.
 pub fn main() -> ExitCode {
-    let cli = Cli::parse();
+    let cli: Cli = kvkeep_deprecated::parse("kvkeepd");
     // All files that are open here were inherited. So this must come before the server opens its own.
     if cli.flags.detached
         && let Err(error) = detach::detach()
@@ -270,6 +270,7 @@ pub fn main() -> ExitCode {
     }
     log_to_stderr();
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    let names = names.filter(|name| !kvkeep_deprecated::is_variable(name));
     let run = check_environment(names).and_then(|()| match cli.command {
         Some(Command::Config { what }) => look(cli.flags, what),
         Some(Command::Recover { yes }) => recover::recover(&cli.flags.config()?.data_dir, yes),

@@ -292,12 +292,7 @@ impl Config {
 
     /// Parses TOML text.
     pub fn from_toml(text: &str) -> Result<Self> {
-        toml::from_str(text).map_err(|e| {
-            let before = e.span().and_then(|span| text.get(..span.start)).unwrap_or_default();
-            Error::new(ErrorKind::Config, "the configuration has a mistake")
-                .with("line", before.matches('\n').count() + 1)
-                .with("cause", e.message().replace('\n', " "))
-        })
+        crate::config_file::parse(text)
     }
 
     /// Returns the configuration as TOML, with all fields.

@@ -61,11 +61,12 @@ pub async fn serve(listener: TcpListener, metrics: PrometheusHandle, access: Opt
             running.pop_front().inspect(AbortHandle::abort);
         }
         let scrape = tokio::spawn(async move {
+            let render = || kvkeep_deprecated::with_metrics(metrics.render());
             let scrape = async {
                 match &*access {
-                    None => answer(stream, |_| Ok(metrics.render())).await,
+                    None => answer(stream, |_| Ok(render())).await,
                     Some(ScrapeAccess { api, tls }) => {
-                        let checked = |request: &str| check(api, Via::Tcp(peer), request).map(|()| metrics.render());
+                        let checked = |request: &str| check(api, Via::Tcp(peer), request).map(|()| render());
                         match tls {
                             None => answer(stream, checked).await,
                             Some(tls) => answer(tls.accept(stream).await?, checked).await,

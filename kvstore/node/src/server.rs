@@ -127,9 +127,9 @@ impl Starting {
         let service = tower::service_fn(move |request: http::Request<Body>| {
             let routes = routes.get().cloned();
             async move {
-                match routes {
-                    Some(mut routes) => routes.call(request).await.map(charge_body),
-                    None => Ok(convert::status_from_error(&starting()).into_http()),
+                match crate::old_clients::check_method(request.uri().path()).and(routes.ok_or_else(starting)) {
+                    Ok(mut routes) => routes.call(request).await.map(charge_body),
+                    Err(error) => Ok(convert::status_from_error(&error).into_http()),
                 }
             }
         });

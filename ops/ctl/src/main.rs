@@ -36,8 +36,6 @@ mod tokens;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser as _;
-
 use crate::args::{
     Args, BlockCommand, ClusterCommand, CodecCommand, Command, LeaseCommand, NamespaceCommand, NodeCommand,
     TenantCommand, TierCommand,
@@ -49,7 +47,7 @@ use crate::server::Server;
 
 #[tokio::main(worker_threads = 2)]
 async fn main() -> ExitCode {
-    let args = Args::parse();
+    let args: Args = kvkeep_deprecated::parse("kvkeepctl");
     let out = Output { json: args.json };
     match run(&args, out).await {
         Ok(()) => ExitCode::SUCCESS,

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from typing import Any, Self
 
+from .. import _deprecated
+
 
 @dataclass(frozen=True)
 class ConnectorOptions:
@@ -44,6 +46,7 @@ class ConnectorOptions:
     def of(cls, given: Mapping[str, Any]) -> Self:
         """Raises ValueError for unknown options, so that spelling mistakes are noticed."""
         known = {f.name for f in fields(cls)}
+        given = _deprecated.options(given, known)
         if unknown := sorted(set(given) - known):
             raise ValueError(f"kvkeep has no option {', '.join(unknown)}; the options are {', '.join(sorted(known))}")
         return cls(**given)

@@ -12,6 +12,8 @@ import time
 
 import kvkeep
 
+from .. import _deprecated
+
 _READY_WAIT = 2.0
 """Seconds that each attempt waits for the server."""
 _REFUSED_PAUSE = 1.0
@@ -27,6 +29,7 @@ class Registration(threading.Thread):
     only one writes the log (`speaks`). `again`: the server was reachable before, so its return is logged only after a warning.
     """
 
+    @_deprecated.accepts_options
     def __init__(
         self,
         namespace: kvkeep.Namespace,

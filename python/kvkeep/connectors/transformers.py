@@ -25,6 +25,7 @@ from transformers.cache_utils import DynamicLayer
 
 import kvkeep
 
+from .. import _deprecated
 from . import gpu, versions
 from .comparison import Sketch, tolerance_of
 from .store import Calls
@@ -49,6 +50,7 @@ _STORES: weakref.WeakSet[PrefixStore] = weakref.WeakSet()
 class PrefixStore:
     """The caches of one model in KVKeep. Thread safe, but only one call runs at a time. A forked child can use it."""
 
+    @_deprecated.accepts_options
     def __init__(
         self,
         model: PreTrainedModel | PreTrainedConfig,

@@ -39,6 +39,7 @@ from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, Tra
 
 import kvkeep
 
+from .. import _deprecated
 from . import versions, weights
 from .binding import Binding, unknown_weights
 from .hints import HintReader, SessionHints
@@ -93,6 +94,7 @@ class KVKeepTier(SecondaryTierManager):
 
     medium = Medium.STORAGE
 
+    @_deprecated.accepts_options
     def __init__(
         self,
         offloading_spec,

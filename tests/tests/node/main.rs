@@ -42,6 +42,7 @@ mod long_prompts;
 mod mapped_clients;
 mod namespaces;
 mod notes;
+mod old_clients;
 mod overload;
 mod planning;
 mod powercut;

@@ -23,6 +23,7 @@ impl Api {
                 .with("client", request.major)
                 .with("server", PROTOCOL_MAJOR));
         }
+        crate::old_clients::check_hello(&request)?;
         let instance = convert::instance_from_proto(&request.instance_id)?;
         let token = if request.token.is_empty() { bearer.unwrap_or_default() } else { request.token };
         // An administrator can act for any tenant.

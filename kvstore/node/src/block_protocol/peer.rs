@@ -136,6 +136,9 @@ impl Peer {
     ) -> io::Result<()> {
         out.head.clear();
         frame::encode(envelope, payload.len(), &mut out.head);
+        if matches!(envelope.message, Some(Message::HelloReply(_))) {
+            crate::old_clients::hide_frame(&mut out.head);
+        }
         let Out { half, head } = out;
         let may_wait = || !self.api.node.read_budgets.are_short();
         let sending = half.write_frame(head, payload, descriptor, Some(SEND_TIMEOUT), may_wait);

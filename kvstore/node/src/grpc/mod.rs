@@ -28,7 +28,7 @@ pub struct GrpcApi(pub Api);
 impl GrpcApi {
     /// Checks the role of the client and the context of a request. Returns the call, the message without its context, and an
     /// entry for the audit log if it has this request.
-    fn open<T: ClientRequest>(
+    fn open<T: ClientRequest + 'static>(
         &self,
         request: Request<T>,
         ctx: impl FnOnce(&mut T) -> Option<v1::CallContext>,
@@ -39,6 +39,7 @@ impl GrpcApi {
             self.0.node.counters.denied_calls.one();
             return Err(convert::status_from_detail(&convert::hello_required()));
         };
+        crate::old_clients::check_request(&message, &metadata).map_err(|e| status_from_error(&e))?;
         let checked = self.0.check_role(&connection, hello, T::NAME, T::ROLE);
         let mut context = ctx(&mut message);
         if let Some(traceparent) = metadata.get("traceparent").and_then(|value| value.to_str().ok()) {

@@ -7,6 +7,8 @@ from typing import Any
 from prometheus_client import Counter, Histogram
 from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 
+from ..._deprecated import VLLM_METRICS
+
 COUNTERS = {
     "lookups": "Prompts that were looked up.",
     "lookup_late": "Lookups that a reachable server did not answer in time; the prompt was computed.",
@@ -117,12 +119,19 @@ class PromMetrics(KVConnectorPromMetrics):
                 name=f"vllm:kvkeep_{name}", documentation=text, labelnames=labelnames, buckets=buckets
             )
             self._metrics[name] = self._per_engine(metric)
+        for new, old in VLLM_METRICS.items():
+            if old not in self._metrics:
+                kind, more = (Histogram, {"buckets": HISTOGRAMS[new][1]}) if new in HISTOGRAMS else (Counter, {})
+                text = "Deprecated: see docs/upgrading.md."
+                metric = metric_types[kind](name=f"vllm:kvkeep_{old}", documentation=text, labelnames=labelnames, **more)
+                self._metrics[old] = self._per_engine(metric)
 
     def _per_engine(self, metric) -> dict[int, Any]:
         return {engine: metric.labels(*values) for engine, values in self.per_engine_labelvalues.items()}
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
-        for name, value in transfer_stats_data.items():
+        deprecated = [(VLLM_METRICS[name], value) for name, value in transfer_stats_data.items() if name in VLLM_METRICS]
+        for name, value in [*transfer_stats_data.items(), *deprecated]:
             metric = self._metrics.get(name, {}).get(engine_idx)
             if metric is None:
                 continue

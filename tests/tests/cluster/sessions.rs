@@ -44,6 +44,7 @@ async fn restore(ns: &Namespace, id: &str, blocks: u64) {
 #[tokio::test]
 async fn a_session_continues_on_every_node() {
     let cluster = Cluster::start(3, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
     let (all, call) = (namespaces(&cluster).await, Call::default());
     let keys = payload::prefix(1, 96);
     let open = OpenSession { durability: Some(Durability::Cached), ..OpenSession::default() };
@@ -98,6 +99,7 @@ async fn sessions_survive_the_loss_of_the_leader() {
 #[tokio::test]
 async fn writers_on_all_nodes_agree_on_a_note() {
     let cluster = Cluster::start(3, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
     let (all, call) = (namespaces(&cluster).await, Call::default());
     for round in 0..20 {
         let name = format!("note-{round}");

@@ -90,7 +90,8 @@ async fn nodes_that_compress_their_transfers_return_the_same_bytes() {
 async fn a_trace_continues_on_the_node_that_has_the_blocks() {
     let collector = Collector::start(None).await;
     let arguments = vec!["--otlp-endpoint".to_owned(), collector.url.clone()];
-    let cluster = Cluster::start(2, Options { arguments, ..Options::default() });
+    let cluster = "lookup_timeout_ms = 1000\n".into();
+    let cluster = Cluster::start(2, Options { arguments, cluster, ..Options::default() });
     let (keys, layout) = (payload::prefix(1, 64), layouts::plain(BYTES as u64));
     let holder = namespace(&cluster.nodes[0].client().await, &layout).await;
     store(&holder, &keys, BYTES, Durability::Cached).await;
@@ -180,6 +181,7 @@ async fn local_calls_continue_while_two_of_three_nodes_hang() {
 #[tokio::test]
 async fn removed_blocks_are_removed_on_every_node() {
     let cluster = Cluster::start(3, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
     let (keys, layout) = (payload::prefix(1, 40), layouts::any_size(BYTES as u64));
     let mut namespaces = Vec::new();
     for node in &cluster.nodes {

@@ -85,7 +85,9 @@ impl SetupArgs {
 
 /// Flags of `kvkeep-bench plan`.
 #[derive(Args, Clone, Debug)]
-#[command(after_help = "Example:\n  kvkeep-bench plan --workload chat --model llama-3.3-70b --report plan.html")]
+#[command(
+    after_help = "Example:\n  kvkeep-bench plan --workload chat --limit 5000 --model llama-3.3-70b --report plan.html"
+)]
 pub struct PlanCommand {
     #[command(flatten)]
     workload: WorkloadArgs,

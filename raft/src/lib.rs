@@ -81,7 +81,7 @@ pub use journal::{Journal, Pairs, Stats, WriteTask};
 pub use machine::{ApplyOutput, CommittedEntry, StateMachine, StateMachineError, StateWrites};
 pub use members::{Member, MemberChange};
 pub use raft::eraftpb::{Message, MessageType};
-pub use recovery::StoredGroup;
+pub use recovery::{GroupChanges, StoredGroup, UnappliedCommand};
 pub use settings::{RaftSettings, StampClock};
 pub use snapshot::{SnapshotReceiver, SnapshotTask};
 #[cfg(feature = "rocksdb")]

@@ -1,5 +1,5 @@
-//! Changes of the log of a node that does not run: [`Journal::recover`] after most of the voters were lost, and
-//! [`Journal::reset`] for a member that gets the recovered state.
+//! Changes of the log of a node that does not run: [`Journal::recover`] after most of the voters were lost,
+//! [`Journal::reset`] for a member that gets the recovered state, and [`Journal::rewrite`] for a state machine with new formats.
 
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState};
 
@@ -22,7 +22,65 @@ pub struct StoredGroup {
     pub last: (u64, u64),
 }
 
+/// A command in the log that the stored state does not include.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct UnappliedCommand {
+    index: u64,
+    term: u64,
+    /// The time that the state machine gets with it.
+    pub clock_ms: u64,
+    /// The bytes of the state machine.
+    pub command: Vec<u8>,
+}
+
+/// The changes of [`Journal::rewrite`] in one group.
+#[derive(Clone, Debug)]
+pub struct GroupChanges {
+    /// The group.
+    pub group: RaftGroupId,
+    /// Values to set in its state.
+    pub values: Pairs,
+    /// Results of [`Journal::unapplied`] with new bytes. A command without bytes has no effect.
+    pub commands: Vec<UnappliedCommand>,
+}
+
 impl Journal {
+    /// Returns the commands after the stored state of a group, in order.
+    ///
+    /// # Errors
+    /// As [`Self::stored`].
+    pub fn unapplied(&self, group: RaftGroupId) -> Result<Vec<UnappliedCommand>> {
+        let Some(applied) = self.applied(group)? else { return Ok(Vec::new()) };
+        let (mut commands, mut clock_ms) = (Vec::new(), applied.clock_ms);
+        for e in self.entries_after(group, &applied)? {
+            if e.get_entry_type() == EntryType::EntryNormal && !e.data.is_empty() {
+                let (stamp_ms, command) = entry::unstamped(&e.data)?;
+                clock_ms = clock_ms.max(stamp_ms);
+                commands.push(UnappliedCommand { index: e.index, term: e.term, clock_ms, command: command.to_vec() });
+            }
+        }
+        Ok(commands)
+    }
+
+    /// Sets values and replaces commands, all at once and durably. This node must be the only member of these groups.
+    ///
+    /// # Errors
+    /// As [`Self::recover`].
+    pub fn rewrite(&self, groups: &[GroupChanges]) -> Result<()> {
+        let mut changes = Vec::new();
+        for GroupChanges { group, values, commands } in groups {
+            let area = self.applied(*group)?.ok_or_else(|| no_state(*group))?.area;
+            changes.extend(values.iter().map(|(key, value)| machine::put(*group, area, key, value)));
+            for UnappliedCommand { index, term, clock_ms, command } in commands {
+                let data = if command.is_empty() { Vec::new() } else { entry::stamped(*clock_ms, command) };
+                let key = format::entry_key(*group, *index);
+                let value = entry::encode(&key, &Entry { term: *term, index: *index, data, ..Entry::default() });
+                changes.push(WriteOp::Put(Keyspace::Log, key, value));
+            }
+        }
+        self.write(&changes, true)
+    }
+
     /// Returns the voters and the last entry of a group. `None`: the log does not have the group, or waits for its first state.
     ///
     /// # Errors
@@ -56,9 +114,7 @@ impl Journal {
         let node = Self::owner(&**self.store())?.ok_or_else(|| missing("owner", RaftGroupId::ZERO))?;
         let mut changes = Vec::new();
         for (group, values) in groups {
-            let no_state =
-                || Error::new(ErrorKind::UnknownGroup, "the log has no state of the group").with("group", group);
-            let mut applied = self.applied(*group)?.ok_or_else(no_state)?;
+            let mut applied = self.applied(*group)?.ok_or_else(|| no_state(*group))?;
             let mut last = applied.index;
             for old in self.entries_after(*group, &applied)? {
                 last = old.index;
@@ -106,6 +162,10 @@ impl Journal {
     fn entries_after(&self, group: RaftGroupId, applied: &Applied) -> Result<Vec<Entry>> {
         read(&**self.store(), group, applied.index + 1, u64::MAX, u64::MAX)
     }
+}
+
+fn no_state(group: RaftGroupId) -> Error {
+    Error::new(ErrorKind::UnknownGroup, "the log has no state of the group").with("group", group)
 }
 
 #[cfg(test)]

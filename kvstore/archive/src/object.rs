@@ -15,6 +15,7 @@ use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::layout::MAX_PART_BYTES;
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::session::{Session, SessionId};
+use kvkeep_core::versions::FormatVersions;
 use kvkeep_core::{ChunkSums, Durability, Error, ErrorKind, Key, KvLayout, PartMeta, Result};
 use kvkeep_crypto::{DataKey, KeyId, Seal};
 use serde::{Deserialize, Serialize};
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use crate::names::NameHash;
 
 const MAGIC: &[u8; 7] = b"KVKARCH";
-const VERSION: u8 = 1;
+const VERSIONS: FormatVersions<u8> = FormatVersions { name: "object in the archive", oldest: 1, current: 1 };
 const SEAL_AT: usize = MAGIC.len() + 2;
 const CRC_AT: usize = SEAL_AT + Seal::BYTES;
 const FIXED_BYTES: usize = CRC_AT + 4;
@@ -275,7 +276,7 @@ impl ObjectBuilder {
 
     /// Returns the head for the sections.
     pub fn head(&self, description: &ObjectDescription) -> Vec<u8> {
-        let mut head = [&MAGIC[..], &[VERSION, u8::from(self.key.is_some())], &[0; Seal::BYTES + 4]].concat();
+        let mut head = [&MAGIC[..], &[VERSIONS.current, u8::from(self.key.is_some())], &[0; Seal::BYTES + 4]].concat();
         serde_json::to_writer(&mut head, description).expect("JSON can represent all fields");
         head.push(b'\n');
         let mut head = postcard::to_extend(&self.index, head).expect("postcard can represent all fields");
@@ -308,10 +309,10 @@ impl StoredHead {
         {
             return Err(damaged("its head has a wrong checksum"));
         }
-        if bytes[MAGIC.len()] != VERSION {
-            let message = "a newer version of KVKeep has written an object in the archive: upgrade this node";
-            return Err(Error::new(ErrorKind::Unavailable, message).with("version", bytes[MAGIC.len()]));
-        }
+        // With the kind `Corrupt`, the object could be deleted.
+        VERSIONS.check(bytes[MAGIC.len()]).map_err(|cause| {
+            Error::new(ErrorKind::Unavailable, "this node cannot read an object in the archive").with("cause", cause)
+        })?;
         let seal = bytes[SEAL_AT..].first_chunk().filter(|_| bytes[SEAL_AT - 1] != 0).map(Seal::from_bytes);
         Ok(Self { seal, bytes })
     }

@@ -49,6 +49,9 @@ pub struct NamespaceRecord {
     /// Its digests are [shortened](crate::Digest::shortened). False if a node was too old for this when it was registered.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub short_digests: bool,
+    /// Its keys have the domain of release 0.1.0, which has registered it. New weights end this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub digests_of_0_1: bool,
 }
 
 impl NamespaceRecord {
@@ -70,6 +73,9 @@ impl NamespaceRecord {
     /// assigns numbers again, while blocks with these numbers are still on its disk. Therefore the domain depends on what
     /// the numbers stand for (tenant, namespace and weights), and such old blocks are never found.
     pub fn key_domain(&self, secret: DigestKey, tenant: TenantId) -> KeyDomain {
+        if self.digests_of_0_1 {
+            return crate::release_0_1::key_domain(tenant);
+        }
         let fields =
             [&tenant.0.to_le_bytes()[..], self.name.as_bytes(), &self.fingerprint.0, self.weights_id.as_bytes()];
         let tenant_name = Some(self.tenant_name.as_bytes()).filter(|name| !name.is_empty());
@@ -449,6 +455,7 @@ impl Catalogue {
                     weights_version,
                     weights_id,
                     short_digests,
+                    digests_of_0_1: false,
                 };
                 let handle = namespace.handle();
                 self.namespaces.insert(id, namespace);
@@ -461,6 +468,7 @@ impl Catalogue {
                     Error::new(ErrorKind::TooLarge, what)
                 })?;
                 (namespace.weights_version, namespace.weights_id) = (WeightsVersion(next), weights_id);
+                namespace.digests_of_0_1 = false;
                 CatalogueOutcome::Advanced(namespace.handle())
             }
             CatalogueCommand::RemoveNamespace { namespace, .. } => {

@@ -6,7 +6,8 @@
 //! lookups, leases, eviction) -> [`history`] (why a block is missing) -> [`events`] (changes of blocks, for watchers). Then
 //! the protocols between processes that share memory: [`cancel_flag`] (a client takes its memory back during a call),
 //! [`slot_seqlock`] (a reader checks that a slot was not reused), [`read_pins`] (slots that are pinned for readers).
-//! [`access`] has the tokens of clients and their roles. [`size`] parses and prints numbers of bytes.
+//! [`access`] has the tokens of clients and their roles. [`size`] parses and prints numbers of bytes. [`versions`] says which
+//! versions of a stored format are read, and [`release_0_1`] converts those of the first release.
 //!
 //! This crate does no I/O, starts no thread and reads no clock: the caller passes the time as [`ids::Instant`]. It does not
 //! depend on RocksDB, tonic, tokio or CUDA, directly or indirectly; `tests/tests/crate_dependencies.rs` checks this.
@@ -25,11 +26,13 @@ pub mod ids;
 pub mod layout;
 pub mod part;
 pub mod read_pins;
+pub mod release_0_1;
 pub mod reserved_names;
 pub mod session;
 pub mod size;
 pub mod slot_seqlock;
 pub mod types;
+pub mod versions;
 
 pub use access::Role;
 pub use catalogue::{Catalogue, NamespaceRecord};

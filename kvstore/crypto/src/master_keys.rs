@@ -5,6 +5,7 @@ use std::process::{Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use kvkeep_core::versions::FormatVersions;
 use kvkeep_core::{Error, ErrorKind, Result};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -12,10 +13,11 @@ use serde::{Deserialize, Serialize};
 use crate::data_key::{DataKey, KEY_BYTES, KeyId, Seal};
 use crate::secret_files::read_secret_file;
 
-/// The first bytes of a wrapped key, with the version of its format.
-const MAGIC: &[u8; 8] = b"KVKKEY01";
-/// Size of a wrapped key in bytes: magic, seal and the encrypted key.
-pub const WRAPPED_KEY_BYTES: usize = MAGIC.len() + Seal::BYTES + KEY_BYTES;
+/// The first bytes of a wrapped key. The version follows as two decimal digits.
+const MAGIC: &[u8; 6] = b"KVKKEY";
+const VERSIONS: FormatVersions<u8> = FormatVersions { name: "data key", oldest: 1, current: 1 };
+/// Size of a wrapped key in bytes: magic, version, seal and the encrypted key.
+pub const WRAPPED_KEY_BYTES: usize = MAGIC.len() + 2 + Seal::BYTES + KEY_BYTES;
 /// Time limit for `encryption.key_command`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shortest time between two attempts to find an unknown master key.
@@ -49,16 +51,18 @@ impl WrappedKey {
 
     /// Returns the stored form.
     pub fn to_bytes(&self) -> Vec<u8> {
-        [&MAGIC[..], &self.seal.to_bytes(), &self.encrypted].concat()
+        [&MAGIC[..], format!("{:02}", VERSIONS.current).as_bytes(), &self.seal.to_bytes(), &self.encrypted].concat()
     }
 
     /// Reads the stored form.
     ///
     /// # Errors
-    /// `Corrupt`.
+    /// `Corrupt`; `Config` if a newer release has written it.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self> {
+        let (digits, rest) = bytes.strip_prefix(MAGIC).and_then(|rest| rest.split_at_checked(2)).ok_or_else(damaged)?;
+        VERSIONS.check(String::from_utf8_lossy(digits).parse().map_err(|_| damaged())?)?;
         let read = || {
-            let (seal, encrypted) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
+            let (seal, encrypted) = rest.split_first_chunk()?;
             Some(Self { seal: Seal::from_bytes(seal), encrypted: encrypted.try_into().ok()? })
         };
         read().ok_or_else(damaged)

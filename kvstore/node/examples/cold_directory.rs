@@ -58,6 +58,7 @@ fn namespace() -> NamespaceRecord {
         weights_version: WeightsVersion(1),
         weights_id: "weights".into(),
         short_digests: true,
+        digests_of_0_1: false,
     }
 }
 

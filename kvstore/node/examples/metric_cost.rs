@@ -75,6 +75,7 @@ fn namespace() -> NamespaceRecord {
         weights_version: WeightsVersion(1),
         weights_id: String::new(),
         short_digests: false,
+        digests_of_0_1: false,
     }
 }
 

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvkeep_core::versions::NEWER_RELEASE;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_raft::{
     GroupHandle, Journal, Keyspace, LogStore, Member, MemberChange, NoTransport, NodeId, Proposed, RaftGroupId,
@@ -94,6 +95,11 @@ impl Consensus {
         let settings = RaftSettings::new(node, clock);
         let host = RaftHost::start(Arc::clone(&journal), settings, transport).map_err(|e| raft_error(&e))?;
         Ok(Self { host, journal, folder, node, cluster })
+    }
+
+    /// Returns the log and its folder, for changes before a group is open.
+    pub(crate) fn log(&self) -> (&Journal, &Path) {
+        (&self.journal, &self.folder)
     }
 
     /// Returns the number of this node.
@@ -334,13 +340,14 @@ fn busy() -> Error {
 /// The error if a node cannot start because of its log.
 pub(crate) fn unusable(e: &kvkeep_raft::Error, folder: &Path) -> Error {
     use kvkeep_raft::ErrorKind as Raft;
-    let (kind, message) = match e.kind() {
+    let kind = if e.to_string().contains(NEWER_RELEASE) { Raft::NewerVersion } else { e.kind() };
+    let (kind, message) = match kind {
         Raft::Corrupt | Raft::Broken => (
             ErrorKind::Corrupt,
             "the raft log is damaged, and all blocks need it. Copy the folder first. Then follow the cause. If it names no next \
              step, restore the folder from a backup. The last resort is to move the data folder away and start empty",
         ),
-        Raft::NewerVersion => (ErrorKind::Corrupt, "the raft log was written by a newer version: start that version"),
+        Raft::NewerVersion => (ErrorKind::Config, "the raft log was written by a newer version: start that version"),
         Raft::Machine => (
             ErrorKind::Corrupt,
             "cannot read the commands in the raft log: start the version that wrote them, or restore the folder from a backup",

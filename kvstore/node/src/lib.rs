@@ -9,6 +9,7 @@
 //!
 //! In a cluster, all nodes must agree on the `catalogue` and on `sessions`. Their changes go through `consensus`. `cluster` has
 //! the connections to the other nodes. `recover` continues a cluster after most of its voting nodes were lost.
+//! `release_0_1` migrates the log of the first release.
 //!
 //! `archive` copies sessions and `cold_prefixes` to object storage, and back. `encryption` has the keys.
 //!
@@ -55,6 +56,7 @@ mod read_budget;
 mod recorder;
 mod recover;
 mod regions;
+mod release_0_1;
 mod reload;
 pub mod request_log;
 mod scrape;

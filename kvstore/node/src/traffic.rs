@@ -157,6 +157,7 @@ pub(crate) mod tests {
             weights_version: WeightsVersion(1),
             weights_id: String::new(),
             short_digests: false,
+            digests_of_0_1: false,
         }
     }
 

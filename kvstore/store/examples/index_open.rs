@@ -67,6 +67,7 @@ fn namespace() -> NamespaceRecord {
         weights_version: WeightsVersion(1),
         weights_id: "weights".into(),
         short_digests: false,
+        digests_of_0_1: false,
     }
 }
 

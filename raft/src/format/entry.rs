@@ -25,6 +25,8 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// Version of the format of commands.
 pub const COMMAND_VERSION: u8 = 1;
+/// The version of the first release. Every version since then is read.
+const OLDEST_COMMAND_VERSION: u8 = 1;
 
 /// Encodes an entry for this `key`.
 pub fn encode(key: &[u8], entry: &Entry) -> Vec<u8> {
@@ -99,7 +101,10 @@ impl ForwardedId {
 pub(crate) fn unstamped(data: &[u8]) -> Result<(u64, &[u8])> {
     let mut r = FieldReader(data);
     let version = r.take(1)?[0];
-    if version != COMMAND_VERSION {
+    if version < OLDEST_COMMAND_VERSION {
+        return Err(Error::new(ErrorKind::Corrupt, "a command in the raft log has no valid version"));
+    }
+    if version > COMMAND_VERSION {
         return Err(Error::new(ErrorKind::NewerVersion, "a command in the raft log has a newer version")
             .with("version", version));
     }

@@ -4,6 +4,8 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// Version of all kinds of values.
 pub const VALUE_VERSION: u8 = 1;
+/// The version of the first release. Every version since then is read.
+const OLDEST_VALUE_VERSION: u8 = 1;
 /// Size of the seal.
 pub const SEAL_BYTES: usize = 8;
 
@@ -39,7 +41,10 @@ pub(crate) fn open<'a>(key: &[u8], value: &'a [u8]) -> Result<(u8, &'a [u8])> {
     if u32::from_le_bytes([a, b, c, d]) != sum(key, value) {
         return Err(corrupt());
     }
-    if version != VALUE_VERSION {
+    if version < OLDEST_VALUE_VERSION {
+        return Err(corrupt());
+    }
+    if version > VALUE_VERSION {
         return Err(Error::new(ErrorKind::NewerVersion, "a value in the raft log has a newer version")
             .with("key", hex(key))
             .with("version", version)

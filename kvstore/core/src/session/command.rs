@@ -6,9 +6,11 @@ use super::{Declared, Session, SessionId, SessionName, TokenBlock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, MemberId, TenantId, WeightsVersion};
 use crate::types::Tier;
+use crate::versions::FormatVersions;
 
-/// Version of the encoding: the first byte. The rest is [postcard](https://postcard.jamesmunns.com/wire-format).
-const VERSION: u8 = 3;
+/// Version of the encoding: the first byte. The rest is [postcard](https://postcard.jamesmunns.com/wire-format). The migration of
+/// a log of release 0.1.0 converts its commands, which have version 1.
+const VERSIONS: FormatVersions<u8> = FormatVersions { name: "session command", oldest: 3, current: 3 };
 
 /// A change of a session. The proposer has checked the rights of the caller. The state checks the rest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -234,23 +236,21 @@ impl SessionCommand {
     /// Encodes a command for the log.
     pub fn encode(&self) -> Vec<u8> {
         // This fails only for types that postcard does not support, and none of these is one.
-        postcard::to_extend(self, vec![VERSION]).unwrap_or_default()
+        postcard::to_extend(self, vec![VERSIONS.current]).unwrap_or_default()
     }
 
     /// Decodes a command from the log.
     ///
     /// # Errors
-    /// `Corrupt` if the bytes are not a command of this version.
+    /// `Corrupt` if the bytes are not a command; `Config` if a newer release has written them.
     pub fn decode(bytes: &[u8]) -> Result<Self> {
         let bad = |why: &'static str| Error::new(ErrorKind::Corrupt, "invalid session command").with("why", why);
-        match bytes.split_first() {
-            Some((&VERSION, rest)) => match postcard::take_from_bytes(rest) {
-                Ok((command, [])) => Ok(command),
-                Ok(_) => Err(bad("bytes are left over")),
-                Err(_) => Err(bad("it cannot be read")),
-            },
-            Some(_) => Err(bad("it has another version")),
-            None => Err(bad("it is empty")),
+        let (&version, rest) = bytes.split_first().ok_or_else(|| bad("it is empty"))?;
+        VERSIONS.check(version)?;
+        match postcard::take_from_bytes(rest) {
+            Ok((command, [])) => Ok(command),
+            Ok(_) => Err(bad("bytes are left over")),
+            Err(_) => Err(bad("it cannot be read")),
         }
     }
 }

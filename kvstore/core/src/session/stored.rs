@@ -19,15 +19,16 @@ use serde::{Deserialize, Serialize};
 use super::{RUN_BLOCKS, Replica, Session, SessionId, SessionName};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, MemberId, NamespaceId};
+use crate::release_0_1;
 use crate::types::Durability;
+use crate::versions::FormatVersions;
 
-const VERSION: u8 = 1;
-/// Version of a head with replicas.
-const HEAD_VERSION: u8 = 2;
+const VALUES: FormatVersions<u8> = FormatVersions { name: "value of the sessions", oldest: 1, current: 1 };
+const HEADS: FormatVersions<u8> = FormatVersions { name: "head of a session", oldest: 1, current: 2 };
 pub(super) const KEY_BYTES: usize = 19;
 
 /// The key of the garbage collection epochs. No session is in this slot.
-pub(super) const GC_KEY: [u8; 2] = [0xFF; 2];
+pub(crate) const GC_KEY: [u8; 2] = [0xFF; 2];
 
 /// The kind of a stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,17 +75,14 @@ pub(super) fn parse(key: &[u8]) -> Result<(u16, NamespaceId, u64, Piece)> {
 pub(super) fn head(id: &SessionId, s: &Session) -> Vec<u8> {
     let head = (id, s, s.manifest.len(), s.token_blocks.len() as u32, s.tokens, &s.replicas);
     // As in `encode`.
-    postcard::to_extend(&head, vec![HEAD_VERSION]).unwrap_or_default()
+    postcard::to_extend(&head, vec![HEADS.current]).unwrap_or_default()
 }
 
 /// Reads a head. Returns the session without its lists, and their expected lengths.
 pub(super) fn read_head(uid: u64, value: &[u8]) -> Result<(SessionId, Session, Lengths)> {
-    let (rest, replicas): (HeadFields, Option<Vec<Replica>>) = match value.strip_prefix(&[HEAD_VERSION]) {
-        Some(head) => match postcard::take_from_bytes(head) {
-            Ok(((rest, replicas), [])) => (rest, Some(replicas)),
-            _ => return Err(corrupt("the head of a session cannot be read")),
-        },
-        None => (decode(value)?, None),
+    let (rest, replicas): (HeadFields, Option<Vec<Replica>>) = match versioned(value, HEADS)? {
+        (1, fields) => (whole(&release_0_1::session_head(fields).unwrap_or_default())?, None),
+        (_, fields) => whole(fields).map(|(rest, replicas)| (rest, Some(replicas)))?,
     };
     let (id, session, blocks, token_blocks, tokens) = rest;
     SessionId::new(id.as_internal().unwrap_or(id.as_str())).map_err(|_| corrupt("the id of a session is not valid"))?;
@@ -115,18 +113,25 @@ pub(super) fn read_run(value: &[u8]) -> Result<Vec<Digest>> {
     digests.iter().map(|d| Digest::from_slice(d)).collect()
 }
 
-pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     // This fails only for types that postcard does not support, and none of these is one.
-    postcard::to_extend(value, vec![VERSION]).unwrap_or_default()
+    postcard::to_extend(value, vec![VALUES.current]).unwrap_or_default()
 }
 
 pub(super) fn decode<'a, T: Deserialize<'a>>(value: &'a [u8]) -> Result<T> {
-    match value.split_first() {
-        Some((&VERSION, rest)) => match postcard::take_from_bytes(rest) {
-            Ok((value, [])) => Ok(value),
-            _ => Err(corrupt("a value cannot be read")),
-        },
-        _ => Err(corrupt("a value is empty or has an unknown version")),
+    whole(versioned(value, VALUES)?.1)
+}
+
+/// Returns the version of a value and its fields.
+fn versioned(value: &[u8], versions: FormatVersions<u8>) -> Result<(u8, &[u8])> {
+    let (&version, fields) = value.split_first().ok_or_else(|| corrupt("a value is empty"))?;
+    versions.check(version).map(|()| (version, fields))
+}
+
+fn whole<'a, T: Deserialize<'a>>(fields: &'a [u8]) -> Result<T> {
+    match postcard::take_from_bytes(fields) {
+        Ok((value, [])) => Ok(value),
+        _ => Err(corrupt("a value cannot be read")),
     }
 }
 

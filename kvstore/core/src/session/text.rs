@@ -13,6 +13,7 @@
 //! Sizes are in bytes, and numbers are little-endian. There is no checksum here, because blocks have their own.
 
 use crate::error::{Error, ErrorKind, Result};
+use crate::versions::FormatVersions;
 
 /// Maximum number of token ids in one block, and so in one append.
 pub const MAX_TOKENS: usize = 1 << 18;
@@ -23,7 +24,7 @@ pub const MAX_CONTENT_ID_BYTES: usize = 128;
 /// Maximum size of a block of token ids, in bytes.
 pub const MAX_TEXT_BYTES: usize = HEAD_BYTES + 4 * MAX_TOKENS + MAX_CONTENT * (13 + MAX_CONTENT_ID_BYTES);
 
-const VERSION: u8 = 1;
+const VERSIONS: FormatVersions<u32> = FormatVersions { name: "token ids", oldest: 1, current: 1 };
 const HEAD_BYTES: usize = 20;
 
 /// Content without token ids of its own, for example an image. It takes the place of some tokens of the session.
@@ -82,7 +83,7 @@ impl AppendedTokens {
     /// Returns the bytes of the block. Call [`Self::check`] first.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(HEAD_BYTES + 4 * self.ids.len());
-        out.extend([VERSION, 0, 0, 0]);
+        out.extend(VERSIONS.current.to_le_bytes());
         out.extend((self.ids.len() as u32).to_le_bytes());
         out.extend(self.first.to_le_bytes());
         out.extend((self.content.len() as u32).to_le_bytes());
@@ -112,7 +113,7 @@ impl AppendedTokens {
         let count = u32::from_le_bytes(take(at)?) as usize;
         let first = u64::from_le_bytes(take(at)?);
         let content_count = u32::from_le_bytes(take(at)?) as usize;
-        if version != u32::from(VERSION) || count > MAX_TOKENS || content_count > MAX_CONTENT || at.len() / 4 < count {
+        if !VERSIONS.includes(version) || count > MAX_TOKENS || content_count > MAX_CONTENT || at.len() / 4 < count {
             return None;
         }
         let ids = (0..count).map(|_| Some(u32::from_le_bytes(take(at)?))).collect::<Option<_>>()?;

@@ -1,6 +1,6 @@
 //! The state machine of raft group 0: the bytes of the commands and of the state of the catalogue.
 //!
-//! | key | value, after its version (1) |
+//! | key | value, after its version (1 or 2) |
 //! |---|---|
 //! | `h` | secret 16, number of the next namespace 4 |
 //! | `n`, id 4 | the namespace, JSON |
@@ -21,6 +21,7 @@ use std::sync::Arc;
 use kvkeep_core::catalogue::{
     Catalogue, CatalogueCommand, CatalogueOutcome, CatalogueParts, MemberRecord, NamespaceRecord,
 };
+use kvkeep_core::versions::FormatVersions;
 use kvkeep_core::{DigestKey, Error, ErrorKind, Handle, MemberId, NamespaceId, Result, TenantId, TenantQuota};
 use kvkeep_raft::{ApplyOutput, CommittedEntry, StateMachine, StateMachineError, StateWrites};
 use parking_lot::RwLock;
@@ -31,7 +32,9 @@ use tokio::sync::watch;
 use crate::consensus::FirstState;
 use kvkeep_store::namespaces::Views;
 
-const COMMAND_VERSION: u8 = 1;
+const COMMANDS: FormatVersions<u8> = FormatVersions { name: "catalogue command", oldest: 1, current: 1 };
+const VALUES: FormatVersions<u8> = FormatVersions { name: "catalogue value", oldest: 1, current: 2 };
+/// The version of all values that need no newer one, so that nodes of release 0.2.0 can read them.
 const VALUE_VERSION: u8 = 1;
 
 const HEAD_KEY: &[u8] = b"h";
@@ -91,7 +94,7 @@ impl StateMachine for CatalogueMachine {
     }
 
     fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), StateMachineError> {
-        let value = unversioned(value, VALUE_VERSION).ok_or_else(|| refusal("a value of another version", key))?;
+        let value = unversioned(value, VALUES).map_err(|why| refusal(&why, key))?;
         match key.split_first() {
             Some((_, [])) if key == HEAD_KEY => self.loading.head = Some(read_head(value)?),
             Some((_, [])) if key == RECOVERY_KEY => self.loading.recovery = read_recovery(value)?,
@@ -197,7 +200,7 @@ impl CatalogueMachine {
 
     fn keep_namespace(&self, catalogue: &Catalogue, handle: Handle, writes: &mut StateWrites<'_>) {
         if let Some(namespace) = catalogue.namespace(handle.namespace) {
-            writes.put(&namespace_key(namespace.id), &to_json(VALUE_VERSION, namespace));
+            writes.put(&namespace_key(namespace.id), &namespace_value(namespace));
             self.shared.views.set(namespace.clone());
         }
     }
@@ -208,7 +211,7 @@ pub fn first_state(catalogue: &Catalogue) -> FirstState {
     let CatalogueParts { tenants, namespaces, members, quotas, .. } = catalogue.parts();
     let tenants = (0u32..).zip(tenants);
     std::iter::once((HEAD_KEY.to_vec(), head(catalogue)))
-        .chain(namespaces.iter().map(|n| (namespace_key(n.id), to_json(VALUE_VERSION, n))))
+        .chain(namespaces.iter().map(|n| (namespace_key(n.id), namespace_value(n))))
         .chain(members.iter().map(|m| (member_key(m.id), to_json(VALUE_VERSION, m))))
         .chain(quotas.iter().map(|q| (quota_key(q.tenant), to_json(VALUE_VERSION, q))))
         .chain(tenants.map(|(id, name)| (tenant_key(TenantId(id)), versioned(VALUE_VERSION, name.as_bytes()))))
@@ -217,13 +220,16 @@ pub fn first_state(catalogue: &Catalogue) -> FirstState {
 
 /// Encodes a command for the log.
 pub fn encode_command(command: &CatalogueCommand) -> Vec<u8> {
-    to_json(COMMAND_VERSION, command)
+    to_json(COMMANDS.current, command)
 }
 
 fn decode_command(bytes: &[u8]) -> Result<CatalogueCommand, StateMachineError> {
-    let json =
-        unversioned(bytes, COMMAND_VERSION).ok_or_else(|| StateMachineError("a command of another version".into()))?;
-    from_json(json).map_err(StateMachineError)
+    unversioned(bytes, COMMANDS).and_then(from_json).map_err(StateMachineError)
+}
+
+/// Release 0.2.0 would ignore `digests_of_0_1` and find no block. Version 2 makes it refuse the catalogue instead.
+fn namespace_value(namespace: &NamespaceRecord) -> Vec<u8> {
+    to_json(if namespace.digests_of_0_1 { 2 } else { VALUE_VERSION }, namespace)
 }
 
 fn head(catalogue: &Catalogue) -> Vec<u8> {
@@ -255,9 +261,10 @@ pub fn read_identity(read: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>) -> Result<
     let damaged =
         |why: StateMachineError| Error::new(ErrorKind::Corrupt, "cannot read the catalogue").with("cause", why.0);
     let value = |key: &[u8]| match read(key)? {
-        Some(value) => unversioned(&value, VALUE_VERSION)
-            .map(|value| Some(value.to_vec()))
-            .ok_or_else(|| damaged(refusal("a value of another version", key))),
+        Some(value) => match value.split_first() {
+            Some((&version, value)) => VALUES.check(version).map(|()| Some(value.to_vec())),
+            None => Err(damaged(refusal("an empty value", key))),
+        },
         None => Ok(None),
     };
     let Some(head) = value(HEAD_KEY)? else { return Ok(None) };
@@ -267,7 +274,7 @@ pub fn read_identity(read: impl Fn(&[u8]) -> Result<Option<Vec<u8>>>) -> Result<
 
 /// Returns the node in a value of the catalogue.
 pub fn read_member(value: &[u8]) -> Option<MemberRecord> {
-    from_json(unversioned(value, VALUE_VERSION)?).ok()
+    from_json(unversioned(value, VALUES).ok()?).ok()
 }
 
 fn namespace_key(id: NamespaceId) -> Vec<u8> {
@@ -300,8 +307,9 @@ fn versioned(version: u8, value: &[u8]) -> Vec<u8> {
     whole
 }
 
-fn unversioned(value: &[u8], version: u8) -> Option<&[u8]> {
-    value.strip_prefix(&[version])
+fn unversioned(value: &[u8], versions: FormatVersions<u8>) -> Result<&[u8], String> {
+    let (&version, value) = value.split_first().ok_or("an empty value")?;
+    versions.check(version).map(|()| value).map_err(|e| e.to_string())
 }
 
 fn to_json(version: u8, value: &impl Serialize) -> Vec<u8> {

@@ -329,7 +329,7 @@ fn values_that_are_not_understood_are_refused() {
         // No other value refers to a namespace or a quota, so the state is valid without it. Tenants have namespaces here.
         assert_eq!(load(&bad).is_ok(), matches!(state[at].0[0], b'n' | b'q'), "{at}");
         let spoils: [Spoil; 5] = [
-            |_, value| value[0] = 2,
+            |_, value| value[0] = 3,
             |_, value| value.clear(),
             |_, value| value[1] = 0xff,
             |key, _| key[0] = b'x',
@@ -521,4 +521,16 @@ fn a_cut_leaves_something_to_replay() {
     assert!(log.unsynced() > 0);
     log.cut(0);
     assert_eq!(Life::over(&log, dir.path()).unwrap().state(), state);
+}
+
+#[test]
+fn a_catalogue_of_a_newer_release_is_not_called_corrupt() {
+    let (dir, log) = (tempfile::tempdir().unwrap(), Arc::new(MemLog::new()));
+    let mut state = first_state(&small_catalogue());
+    state[0].1[0] = 99;
+    let alone = kvkeep_raft::NodeId::ALONE;
+    kvkeep_raft::Journal::open(log.clone(), alone).unwrap().create(GROUP, &[alone], &state).unwrap();
+    let e = Life::over(&log, dir.path()).err().unwrap();
+    assert_eq!(e.kind(), ErrorKind::Config);
+    assert!(e.to_string().contains("format=catalogue value, version=99"), "{e}");
 }

@@ -58,11 +58,11 @@ pub struct Arena(Arc<ArenaInner>);
 impl Arena {
     /// Opens the folder and takes over the slots of the previous run. `adopt` is called for every published slot with an
     /// intact entry, after its payload was verified. If it returns `false`, the slot is freed. Files that cannot be used
-    /// (another layout version, wrong size, beyond the capacity) are removed before memory is allocated. When this returns,
+    /// (wrong size, beyond the capacity) are removed before memory is allocated. When this returns,
     /// at least one file is ready.
     ///
     /// # Errors
-    /// `Config` if the settings contradict each other; `Conflict` if this or another process has the folder open; `Denied`
+    /// `Config` if the settings contradict each other, or a newer release has written a file; `Conflict` if this or another process has the folder open; `Denied`
     /// if the folder belongs to another user; `Io` for errors of the file system.
     pub fn open(config: ArenaConfig, adopt: &mut dyn FnMut(&PartMeta, SlotRef) -> bool) -> Result<Self> {
         config.validate()?;

@@ -45,13 +45,14 @@ use kvkeep_core::ids::{
     Digest, GroupId, Handle, Key, MAX_KEY_BYTES, NamespaceId, PartId, RankId, TenantId, WeightsVersion,
 };
 use kvkeep_core::slot_seqlock::{GENERATION_AT, STATE_AT, STATE_EMPTY};
+use kvkeep_core::versions::FormatVersions;
 use kvkeep_core::{Durability, Lifetime, PartMeta, Version};
 
 use super::memory::UNIT_BYTES;
 
 const MAGIC: &[u8; 8] = b"KVKARENA";
-/// Increase this if a program for the older layout would misread the newer one. Files with another version are removed.
-const LAYOUT_VERSION: u32 = 2;
+/// Without an NVMe tier, these files have the only copies of their parts.
+pub(super) const LAYOUT_VERSIONS: FormatVersions<u32> = FormatVersions { name: "arena file", oldest: 1, current: 2 };
 
 /// Size of the file header in bytes.
 pub(super) const HEADER_BYTES: usize = 64;
@@ -77,7 +78,7 @@ impl ArenaFileHeader {
     pub(super) fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut out = [0; HEADER_BYTES];
         out[..8].copy_from_slice(MAGIC);
-        out[8..12].copy_from_slice(&LAYOUT_VERSION.to_le_bytes());
+        out[8..12].copy_from_slice(&LAYOUT_VERSIONS.current.to_le_bytes());
         out[12..16].copy_from_slice(&self.tenant.0.to_le_bytes());
         out[16..24].copy_from_slice(&self.bytes.to_le_bytes());
         out[24..32].copy_from_slice(&self.nonce.to_le_bytes());
@@ -86,12 +87,11 @@ impl ArenaFileHeader {
         out
     }
 
-    /// `None` if these bytes are not a header of this layout version.
-    pub(super) fn decode(unit: &[u8]) -> Option<Self> {
-        let ours = unit.get(..8)? == MAGIC
-            && u32_at(unit, 8)? == LAYOUT_VERSION
-            && u32_at(unit, 32)? == crc32fast::hash(unit.get(..32)?);
-        ours.then_some(Self { tenant: TenantId(u32_at(unit, 12)?), bytes: u64_at(unit, 16)?, nonce: u64_at(unit, 24)? })
+    /// The layout version and the header. `None` if these bytes are not a header.
+    pub(super) fn decode(unit: &[u8]) -> Option<(u32, Self)> {
+        let ours = unit.get(..8)? == MAGIC && u32_at(unit, 32)? == crc32fast::hash(unit.get(..32)?);
+        let header = Self { tenant: TenantId(u32_at(unit, 12)?), bytes: u64_at(unit, 16)?, nonce: u64_at(unit, 24)? };
+        ours.then_some((u32_at(unit, 8)?, header))
     }
 }
 
@@ -267,7 +267,7 @@ pub(super) fn entry_names(entry: &[u8], id: &PartId, key: &[u8]) -> bool {
         && entry.get(88..88 + key.len()) == Some(key)
 }
 
-fn crc(nonce: u64, place: u32, bytes: &[u8]) -> u32 {
+pub(super) fn crc(nonce: u64, place: u32, bytes: &[u8]) -> u32 {
     let mut h = crc32fast::Hasher::new();
     h.update(&nonce.to_le_bytes());
     h.update(&place.to_le_bytes());
@@ -279,7 +279,7 @@ fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
     bytes.get(at..at + 2)?.try_into().ok().map(u16::from_le_bytes)
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
+pub(super) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     bytes.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes)
 }
 

@@ -31,6 +31,7 @@ mod pages;
 mod provision;
 mod reclaim;
 mod recovery;
+mod release_0_1;
 mod shared;
 mod slot;
 mod slot_ref;

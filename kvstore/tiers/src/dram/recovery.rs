@@ -15,9 +15,11 @@ use super::MAX_FILE_BYTES;
 use super::file::{ArenaFile, SlotState};
 use super::folder::{index_of, io_error, path_of};
 use super::layout::{
-    ArenaFileHeader, ExtentShape, HEADER_BYTES, MAX_EXTENTS, RECORD_BYTES, decode_entry, entry_state, slot_units,
+    ArenaFileHeader, ExtentShape, HEADER_BYTES, LAYOUT_VERSIONS, MAX_EXTENTS, RECORD_BYTES, decode_entry, entry_state,
+    slot_units,
 };
 use super::memory::{ArenaMapping, ReadableUnits, Taken, UNIT_BYTES};
+use super::release_0_1;
 use super::shared::ArenaShared;
 use super::slot::SlotEnd;
 use super::slot_ref::{MAX_FILES, MAX_GENERATION, Purpose, SlotAt};
@@ -32,7 +34,7 @@ pub struct AdoptionReport {
     pub files_found: u64,
     /// Arena files that were kept.
     pub files_adopted: u64,
-    /// Arena files that were removed: with another layout version, a wrong size, beyond the capacity, spare, or without a
+    /// Arena files that were removed: with a wrong size, beyond the capacity, spare, or without a
     /// useful part.
     pub files_removed: u64,
     /// Intact parts that were offered to the caller.
@@ -105,30 +107,43 @@ fn keep_what_belongs(shared: &ArenaShared, report: &mut AdoptionReport) -> Resul
     let mut indices: Vec<u16> =
         names.filter_map(|n| n.ok()).filter_map(|n| index_of(n.file_name().to_str()?)).collect();
     indices.sort_unstable();
-    let (mut kept, mut bytes) = (Vec::new(), 0);
+    let mut headers = Vec::new();
     for index in indices {
-        report.files_found += 1;
         let path = path_of(dir, index);
-        match header_of(&path) {
-            Some(header) if usize::from(index) < MAX_FILES && bytes + header.bytes <= shared.config.capacity_bytes => {
+        let header = header_of(&path);
+        if let Some((version, _)) = header {
+            LAYOUT_VERSIONS.check(version).map_err(|e| e.with("path", path.display()))?;
+        }
+        headers.push((index, path, header));
+    }
+    let (mut kept, mut bytes) = (Vec::new(), 0);
+    for (index, path, header) in headers {
+        report.files_found += 1;
+        match header {
+            Some((version, header))
+                if usize::from(index) < MAX_FILES && bytes + header.bytes <= shared.config.capacity_bytes =>
+            {
                 bytes += header.bytes;
-                kept.push((index, header));
+                kept.push((index, version, header));
             }
             _ => remove(&path, report)?,
         }
     }
-    Ok(kept)
+    for (index, _, header) in kept.iter().filter(|(_, version, _)| *version == release_0_1::LAYOUT_VERSION) {
+        release_0_1::convert(shared, &path_of(dir, *index), header)?;
+    }
+    Ok(kept.into_iter().map(|(index, _, header)| (index, header)).collect())
 }
 
-/// The header, if it is valid and the file has the size in it.
-fn header_of(path: &PathBuf) -> Option<ArenaFileHeader> {
+/// The layout version and the header, if it is valid and the file has the size in it.
+fn header_of(path: &PathBuf) -> Option<(u32, ArenaFileHeader)> {
     let file = File::open(path).ok()?;
     let facts = file.metadata().ok().filter(fs::Metadata::is_file)?;
     let mut unit = [0; HEADER_BYTES];
     file.read_exact_at(&mut unit, 0).ok()?;
-    let header = ArenaFileHeader::decode(&unit)?;
+    let (version, header) = ArenaFileHeader::decode(&unit)?;
     let whole = header.bytes.is_multiple_of(UNIT_BYTES as u64) && header.bytes <= MAX_FILE_BYTES;
-    (whole && facts.len() == header.bytes).then_some(header)
+    (whole && facts.len() == header.bytes).then_some((version, header))
 }
 
 type ExaminedFile = Result<Examined, (PathBuf, io::Error)>;

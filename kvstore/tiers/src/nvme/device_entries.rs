@@ -4,13 +4,14 @@
 use std::ops::ControlFlow;
 
 use kvkeep_core::error::{Error, ErrorKind, Result};
+use kvkeep_core::versions::FormatVersions;
 
 use super::index::{IndexChange, IndexFamily, PartIndex};
 use super::place::{DeviceId, Extent, PAGE_UNITS, SegmentNo, Sequence};
 
-/// Common version of all files of a device: segment headers and names, index keys and values, records. A device of the version
-/// before becomes one of this version when it is opened. A device with any other version is refused.
-pub const DEVICE_VERSION: u16 = 4;
+/// Common version of all files of a device: segment headers and names, index keys and values, records. A device gets the current
+/// version when it is opened.
+const VERSIONS: FormatVersions<u16> = FormatVersions { name: "nvme device", oldest: 1, current: 4 };
 
 pub(crate) const DEVICE_KEY: &[u8] = b"d";
 const DEVICE_BYTES: usize = 24;
@@ -34,7 +35,7 @@ pub(crate) struct DeviceRecord {
 impl DeviceRecord {
     pub fn to_change(self) -> IndexChange {
         let mut v = [0; DEVICE_BYTES];
-        v[..2].copy_from_slice(&DEVICE_VERSION.to_le_bytes());
+        v[..2].copy_from_slice(&VERSIONS.current.to_le_bytes());
         v[2..4].copy_from_slice(&self.device.0.to_le_bytes());
         v[8..16].copy_from_slice(&self.mark.0.to_le_bytes());
         v[16..].copy_from_slice(&self.flushed.0.to_le_bytes());
@@ -43,20 +44,13 @@ impl DeviceRecord {
         IndexChange::Put(IndexFamily, DEVICE_KEY.to_vec(), v.to_vec())
     }
 
-    /// Checks the version before anything else.
-    pub fn decode(value: &[u8]) -> Result<Self> {
+    /// Returns the version of the device and its record. Checks the version before anything else.
+    pub fn decode(value: &[u8]) -> Result<(u16, Self)> {
         let damaged =
             |why| Error::new(ErrorKind::Corrupt, "the device record in the nvme index is damaged").with("what", why);
         let version = value.first_chunk::<2>().ok_or_else(|| damaged("length"))?;
         let version = u16::from_le_bytes(*version);
-        if !(DEVICE_VERSION - 1..=DEVICE_VERSION).contains(&version) {
-            return Err(Error::new(
-                ErrorKind::Config,
-                "another version of kvkeep has written this nvme device: start that version, or give this one an empty folder",
-            )
-            .with("device_version", version)
-            .with("known_version", DEVICE_VERSION));
-        }
+        VERSIONS.check(version)?;
         let v: &[u8; DEVICE_BYTES] = value.try_into().map_err(|_| damaged("length"))?;
         let mut zeroed = *v;
         zeroed[4..8].fill(0);
@@ -65,7 +59,7 @@ impl DeviceRecord {
         }
         let u64_at = |at: usize| u64::from_le_bytes(*v[at..].first_chunk().expect("inside 24 bytes"));
         let device = DeviceId(u16::from_le_bytes([v[2], v[3]]));
-        Ok(Self { device, mark: Sequence(u64_at(8)), flushed: Sequence(u64_at(16)) })
+        Ok((version, Self { device, mark: Sequence(u64_at(8)), flushed: Sequence(u64_at(16)) }))
     }
 }
 
@@ -150,7 +144,7 @@ mod tests {
     fn the_device_record_reads_back_and_a_flipped_bit_is_refused() {
         let record = DeviceRecord { device: DeviceId(0x0102), mark: Sequence(7), flushed: Sequence(5) };
         let v = value(record.to_change());
-        assert_eq!(DeviceRecord::decode(&v).unwrap(), record);
+        assert_eq!(DeviceRecord::decode(&v).unwrap(), (VERSIONS.current, record));
         for at in 0..v.len() * 8 {
             let mut v = v.clone();
             v[at / 8] ^= 1 << (at % 8);
@@ -158,17 +152,6 @@ mod tests {
         }
         for len in 0..v.len() {
             assert!(DeviceRecord::decode(&v[..len]).is_err());
-        }
-    }
-
-    #[test]
-    fn a_device_of_another_version_is_refused_by_name() {
-        let mut v = value(DeviceRecord { device: DeviceId(0), mark: Sequence(1), flushed: Sequence(0) }.to_change());
-        for version in [DEVICE_VERSION - 2, DEVICE_VERSION + 1] {
-            v[..2].copy_from_slice(&version.to_le_bytes());
-            let e = DeviceRecord::decode(&v).unwrap_err();
-            assert_eq!(e.kind(), ErrorKind::Config);
-            assert!(e.to_string().contains(&format!("device_version={version}")), "{e}");
         }
     }
 

@@ -6,12 +6,14 @@ use kvkeep_core::ids::{Digest, GroupId, Handle, Key, NamespaceId, PartId, RankId
 use kvkeep_core::layout::MAX_PART_BYTES;
 use kvkeep_core::part::{Lifetime, NvmePlace, PartMeta, Promise};
 use kvkeep_core::types::{Durability, RetainedBy};
+use kvkeep_core::versions::FormatVersions;
 
 use super::header::PartShape;
 use super::place::{Extent, Form, PAGE_UNITS, PlaceFields, SegmentNo, Sequence, tag_of};
+use super::release_0_1;
 
-/// Version of the values that this code writes. It also reads the one before.
-pub const VALUE_VERSION: u8 = 3;
+/// Versions of the values.
+pub const VALUE_VERSIONS: FormatVersions<u8> = FormatVersions { name: "nvme index value", oldest: 1, current: 3 };
 /// Size of the key of a part in the index, in bytes.
 pub const INDEX_KEY_BYTES: usize = 28;
 
@@ -113,7 +115,7 @@ const FLAG_SESSIONS: u8 = 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EntryError {
     /// It was written by another version of KVKeep.
-    #[error("index value has version {0}, not {VALUE_VERSION}")]
+    #[error("index value has version {0}")]
     Version(u8),
     /// The checksum is wrong, or the value belongs to another key.
     #[error("index value checksum")]
@@ -158,7 +160,7 @@ impl IndexEntry {
     pub fn encode(&self) -> Vec<u8> {
         let key = self.meta.key.as_bytes();
         let mut v = Vec::with_capacity(FIXED_BYTES + key.len());
-        v.extend([VALUE_VERSION, self.meta.durability.code(), self.codec as u8, key.len() as u8]);
+        v.extend([VALUE_VERSIONS.current, self.meta.durability.code(), self.codec as u8, key.len() as u8]);
         v.extend([0; 4]);
         v.extend(self.place.raw().to_le_bytes());
         v.extend(self.sequence.0.to_le_bytes());
@@ -185,17 +187,25 @@ impl IndexEntry {
 
     /// Decodes the value of `index_key`.
     pub fn decode(index_key: &IndexKey, value: &[u8]) -> Result<Self, EntryError> {
-        use EntryError::Field;
-        let version = *value.first().ok_or(Field("length"))?;
-        if !(VALUE_VERSION - 1..=VALUE_VERSION).contains(&version) {
+        let &[version, _, _, _, a, b, c, d] = value.first_chunk().ok_or(EntryError::Field("length"))?;
+        if checksum(index_key, value) != u32::from_le_bytes([a, b, c, d]) {
+            return Err(EntryError::Checksum);
+        }
+        if !VALUE_VERSIONS.includes(version) {
             return Err(EntryError::Version(version));
         }
+        if version == release_0_1::VALUE_VERSION {
+            return Self::read(index_key, &release_0_1::index_value(value).ok_or(EntryError::Field("durability"))?);
+        }
+        Self::read(index_key, value)
+    }
+
+    /// Reads the fields of a verified value.
+    fn read(index_key: &IndexKey, value: &[u8]) -> Result<Self, EntryError> {
+        use EntryError::Field;
         let (fixed, key) = value.split_first_chunk::<FIXED_BYTES>().ok_or(Field("length"))?;
         let u32_at = |at: usize| u32::from_le_bytes(*fixed[at..].first_chunk().expect("inside the fixed part"));
         let u64_at = |at: usize| u64::from_le_bytes(*fixed[at..].first_chunk().expect("inside the fixed part"));
-        if checksum(index_key, value) != u32_at(4) {
-            return Err(EntryError::Checksum);
-        }
         if key.len() != fixed[3] as usize {
             return Err(Field("key length"));
         }
@@ -205,7 +215,7 @@ impl IndexEntry {
             return Err(Field("raw length"));
         }
         let (raw, sequence) = (u64_at(8), Sequence(u64_at(16)));
-        let (place, units, payload_bytes) = if version == VALUE_VERSION {
+        let (place, units, payload_bytes) = if fixed[0] >= 3 {
             (NvmePlace::from_raw(raw), u32_at(36), u32_at(64))
         } else {
             let (segment, unit) = (SegmentNo((raw >> 48) as u16), (raw >> 26 & 0x3f_ffff) as u32 * PAGE_UNITS);

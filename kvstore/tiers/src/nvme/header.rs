@@ -9,14 +9,14 @@ use kvkeep_core::ids::{
 };
 use kvkeep_core::layout::MAX_PART_BYTES;
 use kvkeep_core::part::PartMeta;
-use kvkeep_core::types::Durability;
+use kvkeep_core::versions::FormatVersions;
 
 use super::place::{PAGE_BYTES, PAGE_UNITS, Sequence, whole_pages};
 
 /// First bytes of every header.
 pub const MAGIC: [u8; 8] = *b"KVKBLOCK";
 /// The version that this code writes and reads. Increase the version of the device with it.
-pub const FORMAT_VERSION: u16 = 1;
+pub const HEADER_VERSIONS: FormatVersions<u16> = FormatVersions { name: "header of a part", oldest: 1, current: 1 };
 /// Codec of a frame with raw bytes.
 pub const CODEC_RAW: u8 = 0;
 
@@ -137,7 +137,7 @@ pub enum HeaderError {
     NoMagic,
     /// All headers of a device have the same version, which is checked when the device is opened. This header has another
     /// one.
-    #[error("header has format version {0}, the device {FORMAT_VERSION}")]
+    #[error("header has format version {0}")]
     Version(u16),
     /// The checksum of the header is wrong.
     #[error("header checksum")]
@@ -162,7 +162,7 @@ impl PartHeader {
         let key = meta.key.as_bytes();
         let mut out = &mut *pages;
         out.put_slice(&MAGIC);
-        out.put_u16_le(FORMAT_VERSION);
+        out.put_u16_le(HEADER_VERSIONS.current);
         out.put_slice(&[shape.header_pages as u8, flags]);
         out.put_u32_le(0); // The checksum, below.
         out.put_u32_le(header_bytes as u32);
@@ -205,7 +205,7 @@ impl PartHeader {
         }
         // Check the version before the checksum, because another version may compute the checksum in another way.
         let version = u16_at(8);
-        if version != FORMAT_VERSION {
+        if !HEADER_VERSIONS.includes(version) {
             return Err(HeaderError::Version(version));
         }
         let header_bytes = u32_at(16) as usize;
@@ -251,7 +251,7 @@ impl PartHeader {
             handle: Handle { namespace: NamespaceId(u32_at(64)), weights_version: WeightsVersion(u32_at(68)) },
             key,
             version: Version(u64_at(32)),
-            durability: Durability::from_code(fixed[22]).ok_or(Field("durability"))?,
+            durability: super::release_0_1::header_durability(fixed[22], fixed[23]).ok_or(Field("durability"))?,
             retained_by: kvkeep_core::types::RetainedBy::Caller,
             lifetime: kvkeep_core::Lifetime::FOREVER,
             index: u32_at(72),
@@ -338,7 +338,7 @@ mod tests {
             if ours && pages.len() >= FIXED_BYTES {
                 // Make the first checks succeed, so that the fields after them are tested too.
                 pages[..8].copy_from_slice(&MAGIC);
-                pages[8..10].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+                pages[8..10].copy_from_slice(&HEADER_VERSIONS.current.to_le_bytes());
                 let header_bytes = (u32::from_le_bytes([pages[16], pages[17], 0, 0]) as usize).clamp(256, pages.len());
                 pages[16..20].copy_from_slice(&(header_bytes as u32).to_le_bytes());
                 if crc {

@@ -4,7 +4,7 @@
 //! -> [`entry`] and `device_entries` (the contents of the index) -> [`index`] -> `extents` (free space) -> `shared` -> [`config`] -> `writer`
 //! (the only thread that changes the index) -> [`store`] (put and free; `grow` creates segments, `budget` limits the bytes written)
 //! -> `write` (compression and packs; `pack_queue`, `buffers`, `encryption`) -> [`read`](mod@read) -> [`open`] -> [`scrub`]
-//! -> `shrink_plan` and `shrink` (a lower capacity).
+//! -> `shrink_plan` and `shrink` (a lower capacity) -> `release_0_1` (the device of the first release).
 //!
 //! [`NvmeStore`] describes the order of the steps. After a power cut, every acknowledged durable part is there, and no part
 //! whose removal was acknowledged. Any other part can be missing, but none has wrong bytes.
@@ -24,6 +24,7 @@ mod pack_queue;
 pub mod place;
 pub mod read;
 pub mod record;
+mod release_0_1;
 pub mod scrub;
 mod shared;
 mod shrink;

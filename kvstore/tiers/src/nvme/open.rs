@@ -14,10 +14,11 @@ use kvkeep_rocks::Store;
 
 use super::config::{NvmeConfig, SyncReason, lock_path, parse_segment_name, segment_name};
 use super::device_entries::{self, DeviceRecord};
-use super::entry::{EntryError, IndexEntry, IndexKey, PartCopy};
+use super::entry::{EntryError, IndexEntry, IndexKey, PartCopy, VALUE_VERSIONS};
 use super::extents::Extents;
 use super::index::{IndexChange, IndexFamily, PartIndex};
 use super::place::{DeviceId, Extent, MAX_SEGMENT_UNITS, PAGE_UNITS, SegmentNo, Sequence, UNIT_BYTES};
+use super::release_0_1;
 use super::shared::{IndexTotals, NvmeShared, SegmentSpace};
 use super::store::NvmeStore;
 use super::writer::IndexWriter;
@@ -81,7 +82,7 @@ impl NvmeStore {
     /// Headers are never used to find parts: everything that the index does not use is free space.
     ///
     /// # Errors
-    /// `Config` for an invalid configuration or a device of another version, `Conflict` if another store has the folder
+    /// `Config` for an invalid configuration or a device of a newer release, `Conflict` if another store has the folder
     /// open, `Corrupt` if the index is damaged, or if index and segments belong to different devices; `Io` otherwise.
     pub fn open(
         config: NvmeConfig,
@@ -93,7 +94,12 @@ impl NvmeStore {
         config.check()?;
         let lock = config.dir.as_deref().map(lock_folder).transpose()?;
         let record = match index.get(device_entries::DEVICE_KEY)? {
-            Some(value) => DeviceRecord::decode(&value)?,
+            Some(value) => match (DeviceRecord::decode(&value)?, &config.dir) {
+                ((release_0_1::DEVICE_VERSION, record), Some(dir)) => {
+                    DeviceRecord { device: release_0_1::name_segments(dir)?, ..record }
+                }
+                ((_, record), _) => record,
+            },
             None => new_device(&*disk)?,
         };
 
@@ -263,6 +269,10 @@ impl Opening<'_> {
             match found {
                 Ok(entry) => self.entry(entry),
                 Err((key, why)) => {
+                    if let EntryError::Version(version) = why {
+                        // The checksum is right, so this is no damage, and the part must not be dropped.
+                        VALUE_VERSIONS.check(version)?;
+                    }
                     tracing::debug!(error = %why, "damaged nvme index entry dropped");
                     self.report.dropped_damaged += 1;
                     self.drops.push(IndexChange::Delete(IndexFamily, key.to_vec()));

@@ -34,7 +34,8 @@ use super::encryption::SEAL_HEADER_BYTES;
 use super::header::HeaderError;
 use super::place::Sequence;
 
-/// The version of the header.
+/// The version of the header. It distinguishes the forms of a record (3 is an encrypted one), so a new form takes the next number, and
+/// this one remains.
 const RECORD_VERSION: u8 = 2;
 const FIXED_BYTES: usize = 68;
 const PARENT_BYTES: usize = 16;

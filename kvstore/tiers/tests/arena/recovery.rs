@@ -184,7 +184,7 @@ fn a_truncated_a_grown_and_a_foreign_file_are_removed() {
 }
 
 #[test]
-fn a_file_of_another_layout_version_is_removed() {
+fn a_file_with_a_damaged_layout_version_is_removed() {
     let dir = folder();
     let config = config(dir.path());
     fill(&open_empty(&config), 4);

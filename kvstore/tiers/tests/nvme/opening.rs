@@ -238,17 +238,15 @@ async fn blocks_of_a_namespace_that_is_gone_are_dropped_at_open() {
 }
 
 #[tokio::test]
-async fn a_device_of_another_version_is_refused_by_name() {
+async fn a_device_of_a_newer_release_is_refused_by_name() {
     let rig = Rig::new(4, 1);
     filled(&rig, 1).await;
     let mut record = rig.index.get(IndexFamily, b"d").unwrap().unwrap();
-    for another in [record[0] - 2, record[0] + 1] {
-        record[0] = another;
-        rig.index.tamper(IndexChange::Put(IndexFamily, b"d".to_vec(), record.clone()));
-        let e = rig.try_open_with(&mut |_| EntryDecision::Yes).err().unwrap();
-        assert_eq!(e.kind(), ErrorKind::Config);
-        assert!(e.to_string().contains("another version"), "{e}");
-    }
+    record[0] += 1;
+    rig.index.tamper(IndexChange::Put(IndexFamily, b"d".to_vec(), record));
+    let e = rig.try_open_with(&mut |_| EntryDecision::Yes).err().unwrap();
+    assert_eq!(e.kind(), ErrorKind::Config);
+    assert!(e.to_string().contains("a newer release") && e.to_string().contains("format=nvme device"), "{e}");
 }
 
 #[tokio::test]

@@ -1,8 +1,9 @@
-//! `session export` and `session import`. `tar_file` has the file format.
+//! `session export` and `session import`. `tar_file` has the file format, and `release_0_1` reads that of the first release.
 
 mod export;
 mod import;
 mod private;
+mod release_0_1;
 mod tar_file;
 #[cfg(test)]
 mod tests;
@@ -118,7 +119,10 @@ pub fn rotate_file(path: &Path, keys: &MasterKeyArgs, out: Output) -> Outcome {
 pub async fn import(server: &Server, args: &ImportArgs) -> Outcome {
     let file =
         File::open(&args.file).map_err(|e| Failure::failed(format!("cannot read {}: {e}", args.file.display())))?;
-    let file = Reader::open(file, args.keys.open()?.as_ref()).map_err(|e| e.with("file", args.file.display()))?;
+    let masters = args.keys.open()?;
+    let file =
+        if release_0_1::has_written(&file) { release_0_1::open(file) } else { Reader::open(file, masters.as_ref()) };
+    let file = file.map_err(|e| e.with("file", args.file.display()))?;
     let manifest = &file.manifest;
     let id = args.id.as_ref().unwrap_or(&manifest.session.id);
     let (namespace, to) = destination(server, args, manifest, id).await?;

@@ -17,14 +17,14 @@ use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::FileExt as _;
 
 use kvkeep_core::ids::{GroupId, RankId};
+use kvkeep_core::versions::FormatVersions;
 use kvkeep_core::{Durability, Error, ErrorKind, KvLayout, Result, Rule, Tier};
 use kvkeep_crypto::{DataKey, MasterKeys, Seal, WRAPPED_KEY_BYTES, WrappedKey};
 use serde::{Deserialize, Serialize};
 
 use crate::key::KeyArg;
 
-/// Version of the file format.
-const VERSION: u32 = 1;
+const VERSIONS: FormatVersions<u32> = FormatVersions { name: "session file", oldest: 1, current: 1 };
 /// Maximum number of blocks in a file.
 pub const MAX_BLOCKS: u64 = 1 << 20;
 /// Maximum number of token ids in a file.
@@ -135,7 +135,7 @@ impl Manifest {
     /// Creates a manifest without blocks.
     pub fn new(namespace: String, layout: KvLayout, weights_id: String, session: Session) -> Self {
         Self {
-            kvkeep_session: VERSION,
+            kvkeep_session: VERSIONS.current,
             written_by: concat!("kvkeepctl/", env!("CARGO_PKG_VERSION")).to_owned(),
             namespace,
             shared_namespace: None,
@@ -278,6 +278,8 @@ impl Writer {
 pub struct Reader {
     entries: Entries,
     pub manifest: Manifest,
+    /// The token ids of a file that has no entry for them.
+    token_ids: Option<Vec<u32>>,
 }
 
 /// The entries of a file.
@@ -312,19 +314,31 @@ impl Reader {
         }
         let nonsense = |e: serde_json::Error| corrupt("the manifest of the file cannot be parsed").with("why", e);
         let Version { kvkeep_session: version } = serde_json::from_slice(&json).map_err(nonsense)?;
-        if version != VERSION {
-            let message = "this kvkeepctl cannot read this version of session files";
-            return Err(Error::new(ErrorKind::InvalidArgument, message)
-                .with("version", version)
-                .with("supported", VERSION));
-        }
+        VERSIONS.check(version).map_err(|e| {
+            Error::new(ErrorKind::InvalidArgument, "this kvkeepctl cannot read this version of session files")
+                .with("cause", e)
+        })?;
         let manifest: Manifest = serde_json::from_slice(&json).map_err(nonsense)?;
         manifest.validate()?;
-        Ok(Self { entries, manifest })
+        Ok(Self { entries, manifest, token_ids: None })
+    }
+
+    /// Reads a file that is no tar archive. `offsets` has the first byte of each part, in the order of the manifest.
+    pub fn from_offsets(file: File, manifest: Manifest, token_ids: Vec<u32>, offsets: Vec<u64>) -> Result<Self> {
+        manifest.validate()?;
+        let parts =
+            (0..).zip(&manifest.blocks).flat_map(|(index, block)| block.parts.iter().map(move |part| (index, part)));
+        let entry =
+            |((index, part), at): ((u32, &Part), u64)| (part_name(index, part.group, part.rank), (at, part.bytes));
+        let by_name = parts.zip(offsets).map(entry).collect();
+        Ok(Self { entries: Entries { file, by_name, key: None }, manifest, token_ids: Some(token_ids) })
     }
 
     /// Reads the token ids.
     pub fn tokens(&self) -> Result<Vec<u32>> {
+        if let Some(token_ids) = &self.token_ids {
+            return Ok(token_ids.clone());
+        }
         let data = self.entry(TOKENS, 4 * self.manifest.tokens, self.manifest.tokens_crc32)?;
         Ok(data.as_chunks().0.iter().map(|id| u32::from_le_bytes(*id)).collect())
     }
@@ -404,7 +418,7 @@ fn is_tar(file: &File) -> Result<bool> {
 }
 
 /// Converts an error of reading the archive. Errors of the disk have a number, all others mean that the content is wrong.
-fn unreadable(e: io::Error) -> Error {
+pub fn unreadable(e: io::Error) -> Error {
     let kind = if e.raw_os_error().is_some() { ErrorKind::Io } else { ErrorKind::Corrupt };
     Error::new(kind, "the session backup is damaged: export or copy it again").with("why", e)
 }

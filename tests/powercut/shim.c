@@ -11,6 +11,7 @@
  *                                  covers nothing. A path with `$` at its end must match the end, and of two paths with `*`
  *                                  between them both must match
  *   $KVKEEP_POWERCUT_FLUSH_US      duration of a flush, in microseconds
+ *   $KVKEEP_POWERCUT_KILL_AT       n: the process is killed at its nth flush or rename, before that takes effect
  *   $KVKEEP_POWERCUT_FAIL          part of a path. While the file `<log>.fail-read`, `<log>.fail-write` or `<log>.fail-flush`
  *                                  exists, this call fails with EIO for watched files with such a path
  *
@@ -38,6 +39,7 @@
 #include <fcntl.h>
 #include <limits.h>
 #include <pthread.h>
+#include <signal.h>
 #include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -122,6 +124,9 @@ __attribute__((constructor)) static void start(void) {
 
 static void note(enum kind kind, uint64_t inode, uint64_t offset, uint64_t bytes, uint64_t old_size, uint64_t new_size,
                  const void *data, size_t data_bytes) {
+  static long steps;
+  const char *kill_at = getenv("KVKEEP_POWERCUT_KILL_AT");
+  if (kill_at && (kind == SYNC || kind == DIRSYNC || kind == RENAME) && ++steps == atol(kill_at)) raise(SIGKILL);
   struct record r = {{'P', 'C', 'U', 'T'}, kind, ++last_number, inode, offset, bytes, old_size, new_size, data_bytes};
   struct iovec parts[2] = {{&r, sizeof r}, {(void *)data, data_bytes}};
   size_t total = sizeof r + data_bytes, done = 0;

@@ -88,6 +88,11 @@ impl PowerCut {
         node.options_mut().environment.push(("KVKEEP_POWERCUT_IGNORE_FSYNC".into(), paths.into()));
     }
 
+    /// From the next start on, the server is killed at its flush or rename with this number, counted from 1.
+    pub fn kill_at(&self, node: &mut Node, step: u64) {
+        node.options_mut().environment.push(("KVKEEP_POWERCUT_KILL_AT".into(), step.to_string()));
+    }
+
     /// Prepares [`Self::fail`] for files whose path contains `path`, from the next start on.
     pub fn may_fail(&self, node: &mut Node, path: &str) {
         node.options_mut().environment.push(("KVKEEP_POWERCUT_FAIL".into(), path.into()));
@@ -113,6 +118,14 @@ impl PowerCut {
     /// If the log cannot be read, or a change cannot be undone.
     pub fn cut(&self, node: &mut Node, cut: Cut) -> CutLosses {
         node.kill();
+        self.cut_after_kill(node, cut)
+    }
+
+    /// As [`Self::cut`], for a server that was killed already.
+    ///
+    /// # Panics
+    /// As [`Self::cut`].
+    pub fn cut_after_kill(&self, node: &Node, cut: Cut) -> CutLosses {
         let lost = take_back(&self.log, &self.watched, cut);
         for arena in crate::leaks::names(node.dram_dir()) {
             fs::remove_dir_all(node.dram_dir().join(arena)).expect("the files of the DRAM tier can be removed");

@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, KeyDomain, MemberId, TenantId, WeightsVersion};
 use crate::layout::{Group, KvLayout, Rule, SizeRule, Topology};
 use crate::session::{
-    Declared, ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionId, SessionName, TokenBlock, stored,
+    Declared, ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionId, SessionName, TokenBlock,
 };
 use crate::types::Durability;
 
@@ -45,6 +45,11 @@ impl From<OldDurability> for Durability {
 pub fn durability(code: u8) -> Option<Durability> {
     let all = [OldDurability::Cache, OldDurability::Replicated, OldDurability::Durable];
     all.get(usize::from(code).checked_sub(1)?).map(|old| (*old).into())
+}
+
+/// The durability in the header of a part, of any release. Only release 0.1.0 has written another byte than 0 after it.
+pub fn header_durability(code: u8, next: u8) -> Option<Durability> {
+    if next == 0 { Durability::from_code(code) } else { durability(code) }
 }
 
 /// A layout. Its conversion has the same fingerprint.
@@ -148,5 +153,6 @@ pub fn session_command(bytes: &[u8], clock_ms: u64) -> Result<SessionCommand> {
 
 /// The key and the value that the stored sessions need for the appends of [`session_command`].
 pub fn gc_epochs() -> (Vec<u8>, Vec<u8>) {
-    (stored::GC_KEY.to_vec(), stored::encode(&BTreeMap::from([(ACK.node, ACK.gc_epoch)])))
+    // The value has version 1, and one pair: the node and the epoch of `ACK`.
+    (vec![0xFF; 2], vec![1, 1, 1, 1])
 }

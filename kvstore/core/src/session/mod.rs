@@ -21,7 +21,7 @@ pub mod manifest;
 #[cfg(test)]
 mod replica_tests;
 pub mod replicas;
-pub(crate) mod stored;
+mod stored;
 pub mod table;
 #[cfg(test)]
 mod tests;

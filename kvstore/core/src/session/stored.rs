@@ -28,7 +28,7 @@ const HEADS: FormatVersions<u8> = FormatVersions { name: "head of a session", ol
 pub(super) const KEY_BYTES: usize = 19;
 
 /// The key of the garbage collection epochs. No session is in this slot.
-pub(crate) const GC_KEY: [u8; 2] = [0xFF; 2];
+pub(super) const GC_KEY: [u8; 2] = [0xFF; 2];
 
 /// The kind of a stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ pub(super) fn read_run(value: &[u8]) -> Result<Vec<Digest>> {
     digests.iter().map(|d| Digest::from_slice(d)).collect()
 }
 
-pub(crate) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
+pub(super) fn encode<T: Serialize>(value: &T) -> Vec<u8> {
     // This fails only for types that postcard does not support, and none of these is one.
     postcard::to_extend(value, vec![VALUES.current]).unwrap_or_default()
 }

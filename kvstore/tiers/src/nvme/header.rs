@@ -9,6 +9,7 @@ use kvkeep_core::ids::{
 };
 use kvkeep_core::layout::MAX_PART_BYTES;
 use kvkeep_core::part::PartMeta;
+use kvkeep_core::release_0_1::header_durability;
 use kvkeep_core::versions::FormatVersions;
 
 use super::place::{PAGE_BYTES, PAGE_UNITS, Sequence, whole_pages};
@@ -251,7 +252,7 @@ impl PartHeader {
             handle: Handle { namespace: NamespaceId(u32_at(64)), weights_version: WeightsVersion(u32_at(68)) },
             key,
             version: Version(u64_at(32)),
-            durability: super::release_0_1::header_durability(fixed[22], fixed[23]).ok_or(Field("durability"))?,
+            durability: header_durability(fixed[22], fixed[23]).ok_or(Field("durability"))?,
             retained_by: kvkeep_core::types::RetainedBy::Caller,
             lifetime: kvkeep_core::Lifetime::FOREVER,
             index: u32_at(72),

@@ -16,7 +16,7 @@ pub(super) const DEVICE_VERSION: u16 = 1;
 /// The version of its index values.
 pub(super) const VALUE_VERSION: u8 = 1;
 
-/// The byte that follows a durability, for a part with exactly the bytes of its put. Later releases write 0 there.
+/// The byte that follows a durability, for a part with exactly the bytes of its put.
 const EXACT: u8 = 1;
 
 /// Gives the segments the number of a device, and returns it. After an interruption, the names that have changed determine
@@ -46,11 +46,6 @@ pub(super) fn name_segments(dir: &Path) -> Result<DeviceId> {
     })?;
     tracing::info!(%device, "migrated the NVMe tier of release 0.1.0");
     Ok(device)
-}
-
-/// The durability in the two bytes of a header, of any release.
-pub(super) fn header_durability(code: u8, next: u8) -> Option<Durability> {
-    if next == 0 { Durability::from_code(code) } else { durability(code) }
 }
 
 /// Converts an index value into one of version 2, without a new checksum.

@@ -67,10 +67,11 @@ test: ## Check format, structure, lints and documentation, and run all tests
 	@$(MAKE) fmt
 	@$(MAKE) structure
 	@$(MAKE) lint-python
-	@$(MAKE) clippy
-	@$(MAKE) doc
-	@$(MAKE) unit
-	@$(MAKE) python
+	@$(DEBUG)
+	@# The tests mostly wait, so the slow lints use the idle processors. They begin once `cargo test` has released cargo's lock.
+	@(sleep 10; CARGO_TERM_QUIET=true exec nice -n 19 $(MAKE) clippy doc) & lints=$$!; trap 'kill $$lints' INT TERM; status=0; \
+	  $(MAKE) unit python compatibility || status=$$?; \
+	  wait $$lints || { status=1; printf 'kvkeep: `make clippy doc` failed: its messages are above\n' >&2; }; exit $$status
 
 .PHONY: fmt
 fmt: ## Check the format of the Rust code (`cargo fmt` corrects it)
@@ -106,7 +107,8 @@ unit: ## Run all Rust tests
 	@printf 'kvkeep: tests\n' >&2
 	@mkdir -p $(dir $(LOG))
 	@$(DEBUG)
-	@status=0; $(WITH) cargo test --workspace --no-fail-fast $(LOCK) 2>&1 | tee $(LOG) || status=$$?; \
+	@status=0; $(WITH) cargo test --workspace --tests --no-fail-fast $(LOCK) 2>&1 | tee $(LOG) || status=$$?; \
+	  $(WITH) cargo test --workspace --doc --no-fail-fast $(LOCK) 2>&1 | tee -a $(LOG) || status=$$?; \
 	  printf 'kvkeep: tests of the API over TCP\n' >&2; \
 	  KVKEEP_TEST_TRANSPORT=port $(WITH) cargo test --workspace --test node --no-fail-fast $(LOCK) -- $(API) 2>&1 | tee -a $(LOG) || status=$$?; \
 	  awk '/^---- .* stdout ----$$/ { name = $$2 } /^failures:$$/ { name = "" } \
@@ -123,6 +125,10 @@ python: ## Test the Python package, gRPC from Python, and some sequences of an o
 	@python/tests/run.sh
 	@tests/python/run.sh
 	@PYTHONPATH=$(CURDIR)/target/kvkeep-package tests/procedures/run --programs target/debug --seeds 12
+
+.PHONY: compatibility
+compatibility: python ## Check that programs written against the releases keep working (`make unit` opens their stored data)
+	@tests/compatibility/run
 
 # Folder with the programs for the wheel. Not set: those of `make build`
 PROGRAMS ?=

@@ -2,7 +2,7 @@
 
 Classes, attributes and the arguments of infrequent calls are restored at import. The arguments of gets and puts and the values in results need
 wrappers that would slow down every program, so these are installed when a program first uses another old name. A program of 0.1 does so
-before its first call, because it needs `Format` to open a namespace.
+before its first call, because it needs `Format` to open a namespace, unless a connector does that for it.
 """
 
 from __future__ import annotations
@@ -176,7 +176,11 @@ def accepts_options(function: Callable[_P, _R]) -> Callable[_P, _R]:
 
     @functools.wraps(function)
     def call(*args: _P.args, **kwargs: _P.kwargs) -> _R:
-        return function(*args, **options(kwargs, known))
+        renamed = options(kwargs, known)
+        if renamed.keys() != kwargs.keys():
+            # The program can reach the connector's namespace.
+            _install_wrappers()
+        return function(*args, **renamed)
 
     return call
 
@@ -218,7 +222,11 @@ def _add_attribute(name: str, value: Callable[[Any], object], advice: str) -> No
         warn(name, advice)
         return value(instance)
 
-    setattr(*_member(name), property(get, doc=f"Deprecated: use {advice}."))
+    owner, member = _member(name)
+    setattr(owner, member, property(get, doc=f"Deprecated: use {advice}."))
+    # Debuggers and `inspect.getmembers` read every attribute that `dir` lists.
+    listed: Any = owner.__dir__
+    setattr(owner, "__dir__", lambda instance: [each for each in listed(instance) if each != member])  # noqa: B010
 
 
 def _wrap_methods(methods: Mapping[str, Mapping[str, str]]) -> None:
@@ -284,7 +292,7 @@ class _Dict(dict[str, Any]):
 
 
 def _with_old_keys(value: object) -> object:
-    return _Dict({key: _with_old_keys(inner) for key, inner in value.items()}) if isinstance(value, dict) else value
+    return _Dict({key: _with_old_keys(inner) for key, inner in value.items()}) if type(value) is dict else value
 
 
 @functools.cache
@@ -310,6 +318,7 @@ def _convert_error_attribute(name: str, convert: Callable[[object], object]) -> 
     def get(error: Exception) -> object:
         if name not in vars(error):
             raise AttributeError(name)
-        return convert(vars(error)[name])
+        vars(error)[name] = convert(vars(error)[name])
+        return vars(error)[name]
 
     setattr(_native.Error, name, property(get, lambda error, value: vars(error).update({name: value})))

@@ -71,6 +71,9 @@ def test_old_flags_and_variables_set_the_new_settings(tmp_path):
     assert renames(stderr) == [("KVKEEP_ARENA_BYTES", "KVKEEP_DRAM_BYTES"), ("KVKEEP_ARENA_DIR", "KVKEEP_DRAM_DIR")]
     assert "unknown" not in stderr
     assert shown("--dram-bytes", "96MiB", KVKEEP_ARENA_BYTES="80MiB")[0]["dram"]["bytes"] == "96MiB"
+    settings, stderr = shown(KVKEEP_DRAM_BYTES="96MiB", KVKEEP_ARENA_BYTES="80MiB")
+    assert settings["dram"]["bytes"] == "96MiB"
+    assert "KVKEEP_ARENA_BYTES is deprecated and has no effect" in stderr
 
 
 def test_every_old_setting_keeps_its_value(tmp_path):
@@ -99,7 +102,6 @@ def test_an_old_and_a_new_name_together_are_an_error(tmp_path):
         return result.stderr
 
     assert "keep only --dram-bytes" in refused("", "--dram-bytes=1GiB", "--arena-bytes", "1GiB")
-    assert "keep only KVKEEP_DRAM_DIR" in refused("", KVKEEP_ARENA_DIR="/a", KVKEEP_DRAM_DIR="/b")
     assert "keep only limits.max_runs" in refused("[limits]\nruns_max = 9\nmax_runs = 9")
     assert "keep only [dram]" in refused("[arena]\n[dram]")
     assert "line=3" in refused("[limits]\nruns_max = 9\nevents_max = 'many'")
@@ -230,3 +232,20 @@ def test_programs_with_the_new_names_call_the_native_methods():
         b"getset_descriptor",
     ]
     assert not set(_deprecated.CLASSES) & set(dir(kvkeep))
+
+
+def test_looking_at_an_object_uses_no_old_name():
+    program = "import inspect, kvkeep; inspect.getmembers(kvkeep.Region(4096)); print(type(kvkeep.Namespace.put_from).__name__)"
+    assert subprocess.check_output([sys.executable, "-W", "error", "-c", program]).strip() == b"method_descriptor"
+
+
+def test_an_old_option_of_a_connector_prepares_its_namespace_for_old_names():
+    program = """
+import kvkeep
+kvkeep._deprecated.accepts_options(lambda weights_id: None)(revision="a")
+error = kvkeep.Error()
+error.kind, error.context = "stale_weights", {"method": "get"}
+error.context["added"] = 1
+print(error.kind == "stale_revision", error.context["verb"], error.context["added"])
+"""
+    assert subprocess.check_output([sys.executable, "-c", program]).split() == [b"True", b"get", b"1"]

@@ -41,7 +41,7 @@ pub enum TokenCommand {
         #[command(flatten)]
         file: TokensFile,
     },
-    /// Replace each token in the file by its hash. Files of version 0.2 have the tokens themselves. Clients need no change
+    /// Replace each token in the file by its hash. Files of version 0.1 have the tokens themselves. Clients need no change
     Hash(TokensFile),
 }
 

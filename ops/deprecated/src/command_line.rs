@@ -13,8 +13,8 @@ use crate::{FLAGS, Flag, Replacement, SUBCOMMANDS, VARIABLES, conflict, warning}
 /// Does what [`Parser::parse`] does, and also accepts the old names of `program`, with a warning on standard error.
 pub fn parse<P: Parser>(program: &str) -> P {
     let (mut command, mut warnings) = (P::command(), BTreeSet::new());
-    let translated = use_old_variables(&mut command, &mut warnings)
-        .and_then(|()| translate(program, &command, std::env::args_os().collect(), &mut warnings));
+    use_old_variables(&mut command, &mut warnings);
+    let translated = translate(program, &command, std::env::args_os().collect(), &mut warnings);
     let arguments = translated.unwrap_or_else(|message| command.error(ErrorKind::ArgumentConflict, message).exit());
     for warning in warnings {
         // A closed standard error is no reason to fail.
@@ -30,19 +30,20 @@ pub fn is_variable(name: &str) -> bool {
 }
 
 /// Lets flags read their old variable if that is the one that is set.
-fn use_old_variables(command: &mut Command, warnings: &mut BTreeSet<String>) -> Result<(), String> {
+fn use_old_variables(command: &mut Command, warnings: &mut BTreeSet<String>) {
     for &(old, new) in VARIABLES.iter().filter(|(old, _)| std::env::var_os(old).is_some()) {
         let reads_new = |flag: &Arg| flag.get_env() == Some(OsStr::new(new));
         if !command.get_arguments().any(reads_new) {
             continue;
         }
+        // Both together are no error, because 0.2 starts with them.
         if std::env::var_os(new).is_some() {
-            return Err(conflict(old, new));
+            warnings.insert(format!("{old} is deprecated and has no effect: {new} is set"));
+            continue;
         }
         warnings.insert(warning(old, new));
         *command = std::mem::take(command).mut_args(|flag| if reads_new(&flag) { flag.env(old) } else { flag });
     }
-    Ok(())
 }
 
 /// Returns the arguments with today's names. Values and everything after `--` stay as they are, even if they look like old flags.

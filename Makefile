@@ -38,7 +38,7 @@ TARGETS :=
 
 .PHONY: build
 build: ## Build kvkeepd, kvkeepctl, kvkeep-bench, kvkeep-agent and the Python module in release mode
-	@printf 'kvkeep: building in release mode (about 10 minutes the first time, on two cores) ...\n' >&2
+	@printf 'kvkeep: building in release mode (about 15 minutes the first time, on two cores) ...\n' >&2
 	@started=$$SECONDS; $(WITH) cargo release-build $(LOCK) $(TARGETS) && \
 	  printf 'kvkeep: built in %s s\n' "$$((SECONDS - started))" >&2
 

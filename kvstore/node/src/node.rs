@@ -158,7 +158,7 @@ impl Node {
         let stamps = Arc::clone(&clock);
         let stamp = Arc::new(move || stamps.steady_unix_ms());
         let consensus = Arc::new(Consensus::open(data_dir, stamp, cluster.clone())?);
-        crate::release_0_1::migrate(&consensus)?;
+        crate::release_0_1::migrate(&consensus, &config)?;
         joined(data_dir);
         if let Some(cluster) = &cluster {
             // Other nodes can connect from now on, so they must be able to check to which cluster the log belongs.

@@ -14,6 +14,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use crate::catalogue::machine::first_state;
+use crate::config::Config;
 use crate::consensus::{Consensus, unusable};
 use crate::{catalogue, machine, sessions};
 
@@ -60,13 +61,26 @@ impl From<OldCatalogueCommand> for CatalogueCommand {
     }
 }
 
+/// The release did not record which device a data folder has, so the store would accept the empty mount point of its disk.
+fn refuse_unmounted_disk(config: &Config) -> Result<()> {
+    let folder = config.data_dir.join("nvme");
+    let is_empty = folder.read_dir().is_ok_and(|mut entries| entries.next().is_none());
+    if !is_empty || config.nvme.off || config.nvme.forget_lost_blocks {
+        return Ok(());
+    }
+    let message = "the nvme folder is missing or empty, and this data folder of release 0.1.0 may have had blocks there: mount its \
+                   disk. To go on without them, start once with --forget-lost-blocks";
+    Err(Error::new(ErrorKind::Corrupt, message).with("path", folder.display()))
+}
+
 /// Migrates the log if release 0.1.0 has written it. No group may be open.
-pub(crate) fn migrate(consensus: &Consensus) -> Result<()> {
+pub(crate) fn migrate(consensus: &Consensus, config: &Config) -> Result<()> {
     let (journal, folder) = consensus.log();
     let unapplied = |group| journal.unapplied(group).map_err(|e| unusable(&e, folder));
     let value = |key: &[u8]| journal.value(catalogue::GROUP, key).map_err(|e| unusable(&e, folder));
     let mut commands = unapplied(catalogue::GROUP)?;
     let Some(catalogue) = old_catalogue(value, &commands)? else { return Ok(()) };
+    refuse_unmounted_disk(config)?;
     commands.iter_mut().for_each(|applied| applied.command.clear());
 
     let mut session_commands = unapplied(sessions::group::id()?)?;

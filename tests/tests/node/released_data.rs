@@ -323,6 +323,22 @@ async fn an_unfinished_copy_of_an_arena_file_is_made_again() {
 }
 
 #[tokio::test]
+async fn a_folder_of_the_first_release_waits_for_its_disk_and_its_index() {
+    for (missing, reason) in [("nvme", "mount its disk"), ("nvme/index", "has segments and no index")] {
+        let mut fixture = Fixture::unpack("0.1.0/stopped");
+        let (path, aside) = (fixture.node.data_dir().join(missing), fixture.node.beside("unmounted"));
+        fs::rename(&path, &aside).unwrap();
+        fs::create_dir(&path).unwrap();
+        let refusal = fixture.node.try_restart().unwrap_err();
+        assert!(refusal.contains(reason), "{refusal}");
+        fs::remove_dir_all(&path).unwrap();
+        fs::rename(&aside, &path).unwrap();
+        fixture.start();
+        fixture.compare().await;
+    }
+}
+
+#[tokio::test]
 async fn data_of_a_newer_release_is_refused_as_such_and_kept() {
     let mut fixture = Fixture::unpack("0.2.0/memory-only");
     fixture.restore_dram();

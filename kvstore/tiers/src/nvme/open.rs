@@ -165,7 +165,8 @@ fn lock_folder(dir: &Path) -> Result<File> {
 /// `Corrupt` if there are segments already: their index is lost or not mounted yet, and a new device would overwrite their
 /// parts.
 fn new_device(disk: &dyn Disk) -> Result<DeviceRecord> {
-    if let Some((name, _)) = disk.list()?.into_iter().find(|(name, _)| parse_segment_name(name).is_some()) {
+    let is_segment = |name: &str| parse_segment_name(name).is_some() || release_0_1::segment_number(name).is_some();
+    if let Some((name, _)) = disk.list()?.into_iter().find(|(name, _)| is_segment(name)) {
         return Err(Error::new(
             ErrorKind::Corrupt,
             "the folder `nvme` has segments and no index: put its folder `index` back, or remove `nvme` and start once with \

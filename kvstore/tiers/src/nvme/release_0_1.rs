@@ -19,6 +19,11 @@ pub(super) const VALUE_VERSION: u8 = 1;
 /// The byte that follows a durability, for a part with exactly the bytes of its put.
 const EXACT: u8 = 1;
 
+/// Returns the number of a segment file that has a name of this release.
+pub(super) fn segment_number(name: &str) -> Option<SegmentNo> {
+    name.strip_prefix("segment-").filter(|digits| digits.len() == 5)?.parse().ok().map(SegmentNo)
+}
+
 /// Gives the segments the number of a device, and returns it. After an interruption, the names that have changed determine
 /// the number, so the record of the device may change only after this has returned.
 pub(super) fn name_segments(dir: &Path) -> Result<DeviceId> {
@@ -29,9 +34,8 @@ pub(super) fn name_segments(dir: &Path) -> Result<DeviceId> {
         let begun = names.iter().find_map(|name| parse_segment_name(name));
         let device = begun.map_or_else(|| DeviceId(rand::random()), |(device, _)| device);
         for name in &names {
-            let digits = name.strip_prefix("segment-").filter(|digits| digits.len() == 5);
-            let Some(number) = digits.and_then(|digits| digits.parse().ok()) else { continue };
-            let new = folder.join(segment_name(device, SegmentNo(number)));
+            let Some(number) = segment_number(name) else { continue };
+            let new = folder.join(segment_name(device, number));
             if new.exists() {
                 return Err(io::Error::other(format!("{} exists already", new.display())));
             }

@@ -13,5 +13,6 @@ pub mod dram;
 mod free_runs;
 pub mod io;
 pub mod nvme;
+mod release_0_1;
 mod shared_memory;
 pub mod source;

@@ -1,9 +1,10 @@
 """Writes the stored data of a release with its own programs, for tests/tests/node/released_data.rs.
 
-    PYTHONPATH=PACKAGE python3 tests/compatibility/data/write.py PROGRAMS tests/compatibility/data/VERSION
+    PYTHONPATH=PACKAGE python3 tests/compatibility/data/write.py PROGRAMS tests/compatibility/data/VERSION [STUBS]
 
 PACKAGE has the release's Python package, and PROGRAMS its kvkeepd and kvkeepctl. Each case becomes a tar file with what the
 release has stored (`data`, `dram`, `session`, `archive`) and with `expected.json`, which describes it in the current words.
+Release 0.1.0 also needs grpcio-tools, and its folder tests/python as STUBS.
 """
 
 import atexit
@@ -18,7 +19,7 @@ from pathlib import Path
 
 import kvkeep
 
-PROGRAMS, OUTPUT = (Path(argument).resolve() for argument in sys.argv[1:])
+PROGRAMS, OUTPUT, *STUBS = (Path(argument).resolve() for argument in sys.argv[1:])
 FIRST = OUTPUT.name == "0.1.0"
 # The names that release 0.1.0 has for keywords, methods, values and flags.
 FIRST_NAMES = {
@@ -265,6 +266,18 @@ def killed(folder, *, register=False):
     return server, kill
 
 
+def lossy(folder):
+    server = Server(folder, ["--nvme-bytes", "64MiB"])
+    chat = Namespace(server, "default", "chat")
+    put = [sys.executable, Path(__file__).with_name("put_lossy.py"), server.endpoint.removeprefix("http://")]
+    put += [TOKENS["default"], *map(str, chat.handle.describe()["handle"])]
+    for key, durability in [("durable", "CLASS_DURABLE"), ("cached", "CLASS_CACHE")]:
+        subprocess.run([*put, key, durability], env=os.environ | {"PYTHONPATH": str(STUBS[0])}, check=True)
+    chat.expected["blocks"]["durable"] = {"durable": True, "parts": [(0, 0, 500)]}
+    chat.expected["gone"].append("cached")
+    return server, server.process.terminate
+
+
 def write(name, case):
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
@@ -293,5 +306,6 @@ write("killed", killed)
 write("memory-only", memory_only)
 if FIRST:
     write("killed-after-registration", lambda folder: killed(folder, register=True))
+    write("lossy", lossy)
 else:
     write("encrypted", encrypted)

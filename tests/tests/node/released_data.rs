@@ -218,7 +218,7 @@ fn parts(key: &str, block: &Value) -> Vec<PutPart> {
 
 #[tokio::test]
 async fn the_data_folder_of_every_release_opens_whole_and_takes_more() {
-    for case in cases(&["stopped", "killed", "killed-after-registration", "memory-only", "encrypted"]) {
+    for case in cases(&["stopped", "killed", "killed-after-registration", "memory-only", "lossy", "encrypted"]) {
         let mut fixture = Fixture::unpack(&case);
         fixture.restore_dram();
         fixture.start();

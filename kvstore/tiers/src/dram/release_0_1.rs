@@ -7,7 +7,6 @@ use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
 use kvkeep_core::checksum::SUM_CHUNK_BYTES;
-use kvkeep_core::release_0_1::durability;
 use kvkeep_core::slot_seqlock::STATE_PUBLISHED;
 use kvkeep_core::{Durability, Lifetime, Result};
 
@@ -15,6 +14,7 @@ use super::folder::{io_error, path_of};
 use super::layout::{ArenaFileHeader, ExtentShape, HEADER_BYTES, MAX_EXTENTS, RECORD_BYTES, crc, entry_state, u32_at};
 use super::memory::{ArenaMapping, UNIT_BYTES};
 use super::shared::ArenaShared;
+use crate::release_0_1::kept_durability;
 
 /// The layout version of such a file.
 pub(super) const LAYOUT_VERSION: u32 = 1;
@@ -86,13 +86,13 @@ fn published(file: &File, shape: ExtentShape, nonce: u64) -> io::Result<Vec<(u32
     Ok(slots.filter_map(|(entry, unit)| Some((unit, converted(entry, nonce, unit)?))).collect())
 }
 
-/// `None` unless the entry is published and intact, and its part has exactly the bytes of its put.
+/// `None` unless the entry is published and intact, and its part is kept.
 fn converted(entry: &[u8], nonce: u64, unit: u32) -> Option<Vec<u8>> {
     let entry = entry.get(..ENTRY_FIXED_BYTES + 4 * u32_at(entry, 52)? as usize)?;
-    if entry_state(entry) != STATE_PUBLISHED || u32_at(entry, 4)? != crc(nonce, unit, &entry[8..]) || entry[49] != 1 {
+    if entry_state(entry) != STATE_PUBLISHED || u32_at(entry, 4)? != crc(nonce, unit, &entry[8..]) {
         return None;
     }
-    let durability = durability(entry[48])?;
+    let durability = kept_durability(entry[48], entry[49])?;
     let durable_ends_ms = if durability == Durability::Durable { Lifetime::NEVER } else { 0 };
     let (fixed, sums) = entry.split_at(ENTRY_FIXED_BYTES);
     let mut entry = [fixed, &Lifetime::NEVER.to_le_bytes(), &durable_ends_ms.to_le_bytes(), sums].concat();

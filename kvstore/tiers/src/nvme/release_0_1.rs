@@ -5,19 +5,16 @@ use std::io;
 use std::path::Path;
 
 use kvkeep_core::error::{Error, ErrorKind, Result};
-use kvkeep_core::release_0_1::durability;
 use kvkeep_core::{Durability, Lifetime};
 
 use super::config::{parse_segment_name, segment_name, segments_dir};
 use super::place::{DeviceId, SegmentNo};
+use crate::release_0_1::kept_durability;
 
 /// The version of such a device.
 pub(super) const DEVICE_VERSION: u16 = 1;
 /// The version of its index values.
 pub(super) const VALUE_VERSION: u8 = 1;
-
-/// The byte that follows a durability, for a part with exactly the bytes of its put.
-const EXACT: u8 = 1;
 
 /// Returns the number of a segment file that has a name of this release.
 pub(super) fn segment_number(name: &str) -> Option<SegmentNo> {
@@ -54,8 +51,8 @@ pub(super) fn name_segments(dir: &Path) -> Result<DeviceId> {
 
 /// Converts an index value into one of version 2, without a new checksum.
 pub(super) fn index_value(old: &[u8]) -> Option<Vec<u8>> {
-    let (fixed, key) = old.split_first_chunk::<80>().filter(|(fixed, _)| fixed[2] == EXACT)?;
-    let durability = durability(fixed[1])?;
+    let (fixed, key) = old.split_first_chunk::<80>()?;
+    let durability = kept_durability(fixed[1], fixed[2])?;
     let is_kept_for_sessions = durability == Durability::Durable && fixed[72] & 2 != 0;
     // The release stored no time to live.
     let ends_ms = if is_kept_for_sessions { 0 } else { Lifetime::NEVER };

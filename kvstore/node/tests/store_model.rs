@@ -271,7 +271,8 @@ impl World {
                 self.index_agrees().await;
                 let old = self.node.take().expect("it was open");
                 old.close().await;
-                let stopped = (Arc::downgrade(&old), Arc::downgrade(&old.blocks));
+                // The counters live as long as any component of the store uses its tiers.
+                let stopped = (Arc::downgrade(&old), Arc::downgrade(&old.blocks.counters));
                 drop(old);
                 // The old node releases its locks when its last task has ended.
                 while stopped.0.strong_count() + stopped.1.strong_count() > 0 {

@@ -1,12 +1,13 @@
 //! Chooses how a part is compressed on its way to NVMe.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use kvkeep_codec::{Encoding, Lossless, Rows};
 use kvkeep_core::{PartMeta, Rule};
 
-use super::BlockStore;
+use super::namespaces::Views;
+use super::rates::Rates;
 
 /// The speed at which half of the processors decode KV cache, in bytes per second. It is measured once, in about 3 ms.
 static DECODE_BYTES_PER_S: LazyLock<u64> = LazyLock::new(|| {
@@ -23,22 +24,34 @@ static DECODE_BYTES_PER_S: LazyLock<u64> = LazyLock::new(|| {
     ((part.len() * processors) as f64 / fastest) as u64
 });
 
-impl BlockStore {
+/// Chooses the encoding of each part from the setting, its layout and the measured speed of NVMe.
+pub(super) struct Compression {
+    views: Arc<Views>,
+    rates: Arc<Rates>,
+    /// `nvme.codec`.
+    codec: Lossless,
+}
+
+impl Compression {
+    pub(super) fn new(views: &Arc<Views>, rates: &Arc<Rates>, codec: Lossless) -> Arc<Self> {
+        Arc::new(Self { views: Arc::clone(views), rates: Arc::clone(rates), codec })
+    }
+
     /// The codec for new parts whose clients need exact bytes.
-    pub fn lossless_codec(&self) -> Lossless {
-        match self.config.nvme.codec {
+    pub(super) fn lossless_codec(&self) -> Lossless {
+        match self.codec {
             Lossless::Auto if self.rates.read().1 > self.decode_bytes_per_s() => Lossless::Raw,
             chosen => chosen,
         }
     }
 
     /// The measured speed at which this node can decode parts, in bytes per second.
-    pub fn decode_bytes_per_s(&self) -> u64 {
+    pub(super) fn decode_bytes_per_s(&self) -> u64 {
         *DECODE_BYTES_PER_S
     }
 
     pub(super) fn encoding_of(&self, meta: &PartMeta) -> Encoding {
-        let near = self.near_rows(meta).filter(|_| self.config.nvme.codec != Lossless::Raw);
+        let near = self.near_rows(meta).filter(|_| self.codec != Lossless::Raw);
         near.map_or_else(|| Encoding::Exact(self.lossless_codec()), Encoding::Near)
     }
 

@@ -1,6 +1,7 @@
 //! Settings of a store. The configuration file of a node has the sections `dram` and `nvme` with the same fields.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use kvkeep_codec::Lossless;
 use kvkeep_core::size::ByteSize;
@@ -43,6 +44,12 @@ pub struct StoreLimits {
     pub max_prefetch_queue: u32,
     /// Limits of blocks, ghosts and leases.
     pub directory: DirectoryLimits,
+}
+
+impl StoreLimits {
+    pub(super) fn reservation_term(&self) -> Duration {
+        Duration::from_millis(u64::from(self.reservation_ms))
+    }
 }
 
 /// The DRAM tier.

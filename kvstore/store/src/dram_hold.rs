@@ -43,6 +43,6 @@ impl Drop for DramHold<'_> {
             let mut directory = self.store.directory();
             slice.iter().for_each(|digest| directory.unpin(digest, Level::Upper));
         }
-        self.store.wake_evictor();
+        self.store.dram_evictor.unblock();
     }
 }

@@ -4,21 +4,18 @@
 //! (the payload of the message is the slot itself) and no system call. From NVMe: one O_DIRECT read of header and part into
 //! the slot.
 
-use std::sync::Arc;
-
 use kvkeep_core::directory::Located;
-use kvkeep_core::types::HistoryEvent;
 use kvkeep_core::{
-    Error, ErrorKind, Handle, Key, MissReason, NvmePlace, PartId, PartMeta, PartStatus, SUM_CHUNK_BYTES, Tier, Version,
+    Error, ErrorKind, Handle, Key, MissReason, PartId, PartMeta, PartStatus, SUM_CHUNK_BYTES, SlotRef, Tier, Version,
 };
 use kvkeep_tiers::dram::Pinned;
 use kvkeep_tiers::io::IoBuf;
 use kvkeep_tiers::nvme::padded;
-use kvkeep_tiers::source::{BlockSource as _, Corruption, ExpectedPart, ReadResult};
 use rand::Rng as _;
 
 use super::read_coalescing::ReadOutcome;
-use super::{BlockStore, Caller};
+use super::storage::expected;
+use super::{BlockStore, Caller, SLICE_KEYS};
 
 /// How often a get searches for a part before it gives up.
 const MAX_TURNS: usize = 4;
@@ -100,15 +97,77 @@ fn chunks_match(part: &Pinned, meta: &PartMeta, chunks: std::ops::Range<usize>) 
     chunks.is_empty() || meta.sums.first_mismatch(chunks.start, &part[bytes]).is_none()
 }
 
-/// The part that must be at the place of `found`.
-fn expected(found: &Located, key: Option<Key>) -> ExpectedPart {
-    let Located { id, handle, version, len, .. } = *found;
-    ExpectedPart { id, handle, key, version, len }
+impl PartRead {
+    fn range_of(&self, len: usize) -> Result<std::ops::Range<usize>, Fetched> {
+        let len = len as u64;
+        let end = if self.length == 0 { Some(len) } else { self.offset.checked_add(self.length) };
+        match end {
+            Some(end) if self.offset < len && end <= len => Ok(self.offset as usize..end as usize),
+            _ => Err(Fetched::Bad(
+                Error::new(ErrorKind::InvalidArgument, "the range is outside of the part")
+                    .with("offset", self.offset)
+                    .with("length", self.length)
+                    .with("part_bytes", len),
+            )),
+        }
+    }
+
+    /// Compares the entry of the slot with the request, and verifies the checksums of every 64 KiB in the range. `None`: the
+    /// copy is damaged.
+    fn check_dram(&self, found: &Located, part: &Pinned, compare: Compare) -> Result<Option<CheckedCopy>, Fetched> {
+        let range = self.range_of(part.len())?;
+        let Ok(meta) = part.meta() else { return Ok(None) };
+        let is_other_key = self.key.as_ref().is_some_and(|key| *key != meta.key);
+        if meta.id != self.id || is_other_key || meta.version != found.version {
+            return Ok(None);
+        }
+        let (first, last) = (range.start / SUM_CHUNK_BYTES, range.end.div_ceil(SUM_CHUNK_BYTES));
+        let (chunks, compared) = match compare {
+            Compare::All => (first..last, range.end),
+            Compare::First(bytes) => {
+                let end = range.start.saturating_add(bytes).min(range.end);
+                (first..end.div_ceil(SUM_CHUNK_BYTES), end)
+            }
+            Compare::One => {
+                let one = rand::rng().random_range(first..last);
+                (one..one + 1, range.start)
+            }
+            Compare::None => (first..first, range.end),
+        };
+        Ok(chunks_match(part, &meta, chunks).then_some((Box::new(meta), range, compared)))
+    }
+
+    /// The result for a part that was just read into a slot. The read has verified its checksums.
+    pub(super) fn hit(&self, part: Pinned, tier: Tier) -> Result<Fetched, Fetched> {
+        let range = self.range_of(part.len())?;
+        let matches = |meta: &PartMeta| {
+            self.key.as_ref().is_none_or(|key| *key == meta.key) && self.version.is_none_or(|v| v == meta.version)
+        };
+        let Some(meta) = part.meta().ok().filter(matches) else {
+            return Err(Fetched::No(PartStatus::Miss, MissReason::Quarantined));
+        };
+        let compared = part.len();
+        Ok(Fetched::Hit { part, meta: Box::new(meta), range, tier, compared })
+    }
 }
 
 impl BlockStore {
+    /// The size of each part of a get in bytes (0 for a part that is not stored), and whether all stored parts are in DRAM.
+    pub fn sizes(&self, reads: &[PartRead]) -> (Vec<u32>, bool) {
+        let (mut sizes, mut in_dram) = (Vec::with_capacity(reads.len()), true);
+        for slice in reads.chunks(SLICE_KEYS) {
+            let directory = self.storage.directory.lock();
+            sizes.extend(slice.iter().map(|read| {
+                let found = directory.locate(&read.id.digest, read.id.group, read.id.rank);
+                in_dram &= found.is_none_or(|found| found.slot.is_some());
+                found.map_or(0, |found| found.len)
+            }));
+        }
+        (sizes, in_dram)
+    }
+
     /// Reads one part. If a copy may be damaged, the read is a miss, which is counted and recorded.
-    pub async fn fetch(self: &Arc<Self>, caller: Caller, handle: Handle, read: PartRead, compare: Compare) -> Fetched {
+    pub async fn fetch(&self, caller: Caller, handle: Handle, read: PartRead, compare: Compare) -> Fetched {
         let fetched = self.obtain(caller, handle, read, compare).await.unwrap_or_else(|no| no);
         self.count(&fetched);
         fetched
@@ -120,14 +179,16 @@ impl BlockStore {
     /// `Io` if it is stored, but cannot be read now.
     pub async fn read_unnoticed(&self, id: PartId) -> Result<Option<(PartMeta, PartBytes)>, Error> {
         for _ in 0..MAX_TURNS {
-            let Some(found) = self.directory.lock().locate(&id.digest, id.group, id.rank) else { return Ok(None) };
-            if let Some(part) = found.slot.and_then(|slot| self.arena.pin(slot)) {
+            let Some(found) = self.storage.locate(&id) else { return Ok(None) };
+            if let Some(part) = found.slot.and_then(|slot| self.storage.arena.pin(slot)) {
                 let whole = PartRead { id, key: None, offset: 0, length: 0, version: None };
-                if let Ok(Some((meta, ..))) = self.check_dram(&whole, &found, &part, Compare::All) {
+                if let Ok(Some((meta, ..))) = whole.check_dram(&found, &part, Compare::All) {
                     return Ok(Some((*meta, PartBytes::Slot(part))));
                 }
                 self.drop_bad_copy(&id, part.slot());
-            } else if let Ok((meta, buffer)) = self.read_nvme(&found, None, IoBuf::alloc(padded(found.len))).await {
+            } else if let Ok((meta, buffer)) =
+                self.storage.read_nvme(&found, None, IoBuf::alloc(padded(found.len))).await
+            {
                 return Ok(Some((*meta, PartBytes::Buffer(buffer, found.len as usize))));
             }
         }
@@ -137,7 +198,7 @@ impl BlockStore {
     /// Finds a part that the device can read straight into memory of a client, without a slot in DRAM. It is only on NVMe, rarely
     /// used, read completely, and consists of whole pages.
     pub fn find_direct(&self, handle: Handle, read: &PartRead) -> Option<Located> {
-        let found = self.directory.lock().locate(&read.id.digest, read.id.group, read.id.rank)?;
+        let found = self.storage.locate(&read.id)?;
         let uses = self.config.nvme.promote_at_use;
         let is_direct = found.handle == handle
             && read.version.is_none_or(|version| version == found.version)
@@ -153,7 +214,7 @@ impl BlockStore {
     /// Reads a part that [`Self::find_direct`] has found into memory of a client, and verifies it. `None`: the memory does not have
     /// the part. [`Self::fetch`] can still find it.
     pub async fn read_direct(&self, found: &Located, key: Option<Key>, into: IoBuf) -> Option<Box<PartMeta>> {
-        let (nvme, place) = (self.nvme.as_ref()?, found.place?);
+        let (nvme, place) = (self.storage.nvme.as_ref()?, found.place?);
         let meta = nvme.copy_at(place).read_into_client(&expected(found, key), into).await?;
         self.counters.nvme_read_bytes.add(u64::from(meta.len));
         self.counters.nvme_direct_reads.one();
@@ -181,7 +242,7 @@ impl BlockStore {
     }
 
     async fn obtain(
-        self: &Arc<Self>,
+        &self,
         caller: Caller,
         handle: Handle,
         read: PartRead,
@@ -190,7 +251,7 @@ impl BlockStore {
         let miss = |reason| Err(Fetched::No(PartStatus::Miss, reason));
         // A copy can move between search and read, because it is evicted or promoted. Each attempt searches again.
         for _ in 0..MAX_TURNS {
-            let found = self.directory.lock().locate(&read.id.digest, read.id.group, read.id.rank);
+            let found = self.storage.locate(&read.id);
             let found = found.ok_or_else(|| self.absent(&read))?;
             if found.handle != handle {
                 return miss(MissReason::Weights);
@@ -199,36 +260,23 @@ impl BlockStore {
                 return miss(MissReason::Removed);
             }
             if let Some(slot) = found.slot
-                && let Some(part) = self.arena.pin(slot)
+                && let Some(part) = self.storage.arena.pin(slot)
             {
-                if let Some((meta, range, compared)) = self.check_dram(&read, &found, &part, compare)? {
+                if let Some((meta, range, compared)) = read.check_dram(&found, &part, compare)? {
                     return Ok(Fetched::Hit { part, meta, range, tier: Tier::Dram, compared });
                 }
                 drop(part);
                 self.drop_bad_copy(&read.id, slot);
                 continue;
             }
-            let part = match self.read_up(caller, &found, read.key.as_ref()).await {
+            let part = match self.promoter.read_up(caller, &found, read.key.as_ref()).await {
                 ReadOutcome::Ready(part) => part,
                 ReadOutcome::Again => continue,
                 ReadOutcome::No(status, reason) => return Err(Fetched::No(status, reason)),
             };
-            return self.hit(&PartRead { version: Some(found.version), ..read }, part, Tier::Nvme);
+            return PartRead { version: Some(found.version), ..read }.hit(part, Tier::Nvme);
         }
         Err(Fetched::No(PartStatus::Throttled, MissReason::Pending))
-    }
-
-    /// The result for a part that was just read into a slot. The read has verified its checksums.
-    pub(super) fn hit(&self, read: &PartRead, part: Pinned, tier: Tier) -> Result<Fetched, Fetched> {
-        let range = self.range_of(read, part.len())?;
-        let matches = |meta: &PartMeta| {
-            read.key.as_ref().is_none_or(|key| *key == meta.key) && read.version.is_none_or(|v| v == meta.version)
-        };
-        let Some(meta) = part.meta().ok().filter(matches) else {
-            return Err(Fetched::No(PartStatus::Miss, MissReason::Quarantined));
-        };
-        let compared = part.len();
-        Ok(Fetched::Hit { part, meta: Box::new(meta), range, tier, compared })
     }
 
     fn absent(&self, read: &PartRead) -> Fetched {
@@ -236,51 +284,6 @@ impl BlockStore {
             return Fetched::No(PartStatus::Pending, MissReason::Pending);
         }
         Fetched::No(PartStatus::Miss, self.journal.why_absent(&read.id.digest).unwrap_or(MissReason::NeverStored))
-    }
-
-    fn range_of(&self, read: &PartRead, len: usize) -> Result<std::ops::Range<usize>, Fetched> {
-        let len = len as u64;
-        let end = if read.length == 0 { Some(len) } else { read.offset.checked_add(read.length) };
-        match end {
-            Some(end) if read.offset < len && end <= len => Ok(read.offset as usize..end as usize),
-            _ => Err(Fetched::Bad(
-                Error::new(ErrorKind::InvalidArgument, "the range is outside of the part")
-                    .with("offset", read.offset)
-                    .with("length", read.length)
-                    .with("part_bytes", len),
-            )),
-        }
-    }
-
-    /// Compares the entry of the slot with the request, and verifies the checksums of every 64 KiB in the range. `None`: the
-    /// copy is damaged.
-    fn check_dram(
-        &self,
-        read: &PartRead,
-        found: &Located,
-        part: &Pinned,
-        compare: Compare,
-    ) -> Result<Option<CheckedCopy>, Fetched> {
-        let range = self.range_of(read, part.len())?;
-        let Ok(meta) = part.meta() else { return Ok(None) };
-        let is_other_key = read.key.as_ref().is_some_and(|key| *key != meta.key);
-        if meta.id != read.id || is_other_key || meta.version != found.version {
-            return Ok(None);
-        }
-        let (first, last) = (range.start / SUM_CHUNK_BYTES, range.end.div_ceil(SUM_CHUNK_BYTES));
-        let (chunks, compared) = match compare {
-            Compare::All => (first..last, range.end),
-            Compare::First(bytes) => {
-                let end = range.start.saturating_add(bytes).min(range.end);
-                (first..end.div_ceil(SUM_CHUNK_BYTES), end)
-            }
-            Compare::One => {
-                let one = rand::rng().random_range(first..last);
-                (one..one + 1, range.start)
-            }
-            Compare::None => (first..first, range.end),
-        };
-        Ok(chunks_match(part, &meta, chunks).then_some((Box::new(meta), range, compared)))
     }
 
     /// Verifies a part that was read with [`Compare::First`], from offset `compared` up to `end`. `false`: the copy is
@@ -296,101 +299,12 @@ impl BlockStore {
     }
 
     /// Removes a damaged DRAM copy, which is not used again. Only the first caller that finds it counts it.
-    pub fn drop_bad_copy(&self, id: &PartId, slot: kvkeep_core::SlotRef) {
-        if self.arena.quarantine(slot) {
-            tracing::error!(part = ?id, "a DRAM copy is damaged and was quarantined");
-            self.counters.corrupt_copies.one();
-            self.journal.quarantined(&id.digest, Tier::Dram);
-        }
-        self.directory.lock().drop_slot(id, slot, MissReason::Quarantined);
-    }
-
-    /// Removes a damaged copy on NVMe from the directory. The NVMe store has quarantined it.
-    pub(super) fn drop_bad_place(&self, id: &PartId, place: NvmePlace, why: Corruption) {
-        tracing::error!(part = ?id, %why, "an NVMe copy is damaged and was quarantined");
-        self.counters.corrupt_copies.one();
-        self.directory.lock().drop_place(id, place, MissReason::Quarantined);
-        self.journal.quarantined(&id.digest, Tier::Nvme);
-    }
-
-    /// Reads a copy on NVMe into `buf`. If it was not there or is damaged, the directory is updated.
-    async fn read_nvme(
-        &self,
-        found: &Located,
-        key: Option<Key>,
-        buf: IoBuf,
-    ) -> Result<(Box<PartMeta>, IoBuf), ReadOutcome> {
-        let (Some(nvme), Some(place)) = (self.nvme.as_ref(), found.place) else { return Err(ReadOutcome::Again) };
-        let id = found.id;
-        match nvme.copy_at(place).read(&expected(found, key), buf).await {
-            ReadResult::Ok { meta, payload } => {
-                self.counters.nvme_read_bytes.add(u64::from(found.len));
-                return Ok((meta, payload));
-            }
-            ReadResult::Stale => {
-                self.directory.lock().drop_place(&id, place, MissReason::Evicted);
-            }
-            ReadResult::Corrupt(why) => self.drop_bad_place(&id, place, why),
-            ReadResult::Io(error) => {
-                tracing::error!(part = ?id, %error, "an NVMe read failed");
-                return Err(ReadOutcome::No(PartStatus::Miss, MissReason::Io));
-            }
-        }
-        Err(ReadOutcome::Again)
+    pub fn drop_bad_copy(&self, id: &PartId, slot: SlotRef) {
+        self.storage.drop_bad_copy(id, slot);
     }
 
     /// Reads one part from NVMe into a slot, once for all callers that wait for it.
-    pub async fn read_up(self: &Arc<Self>, caller: Caller, found: &Located, key: Option<&Key>) -> ReadOutcome {
-        if found.place.is_none() {
-            return ReadOutcome::Again;
-        }
-        let (store, found, key) = (Arc::clone(self), *found, key.cloned());
-        self.reads.join(found.id, found.version, move || async move { store.promote(caller, &found, key).await }).await
-    }
-
-    async fn promote(self: &Arc<Self>, caller: Caller, found: &Located, key: Option<Key>) -> ReadOutcome {
-        let Some(mut slot) = self.slot_for_read(caller.tenant, found.len).await else {
-            return ReadOutcome::No(PartStatus::Throttled, MissReason::Late);
-        };
-        let into = slot.io_buf();
-        debug_assert_eq!(
-            into.len(),
-            padded(found.len),
-            "a slot must have the size of its part, rounded up to whole pages"
-        );
-        let meta = match self.read_nvme(found, key, into).await {
-            Ok((meta, payload)) => {
-                // The slot can be published only after its buffer was returned.
-                drop(payload);
-                meta
-            }
-            Err(other) => return other,
-        };
-        let id = found.id;
-        let at = match slot.publish(&meta) {
-            Ok(at) => at,
-            Err(error) => {
-                tracing::error!(part = ?id, %error, "a part that was read from NVMe could not be published in DRAM");
-                return ReadOutcome::No(PartStatus::Miss, MissReason::Io);
-            }
-        };
-        let Some(part) = self.arena.pin(at) else { return ReadOutcome::Again };
-        let promoted = {
-            let mut directory = self.directory.lock();
-            let promoted = directory.set_slot(&id, found.version, at);
-            promoted.then(|| self.journal.record(&id.digest, HistoryEvent::Promoted, None, Tier::Dram, None))
-        };
-        match promoted {
-            Some(pending) => {
-                pending.publish(&meta);
-                self.evictor_wake.notify_one();
-                self.counters.promoted_parts.one();
-            }
-            // The part was removed or promoted by another caller meanwhile. The pin keeps the bytes for those who wait.
-            None => {
-                self.arena.free(at);
-            }
-        }
-        ReadOutcome::Ready(part)
+    pub async fn read_up(&self, caller: Caller, found: &Located, key: Option<&Key>) -> ReadOutcome {
+        self.promoter.read_up(caller, found, key).await
     }
 }

@@ -9,10 +9,11 @@ use std::time::Duration;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::directory::{LookupOutcome, PrefixLookup};
 use kvkeep_core::{
-    Digest, Error, ErrorKind, Handle, Key, LeaseId, LeaseRequest, MissReason, PartStatus, RequestId, RequestInfo,
-    Result,
+    Digest, Error, ErrorKind, Handle, Key, KeyDomain, LeaseId, LeaseRequest, MissReason, PartStatus, RequestId,
+    RequestInfo, Result,
 };
 
+use super::leases::ask;
 use super::put::PutRequest;
 use super::{BlockStore, Caller, SLICE_KEYS};
 
@@ -54,6 +55,15 @@ pub struct LookupResult {
 }
 
 impl BlockStore {
+    /// The digests of keys under a handle. If the handle is not current, no block has these digests.
+    pub fn digests<'a>(&self, caller: Caller, handle: Handle, keys: impl IntoIterator<Item = &'a [u8]>) -> Vec<Digest> {
+        let namespace = self.views.any(handle.namespace);
+        let domain = namespace.as_ref().map_or(KeyDomain(0), |n| n.key_domain(self.secret, caller.tenant));
+        let (hasher, is_short) = (self.secret.hasher(domain, handle), namespace.is_some_and(|n| n.short_digests));
+        let digests = keys.into_iter().map(|key| hasher.digest(key));
+        digests.map(|digest| if is_short { digest.shortened() } else { digest }).collect()
+    }
+
     /// The namespace of a handle, and whether the handle has its current weights version.
     pub fn namespace_of(&self, caller: Caller, handle: Handle) -> Result<(Arc<NamespaceRecord>, bool)> {
         let namespace = self.views.of_client(caller.tenant, handle.namespace)?;
@@ -62,21 +72,21 @@ impl BlockStore {
     }
 
     /// Looks up one prefix. It never waits for I/O, and locks the directory for one slice at a time.
-    pub fn lookup(self: &Arc<Self>, caller: Caller, info: &RequestInfo, lookup: &Lookup) -> Result<LookupResult> {
+    pub fn lookup(&self, caller: Caller, info: &RequestInfo, lookup: &Lookup) -> Result<LookupResult> {
         let (namespace, current) = self.namespace_of(caller, lookup.handle)?;
         if !current {
             return Ok(LookupResult::weights_version(lookup, namespace));
         }
         let now = self.clock.monotonic();
-        let ask = lookup.lease.map(|ttl| self.ask(caller, lookup.request_id.clone(), lookup.handle, ttl));
+        let ask = lookup.lease.map(|ttl| ask(caller, lookup.request_id.clone(), lookup.handle, ttl));
         let mut matcher = PrefixLookup::new(&namespace.layout, lookup.digests.len(), lookup.statuses, ask);
         for slice in lookup.digests.chunks(SLICE_KEYS) {
-            matcher.feed(&mut self.directory.lock(), slice, now)?;
+            matcher.feed(&mut self.storage.directory.lock(), slice, now)?;
             if !matcher.wants_more() {
                 break;
             }
         }
-        while matcher.settle(&mut self.directory.lock(), info, self.clock.policy()) {}
+        while matcher.settle(&mut self.storage.directory.lock(), info, self.clock.policy()) {}
         let outcome = matcher.finish(|index| self.journal.why_absent(&lookup.digests[index]));
         let boundary = outcome.prefix_blocks as usize;
         if lookup.promote && outcome.lower_bytes > 0 {
@@ -85,9 +95,13 @@ impl BlockStore {
         let prefix_tokens = boundary as u64 * u64::from(namespace.layout.tokens_per_block);
         Ok(LookupResult {
             prefix_tokens,
-            lease: outcome.lease.and_then(|id| Some((id, self.left_of(id)?))),
+            lease: outcome.lease.and_then(|id| Some((id, self.leases.left_of(id)?))),
             recompute_us: namespace.layout.prefill_us(prefix_tokens),
-            load_us: self.rates.load_us(outcome.upper_bytes, outcome.lower_bytes, self.reads.under_way() as u64),
+            load_us: self.rates.load_us(
+                outcome.upper_bytes,
+                outcome.lower_bytes,
+                self.promoter.reads.under_way() as u64,
+            ),
             outcome,
             namespace,
         })
@@ -96,21 +110,10 @@ impl BlockStore {
     /// Returns how many blocks of the missing end of a prefix are stored, or were stored before. Prefixes are stored from their
     /// start and evicted from their end, so a binary search finds the last one, unless the prefix has several gaps.
     pub fn known_blocks(&self, missing: &[Digest]) -> usize {
-        let directory = self.directory.lock();
+        let directory = self.storage.directory.lock();
         let is_known =
             |digest: &Digest| directory.parts(digest).next().is_some() || self.journal.why_absent(digest).is_some();
         missing.partition_point(is_known)
-    }
-
-    fn ask(&self, caller: Caller, request: RequestId, handle: Handle, ttl: Duration) -> LeaseRequest {
-        let fresh = LeaseId(rand::random::<u64>().max(1));
-        LeaseRequest { instance: caller.instance, request, fresh, handle, ttl, counted: None }
-    }
-
-    /// The remaining time of a lease.
-    fn left_of(&self, id: LeaseId) -> Option<Duration> {
-        let ends = self.directory.lock().lease_info(id)?.ends;
-        Some(ends.since(self.clock.monotonic()))
     }
 
     /// Takes or extends a lease over the stored blocks among these. Returns a status per block.
@@ -123,25 +126,9 @@ impl BlockStore {
         ttl: Duration,
         info: &RequestInfo,
     ) -> Result<(Option<HeldLease>, Vec<PartStatus>)> {
-        let (granted, held) = self.lease_slices(&self.ask(caller, request, handle, ttl), digests, info)?;
+        let (granted, held) = self.leases.lease_slices(&ask(caller, request, handle, ttl), digests, info)?;
         let status = |held| if held { PartStatus::Hit } else { PartStatus::Miss };
-        Ok((granted.and_then(|id| Some((id, self.left_of(id)?))), held.into_iter().map(status).collect()))
-    }
-
-    fn lease_slices(
-        &self,
-        ask: &LeaseRequest,
-        digests: &[Digest],
-        info: &RequestInfo,
-    ) -> Result<(Option<LeaseId>, Vec<bool>)> {
-        let (mut granted, mut held) = (None, Vec::with_capacity(digests.len()));
-        for slice in digests.chunks(SLICE_KEYS) {
-            let mut directory = self.directory.lock();
-            let (lease, now) = directory.lease(ask, slice, info, self.clock.monotonic(), self.clock.policy())?;
-            granted = lease.or(granted);
-            held.extend(now);
-        }
-        Ok((granted, held))
+        Ok((granted.and_then(|id| Some((id, self.leases.left_of(id)?))), held.into_iter().map(status).collect()))
     }
 
     /// Leases the blocks that a reserve found present until the append that uses them has ended. This counts as an access,
@@ -149,14 +136,14 @@ impl BlockStore {
     pub(super) fn lease_present(&self, caller: Caller, lookup: &PutRequest, digests: &[Digest]) -> Option<LeaseId> {
         // This lease is separate from that of the request, because it ends with the append and not with the request. If the
         // client has reached its limits, the reserve still succeeds, only without a lease.
-        let counted = self.directory.lock().lease_of_request(caller.instance, &lookup.request);
-        let ask = self.ask(caller, RequestId::default(), lookup.handle, self.reservation_term());
+        let counted = self.storage.directory.lock().lease_of_request(caller.instance, &lookup.request);
+        let ask = ask(caller, RequestId::default(), lookup.handle, self.config.limits.reservation_term());
         let id = ask.fresh;
-        match self.lease_slices(&LeaseRequest { counted, ..ask }, digests, &lookup.info) {
+        match self.leases.lease_slices(&LeaseRequest { counted, ..ask }, digests, &lookup.info) {
             Ok((lease, _)) => lease,
             Err(_) => {
                 // The first slices can be leased already, and the client does not get the id.
-                self.directory.lock().release(id);
+                self.storage.directory.lock().release(id);
                 None
             }
         }
@@ -166,38 +153,17 @@ impl BlockStore {
     pub fn renew(&self, caller: Caller, id: LeaseId, ttl: Duration) -> Result<Duration> {
         self.check_lease(caller, id)?;
         let now = self.clock.monotonic();
-        Ok(self.directory.lock().renew_lease(id, ttl, now)?.since(now))
+        Ok(self.storage.directory.lock().renew_lease(id, ttl, now)?.since(now))
     }
 
     /// Ends leases and returns how many there were.
     pub fn release(&self, caller: Caller, leases: &[LeaseId], requests: &[RequestId]) -> u32 {
-        let mut released = 0;
-        for id in leases {
-            let mut directory = self.directory.lock();
-            let ours = directory.lease_info(*id).is_some_and(|l| l.instance == caller.instance);
-            released += u32::from(ours && directory.release(*id));
-            drop(directory);
-            // This releases only pins of the calling instance, never those of another one. It also covers leases that have
-            // expired.
-            self.mapped.release(caller.instance, *id);
-        }
-        for request in requests {
-            let lease = self.directory.lock().lease_of_request(caller.instance, request);
-            if let Some(id) = lease {
-                released += u32::from(self.directory.lock().release(id));
-                self.mapped.release(caller.instance, id);
-            }
-        }
-        if self.directory.lock().has_released_leases() {
-            self.lease_released.notify_one();
-        }
-        self.wake_evictor();
-        released
+        self.leases.release(caller, leases, requests)
     }
 
     /// Returns an error if the lease has ended or belongs to another instance.
     pub fn check_lease(&self, caller: Caller, id: LeaseId) -> Result<()> {
-        if self.directory.lock().lease_info(id).is_some_and(|l| l.instance == caller.instance) {
+        if self.storage.directory.lock().lease_info(id).is_some_and(|l| l.instance == caller.instance) {
             return Ok(());
         }
         Err(Error::new(ErrorKind::Expired, "the lease has ended: look the prefix up again")
@@ -218,7 +184,7 @@ impl BlockStore {
         let mut digests = digests.into_iter().peekable();
         let mut here = 0;
         while digests.peek().is_some() {
-            let mut directory = self.directory.lock();
+            let mut directory = self.storage.directory.lock();
             let leases = [lease, directory.lease_of_request(caller.instance, request)];
             for digest in digests.by_ref().take(SLICE_KEYS) {
                 let counted = leases.iter().flatten().any(|id| directory.lease_holds(*id, digest));
@@ -229,29 +195,8 @@ impl BlockStore {
     }
 
     /// Starts loading parts into DRAM in the background. Returns (started, already there, refused).
-    pub fn prefetch(self: &Arc<Self>, caller: Caller, digests: &[Digest]) -> (u32, u32, u32) {
-        let (mut started, mut already, mut refused) = (0, 0, 0);
-        for slice in digests.chunks(SLICE_KEYS) {
-            for located in slice.iter().flat_map(|d| self.located(d)) {
-                if located.slot.is_some() {
-                    already += 1;
-                    continue;
-                }
-                let Ok(place) = Arc::clone(&self.prefetch_queue).try_acquire_owned() else {
-                    refused += 1;
-                    self.counters.prefetch_refused.one();
-                    continue;
-                };
-                started += 1;
-                let store = Arc::clone(self);
-                tokio::spawn(async move {
-                    let Ok(_turn) = store.prefetch_turns.acquire().await else { return };
-                    store.read_up(caller, &located, None).await;
-                    drop(place);
-                });
-            }
-        }
-        (started, already, refused)
+    pub fn prefetch(&self, caller: Caller, digests: &[Digest]) -> (u32, u32, u32) {
+        self.prefetcher.prefetch(caller, digests)
     }
 
     /// The keys of these blocks, from any of their parts. `None` for a block that was removed.
@@ -260,7 +205,7 @@ impl BlockStore {
         let mut on_nvme = Vec::new();
         for (i, (digest, handle)) in blocks.iter().enumerate() {
             let parts = self.located(digest);
-            let slot = parts.iter().find_map(|found| self.arena.pin(found.slot?)?.meta().ok());
+            let slot = parts.iter().find_map(|found| self.storage.arena.pin(found.slot?)?.meta().ok());
             if slot.is_none()
                 && let Some(part) = parts.first()
             {
@@ -268,7 +213,7 @@ impl BlockStore {
             }
             keys.push(slot.map(|meta| meta.key));
         }
-        let entries = self.index_entries(on_nvme.iter().map(|(_, part)| *part).collect()).await;
+        let entries = self.storage.index_entries(on_nvme.iter().map(|(_, part)| *part).collect()).await;
         for ((i, _), entry) in on_nvme.into_iter().zip(entries) {
             keys[i] = entry.map(|e| e.meta.key);
         }

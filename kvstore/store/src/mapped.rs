@@ -3,27 +3,19 @@
 //! continue at any time. The pinned memory is limited to `limits.max_mapped_bytes` per instance, and to half of the arena
 //! for all instances.
 
-use std::os::fd::OwnedFd;
-use std::sync::Arc;
-
 use bytes::Bytes;
 use kvkeep_core::directory::Located;
-use kvkeep_core::read_pins::{ReadPin, ReadPins, ReadPinsUsage, ReaderProcess};
 use kvkeep_core::{
-    Digest, Error, ErrorKind, GroupId, InstanceId, Key, LeaseId, MissReason, PartId, PartStatus, RankId, Result,
-    SlotRef, Version,
+    Digest, Error, ErrorKind, GroupId, Key, LeaseId, MissReason, PartId, PartStatus, RankId, Result, Version,
 };
-use kvkeep_tiers::dram::{MappedSite, Pinned};
-use parking_lot::Mutex;
-use rustix::event::{PollFd, PollFlags};
+use kvkeep_tiers::dram::MappedSite;
 
 use super::get::PartRead;
+use super::mapped_slots::MappedSlot;
 use super::{BlockStore, Caller, NO_ROOM_RETRY, SLICE_KEYS, failpoint};
 
 /// All instances together can pin one of this many equal shares of the arena.
 const ARENA_SHARE: u64 = 2;
-/// Most processes of one instance that can have files of the arena.
-const MAX_READERS: usize = 256;
 
 /// The location of a part that a client reads in place, or why it cannot.
 #[derive(Clone, Copy, Debug)]
@@ -58,97 +50,6 @@ pub struct PartLocations {
     pub sums: Vec<u32>,
 }
 
-/// All slots that are pinned for clients. Its lock is taken after that of the directory.
-#[derive(Default)]
-pub struct Mapped(Mutex<ReadPins<MappedSlot, Mapper>>);
-
-/// A pinned slot.
-struct MappedSlot(Pinned);
-
-impl ReadPin for MappedSlot {
-    type Slot = SlotRef;
-
-    fn slot(&self) -> SlotRef {
-        self.0.slot()
-    }
-
-    fn bytes(&self) -> u64 {
-        self.0.padded_len() as u64
-    }
-}
-
-/// A process that received a file of the arena, and a descriptor that shows when it has ended.
-struct Mapper {
-    pid: u32,
-    process: OwnedFd,
-}
-
-impl ReaderProcess for Mapper {
-    fn has_ended(&self) -> bool {
-        let mut poll = [PollFd::new(&self.process, PollFlags::IN)];
-        // If the descriptor cannot be polled, the process counts as alive.
-        rustix::event::poll(&mut poll, Some(&rustix::event::Timespec { tv_sec: 0, tv_nsec: 0 })).is_ok_and(|n| n > 0)
-    }
-}
-
-impl Mapped {
-    /// Releases the pins of a lease of this instance. The lease must have ended in the directory before.
-    pub(super) fn release(&self, instance: InstanceId, lease: LeaseId) {
-        let released = self.0.lock().release(instance, lease);
-        // Drop outside of the lock: dropping the last pin of a slot takes the lock of the arena.
-        drop(released);
-    }
-
-    /// Registers a process of this instance before it receives a file. From then on, its end is detected.
-    ///
-    /// # Errors
-    /// `Throttled` if the instance has `MAX_READERS` processes, `Denied` if the end of the process cannot be detected.
-    pub fn admit(&self, instance: InstanceId, pid: u32) -> Result<()> {
-        let mut holds = self.0.lock();
-        let processes = holds.processes(instance);
-        if processes.iter().any(|known| known.pid == pid) {
-            return Ok(());
-        }
-        if processes.len() == MAX_READERS {
-            return Err(Error::new(ErrorKind::Throttled, "too many processes of this instance map the arena")
-                .with("max_processes", MAX_READERS)
-                .retry_after(NO_ROOM_RETRY));
-        }
-        let process = i32::try_from(pid)
-            .ok()
-            .and_then(rustix::process::Pid::from_raw)
-            .and_then(|pid| rustix::process::pidfd_open(pid, rustix::process::PidfdFlags::empty()).ok())
-            .ok_or_else(|| {
-                Error::new(
-                    ErrorKind::Denied,
-                    "the end of this process cannot be detected (another pid namespace?): it must use registered memory instead of mapped memory",
-                )
-                .with("pid", pid)
-            })?;
-        processes.push(Arc::new(Mapper { pid, process }));
-        Ok(())
-    }
-
-    /// Ends the instance, after its leases have ended in the directory. Its slots are released when all its processes have
-    /// ended.
-    pub(super) fn end_instance(&self, instance: InstanceId) {
-        self.0.lock().end_instance(instance);
-        self.release_ended();
-    }
-
-    /// Releases the slots that no process can read any more.
-    pub(super) fn release_ended(&self) {
-        let gone = self.0.lock().take_ended();
-        // As in `release`.
-        drop(gone);
-    }
-
-    /// Current usage.
-    pub fn usage(&self) -> ReadPinsUsage {
-        self.0.lock().usage()
-    }
-}
-
 impl BlockStore {
     /// The locations in DRAM of the parts of leased blocks. They stay valid until the caller releases the lease. `keys` has
     /// the keys of the digests, in the same order.
@@ -167,7 +68,7 @@ impl BlockStore {
             let first = slice * SLICE_KEYS;
             let mut wanted = Vec::with_capacity(digests.len());
             {
-                let directory = self.directory.lock();
+                let directory = self.storage.directory.lock();
                 for (n, digest) in (first..).zip(digests) {
                     let parts = directory.leased_parts(lease, digest);
                     let key = &keys[n];
@@ -189,7 +90,7 @@ impl BlockStore {
             let first = (slice * SLICE_KEYS) as u32;
             let mut wanted = Vec::with_capacity(reads.len());
             {
-                let directory = self.directory.lock();
+                let directory = self.storage.directory.lock();
                 for (item, PartRead { id, key, version, .. }) in (first..).zip(reads) {
                     let held = directory.lease_holds(lease, &id.digest);
                     let found = directory.locate(&id.digest, id.group, id.rank);
@@ -213,7 +114,7 @@ impl BlockStore {
         out: &mut PartLocations,
     ) -> Result<()> {
         let in_dram = wanted.iter().filter_map(|w| Some((w.found?.slot?, &w.id, w.key)));
-        let mut pinned = self.arena.pin_mapped(in_dram).into_iter();
+        let mut pinned = self.storage.arena.pin_mapped(in_dram).into_iter();
         let mut slots = Vec::with_capacity(wanted.len());
         let (first, first_sum) = (out.parts.len(), out.sums.len());
         let miss = |reason| Err((PartStatus::Miss, reason));
@@ -242,7 +143,7 @@ impl BlockStore {
         let held = {
             // Pin while the lease is certain to exist. Nothing would ever release a pin that is added after the end of the
             // lease or of its instance.
-            let directory = self.directory.lock();
+            let directory = self.storage.directory.lock();
             if directory.lease_info(lease).is_none_or(|l| l.instance != caller.instance) {
                 drop(directory);
                 out.parts[first..].iter_mut().for_each(|part| part.found = miss(MissReason::Removed));
@@ -275,7 +176,7 @@ impl BlockStore {
     /// A file of the arena for a process of this instance. From then on, the end of the process is detected.
     pub fn open_arena_file(&self, caller: Caller, pid: u32, nonce: u64) -> Result<(std::fs::File, u64)> {
         self.mapped.admit(caller.instance, pid)?;
-        self.arena.open_file(caller.tenant, nonce)
+        self.storage.arena.open_file(caller.tenant, nonce)
     }
 }
 

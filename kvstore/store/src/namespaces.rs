@@ -4,10 +4,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use kvkeep_core::catalogue::{NamespaceRecord, WeightsAge};
-use kvkeep_core::{Digest, Error, ErrorKind, Handle, KeyDomain, NamespaceId, Result, TenantId};
+use kvkeep_core::{Error, ErrorKind, Handle, NamespaceId, Result, TenantId};
 use parking_lot::RwLock;
-
-use super::{BlockStore, Caller};
 
 pub use kvkeep_core::reserved_names::SYSTEM_PREFIX;
 
@@ -75,15 +73,4 @@ impl Views {
 fn unknown(id: NamespaceId) -> Error {
     Error::new(ErrorKind::UnknownNamespace, "no such namespace (it may have been removed): register it first")
         .with("namespace_id", id)
-}
-
-impl BlockStore {
-    /// The digests of keys under a handle. If the handle is not current, no block has these digests.
-    pub fn digests<'a>(&self, caller: Caller, handle: Handle, keys: impl IntoIterator<Item = &'a [u8]>) -> Vec<Digest> {
-        let namespace = self.views.any(handle.namespace);
-        let domain = namespace.as_ref().map_or(KeyDomain(0), |n| n.key_domain(self.secret, caller.tenant));
-        let (hasher, is_short) = (self.secret.hasher(domain, handle), namespace.is_some_and(|n| n.short_digests));
-        let digests = keys.into_iter().map(|key| hasher.digest(key));
-        digests.map(|digest| if is_short { digest.shortened() } else { digest }).collect()
-    }
 }

@@ -4,13 +4,15 @@
 //! The file is only an optimization. It has its own version and checksum. If it is missing or damaged, the policy learns
 //! again, which takes minutes.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_core::Directory;
 
-use super::{BlockStore, files};
+use super::files;
+use super::storage::Storage;
+use super::tasks::Tasks;
 
 /// Time between two writes. A crash loses at most what was learned in this time.
 const SAVE_EVERY: Duration = Duration::from_secs(300);
@@ -31,35 +33,51 @@ pub(super) fn load(data_dir: &Path, directory: &mut Directory) {
     }
 }
 
-impl BlockStore {
+/// Fits the eviction policy to its observations, and saves what it has learned.
+pub(super) struct PolicyLearner {
+    storage: Arc<Storage>,
+    data_dir: PathBuf,
+}
+
+impl PolicyLearner {
+    pub(super) fn new(storage: &Arc<Storage>, data_dir: PathBuf) -> Arc<Self> {
+        Arc::new(Self { storage: Arc::clone(storage), data_dir })
+    }
+
+    /// Starts to fit and to save regularly.
+    pub(super) fn start(self: &Arc<Self>, tasks: &Tasks) {
+        tasks.spawn(Arc::clone(self).learn(tasks.clone()));
+        tasks.spawn(Arc::clone(self).keep_learned(tasks.clone()));
+    }
+
     /// Writes the learned state of the policy. Blocks.
     pub(super) fn save_learned(&self) {
-        let bytes = self.directory.lock().learned();
+        let bytes = self.storage.directory.lock().learned();
         if bytes.is_empty() {
             return;
         }
-        let path = self.config.data_dir.join(FILE);
+        let path = self.data_dir.join(FILE);
         if let Err(error) = files::replace(&path, &bytes) {
             tracing::warn!(path = %path.display(), %error, "the learned state of the eviction policy was not written");
         }
     }
 
     /// Runs a fit whenever one is due. Other calls wait at most while the observations are copied.
-    pub(super) async fn learn(self: Arc<Self>) {
-        while self.pause(LOOK_EVERY).await {
-            let Some(fit) = self.directory.lock().begin_fit() else { continue };
+    async fn learn(self: Arc<Self>, tasks: Tasks) {
+        while tasks.pause(LOOK_EVERY).await {
+            let Some(fit) = self.storage.directory.lock().begin_fit() else { continue };
             if let Ok(fitted) = tokio::task::spawn_blocking(move || fit.run()).await {
-                self.directory.lock().end_fit(fitted);
+                self.storage.directory.lock().end_fit(fitted);
             }
         }
     }
 
     /// Writes the learned state regularly.
-    pub(super) async fn keep_learned(self: Arc<Self>) {
-        while self.pause(SAVE_EVERY).await {
-            let store = Arc::clone(&self);
+    async fn keep_learned(self: Arc<Self>, tasks: Tasks) {
+        while tasks.pause(SAVE_EVERY).await {
+            let learner = Arc::clone(&self);
             // The write reports its own errors, and nothing depends on it.
-            let _ = tokio::task::spawn_blocking(move || store.save_learned()).await;
+            let _ = tokio::task::spawn_blocking(move || learner.save_learned()).await;
         }
     }
 }

@@ -10,16 +10,15 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, stream};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::checksum::RunningSums;
-use kvkeep_core::directory::{Inserted, Located, Placed};
+use kvkeep_core::directory::{Inserted, Placed};
 use kvkeep_core::{
     ChunkSums, Digest, Durability, Error, ErrorKind, GroupId, Handle, HistoryEvent, Instant, Key, LeaseId, Lifetime,
     NvmePlace, PartId, PartMeta, RankId, RequestId, RequestInfo, Result, RetainedBy, SlotRef, Tier, Version,
 };
-use kvkeep_tiers::nvme::PartCopy;
 
+use super::nvme_writer::WriteGoal;
 use super::reservations::{NotReserved, Reservation, ReservationId};
-use super::write_behind::WriteGoal;
-use super::{BlockStore, Caller, failpoint};
+use super::{BlockStore, Caller, NO_ROOM_RETRY, failpoint};
 
 /// One part of a put.
 #[derive(Clone, Copy, Debug)]
@@ -134,7 +133,7 @@ impl BlockStore {
     /// First step of a put: returns which parts are needed, and slots for them. If there is no free memory, it waits at most
     /// until `deadline`, and then grants only the first blocks.
     pub async fn reserve(
-        self: &Arc<Self>,
+        &self,
         caller: Caller,
         put: PutRequest,
         deadline: tokio::time::Instant,
@@ -151,7 +150,7 @@ impl BlockStore {
             .with("weights_version", put.handle.weights_version)
             .with("current", namespace.weights_version));
         }
-        if put.durability == Durability::Durable && self.nvme.is_none() {
+        if put.durability == Durability::Durable && self.storage.nvme.is_none() {
             return Err(Error::new(
                 ErrorKind::InvalidArgument,
                 "this node has no NVMe tier, so nothing can be durable: use durability cached",
@@ -233,13 +232,21 @@ impl BlockStore {
         self.counters.put_refused_parts.add(refused_parts as u64);
         out.lease = self.lease_present(caller, &put, &present);
         let began = tokio::time::Instant::now();
-        self.save_renewed(put.handle, &present, &mut out.answers).await;
+        let renewed = |answer: &PartAnswer| matches!(answer, PartAnswer::Present { renewed: true, .. });
+        // A part whose renewed promise cannot be written is refused.
+        if out.answers.iter().any(renewed)
+            && let Err(error) = self.promises.save_blocks(put.handle, &present).await
+        {
+            for answer in out.answers.iter_mut().filter(|answer| renewed(answer)) {
+                *answer = PartAnswer::Refused(error.clone());
+            }
+        }
         out.disk_wait = began.elapsed();
         Ok(draft.finish())
     }
 
     async fn reserve_part(
-        self: &Arc<Self>,
+        &self,
         caller: Caller,
         put: &PutRequest,
         block: &NewBlock,
@@ -260,12 +267,12 @@ impl BlockStore {
         let id = PartId { digest: site.digest, group: part.group, rank: part.rank };
         let mut slot = None;
         loop {
-            let found = self.locate(&id);
+            let found = self.storage.locate(&id);
             // If the part is kept only for sessions, a put for a client raises it like any other. The answer `present` is a
             // promise, as a commit is.
-            let promise = self.promise_now(put.durability, put.retained_by, put.ttl);
+            let promise = self.promises.promise_now(put.durability, put.retained_by, put.ttl);
             if let Some(found) = found.filter(|found| found.reaches(put.durability, put.retained_by))
-                && let Some(renewed) = self.renew_promise(&id, found.version, promise)
+                && let Some(renewed) = self.promises.renew_promise(&id, found.version, promise)
             {
                 let tier = if found.slot.is_some() { Tier::Dram } else { Tier::Nvme };
                 return Ok(PartAnswer::Present { tier, durability: found.durability, version: found.version, renewed });
@@ -281,8 +288,11 @@ impl BlockStore {
             if slot.is_some() {
                 break;
             }
+            if !self.reservations.lock().has_room(caller.instance, caller.tenant, u64::from(part.len)) {
+                return Err(self.too_much_reserved());
+            }
             // Other clients may store the part while this put waits. The put then checks again, which saves the transfer.
-            slot = Some(self.slot_for_put(caller, part.len, until).await?);
+            slot = Some(self.dram_evictor.slot_for_put(caller.tenant, part.len, until).await?);
         }
         let upgrade = slot.is_none();
         let reservation = Reservation {
@@ -312,7 +322,7 @@ impl BlockStore {
             written: 0,
             sums: RunningSums::default(),
         };
-        let ends = self.clock.monotonic().after(self.reservation_term());
+        let ends = self.clock.monotonic().after(self.config.limits.reservation_term());
         let reservation_id = ReservationId(rand::random());
         let added = self.reservations.lock().add(reservation_id, reservation, ends);
         match added {
@@ -325,12 +335,24 @@ impl BlockStore {
         }
     }
 
-    fn locate(&self, id: &PartId) -> Option<Located> {
-        self.directory.lock().locate(&id.digest, id.group, id.rank)
+    fn too_much_reserved(&self) -> Error {
+        Error::new(ErrorKind::Throttled, "too many bytes are reserved and not committed (limits.max_reserved_bytes)")
+            .with("limits.max_reserved_bytes", self.config.limits.max_reserved_bytes)
+            .retry_after(NO_ROOM_RETRY)
     }
 
     fn in_progress_until(&self, ends: Instant) -> PartAnswer {
         PartAnswer::InProgress { retry_after: IN_PROGRESS_RETRY.min(ends.since(self.clock.monotonic())) }
+    }
+
+    /// Abandons reservations and returns how many there were.
+    pub fn abandon(&self, caller: Caller, ids: impl Iterator<Item = ReservationId>) -> u32 {
+        let mut reservations = self.reservations.lock();
+        let n = ids.filter(|id| reservations.abandon(*id, caller.tenant)).count();
+        drop(reservations);
+        self.counters.reservations_abandoned.add(n as u64);
+        self.storage.slot_freed.notify_waiters();
+        n as u32
     }
 
     /// Abandons the reservations of these answers.
@@ -363,7 +385,7 @@ impl BlockStore {
     }
 
     async fn commit_part(
-        self: &Arc<Self>,
+        &self,
         caller: Caller,
         info: &RequestInfo,
         id: ReservationId,
@@ -379,7 +401,8 @@ impl BlockStore {
         }
         let result = async {
             let Some(slot) = reservation.slot.take() else { return self.raise(&reservation).await };
-            let promise = self.promise_now(reservation.meta.durability, reservation.meta.retained_by, reservation.ttl);
+            let promise =
+                self.promises.promise_now(reservation.meta.durability, reservation.meta.retained_by, reservation.ttl);
             let mut meta = reservation.meta.clone().promised(promise);
             // The checksums were computed while the bytes were written into the slot. Since then, only the writer of this
             // reservation could have changed it.
@@ -409,7 +432,7 @@ impl BlockStore {
     }
 
     async fn make_visible(
-        self: &Arc<Self>,
+        &self,
         namespace: &NamespaceRecord,
         reservation: &Reservation,
         meta: &PartMeta,
@@ -420,28 +443,28 @@ impl BlockStore {
         // removes.
         let (mut place, mut claim, mut dirty) = (None, None, None);
         if reservation.meta.durability == Durability::Durable {
-            let (ours, found) = self.claim(meta.id).await;
+            let (ours, found) = self.claims.claim(meta.id).await;
             // Another put has stored the part since this one was reserved. Writing this one now would replace the other one
             // in the NVMe index.
             if found.is_some() {
                 drop(ours);
                 return self.give_way(reservation, at, None).await;
             }
-            match self.put_nvme(&ours, meta, at, WriteGoal::Durable).await {
+            match self.nvme_writer.put_nvme(&ours, meta, at, WriteGoal::Durable).await {
                 Ok(p) => place = Some(p),
                 Err(e) => {
-                    self.arena.free(at);
+                    self.storage.arena.free(at);
                     return Err(e);
                 }
             }
             claim = Some(ours);
-        } else if self.nvme.is_some() {
-            dirty = Some(self.write_behind.keep_in_dram(meta));
+        } else if self.storage.nvme.is_some() {
+            dirty = Some(self.write_queue.keep_in_dram(meta));
         }
         let now = self.clock.policy();
         let info = RequestInfo { priority: reservation.priority.or(info.priority), ..*info };
         let (inserted, pending) = {
-            let mut directory = self.directory.lock();
+            let mut directory = self.storage.directory.lock();
             let inserted = directory.insert(meta, &namespace.layout, Placed::Upper(at), &info, now);
             let stored = matches!(inserted, Ok(Inserted::Stored));
             if stored && let Some(place) = place {
@@ -458,7 +481,7 @@ impl BlockStore {
         drop(claim);
         match inserted {
             Err(e) => {
-                self.drop_copies(meta, at, place).await;
+                self.storage.drop_copies(meta, at, place).await;
                 Err(e)
             }
             Ok(Inserted::Exists { .. }) => self.give_way(reservation, at, place).await,
@@ -466,11 +489,11 @@ impl BlockStore {
                 if let Some(pending) = pending {
                     pending.publish_stored(meta, reservation.parent_key.clone(), Arc::clone(&reservation.token_ids));
                 }
-                self.evictor_wake.notify_one();
+                self.dram_evictor.part_added();
                 self.counters.put_parts.one();
                 self.counters.put_bytes.add(u64::from(meta.len));
                 if let Some(dirty) = dirty {
-                    self.write_behind(meta, at, reservation.keep, dirty).await;
+                    self.write_behind.push(meta, at, reservation.keep, dirty).await;
                 }
                 Ok(CommittedPart { version: meta.version, durability: reservation.meta.durability, superseded: false })
             }
@@ -480,42 +503,34 @@ impl BlockStore {
     /// Handles a put that lost against another put of the same part. The stored bytes stay, with the higher one of both
     /// durabilities.
     async fn give_way(
-        self: &Arc<Self>,
+        &self,
         reservation: &Reservation,
         at: SlotRef,
         place: Option<NvmePlace>,
     ) -> Result<CommittedPart> {
-        self.drop_copies(&reservation.meta, at, place).await;
+        self.storage.drop_copies(&reservation.meta, at, place).await;
         self.counters.put_superseded_parts.one();
         Ok(CommittedPart { superseded: true, ..self.raise(reservation).await? })
     }
 
     /// Adds the promise of a put to a stored part.
-    async fn raise(self: &Arc<Self>, reservation: &Reservation) -> Result<CommittedPart> {
+    async fn raise(&self, reservation: &Reservation) -> Result<CommittedPart> {
         let PartMeta { id, handle, retained_by, .. } = reservation.meta;
         let gone =
             || Error::new(ErrorKind::Expired, "the part was removed before its durability was raised; put it again");
-        let found = self.directory.lock().locate(&id.digest, id.group, id.rank).ok_or_else(gone)?;
-        let promise = self.promise_now(reservation.meta.durability, retained_by, reservation.ttl);
+        let found = self.storage.locate(&id).ok_or_else(gone)?;
+        let promise = self.promises.promise_now(reservation.meta.durability, retained_by, reservation.ttl);
         if reservation.meta.durability == Durability::Durable {
-            self.make_durable(handle, id, promise).await?;
+            self.nvme_writer.make_durable(handle, id, promise).await?;
         } else {
-            self.directory.lock().raise_durability(&id, found.version, promise).ok_or_else(gone)?;
-            self.save_promise(handle, id).await?;
+            self.storage.directory.lock().raise_durability(&id, found.version, promise).ok_or_else(gone)?;
+            self.promises.save_promise(handle, id).await?;
         }
         Ok(CommittedPart {
             version: found.version,
             durability: reservation.meta.durability.max(found.durability),
             superseded: false,
         })
-    }
-
-    /// Frees copies that the directory never had.
-    async fn drop_copies(&self, meta: &PartMeta, slot: SlotRef, place: Option<NvmePlace>) {
-        self.arena.free(slot);
-        if let Some(place) = place {
-            self.free_places(&[PartCopy { handle: meta.handle, id: meta.id, place }]).await;
-        }
     }
 }
 

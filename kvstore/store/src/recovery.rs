@@ -1,4 +1,4 @@
-//! Opens and closes a store.
+//! Recovery: finds the parts that the last run has left in both tiers.
 //!
 //! ```text
 //! NVMe index into the directory -> arena files of the last run: checked slot by slot -> serving, warm set in the background
@@ -10,7 +10,6 @@ use std::collections::HashSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use kvkeep_core::catalogue::{NamespaceRecord, WeightsAge};
 use kvkeep_core::directory::{Directory, Inserted, Placed};
@@ -23,21 +22,14 @@ use kvkeep_tiers::io::{Disk, DiskOptions, FlushCoordinator, probe};
 use kvkeep_tiers::nvme::{
     DeviceId, EntryDecision, NvmeConfig, NvmeStore, PartCopy, PartKeys, index_dir, make_dirs, open_index, segments_dir,
 };
-use parking_lot::Mutex;
-use tokio::sync::{Notify, Semaphore};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 use super::clock::Clock;
 use super::config::StoreConfig;
 use super::index_loader::Loader;
-use super::journal::BlockJournal;
 use super::namespaces::Views;
-use super::quotas::QuotaState;
-use super::reservations::Reservations;
 use super::stored_data::{DurableParts, refuse_unused_device};
-use super::write_behind::{self, WriteBehind};
-use super::{BlockStore, MAX_PREFETCH_READS, files, policy_state};
+use super::write_queue::WriteBehindJob;
+use super::{files, policy_state};
 
 /// Results of opening a store.
 #[derive(Clone, Debug, Default)]
@@ -85,109 +77,11 @@ impl KnownNamespaces<'_> {
     }
 }
 
-impl BlockStore {
-    /// Opens a store. [`BlockStore::start`] starts its background work. The caller must have locked the data folder. This
-    /// function blocks.
-    ///
-    /// # Errors
-    /// `Config`, `Io`, and `Corrupt` if blocks would be lost; the error says what to restore.
-    pub fn open(
-        config: StoreConfig,
-        clock: Arc<Clock>,
-        catalogue: KnownNamespaces<'_>,
-    ) -> Result<(Arc<Self>, Background)> {
-        let mut report = Report::default();
-        let new_directory = || {
-            let mut directory = Directory::new(config.limits.directory, config.policy);
-            directory.set_zero(clock.zero_unix_ms());
-            directory.set_quotas(&catalogue.quotas);
-            directory
-        };
-        let (mut directory, nvme) = if config.nvme.off {
-            refuse_unused_device(&config.data_dir.join("nvme"), |handle| catalogue.is_outdated(handle))?;
-            (new_directory(), None)
-        } else {
-            let (directory, nvme) = open_fitting_nvme(&config, &catalogue, new_directory, &mut report)?;
-            (directory, Some(nvme))
-        };
-        let arena = open_arena(&config, &catalogue.views, &mut directory, &mut report)?;
-        policy_state::load(&config.data_dir, &mut directory);
-        directory.fit_elsewhere();
-        let mut refused = Vec::new();
-        let nvme = nvme.map(|nvme| {
-            arena.set_registrar(nvme.disk);
-            refused = nvme.refused;
-            nvme.store
-        });
-        let limits = &config.limits;
-        let (write_behind, jobs) = WriteBehind::new(config.dram.max_dirty_bytes.0);
-        let store = Arc::new(Self {
-            clock,
-            counters: Default::default(),
-            views: catalogue.views,
-            journal: BlockJournal::new(limits.max_history as usize, limits.max_events as usize),
-            rates: Default::default(),
-            report,
-            secret: catalogue.secret,
-            directory: Mutex::new(directory),
-            reservations: Mutex::new(Reservations::new(limits.max_reserved_bytes.0)),
-            arena,
-            nvme,
-            reads: Default::default(),
-            mapped: Default::default(),
-            write_behind,
-            unsaved: Default::default(),
-            slot_freed: Notify::new(),
-            nvme_room: Default::default(),
-            quotas: QuotaState::new(&catalogue.quotas),
-            dram_refused: Default::default(),
-            nvme_refused: Default::default(),
-            evictor_wake: Notify::new(),
-            below_watermark: AtomicBool::new(false),
-            lease_released: Notify::new(),
-            scrubber: Default::default(),
-            requested_scrubs: Default::default(),
-            prefetch_queue: Arc::new(Semaphore::new(limits.max_prefetch_queue as usize)),
-            prefetch_turns: Semaphore::new(MAX_PREFETCH_READS),
-            hold_turn: Semaphore::new(1),
-            first_hit_ms: AtomicU64::new(0),
-            stopping: CancellationToken::new(),
-            tasks: TaskTracker::new(),
-            config,
-        });
-        Ok((store, Background { jobs, refused }))
-    }
-
-    /// Stops cleanly: writes the queue until `write_until` at the latest, then the warm set, and closes the files. Call this after
-    /// the last client has disconnected.
-    pub async fn close(self: &Arc<Self>, write_until: std::time::Instant) {
-        self.drain_writes(write_until).await;
-        let store = Arc::clone(self);
-        let saved = tokio::task::spawn_blocking(move || {
-            store.save_warm_set();
-            store.save_learned();
-        });
-        if let Err(error) = saved.await {
-            tracing::error!(%error, "the warm set and the state of the policy were not written");
-        }
-        self.stopping.cancel();
-        self.tasks.close();
-        self.tasks.wait().await;
-        if let Some(nvme) = &self.nvme
-            && let Err(error) = nvme.close().await
-        {
-            tracing::error!(%error, "the NVMe store did not close cleanly");
-        }
-        // With an NVMe tier, the warm set is loaded after the next start. Without one, these files are the only copies.
-        self.arena.close(self.nvme.is_some());
-    }
-}
-
-/// Work that [`BlockStore::start`] starts after a store was opened.
+/// Work that [`BlockStore::start`](crate::BlockStore::start) starts after a store was opened.
 pub struct Background {
     /// Parts in the index that cannot be used.
     pub(super) refused: Vec<PartCopy>,
-    pub(super) jobs: tokio::sync::mpsc::UnboundedReceiver<write_behind::WriteBehindJob>,
+    pub(super) jobs: tokio::sync::mpsc::UnboundedReceiver<WriteBehindJob>,
 }
 
 /// The NVMe tier of a node during its start.
@@ -198,148 +92,240 @@ struct OpenNvme {
     refused: Vec<PartCopy>,
 }
 
-/// Opens the NVMe tier. If its files are larger than `nvme.bytes`, shrinks them after all other checks, and opens it again.
-fn open_fitting_nvme(
-    config: &StoreConfig,
-    catalogue: &KnownNamespaces<'_>,
-    new_directory: impl Fn() -> Directory,
-    report: &mut Report,
-) -> Result<(Directory, OpenNvme)> {
-    let (directory, nvme) = open_nvme(config, catalogue, new_directory(), report)?;
-    if !nvme.store.exceeds_capacity() {
-        return Ok((directory, nvme));
-    }
-    drop(directory);
-    let before = ByteSize(nvme.store.usage().segment_bytes);
-    tracing::info!(%before, nvme.bytes = %config.nvme.bytes, "the NVMe tier is larger than nvme.bytes and must shrink");
-    let shrunk = nvme.store.shrink()?;
-    tracing::info!(shrunk.moved_parts, shrunk.evicted_parts, "the NVMe tier has shrunk");
-    let opened = open_nvme(config, catalogue, new_directory(), report)?;
-    let mut seen = HashSet::new();
-    report.warnings.retain(|warning| seen.insert(warning.clone()));
-    Ok(opened)
+/// What [`Recovery`] has found.
+pub(super) struct Recovered {
+    pub(super) directory: Directory,
+    pub(super) arena: Arena,
+    pub(super) nvme: Option<NvmeStore>,
+    /// Parts in the index that cannot be used.
+    pub(super) refused: Vec<PartCopy>,
+    pub(super) report: Report,
 }
 
-fn open_nvme(
-    config: &StoreConfig,
-    catalogue: &KnownNamespaces<'_>,
-    directory: Directory,
-    report: &mut Report,
-) -> Result<(Directory, OpenNvme)> {
-    let start = std::time::Instant::now();
-    let folder = config.data_dir.join("nvme");
-    let segments = segments_dir(&folder);
-    let (known, forget) = (KnownDevice::read(&config.data_dir)?, config.nvme.forget_lost_blocks);
-    if !forget {
-        known.refuse_missing(&folder)?;
+/// Opens the tiers of a data folder, and fills a directory with their parts.
+pub(super) struct Recovery<'a> {
+    config: &'a StoreConfig,
+    clock: &'a Clock,
+    catalogue: &'a KnownNamespaces<'a>,
+    report: Report,
+}
+
+impl<'a> Recovery<'a> {
+    pub(super) fn new(config: &'a StoreConfig, clock: &'a Clock, catalogue: &'a KnownNamespaces<'a>) -> Self {
+        Self { config, clock, catalogue, report: Report::default() }
     }
-    make_dirs(&folder)?;
-    let opened =
-        probe::open(&segments, !config.nvme.no_io_uring, DiskOptions { queue_depth: config.nvme.max_queue_depth })?;
-    report.warnings.extend(opened.disk.engine().notes.iter().map(|n| format!("nvme: {n}")));
-    report.io_engine = opened.said;
-    let disk: Arc<dyn Disk> = Arc::new(FlushCoordinator::new(opened.disk));
-    let index = Arc::new(open_index(&index_dir(&folder))?);
-    let nvme_config = NvmeConfig {
-        keep_free_bytes: config.nvme.keep_free_bytes.0,
-        segment_bytes: config.nvme.segment_bytes.0,
-        write_budget_bytes_per_day: Some(config.nvme.write_budget_bytes_per_day.0).filter(|n| *n != 0),
-        forget_lost_blocks: forget,
-        keys: catalogue.keys.clone(),
-        ..NvmeConfig::new(Some(folder), config.nvme.bytes.0)
-    };
-    let mut loader = Loader::new(directory, config.data_dir.join("nvme"));
-    let (mut nameless, mut durable, mut too_large) = (0u64, DurableParts::default(), Vec::new());
-    let no_keys = catalogue.keys.as_ref().filter(|keys| keys.folder.list().is_empty());
-    let mut without_key = 0u64;
-    // Whether the catalogue is as new as that of the other nodes. `None`: this was not needed.
-    let mut updated = None;
-    let (store, opened) = NvmeStore::open(nvme_config, Arc::clone(&disk), index, &mut |entry| {
-        let handle = entry.meta.handle;
-        let mut namespace = catalogue.current(handle);
-        // After a power cut, the catalogue of a node can be older than its blocks. The other nodes have the newest one.
-        if namespace.is_none()
-            && updated.is_none()
-            && (catalogue.weights_age)(handle) == WeightsAge::Ahead
-            && let Some(update) = catalogue.update
-        {
-            updated = Some(update());
-            namespace = catalogue.current(handle);
+
+    /// Opens both tiers. Blocks.
+    pub(super) fn run(mut self) -> Result<Recovered> {
+        let Self { config, catalogue, .. } = self;
+        let (mut directory, nvme) = if config.nvme.off {
+            refuse_unused_device(&config.data_dir.join("nvme"), |handle| catalogue.is_outdated(handle))?;
+            (self.new_directory(), None)
+        } else {
+            let (directory, nvme) = self.open_fitting_nvme()?;
+            (directory, Some(nvme))
+        };
+        let arena = self.open_arena(&mut directory)?;
+        policy_state::load(&config.data_dir, &mut directory);
+        directory.fit_elsewhere();
+        let mut refused = Vec::new();
+        let nvme = nvme.map(|nvme| {
+            arena.set_registrar(nvme.disk);
+            refused = nvme.refused;
+            nvme.store
+        });
+        Ok(Recovered { directory, arena, nvme, refused, report: self.report })
+    }
+
+    fn new_directory(&self) -> Directory {
+        let mut directory = Directory::new(self.config.limits.directory, self.config.policy);
+        directory.set_zero(self.clock.zero_unix_ms());
+        directory.set_quotas(&self.catalogue.quotas);
+        directory
+    }
+
+    /// Opens the NVMe tier. If its files are larger than `nvme.bytes`, shrinks them after all other checks, and opens it again.
+    fn open_fitting_nvme(&mut self) -> Result<(Directory, OpenNvme)> {
+        let (directory, nvme) = self.open_nvme()?;
+        if !nvme.store.exceeds_capacity() {
+            return Ok((directory, nvme));
         }
-        // Parts with old weights cannot be read any more. They are dropped here, if no earlier run has done it.
-        match namespace {
-            Some(namespace) => {
-                durable.add(&entry.meta);
-                // The token ids of a removed namespace outlive its key until the next garbage collection.
-                without_key +=
-                    u64::from(no_keys.is_some_and(|keys| catalogue.views.any((keys.owner)(&entry.meta)).is_some()));
-                if u64::from(entry.meta.len) > config.limits.max_part_bytes.0 {
-                    too_large.push(entry.copy());
-                } else {
-                    loader.add(entry, &namespace);
+        drop(directory);
+        let before = ByteSize(nvme.store.usage().segment_bytes);
+        tracing::info!(%before, nvme.bytes = %self.config.nvme.bytes, "the NVMe tier is larger than nvme.bytes and must shrink");
+        let shrunk = nvme.store.shrink()?;
+        tracing::info!(shrunk.moved_parts, shrunk.evicted_parts, "the NVMe tier has shrunk");
+        let opened = self.open_nvme()?;
+        let mut seen = HashSet::new();
+        self.report.warnings.retain(|warning| seen.insert(warning.clone()));
+        Ok(opened)
+    }
+
+    fn open_nvme(&mut self) -> Result<(Directory, OpenNvme)> {
+        let directory = self.new_directory();
+        let (config, catalogue, report) = (self.config, self.catalogue, &mut self.report);
+        let start = std::time::Instant::now();
+        let folder = config.data_dir.join("nvme");
+        let segments = segments_dir(&folder);
+        let (known, forget) = (KnownDevice::read(&config.data_dir)?, config.nvme.forget_lost_blocks);
+        if !forget {
+            known.refuse_missing(&folder)?;
+        }
+        make_dirs(&folder)?;
+        let opened =
+            probe::open(&segments, !config.nvme.no_io_uring, DiskOptions { queue_depth: config.nvme.max_queue_depth })?;
+        report.warnings.extend(opened.disk.engine().notes.iter().map(|n| format!("nvme: {n}")));
+        report.io_engine = opened.said;
+        let disk: Arc<dyn Disk> = Arc::new(FlushCoordinator::new(opened.disk));
+        let index = Arc::new(open_index(&index_dir(&folder))?);
+        let nvme_config = NvmeConfig {
+            keep_free_bytes: config.nvme.keep_free_bytes.0,
+            segment_bytes: config.nvme.segment_bytes.0,
+            write_budget_bytes_per_day: Some(config.nvme.write_budget_bytes_per_day.0).filter(|n| *n != 0),
+            forget_lost_blocks: forget,
+            keys: catalogue.keys.clone(),
+            ..NvmeConfig::new(Some(folder), config.nvme.bytes.0)
+        };
+        let mut loader = Loader::new(directory, config.data_dir.join("nvme"));
+        let (mut nameless, mut durable, mut too_large) = (0u64, DurableParts::default(), Vec::new());
+        let no_keys = catalogue.keys.as_ref().filter(|keys| keys.folder.list().is_empty());
+        let mut without_key = 0u64;
+        // Whether the catalogue is as new as that of the other nodes. `None`: this was not needed.
+        let mut updated = None;
+        let (store, opened) = NvmeStore::open(nvme_config, Arc::clone(&disk), index, &mut |entry| {
+            let handle = entry.meta.handle;
+            let mut namespace = catalogue.current(handle);
+            // After a power cut, the catalogue of a node can be older than its blocks. The other nodes have the newest one.
+            if namespace.is_none()
+                && updated.is_none()
+                && (catalogue.weights_age)(handle) == WeightsAge::Ahead
+                && let Some(update) = catalogue.update
+            {
+                updated = Some(update());
+                namespace = catalogue.current(handle);
+            }
+            // Parts with old weights cannot be read any more. They are dropped here, if no earlier run has done it.
+            match namespace {
+                Some(namespace) => {
+                    durable.add(&entry.meta);
+                    // The token ids of a removed namespace outlive its key until the next garbage collection.
+                    without_key +=
+                        u64::from(no_keys.is_some_and(|keys| catalogue.views.any((keys.owner)(&entry.meta)).is_some()));
+                    if u64::from(entry.meta.len) > config.limits.max_part_bytes.0 {
+                        too_large.push(entry.copy());
+                    } else {
+                        loader.add(entry, &namespace);
+                    }
+                    EntryDecision::Yes
                 }
-                EntryDecision::Yes
+                None if catalogue.is_outdated(handle) => EntryDecision::Drop,
+                None => {
+                    nameless += 1;
+                    if forget || updated == Some(true) { EntryDecision::Drop } else { EntryDecision::Yes }
+                }
             }
-            None if catalogue.is_outdated(handle) => EntryDecision::Drop,
-            None => {
-                nameless += 1;
-                if forget || updated == Some(true) { EntryDecision::Drop } else { EntryDecision::Yes }
-            }
+        })?;
+        if nameless > 0 && (forget || updated == Some(true)) {
+            report
+                .warnings
+                .push(format!("nvme: {nameless} parts of namespaces that the catalogue never had were dropped"));
+        } else if nameless > 0 && updated.is_some() {
+            report.warnings.push(format!(
+                "nvme: {nameless} parts belong to namespaces that this node does not know yet, and no majority of the cluster \
+                 answers. They are not used until this node is restarted with a majority"
+            ));
+        } else if nameless > 0 {
+            return Err(Error::new(
+                ErrorKind::Corrupt,
+                "the nvme index has blocks of namespaces that the catalogue has never had: the folder `raft` is older than the \
+                 folder `nvme`, or another node's. Restore the right one, or start once with --forget-lost-blocks to give these \
+                 blocks up",
+            )
+            .with("path", config.data_dir.display())
+            .with("blocks_lost", nameless));
         }
-    })?;
-    if nameless > 0 && (forget || updated == Some(true)) {
-        report.warnings.push(format!("nvme: {nameless} parts of namespaces that the catalogue never had were dropped"));
-    } else if nameless > 0 && updated.is_some() {
-        report.warnings.push(format!(
-            "nvme: {nameless} parts belong to namespaces that this node does not know yet, and no majority of the cluster \
-             answers. They are not used until this node is restarted with a majority"
-        ));
-    } else if nameless > 0 {
-        return Err(Error::new(
-            ErrorKind::Corrupt,
-            "the nvme index has blocks of namespaces that the catalogue has never had: the folder `raft` is older than the \
-             folder `nvme`, or another node's. Restore the right one, or start once with --forget-lost-blocks to give these \
-             blocks up",
-        )
-        .with("path", config.data_dir.display())
-        .with("blocks_lost", nameless));
+        known.check(&config.data_dir.join("nvme"), opened.device, forget)?;
+        durable.refuse_too_large(config)?;
+        let (mut directory, mut refused) = loader.finish()?;
+        for copy in &opened.retracted {
+            directory.drop_place(&copy.id, copy.place, MissReason::Quarantined);
+        }
+        if !refused.is_empty() {
+            report
+                .warnings
+                .push(format!("nvme: {} parts are lost, because they do not fit their layout", refused.len()));
+        }
+        if !too_large.is_empty() {
+            tracing::info!(
+                parts = too_large.len(),
+                "cached parts that are larger than limits.max_part_bytes are evicted"
+            );
+            refused.append(&mut too_large);
+        }
+        if directory.entries() > directory.max_entries() {
+            report.warnings.push(format!(
+                "nvme: the start has loaded {} blocks that are not folded, and limits.max_blocks is {}. All are kept, but puts of new \
+                 blocks fail while there are so many: raise the limit, or remove blocks",
+                directory.entries(),
+                directory.max_entries()
+            ));
+        }
+        report.index_entries = opened.entries;
+        report.index_open_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
+        if without_key > 0 {
+            report.warnings.push(format!(
+                "nvme: there is no data key for {without_key} parts. If encryption was off until now, they stay unencrypted: see docs/encryption.md"
+            ));
+        }
+        let lost = opened.dropped_out_of_range + opened.dropped_overlapping + opened.dropped_damaged;
+        if lost > 0 {
+            report.warnings.push(format!(
+                "nvme: {lost} parts are lost: {} pointed outside of the segments, {} overlapped newer ones, {} were damaged",
+                opened.dropped_out_of_range, opened.dropped_overlapping, opened.dropped_damaged
+            ));
+        }
+        Ok((directory, OpenNvme { store, disk, refused }))
     }
-    known.check(&config.data_dir.join("nvme"), opened.device, forget)?;
-    durable.refuse_too_large(config)?;
-    let (mut directory, mut refused) = loader.finish()?;
-    for copy in &opened.retracted {
-        directory.drop_place(&copy.id, copy.place, MissReason::Quarantined);
+
+    fn open_arena(&mut self, directory: &mut Directory) -> Result<Arena> {
+        let (config, views) = (self.config, &self.catalogue.views);
+        let absolute = fs::canonicalize(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+        // There is one folder per data folder and user, so two nodes on one host never share one.
+        let name = format!("{}{:08x}", arena_prefix(), crc32fast::hash(absolute.as_os_str().as_encoded_bytes()));
+        let dir = config.dram.dir.join(name);
+        link_arena(&absolute, &dir);
+        let arena_config = ArenaConfig {
+            dir,
+            capacity_bytes: config.dram.bytes.0,
+            reserves: MemoryReserves { l3_reads: config.dram.nvme_read_reserve_bytes.0, ..MemoryReserves::default() },
+            huge_pages: config.dram.huge_pages,
+            max_slot_bytes: config.limits.max_part_bytes.0,
+            ready_bytes: config.dram.ready_bytes.0,
+            // Without NVMe, these files are the only copies.
+            expendable: !config.nvme.off,
+        };
+        let info = RequestInfo::default();
+        let arena = Arena::open(arena_config, &mut |meta: &PartMeta, slot: SlotRef| {
+            let Some(namespace) = views.any(meta.handle.namespace) else { return false };
+            if namespace.weights_version != meta.handle.weights_version || namespace.tenant != meta.tenant {
+                return false;
+            }
+            match directory.locate(&meta.id.digest, meta.id.group, meta.id.rank) {
+                Some(found) => found.version == meta.version && directory.set_slot(&meta.id, meta.version, slot),
+                None => {
+                    // A durable part without an index entry was never acknowledged, or was deleted.
+                    meta.durability != kvkeep_core::Durability::Durable
+                        && matches!(
+                            directory.insert(meta, &namespace.layout, Placed::Upper(slot), &info, Instant(0)),
+                            Ok(Inserted::Stored)
+                        )
+                }
+            }
+        })?;
+        self.report.adopted_slots = arena.adoption().adopted;
+        self.report.arena_page_bytes = arena.page_bytes().unwrap_or(0);
+        Ok(arena)
     }
-    if !refused.is_empty() {
-        report.warnings.push(format!("nvme: {} parts are lost, because they do not fit their layout", refused.len()));
-    }
-    if !too_large.is_empty() {
-        tracing::info!(parts = too_large.len(), "cached parts that are larger than limits.max_part_bytes are evicted");
-        refused.append(&mut too_large);
-    }
-    if directory.entries() > directory.max_entries() {
-        report.warnings.push(format!(
-            "nvme: the start has loaded {} blocks that are not folded, and limits.max_blocks is {}. All are kept, but puts of new \
-             blocks fail while there are so many: raise the limit, or remove blocks",
-            directory.entries(),
-            directory.max_entries()
-        ));
-    }
-    report.index_entries = opened.entries;
-    report.index_open_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-    if without_key > 0 {
-        report.warnings.push(format!(
-            "nvme: there is no data key for {without_key} parts. If encryption was off until now, they stay unencrypted: see docs/encryption.md"
-        ));
-    }
-    let lost = opened.dropped_out_of_range + opened.dropped_overlapping + opened.dropped_damaged;
-    if lost > 0 {
-        report.warnings.push(format!(
-            "nvme: {lost} parts are lost: {} pointed outside of the segments, {} overlapped newer ones, {} were damaged",
-            opened.dropped_out_of_range, opened.dropped_overlapping, opened.dropped_damaged
-        ));
-    }
-    Ok((directory, OpenNvme { store, disk, refused }))
 }
 
 /// A file with the id of the device that the data folder had at its last start. If a disk is not mounted yet, its mount
@@ -423,43 +409,4 @@ fn link_arena(data_dir: &Path, arena: &Path) {
     if let Err(error) = std::os::unix::fs::symlink(arena, &link) {
         tracing::warn!(link = %link.display(), %error, "cannot create the link to the memory of the DRAM tier");
     }
-}
-
-fn open_arena(config: &StoreConfig, views: &Views, directory: &mut Directory, report: &mut Report) -> Result<Arena> {
-    let absolute = fs::canonicalize(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
-    // There is one folder per data folder and user, so two nodes on one host never share one.
-    let name = format!("{}{:08x}", arena_prefix(), crc32fast::hash(absolute.as_os_str().as_encoded_bytes()));
-    let dir = config.dram.dir.join(name);
-    link_arena(&absolute, &dir);
-    let arena_config = ArenaConfig {
-        dir,
-        capacity_bytes: config.dram.bytes.0,
-        reserves: MemoryReserves { l3_reads: config.dram.nvme_read_reserve_bytes.0, ..MemoryReserves::default() },
-        huge_pages: config.dram.huge_pages,
-        max_slot_bytes: config.limits.max_part_bytes.0,
-        ready_bytes: config.dram.ready_bytes.0,
-        // Without NVMe, these files are the only copies.
-        expendable: !config.nvme.off,
-    };
-    let info = RequestInfo::default();
-    let arena = Arena::open(arena_config, &mut |meta: &PartMeta, slot: SlotRef| {
-        let Some(namespace) = views.any(meta.handle.namespace) else { return false };
-        if namespace.weights_version != meta.handle.weights_version || namespace.tenant != meta.tenant {
-            return false;
-        }
-        match directory.locate(&meta.id.digest, meta.id.group, meta.id.rank) {
-            Some(found) => found.version == meta.version && directory.set_slot(&meta.id, meta.version, slot),
-            None => {
-                // A durable part without an index entry was never acknowledged, or was deleted.
-                meta.durability != kvkeep_core::Durability::Durable
-                    && matches!(
-                        directory.insert(meta, &namespace.layout, Placed::Upper(slot), &info, Instant(0)),
-                        Ok(Inserted::Stored)
-                    )
-            }
-        }
-    })?;
-    report.adopted_slots = arena.adoption().adopted;
-    report.arena_page_bytes = arena.page_bytes().unwrap_or(0);
-    Ok(arena)
 }

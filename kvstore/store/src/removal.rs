@@ -1,25 +1,64 @@
 //! Removes blocks: first from the directory, then their copies are freed and events are published.
+//! Blocks that have expired or have old weights are removed in the background.
 
 use std::sync::Arc;
 
+use kvkeep_core::catalogue::WeightsAge;
 use kvkeep_core::directory::Located;
 use kvkeep_core::{Digest, HistoryEvent, MissReason, Tier};
 use kvkeep_tiers::nvme::PartCopy;
 
+use super::SLICE_KEYS;
+use super::clock::Clock;
 use super::journal::PendingEvent;
-use super::{BlockStore, SLICE_KEYS};
+use super::namespaces::Views;
+use super::storage::Storage;
+use super::tasks::Tasks;
+use super::types::TICK;
+use super::unsaved::Unsaved;
+
+/// Blocks per tick that are checked for old weights.
+const SWEEP_BLOCKS: u32 = 1024;
+/// Blocks per tick whose promises can end.
+const EXPIRE_BLOCKS: usize = 1024;
 
 /// A part whose copies must be freed, with its event, which must be published.
 pub(super) type DroppedPart<'a> = (Located, Option<PendingEvent<'a>>);
 
-impl BlockStore {
-    /// Deletes blocks; returns how many were stored and how many were not. They are unreadable at once. Their memory returns
-    /// when leases and reads end.
-    pub async fn remove(self: &Arc<Self>, digests: &[Digest]) -> (u32, u32) {
-        let (store, all) = (Arc::clone(self), digests.to_vec());
+/// Removes blocks from both tiers.
+pub(super) struct Remover {
+    storage: Arc<Storage>,
+    clock: Arc<Clock>,
+    views: Arc<Views>,
+    unsaved: Arc<Unsaved>,
+}
+
+impl Remover {
+    pub(super) fn new(
+        storage: &Arc<Storage>,
+        clock: &Arc<Clock>,
+        views: &Arc<Views>,
+        unsaved: &Arc<Unsaved>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            storage: Arc::clone(storage),
+            clock: Arc::clone(clock),
+            views: Arc::clone(views),
+            unsaved: Arc::clone(unsaved),
+        })
+    }
+
+    /// Starts to remove blocks that have expired or have old weights.
+    pub(super) fn start(self: &Arc<Self>, tasks: &Tasks) {
+        tasks.spawn(Arc::clone(self).remove_expired(tasks.clone()));
+    }
+
+    /// Deletes blocks; returns how many were stored and how many were not.
+    pub(super) async fn remove(self: &Arc<Self>, digests: &[Digest]) -> (u32, u32) {
+        let (remover, all) = (Arc::clone(self), digests.to_vec());
         // This continues even if the caller is cancelled. If a block were removed from the directory but not from the NVMe
         // index, it would return after a restart.
-        let removing = tokio::spawn(async move { store.remove_blocks(&all, MissReason::Removed).await });
+        let removing = tokio::spawn(async move { remover.remove_blocks(&all, MissReason::Removed).await });
         // Only the end of the process can interrupt it.
         let removed = removing.await.unwrap_or_default();
         (removed as u32, (digests.len() - removed) as u32)
@@ -27,12 +66,12 @@ impl BlockStore {
 
     /// Removes blocks from the directory and frees their copies, in slices with one sync of the index each. Returns how many
     /// were stored.
-    pub(super) async fn remove_blocks(&self, digests: &[Digest], reason: MissReason) -> usize {
+    async fn remove_blocks(&self, digests: &[Digest], reason: MissReason) -> usize {
         let mut count = 0;
         for slice in digests.chunks(SLICE_KEYS) {
             let mut removed = Vec::new();
             {
-                let mut directory = self.directory.lock();
+                let mut directory = self.storage.directory.lock();
                 for parts in slice.iter().filter_map(|digest| directory.remove(digest, reason)) {
                     removed.extend(self.taken_out(parts, reason));
                     count += 1;
@@ -50,7 +89,7 @@ impl BlockStore {
         parts.into_iter().map(move |part| {
             let tier = if part.slot.is_some() { Tier::Dram } else { Tier::Nvme };
             self.unsaved.forget(&part.id);
-            (part, Some(self.journal.record(&part.id.digest, what, Some(reason), tier, None)))
+            (part, Some(self.storage.journal.record(&part.id.digest, what, Some(reason), tier, None)))
         })
     }
 
@@ -58,25 +97,54 @@ impl BlockStore {
     pub(super) async fn free_copies(&self, dropped: Vec<DroppedPart<'_>>) {
         let (mut copies, mut unpublished) = (Vec::new(), Vec::new());
         for (Located { id, handle, slot, place, .. }, pending) in dropped {
-            let meta = slot.and_then(|slot| self.arena.pin(slot)).and_then(|p| p.meta().ok());
+            let meta = slot.and_then(|slot| self.storage.arena.pin(slot)).and_then(|p| p.meta().ok());
             match (pending, meta) {
                 (Some(pending), Some(meta)) => pending.publish(&meta),
                 (Some(pending), None) => unpublished.push(((handle, id), pending)),
                 (None, _) => {}
             }
             if let Some(slot) = slot {
-                self.arena.free(slot);
+                self.storage.arena.free(slot);
             }
             copies.extend(place.map(|place| PartCopy { handle, id, place }));
         }
         // The NVMe index has the keys.
-        let entries = self.index_entries(unpublished.iter().map(|(part, _)| *part).collect()).await;
+        let entries = self.storage.index_entries(unpublished.iter().map(|(part, _)| *part).collect()).await;
         for ((_, pending), entry) in unpublished.into_iter().zip(entries) {
             if let Some(entry) = entry {
                 pending.publish(&entry.meta);
             }
         }
-        self.free_places(&copies).await;
-        self.slot_freed.notify_waiters();
+        self.storage.free_places(&copies).await;
+        self.storage.slot_freed.notify_waiters();
+    }
+
+    /// This waits for the device, so it is separate from the task that ends leases.
+    async fn remove_expired(self: Arc<Self>, tasks: Tasks) {
+        let mut sweep = u32::MAX;
+        while tasks.pause(TICK).await {
+            self.expire_blocks(self.clock.monotonic()).await;
+            self.sweep_stale(&mut sweep).await;
+        }
+    }
+
+    async fn expire_blocks(&self, now: kvkeep_core::Instant) {
+        let expired = {
+            let mut directory = self.storage.directory.lock();
+            directory.set_zero(self.clock.zero_unix_ms());
+            let expired = directory.expire(now, EXPIRE_BLOCKS);
+            self.taken_out(expired, MissReason::Expired).collect::<Vec<_>>()
+        };
+        if !expired.is_empty() {
+            self.free_copies(expired).await;
+        }
+    }
+
+    /// Removes blocks of old weights and removed namespaces from one slice of the directory.
+    async fn sweep_stale(&self, cursor: &mut u32) {
+        let is_old = |handle| self.views.weights_age(handle) == WeightsAge::Old;
+        let slice = self.storage.directory.lock().sweep_stale(is_old, *cursor, SWEEP_BLOCKS);
+        *cursor = slice.next.unwrap_or(u32::MAX);
+        self.remove_blocks(&slice.stale, MissReason::Weights).await;
     }
 }

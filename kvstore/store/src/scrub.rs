@@ -1,7 +1,7 @@
 //! Scrubs: stored copies are compared with their checksums, slowly in the background, or once if an operator asks for it.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kvkeep_core::{Error, ErrorKind, MissReason, Result, SlotRef, Tier};
@@ -10,7 +10,9 @@ use kvkeep_tiers::nvme::{ScrubFault, ScrubReport};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
-use super::BlockStore;
+use super::config::StoreConfig;
+use super::storage::Storage;
+use super::tasks::Tasks;
 
 /// Slots that a scrub checks between two pauses.
 const SCRUB_BLOCKS: usize = 16;
@@ -36,29 +38,22 @@ pub struct Scrubbed {
 
 /// The state of a requested scrub.
 #[derive(Clone, Debug)]
-pub(super) enum ScrubState {
+enum ScrubState {
     Running(Scrubbed),
     Ended { result: Result<Scrubbed>, at: Instant },
 }
 
-/// The state of the scrub that was requested for each tier, until a call has returned its result.
-pub(super) type RequestedScrubs = Mutex<BTreeMap<Tier, watch::Receiver<ScrubState>>>;
+/// A scrubber, the slots to check, and the sender that returns their number of bytes.
+type ScrubJob = (Arc<Scrubber>, Vec<SlotRef>, oneshot::Sender<u64>);
 
-/// Slots to check, their store, and the sender that returns their number of bytes.
-type ScrubJob = (Arc<BlockStore>, Vec<SlotRef>, oneshot::Sender<u64>);
-
-/// The thread that compares slots with their checksums. It starts with the first scrub, and ends when its last sender is
-/// dropped.
-pub(super) type Scrubber = std::sync::OnceLock<std::sync::mpsc::Sender<ScrubJob>>;
-
-fn scrubber() -> std::sync::mpsc::Sender<ScrubJob> {
+fn scrub_thread() -> std::sync::mpsc::Sender<ScrubJob> {
     let (jobs, queue) = std::sync::mpsc::channel::<ScrubJob>();
     let check = move || {
         // If the kernel refuses this, the scrub runs at normal priority.
         let _ = rustix::process::nice(SCRUB_NICE);
-        for (store, slots, done) in queue {
+        for (scrubber, slots, done) in queue {
             // Sending fails only if the node is stopping.
-            let _ = done.send(store.scrub_slots(&slots));
+            let _ = done.send(scrubber.scrub_slots(&slots));
         }
     };
     if let Err(error) = std::thread::Builder::new().name("kvkeep-scrub".into()).spawn(check) {
@@ -73,15 +68,40 @@ fn next_slots(slots: &mut Slots) -> Option<Vec<SlotRef>> {
     (!next.is_empty()).then_some(next)
 }
 
-impl BlockStore {
-    /// Starts to scrub a tier once from start to end, unless an earlier call has done this. Returns the result, or the progress
-    /// after `wait`. The scrub continues even if the caller does not wait.
-    ///
-    /// # Errors
-    /// `InvalidArgument` for a tier that this node does not have; `Io` if the index or a part cannot be read; `Unavailable` if the node
-    /// stops.
-    pub async fn scrub(self: &Arc<Self>, tier: Tier, wait: Duration) -> Result<Scrubbed> {
-        if tier != Tier::Dram && (tier != Tier::Nvme || self.nvme.is_none()) {
+/// Verifies the copies in both tiers, and quarantines damaged ones.
+pub(super) struct Scrubber {
+    storage: Arc<Storage>,
+    tasks: Tasks,
+    dram_bytes_per_s: u64,
+    nvme_bytes_per_s: u64,
+    /// The state of the scrub that was requested for each tier, until a call has returned its result.
+    requested: Mutex<BTreeMap<Tier, watch::Receiver<ScrubState>>>,
+    /// The thread that compares slots with their checksums. It starts with the first scrub, and ends when its last sender is
+    /// dropped.
+    thread: OnceLock<std::sync::mpsc::Sender<ScrubJob>>,
+}
+
+impl Scrubber {
+    pub(super) fn new(storage: &Arc<Storage>, tasks: &Tasks, config: &StoreConfig) -> Arc<Self> {
+        Arc::new(Self {
+            storage: Arc::clone(storage),
+            tasks: tasks.clone(),
+            dram_bytes_per_s: config.dram.scrub_bytes_per_s.0,
+            nvme_bytes_per_s: config.nvme.scrub_bytes_per_s.0,
+            requested: Mutex::default(),
+            thread: OnceLock::new(),
+        })
+    }
+
+    /// Starts the slow scrubs of both tiers.
+    pub(super) fn start(self: &Arc<Self>) {
+        self.tasks.spawn(Arc::clone(self).scrub_dram());
+        self.tasks.spawn(Arc::clone(self).scrub_nvme());
+    }
+
+    /// Starts or joins the requested scrub of a tier. Returns its result, or its progress after `wait`.
+    pub(super) async fn scrub(self: &Arc<Self>, tier: Tier, wait: Duration) -> Result<Scrubbed> {
+        if tier != Tier::Dram && (tier != Tier::Nvme || self.storage.nvme.is_none()) {
             return Err(Error::new(ErrorKind::InvalidArgument, "this node has no such tier").with("tier", tier));
         }
         let mut state = self.requested_scrub(tier);
@@ -93,20 +113,22 @@ impl BlockStore {
             ScrubState::Running(_) => Err(Error::new(ErrorKind::Unavailable, "the scrub was interrupted: repeat it")),
             ScrubState::Ended { result, .. } => result,
         };
-        self.requested_scrubs.lock().retain(|_, other| !other.same_channel(&state));
+        self.requested.lock().retain(|_, other| !other.same_channel(&state));
         result
     }
 
     /// Returns the state of the requested scrub of a tier. If there is none, this starts it.
     fn requested_scrub(self: &Arc<Self>, tier: Tier) -> watch::Receiver<ScrubState> {
-        let mut scrubs = self.requested_scrubs.lock();
+        let mut scrubs = self.requested.lock();
         scrubs
             .retain(|_, state| !matches!(*state.borrow(), ScrubState::Ended { at, .. } if at.elapsed() > RESULT_KEPT));
         let start = || {
-            let (store, (sender, state)) = (Arc::clone(self), watch::channel(ScrubState::Running(Scrubbed::default())));
+            let (scrubber, (sender, state)) =
+                (Arc::clone(self), watch::channel(ScrubState::Running(Scrubbed::default())));
             self.tasks.spawn(async move {
-                let scrubbing = store.scrub_once(tier, |so_far| _ = sender.send_replace(ScrubState::Running(so_far)));
-                if let Some(result) = store.stopping.run_until_cancelled(scrubbing).await {
+                let scrubbing =
+                    scrubber.scrub_once(tier, |so_far| _ = sender.send_replace(ScrubState::Running(so_far)));
+                if let Some(result) = scrubber.tasks.stopping().run_until_cancelled(scrubbing).await {
                     sender.send_replace(ScrubState::Ended { result, at: Instant::now() });
                 }
             });
@@ -117,7 +139,7 @@ impl BlockStore {
 
     async fn scrub_once(self: &Arc<Self>, tier: Tier, on_progress: impl Fn(Scrubbed)) -> Result<Scrubbed> {
         let mut scrubbed = Scrubbed::default();
-        if let (Tier::Nvme, Some(nvme)) = (tier, &self.nvme) {
+        if let (Tier::Nvme, Some(nvme)) = (tier, &self.storage.nvme) {
             let (mut cursor, mut unreadable) = (None, 0);
             loop {
                 let report = nvme.scrub(cursor, SCRUB_BLOCKS_ON_DEMAND).await?;
@@ -137,12 +159,12 @@ impl BlockStore {
                 return Err(error.with("corrupt_parts", scrubbed.bad_parts).with("parts", scrubbed.checked_parts));
             }
         } else {
-            let before = self.counters.corrupt_copies.get();
-            let mut slots = self.arena.slots();
+            let before = self.storage.counters.corrupt_copies.get();
+            let mut slots = self.storage.arena.slots();
             while let Some(slice) = next_slots(&mut slots) {
                 scrubbed.checked_parts += slice.len() as u64;
                 scrubbed.checked_bytes += self.scrub_aside(slice).await;
-                scrubbed.bad_parts = self.counters.corrupt_copies.get() - before;
+                scrubbed.bad_parts = self.storage.counters.corrupt_copies.get() - before;
                 on_progress(scrubbed);
             }
         }
@@ -151,17 +173,17 @@ impl BlockStore {
 
     async fn pause_for(&self, bytes: u64, bytes_per_s: u64) -> bool {
         let pause = Duration::from_secs_f64(bytes as f64 / bytes_per_s.max(1) as f64);
-        self.pause(pause.max(Duration::from_millis(20))).await
+        self.tasks.pause(pause.max(Duration::from_millis(20))).await
     }
 
     /// Verifies DRAM copies slowly, until the node stops.
-    pub(super) async fn scrub_dram(self: Arc<Self>) {
-        let rate = self.config.dram.scrub_bytes_per_s.0;
+    async fn scrub_dram(self: Arc<Self>) {
+        let rate = self.dram_bytes_per_s;
         if rate == 0 {
             return;
         }
         while self.pause_for(rate, rate).await {
-            let mut slots = self.arena.slots();
+            let mut slots = self.storage.arena.slots();
             while let Some(slice) = next_slots(&mut slots) {
                 let bytes = self.scrub_aside(slice).await;
                 if !self.pause_for(bytes, rate).await {
@@ -175,7 +197,7 @@ impl BlockStore {
     async fn scrub_aside(self: &Arc<Self>, slots: Vec<SlotRef>) -> u64 {
         let (done, bytes) = oneshot::channel();
         // Sending fails only if the thread could not be started or has ended. Then nothing was verified.
-        let _ = self.scrubber.get_or_init(scrubber).send((Arc::clone(self), slots, done));
+        let _ = self.thread.get_or_init(scrub_thread).send((Arc::clone(self), slots, done));
         bytes.await.unwrap_or_default()
     }
 
@@ -183,20 +205,20 @@ impl BlockStore {
         let mut bytes = 0;
         for slot in slots {
             // The thread gets little processor time, and the end of the node waits for it.
-            if self.stopping.is_cancelled() {
+            if self.tasks.stopping().is_cancelled() {
                 break;
             }
-            let Some(part) = self.arena.pin(*slot) else { continue };
+            let Some(part) = self.storage.arena.pin(*slot) else { continue };
             bytes += part.len() as u64;
-            self.counters.scrubbed_copies.one();
-            if self.arena.verify(*slot, std::thread::yield_now) == Some(false) {
+            self.storage.counters.scrubbed_copies.one();
+            if self.storage.arena.verify(*slot, std::thread::yield_now) == Some(false) {
                 match part.meta() {
-                    Ok(meta) => self.drop_bad_copy(&meta.id, *slot),
+                    Ok(meta) => self.storage.drop_bad_copy(&meta.id, *slot),
                     Err(error) => {
                         // Even the entry of the slot is damaged. `false`: another caller has already found it.
-                        if self.arena.quarantine(*slot) {
+                        if self.storage.arena.quarantine(*slot) {
                             tracing::error!(%error, "a DRAM copy and its entry are damaged and were quarantined");
-                            self.counters.corrupt_copies.one();
+                            self.storage.counters.corrupt_copies.one();
                         }
                     }
                 }
@@ -206,9 +228,9 @@ impl BlockStore {
     }
 
     /// Verifies NVMe copies slowly, until the node stops.
-    pub(super) async fn scrub_nvme(self: Arc<Self>) {
-        let rate = self.config.nvme.scrub_bytes_per_s.0;
-        let Some(nvme) = self.nvme.clone().filter(|_| rate != 0) else { return };
+    async fn scrub_nvme(self: Arc<Self>) {
+        let rate = self.nvme_bytes_per_s;
+        let Some(nvme) = self.storage.nvme.clone().filter(|_| rate != 0) else { return };
         let mut cursor = None;
         loop {
             let bytes = match nvme.scrub(cursor, SCRUB_BLOCKS).await {
@@ -231,17 +253,17 @@ impl BlockStore {
 
     /// Updates the directory with the result of a scrub of NVMe. Returns how many copies were damaged.
     fn take_scrub(&self, report: &ScrubReport) -> u64 {
-        self.counters.scrubbed_copies.add(report.checked);
+        self.storage.counters.scrubbed_copies.add(report.checked);
         let mut bad = 0;
         for (copy, fault) in &report.faults {
             match fault {
                 ScrubFault::Corrupt(why) => {
                     bad += 1;
-                    self.drop_bad_place(&copy.id, copy.place, *why);
+                    self.storage.drop_bad_place(&copy.id, copy.place, *why);
                 }
                 ScrubFault::Stale => {
                     tracing::debug!(part = ?copy.id, "scrub: an NVMe copy does not exist any more");
-                    self.directory.lock().drop_place(&copy.id, copy.place, MissReason::Evicted);
+                    self.storage.directory.lock().drop_place(&copy.id, copy.place, MissReason::Evicted);
                 }
                 ScrubFault::Io => {}
             }

@@ -5,7 +5,6 @@
 //! conversation that continues on this node soon has its whole prefix here.
 
 use std::future::Future;
-use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_core::directory::{Inserted, Placed};
@@ -41,7 +40,7 @@ impl BlockStore {
 
     /// Whether this node has a part.
     pub fn has_part(&self, id: &PartId) -> bool {
-        self.directory.lock().locate(&id.digest, id.group, id.rank).is_some()
+        self.storage.locate(id).is_some()
     }
 
     /// Reads a part that this node does not have. `transfer` gets it from another node and passes it to [`Self::receive`].
@@ -50,8 +49,8 @@ impl BlockStore {
         F: FnOnce() -> Fut,
         Fut: Future<Output = ReadOutcome> + Send + 'static,
     {
-        let fetched = match self.reads.join(read.id, ANY_VERSION, transfer).await {
-            ReadOutcome::Ready(part) => self.hit(read, part, Tier::Remote).unwrap_or_else(|other| other),
+        let fetched = match self.promoter.reads.join(read.id, ANY_VERSION, transfer).await {
+            ReadOutcome::Ready(part) => read.hit(part, Tier::Remote).unwrap_or_else(|other| other),
             ReadOutcome::Again => Fetched::No(PartStatus::Miss, MissReason::Evicted),
             ReadOutcome::No(status, reason) => Fetched::No(status, reason),
         };
@@ -60,13 +59,13 @@ impl BlockStore {
     }
 
     /// Memory for a part of another node. `None`: there is no free memory.
-    pub async fn slot_for_transfer(self: &Arc<Self>, tenant: TenantId, len: u32) -> Option<Reserved> {
-        self.slot_for_read(tenant, len).await
+    pub async fn slot_for_transfer(&self, tenant: TenantId, len: u32) -> Option<Reserved> {
+        self.dram_evictor.slot_for_read(tenant, len).await
     }
 
     /// Stores a part from another node. `slot` has its bytes, and `meta.sums` their checksums, which the caller has compared with
     /// those of the other node, or of the archive.
-    pub async fn receive(self: &Arc<Self>, slot: Reserved, meta: PartMeta, why: TransferReason) -> ReadOutcome {
+    pub async fn receive(&self, slot: Reserved, meta: PartMeta, why: TransferReason) -> ReadOutcome {
         let miss = |reason| ReadOutcome::No(PartStatus::Miss, reason);
         // The other node may have a different block under the same digest, because its catalogue is older or it is damaged.
         let digests = self.digests(Caller::node(meta.tenant), meta.handle, [meta.key.as_bytes()]);
@@ -85,11 +84,11 @@ impl BlockStore {
                 return miss(MissReason::Io);
             }
         };
-        let Some(part) = self.arena.pin(at) else { return ReadOutcome::Again };
-        let dirty = self.nvme.is_some().then(|| self.write_behind.keep_in_dram(&meta));
+        let Some(part) = self.storage.arena.pin(at) else { return ReadOutcome::Again };
+        let dirty = self.storage.nvme.is_some().then(|| self.write_queue.keep_in_dram(&meta));
         let (inserted, pending) = {
             let (info, now) = (RequestInfo::NONE, self.clock.policy());
-            let mut directory = self.directory.lock();
+            let mut directory = self.storage.directory.lock();
             let inserted = match why {
                 TransferReason::Get | TransferReason::Restore => {
                     directory.insert(&meta, &namespace.layout, Placed::Upper(at), &info, now)
@@ -105,17 +104,17 @@ impl BlockStore {
         match (inserted, pending) {
             (Ok(Inserted::Stored), Some(pending)) => {
                 pending.publish(&meta);
-                self.evictor_wake.notify_one();
+                self.dram_evictor.part_added();
                 self.counters.received_parts.one();
                 self.counters.received_bytes.add(u64::from(meta.len));
                 if let Some(dirty) = dirty {
-                    self.write_behind(&meta, at, why == TransferReason::Restore, dirty).await;
+                    self.write_behind.push(&meta, at, why == TransferReason::Restore, dirty).await;
                 }
             }
             // Another caller has stored the part in the meantime, or it does not fit the layout. The pin keeps the bytes for those
             // who wait.
             (inserted, _) => {
-                self.arena.free(at);
+                self.storage.arena.free(at);
                 if let Err(error) = inserted {
                     tracing::warn!(part = ?meta.id, %error, "a part of another node could not be stored");
                     return miss(MissReason::Layout);

@@ -8,8 +8,6 @@ use kvkeep_core::read_pins::ReadPinsUsage;
 use kvkeep_tiers::dram::ArenaUsage;
 use kvkeep_tiers::nvme::NvmeUsage;
 
-use super::BlockStore;
-
 /// Usage of a store at one moment.
 #[derive(Clone, Debug)]
 pub struct StoreUsage {
@@ -59,7 +57,7 @@ impl RefusedBytes {
         }
     }
 
-    fn get(&self) -> u64 {
+    pub(super) fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
@@ -110,38 +108,5 @@ impl StoreUsage {
                 || nvme.largest_free_bytes.max(nvme.growable_bytes) < self.nvme_refused_bytes,
         });
         [Some(dram), nvme].into_iter().flatten()
-    }
-}
-
-impl BlockStore {
-    /// Current usage.
-    pub fn usage(&self) -> StoreUsage {
-        let (reservations, reserved_bytes) = {
-            let reservations = self.reservations.lock();
-            (reservations.count(), reservations.bytes())
-        };
-        let directory = self.directory.lock();
-        let (stored, leases, leased_blocks) = (directory.totals(), directory.lease_count(), directory.leased_blocks());
-        let (pinned_blocks, ghosts) = (directory.pinned(), directory.ghosts());
-        let (cold_blocks, directory_bytes) = (directory.cold_blocks(), directory.bytes());
-        drop(directory);
-        StoreUsage {
-            stored,
-            cold_blocks,
-            directory_bytes,
-            leases,
-            leased_blocks,
-            pinned_blocks,
-            ghosts,
-            reservations,
-            reserved_bytes,
-            dirty_bytes: self.write_behind.dirty_bytes(),
-            nvme_reads: self.reads.under_way(),
-            mapped: self.mapped.usage(),
-            arena: self.arena.usage(),
-            nvme: self.nvme.as_ref().map(|nvme| nvme.usage()),
-            dram_refused_bytes: self.dram_refused.get(),
-            nvme_refused_bytes: self.nvme_refused.get(),
-        }
     }
 }

@@ -12,13 +12,18 @@
 //! The file is only an optimization: if it is damaged or missing, the node starts with an empty DRAM tier.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvkeep_core::{Digest, Handle, NamespaceId, WeightsVersion};
 
-use super::{BlockStore, Caller, files};
+use super::config::StoreConfig;
+use super::namespaces::Views;
+use super::promotion::Promoter;
+use super::storage::Storage;
+use super::tasks::Tasks;
+use super::{Caller, files};
 
 const MAGIC: &[u8; 4] = b"KVW1";
 const ENTRY_BYTES: usize = 24;
@@ -69,41 +74,72 @@ fn decode(bytes: &[u8]) -> Option<Vec<(Digest, Handle)>> {
     entries.iter().map(entry).collect()
 }
 
-impl BlockStore {
+/// Saves the warm set at a stop, and loads it after a start.
+pub(super) struct WarmSet {
+    storage: Arc<Storage>,
+    views: Arc<Views>,
+    promoter: Arc<Promoter>,
+    data_dir: PathBuf,
+    bytes_per_s: u64,
+    high_watermark_percent: u8,
+}
+
+impl WarmSet {
+    pub(super) fn new(
+        storage: &Arc<Storage>,
+        views: &Arc<Views>,
+        promoter: &Arc<Promoter>,
+        config: &StoreConfig,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            storage: Arc::clone(storage),
+            views: Arc::clone(views),
+            promoter: Arc::clone(promoter),
+            data_dir: config.data_dir.clone(),
+            bytes_per_s: config.nvme.warm_bytes_per_s.0,
+            high_watermark_percent: config.dram.high_watermark_percent,
+        })
+    }
+
+    /// Starts to load the list of the last run.
+    pub(super) fn start(self: &Arc<Self>, tasks: &Tasks) {
+        tasks.spawn(Arc::clone(self).load(tasks.clone()));
+    }
+
     /// Writes the list at a clean stop. Blocks.
-    pub(super) fn save_warm_set(&self) {
+    pub(super) fn save(&self) {
         let list: Vec<_> = {
-            let directory = self.directory.lock();
+            let directory = self.storage.directory.lock();
             let hottest = directory.hottest(kvkeep_core::directory::Level::Upper, MAX_BLOCKS);
             hottest.into_iter().filter_map(|d| Some((d, directory.view(&d)?.handle))).collect()
         };
-        let path = self.config.data_dir.join(FILE);
+        let path = self.data_dir.join(FILE);
         if let Err(error) = files::replace(&path, &encode(&list)) {
             tracing::warn!(path = %path.display(), %error, "the warm set was not written: the next start begins with an empty DRAM tier");
         }
     }
 
     /// Loads the blocks of the list in the background, until the arena reaches its watermark.
-    pub(super) async fn load_warm_set(self: Arc<Self>) {
-        let data_dir = self.config.data_dir.clone();
+    async fn load(self: Arc<Self>, tasks: Tasks) {
+        let data_dir = self.data_dir.clone();
         let Ok(Some(list)) = tokio::task::spawn_blocking(move || take(&data_dir)).await else { return };
-        let rate = self.config.nvme.warm_bytes_per_s.0;
+        let rate = self.bytes_per_s;
         if rate == 0 {
             return;
         }
         let (start, mut moved, mut parts_back) = (Instant::now(), 0u64, 0u64);
         for (digest, handle) in list {
-            let usage = self.arena.usage();
-            let reserve = usage.capacity_bytes / 100 * u64::from(self.config.dram.high_watermark_percent);
-            if self.stopping.is_cancelled() || usage.free_bytes <= reserve {
+            let usage = self.storage.arena.usage();
+            let reserve = usage.capacity_bytes / 100 * u64::from(self.high_watermark_percent);
+            if tasks.stopping().is_cancelled() || usage.free_bytes <= reserve {
                 break;
             }
             let Some(namespace) = self.views.any(handle.namespace) else { continue };
             let caller = Caller::node(namespace.tenant);
-            for found in self.located(&digest).into_iter().filter(|part| part.slot.is_none()) {
+            for found in self.storage.located(&digest).into_iter().filter(|part| part.slot.is_none()) {
                 moved += u64::from(found.len);
                 parts_back += 1;
-                self.read_up(caller, &found, None).await;
+                self.promoter.read_up(caller, &found, None).await;
             }
             let due = Duration::from_secs_f64(moved as f64 / rate as f64);
             if let Some(early) = due.checked_sub(start.elapsed()) {

@@ -1,0 +1,54 @@
+//! Lets only one task at a time write a given part to NVMe.
+//!
+//! The NVMe index has one copy per part, and the last write wins. It could replace a copy that the directory refers to. So
+//! only one task at a time writes a given part, from its search in the directory until the directory has the result. A
+//! [`Claim`] is the right to do so: [`Claims::claim`] returns it together with the result of the search, and
+//! `NvmeWriter::put_nvme` requires it.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use kvkeep_core::PartId;
+use kvkeep_core::directory::Located;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::storage::Storage;
+
+/// The right to write one part to NVMe. Dropping it releases the part.
+pub(super) struct Claim<'a> {
+    claims: &'a Claims,
+    pub(super) id: PartId,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.claims.claimed.lock().remove(&self.id);
+        self.claims.released.notify_waiters();
+    }
+}
+
+/// The parts that are being written to NVMe.
+pub(super) struct Claims {
+    storage: Arc<Storage>,
+    claimed: Mutex<HashSet<PartId>>,
+    released: Notify,
+}
+
+impl Claims {
+    pub(super) fn new(storage: &Arc<Storage>) -> Arc<Self> {
+        Arc::new(Self { storage: Arc::clone(storage), claimed: Mutex::default(), released: Notify::new() })
+    }
+
+    /// Waits until no other task writes this part to NVMe, and then returns its location.
+    pub(super) async fn claim(&self, id: PartId) -> (Claim<'_>, Option<Located>) {
+        loop {
+            let mut released = std::pin::pin!(self.released.notified());
+            released.as_mut().enable();
+            if self.claimed.lock().insert(id) {
+                return (Claim { claims: self, id }, self.storage.locate(&id));
+            }
+            released.await;
+        }
+    }
+}

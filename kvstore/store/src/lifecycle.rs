@@ -1,0 +1,145 @@
+//! Opens a store, connects its components, starts their tasks, and stops them.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use kvkeep_core::Result;
+use parking_lot::Mutex;
+use tokio::sync::Semaphore;
+
+use super::BlockStore;
+use super::claims::Claims;
+use super::clock::Clock;
+use super::compression::Compression;
+use super::config::StoreConfig;
+use super::dram_eviction::DramEvictor;
+use super::journal::BlockJournal;
+use super::leases::Leases;
+use super::maintenance::Maintenance;
+use super::nvme_eviction::NvmeEvictor;
+use super::nvme_writer::NvmeWriter;
+use super::policy_state::PolicyLearner;
+use super::prefetch::Prefetcher;
+use super::promises::Promises;
+use super::promotion::Promoter;
+use super::quotas::QuotaAccounts;
+use super::recovery::{Background, KnownNamespaces, Recovered, Recovery};
+use super::removal::Remover;
+use super::reservations::Reservations;
+use super::scrub::Scrubber;
+use super::storage::Storage;
+use super::tasks::Tasks;
+use super::usage::RefusedBytes;
+use super::warm_set::WarmSet;
+use super::write_behind::WriteBehind;
+use super::write_queue::WriteQueue;
+
+impl BlockStore {
+    /// Opens a store. [`BlockStore::start`] starts its background work. The caller must have locked the data folder. This
+    /// function blocks.
+    ///
+    /// # Errors
+    /// `Config`, `Io`, and `Corrupt` if blocks would be lost; the error says what to restore.
+    pub fn open(
+        config: StoreConfig,
+        clock: Arc<Clock>,
+        catalogue: KnownNamespaces<'_>,
+    ) -> Result<(Arc<Self>, Background)> {
+        let Recovered { directory, arena, nvme, refused, report } = Recovery::new(&config, &clock, &catalogue).run()?;
+        let (limits, nvme_bytes, views) = (&config.limits, config.nvme.bytes, catalogue.views);
+        let journal = BlockJournal::new(limits.max_history as usize, limits.max_events as usize);
+        let storage = Storage::new(directory, arena, nvme, journal);
+        let (tasks, rates, mapped, unsaved) = (Tasks::default(), Arc::default(), Arc::default(), Arc::default());
+        let reservations = Arc::new(Mutex::new(Reservations::new(limits.max_reserved_bytes.0)));
+        let (write_queue, jobs) = WriteQueue::new(config.dram.max_dirty_bytes.0);
+
+        let claims = Claims::new(&storage);
+        let quotas = QuotaAccounts::new(&storage, &reservations, &catalogue.quotas, nvme_bytes.0);
+        let remover = Remover::new(&storage, &clock, &views, &unsaved);
+        let compression = Compression::new(&views, &rates, config.nvme.codec);
+        let dram_evictor = DramEvictor::new(&storage, &clock, &quotas, &write_queue, &config.dram);
+        let nvme_evictor = NvmeEvictor::new(&storage, &clock, &quotas, &remover, nvme_bytes.0);
+        let nvme_writer = NvmeWriter::new(&storage, &views, &claims, &quotas, &nvme_evictor, &compression, nvme_bytes);
+        let depth = config.nvme.write_behind_depth;
+        let write_behind = WriteBehind::new(&storage, &write_queue, &claims, &nvme_writer, &dram_evictor, depth);
+        let promises = Promises::new(&storage, &clock, &unsaved, &claims, &remover, &nvme_writer.refused);
+        let promoter = Promoter::new(&storage, &dram_evictor);
+        let prefetcher = Prefetcher::new(&storage, &promoter, limits.max_prefetch_queue);
+        let warm_set = WarmSet::new(&storage, &views, &promoter, &config);
+        let leases = Leases::new(&storage, &clock, &mapped, &dram_evictor);
+        let scrubber = Scrubber::new(&storage, &tasks, &config);
+        let learner = PolicyLearner::new(&storage, config.data_dir.clone());
+
+        let store = Arc::new(Self {
+            config,
+            clock,
+            counters: Arc::clone(&storage.counters),
+            views,
+            journal: Arc::clone(&storage.journal),
+            rates,
+            report,
+            secret: catalogue.secret,
+            reservations,
+            mapped,
+            unsaved,
+            dram_refused: RefusedBytes::default(),
+            hold_turn: Semaphore::new(1),
+            first_hit_ms: AtomicU64::new(0),
+            storage,
+            write_queue,
+            claims,
+            quotas,
+            remover,
+            compression,
+            dram_evictor,
+            nvme_evictor,
+            nvme_writer,
+            write_behind,
+            promises,
+            promoter,
+            prefetcher,
+            warm_set,
+            leases,
+            scrubber,
+            learner,
+            tasks,
+        });
+        Ok((store, Background { jobs, refused }))
+    }
+
+    /// Starts the background work.
+    pub fn start(&self, Background { jobs, refused }: Background) {
+        let (tasks, storage) = (&self.tasks, Arc::clone(&self.storage));
+        self.write_behind.start(tasks, jobs, self.report.adopted_slots > 0);
+        tasks.spawn(async move { storage.free_places(&refused).await });
+        self.dram_evictor.start(tasks);
+        Maintenance::new(&self.storage, &self.clock, &self.leases, &self.reservations, &self.mapped).start(tasks);
+        self.leases.start(tasks);
+        self.remover.start(tasks);
+        self.warm_set.start(tasks);
+        self.learner.start(tasks);
+        self.scrubber.start();
+    }
+
+    /// Stops cleanly: writes the queue until `write_until` at the latest, then the warm set, and closes the files. Call this after
+    /// the last client has disconnected.
+    pub async fn close(&self, write_until: std::time::Instant) {
+        self.write_queue.drain(write_until).await;
+        let (warm_set, learner) = (Arc::clone(&self.warm_set), Arc::clone(&self.learner));
+        let saved = tokio::task::spawn_blocking(move || {
+            warm_set.save();
+            learner.save_learned();
+        });
+        if let Err(error) = saved.await {
+            tracing::error!(%error, "the warm set and the state of the policy were not written");
+        }
+        self.tasks.stop().await;
+        if let Some(nvme) = &self.storage.nvme
+            && let Err(error) = nvme.close().await
+        {
+            tracing::error!(%error, "the NVMe store did not close cleanly");
+        }
+        // With an NVMe tier, the warm set is loaded after the next start. Without one, these files are the only copies.
+        self.storage.arena.close(self.storage.nvme.is_some());
+    }
+}

@@ -1,0 +1,151 @@
+//! Eviction from NVMe, when a write finds the tier or the quota of its tenant full. It uses the same policy as DRAM, but never
+//! evicts `durable` parts.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use kvkeep_core::directory::{Dropped, Level, Located};
+use kvkeep_core::{ErrorKind, HistoryEvent, MissReason, Result, TenantId, Tier};
+
+use super::clock::Clock;
+use super::quotas::{QuotaAccounts, fits, quota_error};
+use super::removal::Remover;
+use super::storage::Storage;
+use super::types::VICTIMS_PER_SLICE;
+
+/// NVMe is evicted in batches of this many bytes, with one index update and one sync for all of them. A batch is also
+/// limited to a small share of the tier, because half of a batch is empty on average.
+const NVME_EVICT_BYTES: u64 = 16 << 20;
+/// This limit is one of this many equal shares of the tier.
+const NVME_EVICT_SHARE: u64 = 64;
+
+/// Bytes to evict from NVMe at once, if a tier or a quota has this size.
+fn nvme_batch(size: u64) -> u64 {
+    NVME_EVICT_BYTES.min(size / NVME_EVICT_SHARE)
+}
+
+/// Result of freeing space on NVMe.
+pub(super) enum MadeRoom {
+    /// This caller has evicted.
+    Here,
+    /// Another caller has evicted meanwhile: retry the write.
+    Elsewhere,
+    /// Nothing can be evicted.
+    None,
+}
+
+/// Frees space on NVMe.
+pub(super) struct NvmeEvictor {
+    storage: Arc<Storage>,
+    clock: Arc<Clock>,
+    quotas: Arc<QuotaAccounts>,
+    remover: Arc<Remover>,
+    /// Size of the NVMe tier.
+    nvme_bytes: u64,
+    /// Lets one task at a time evict.
+    turn: tokio::sync::Mutex<()>,
+    made: AtomicU64,
+}
+
+impl NvmeEvictor {
+    pub(super) fn new(
+        storage: &Arc<Storage>,
+        clock: &Arc<Clock>,
+        quotas: &Arc<QuotaAccounts>,
+        remover: &Arc<Remover>,
+        nvme_bytes: u64,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            storage: Arc::clone(storage),
+            clock: Arc::clone(clock),
+            quotas: Arc::clone(quotas),
+            remover: Arc::clone(remover),
+            nvme_bytes,
+            turn: tokio::sync::Mutex::default(),
+            made: AtomicU64::new(0),
+        })
+    }
+
+    /// Number of evictions that have freed space. Read it before a write is attempted.
+    pub(super) fn made(&self) -> u64 {
+        self.made.load(Ordering::Acquire)
+    }
+
+    /// Frees space on NVMe for a part that found none when `made` evictions had freed space. Only one caller evicts at a
+    /// time. Otherwise all writers that found the device full would evict, which would empty it.
+    pub(super) async fn make_nvme_room(&self, tenant: TenantId, len: u32, made: u64) -> MadeRoom {
+        let _turn = self.turn.lock().await;
+        if self.made() != made {
+            return MadeRoom::Elsewhere;
+        }
+        let bytes = nvme_batch(self.nvme_bytes).max(u64::from(len));
+        // If nothing can be evicted of those who exceed their share, the tenant loses blocks of its own.
+        if self.evict_nvme(None, bytes).await == 0 && self.evict_nvme(Some(tenant), u64::from(len)).await == 0 {
+            return MadeRoom::None;
+        }
+        self.made.fetch_add(1, Ordering::Release);
+        MadeRoom::Here
+    }
+
+    /// Frees at least `bytes` of NVMe, or as much as possible. Returns how many. `of`: for more blocks of this
+    /// tenant: see `Directory::victim_of`.
+    async fn evict_nvme(&self, of: Option<TenantId>, bytes: u64) -> u64 {
+        let now = self.clock.policy();
+        let (mut freed, mut dropped) = (0, Vec::new());
+        while freed < bytes && dropped.len() < VICTIMS_PER_SLICE {
+            let mut directory = self.storage.directory.lock();
+            let victim = match of {
+                Some(tenant) => directory.victim_of(tenant, Level::Lower, now),
+                None => directory.victim(Level::Lower, now),
+            };
+            let Some(victim) = victim else { break };
+            let before = dropped.len();
+            let worth = directory.index_value(&victim.digest, now);
+            for part in victim.parts {
+                let Some(place) = part.place else { continue };
+                let pending = match directory.drop_place(&part.id, place, MissReason::Evicted) {
+                    Dropped::None => continue,
+                    Dropped::PartGone | Dropped::BlockGone => {
+                        self.storage.counters.evicted_parts.one();
+                        let (what, why) = (HistoryEvent::Evicted, Some(MissReason::Evicted));
+                        Some(self.storage.journal.record(&victim.digest, what, why, Tier::Nvme, worth))
+                    }
+                    Dropped::StillOnLower | Dropped::StillOnUpper => None,
+                };
+                freed += u64::from(part.len);
+                // A copy in DRAM stays.
+                dropped.push((Located { slot: None, ..part }, pending));
+            }
+            if dropped.len() == before {
+                break;
+            }
+        }
+        self.remover.free_copies(dropped).await;
+        freed
+    }
+
+    /// Evicts blocks of a tenant from NVMe until `len` more bytes fit into its quota.
+    ///
+    /// # Errors
+    /// `TooLarge` if the quota is smaller than the part; `Full` if nothing more can be evicted.
+    pub(super) async fn keep_nvme_quota(&self, tenant: TenantId, len: u32) -> Result<()> {
+        if self.quotas.exceeded(tenant, Level::Lower, len).is_none() {
+            return Ok(());
+        }
+        let _turn = self.turn.lock().await;
+        // Another task may have evicted enough in the meantime.
+        while let Some((used, quota)) = self.quotas.exceeded(tenant, Level::Lower, len) {
+            fits(len, quota)?;
+            let excess = used + u64::from(len) - quota;
+            let freed = self.evict_nvme(Some(tenant), excess.max(nvme_batch(quota))).await;
+            self.quotas.count_evicted(tenant, Level::Lower, freed);
+            if freed == 0 {
+                self.quotas.note_refused(tenant);
+                let message = "the tenant has used its quota on NVMe, and its blocks there are durable, pinned or leased: remove \
+                               some, or raise the quota (kvkeepctl tenant set-quota)";
+                return Err(quota_error(ErrorKind::Full, message, used, quota));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,219 @@
+//! Writes parts from DRAM to NVMe, for write-behind and for durable puts, and makes stored parts durable.
+
+use std::sync::Arc;
+
+use kvkeep_codec::Encoding;
+use kvkeep_core::size::ByteSize;
+use kvkeep_core::{
+    Durability, Error, ErrorKind, Handle, MissReason, NvmePlace, PartId, PartMeta, Promise, Result, SlotRef,
+};
+use kvkeep_tiers::nvme::{Admission, PartCopy};
+
+use super::claims::{Claim, Claims};
+use super::compression::Compression;
+use super::namespaces::Views;
+use super::nvme_eviction::{MadeRoom, NvmeEvictor};
+use super::quotas::QuotaAccounts;
+use super::storage::Storage;
+use super::usage::RefusedBytes;
+
+/// How often to evict and retry before NVMe counts as full. Other writers may take the free space first.
+const MAX_NVME_TRIES: usize = 8;
+
+/// How important it is that a part is written to NVMe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum WriteGoal {
+    /// Only within the write budget.
+    BestEffort,
+    /// The client asked to keep everything.
+    Kept,
+    /// Flushed and synced before it is acknowledged.
+    Durable,
+}
+
+/// Writes parts to NVMe, and evicts others if there is no space for them.
+pub(super) struct NvmeWriter {
+    storage: Arc<Storage>,
+    views: Arc<Views>,
+    claims: Arc<Claims>,
+    quotas: Arc<QuotaAccounts>,
+    evictor: Arc<NvmeEvictor>,
+    compression: Arc<Compression>,
+    /// Size of the NVMe tier.
+    nvme_bytes: ByteSize,
+    pub(super) refused: Arc<RefusedBytes>,
+}
+
+impl NvmeWriter {
+    pub(super) fn new(
+        storage: &Arc<Storage>,
+        views: &Arc<Views>,
+        claims: &Arc<Claims>,
+        quotas: &Arc<QuotaAccounts>,
+        evictor: &Arc<NvmeEvictor>,
+        compression: &Arc<Compression>,
+        nvme_bytes: ByteSize,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            storage: Arc::clone(storage),
+            views: Arc::clone(views),
+            claims: Arc::clone(claims),
+            quotas: Arc::clone(quotas),
+            evictor: Arc::clone(evictor),
+            compression: Arc::clone(compression),
+            nvme_bytes,
+            refused: Arc::default(),
+        })
+    }
+
+    /// Writes a published slot to NVMe and updates the directory.
+    pub(super) async fn write_down(
+        &self,
+        claim: &Claim<'_>,
+        meta: &PartMeta,
+        slot: SlotRef,
+        wanted: WriteGoal,
+    ) -> Result<()> {
+        // The part may have been promised to others since its slot was published.
+        let promised = self.storage.directory.lock().promised(&meta.id);
+        let promise = promised.map_or(meta.promise(), |known| known.promise.join(meta.promise()));
+        let meta = &meta.clone().promised(promise);
+        let place = self.put_nvme(claim, meta, slot, wanted).await?;
+        {
+            let mut directory = self.storage.directory.lock();
+            // Set copy and durability under one lock. Otherwise the copy could be evicted in between.
+            if directory.set_place(&meta.id, meta.version, place) {
+                directory.raise_durability(&meta.id, meta.version, promise);
+                return Ok(());
+            }
+        }
+        self.storage.free_places(&[PartCopy { handle: meta.handle, id: meta.id, place }]).await;
+        Err(Error::new(ErrorKind::Expired, "the part was removed while it was written"))
+    }
+
+    /// Writes a published slot to NVMe. With the goal `Durable`, the part is on the device and in the synced index when this
+    /// returns. The directory is not updated yet: the caller keeps the claim until it is.
+    pub(super) async fn put_nvme(
+        &self,
+        claim: &Claim<'_>,
+        meta: &PartMeta,
+        slot: SlotRef,
+        wanted: WriteGoal,
+    ) -> Result<NvmePlace> {
+        debug_assert_eq!(claim.id, meta.id, "the claim is for another part");
+        let durable = wanted == WriteGoal::Durable;
+        let nvme = self.storage.nvme.clone().ok_or_else(no_tier)?;
+        if durable {
+            self.quotas.keep_durable_share(meta.tenant, meta.len)?;
+        }
+        self.evictor.keep_nvme_quota(meta.tenant, meta.len).await?;
+        let encoding = self.compression.encoding_of(meta);
+        let least_bytes = if encoding == Encoding::RAW { meta.len } else { meta.len / 2 };
+        let mut tries = 0;
+        while tries < MAX_NVME_TRIES {
+            let made = self.evictor.made();
+            match nvme.admit(least_bytes, if durable { Durability::Durable } else { meta.durability }) {
+                Admission::OverBudget if wanted == WriteGoal::BestEffort => {
+                    return Err(Error::new(
+                        ErrorKind::Throttled,
+                        "over the write budget (nvme.write_budget_bytes_per_day)",
+                    ));
+                }
+                Admission::Poisoned => {
+                    return Err(Error::new(
+                        ErrorKind::Io,
+                        "the device failed a flush and takes no more writes; restart the node",
+                    ));
+                }
+                Admission::Full => {}
+                Admission::Yes | Admission::OverBudget => {
+                    let Some(part) = self.storage.arena.pin(slot) else {
+                        return Err(Error::new(
+                            ErrorKind::Expired,
+                            "the part was dropped from DRAM before it was written",
+                        ));
+                    };
+                    match nvme.put(meta, part.io_buf(), encoding, durable).await {
+                        Ok(place) => {
+                            self.refused.set(0);
+                            self.storage.counters.nvme_written_parts.one();
+                            self.storage.counters.nvme_written_bytes.add(u64::from(meta.len));
+                            return Ok(place);
+                        }
+                        Err(e) if e.kind() == ErrorKind::Full => {}
+                        Err(e) => return Err(e),
+                    }
+                }
+            }
+            match self.evictor.make_nvme_room(meta.tenant, meta.len, made).await {
+                MadeRoom::Here => tries += 1,
+                MadeRoom::Elsewhere => {}
+                MadeRoom::None => break,
+            }
+        }
+        self.refused.set(u64::from(meta.len));
+        Err(Error::new(
+            ErrorKind::Full,
+            "no room on NVMe: nvme.bytes is full of blocks that may not be evicted (durable, leased), or the file system has \
+             no more than nvme.keep_free_bytes left",
+        )
+            .with("bytes", meta.len)
+            .retry_after(super::NO_ROOM_RETRY))
+    }
+
+    /// Makes a stored part durable: from its NVMe copy if it has one, otherwise from DRAM.
+    pub(super) async fn make_durable(&self, handle: Handle, id: PartId, promise: Promise) -> Result<()> {
+        let is_gone = |result: &Result<()>| result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Expired);
+        let mut result = self.make_copy_durable(handle, id, promise).await;
+        // Writes of other parts can evict the copy on NVMe in the meantime, while DRAM still has the part.
+        if is_gone(&result) && self.storage.locate(&id).is_some() {
+            result = self.make_copy_durable(handle, id, promise).await;
+        }
+        if is_gone(&result)
+            && (self.storage.locate(&id).is_some()
+                || self.storage.journal.why_absent(&id.digest) == Some(MissReason::Evicted))
+        {
+            let message = "the tiers are full, and the part was evicted before it became durable: put it again, after deleting \
+                           sessions or raising nvme.bytes if durable blocks fill NVMe";
+            return Err(Error::new(ErrorKind::Full, message).with("nvme.bytes", self.nvme_bytes));
+        }
+        result
+    }
+
+    async fn make_copy_durable(&self, handle: Handle, id: PartId, promise: Promise) -> Result<()> {
+        let nvme = self.storage.nvme.clone().ok_or_else(no_tier)?;
+        let gone =
+            || Error::new(ErrorKind::Expired, "the part was removed before its durability was raised; put it again");
+        let (claim, found) = self.claims.claim(id).await;
+        let found = found.ok_or_else(gone)?;
+        if let Some(place) = found.place {
+            if found.durability != Durability::Durable {
+                let tenant = self.views.any(handle.namespace).map(|namespace| namespace.tenant).ok_or_else(gone)?;
+                self.quotas.keep_durable_share(tenant, found.len)?;
+            }
+            let copy = PartCopy { handle, id, place };
+            let promise = self.storage.directory.lock().promised(&id).ok_or_else(gone)?.promise.join(promise);
+            nvme.set_promise(&[copy], promise).await?;
+            let entries = self.storage.index_entries(vec![(handle, id)]).await;
+            let durable =
+                entries.iter().flatten().any(|e| e.place == place && e.meta.durability == Durability::Durable);
+            // The call is acknowledged only when the device has the part. A copy that was evicted meanwhile does not count.
+            let mut directory = self.storage.directory.lock();
+            let now = directory.locate(&id.digest, id.group, id.rank);
+            let stayed = durable && now.is_some_and(|now| now.place == Some(place));
+            return if stayed && directory.raise_durability(&id, found.version, promise).is_some() {
+                Ok(())
+            } else {
+                Err(gone())
+            };
+        }
+        let slot = found.slot.ok_or_else(gone)?;
+        // The only copy of a part is not evicted while it is pinned.
+        let pinned = self.storage.arena.pin(slot).ok_or_else(gone)?;
+        self.write_down(&claim, &pinned.meta()?.promised(promise), slot, WriteGoal::Durable).await
+    }
+}
+
+fn no_tier() -> Error {
+    Error::new(ErrorKind::Unavailable, "this node has no NVMe tier")
+}

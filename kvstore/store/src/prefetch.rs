@@ -1,0 +1,58 @@
+//! Prefetch: loads parts into DRAM before a get asks for them.
+
+use std::sync::Arc;
+
+use kvkeep_core::Digest;
+use tokio::sync::Semaphore;
+
+use super::promotion::Promoter;
+use super::storage::Storage;
+use super::{Caller, SLICE_KEYS};
+
+/// Most prefetch reads that run at the same time.
+const MAX_PREFETCH_READS: usize = 16;
+
+/// Limits how many prefetched parts wait, and how many are read at a time.
+pub(super) struct Prefetcher {
+    storage: Arc<Storage>,
+    promoter: Arc<Promoter>,
+    queue: Arc<Semaphore>,
+    turns: Semaphore,
+}
+
+impl Prefetcher {
+    pub(super) fn new(storage: &Arc<Storage>, promoter: &Arc<Promoter>, max_queue: u32) -> Arc<Self> {
+        Arc::new(Self {
+            storage: Arc::clone(storage),
+            promoter: Arc::clone(promoter),
+            queue: Arc::new(Semaphore::new(max_queue as usize)),
+            turns: Semaphore::new(MAX_PREFETCH_READS),
+        })
+    }
+
+    /// Starts loading parts into DRAM in the background. Returns (started, already there, refused).
+    pub(super) fn prefetch(self: &Arc<Self>, caller: Caller, digests: &[Digest]) -> (u32, u32, u32) {
+        let (mut started, mut already, mut refused) = (0, 0, 0);
+        for slice in digests.chunks(SLICE_KEYS) {
+            for located in slice.iter().flat_map(|d| self.storage.located(d)) {
+                if located.slot.is_some() {
+                    already += 1;
+                    continue;
+                }
+                let Ok(place) = Arc::clone(&self.queue).try_acquire_owned() else {
+                    refused += 1;
+                    self.storage.counters.prefetch_refused.one();
+                    continue;
+                };
+                started += 1;
+                let prefetcher = Arc::clone(self);
+                tokio::spawn(async move {
+                    let Ok(_turn) = prefetcher.turns.acquire().await else { return };
+                    prefetcher.promoter.read_up(caller, &located, None).await;
+                    drop(place);
+                });
+            }
+        }
+        (started, already, refused)
+    }
+}

@@ -1,0 +1,126 @@
+//! The directory and the two tiers that it describes, which all components of a store share.
+
+use std::sync::Arc;
+
+use kvkeep_core::directory::{Directory, Located};
+use kvkeep_core::{Digest, Handle, Key, MissReason, NvmePlace, PartId, PartMeta, PartStatus, SlotRef, Tier};
+use kvkeep_tiers::dram::Arena;
+use kvkeep_tiers::io::IoBuf;
+use kvkeep_tiers::nvme::{IndexEntry, NvmeStore, PartCopy};
+use kvkeep_tiers::source::{BlockSource as _, Corruption, ExpectedPart, ReadResult};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::counters::StoreCounters;
+use super::journal::BlockJournal;
+use super::read_coalescing::ReadOutcome;
+
+/// The copies of all parts, where they are, and the record of their changes. It has no policy and runs no task.
+pub(super) struct Storage {
+    pub(super) directory: Mutex<Directory>,
+    pub(super) arena: Arena,
+    pub(super) nvme: Option<NvmeStore>,
+    /// Wakes puts and reads that wait for a slot: memory was freed, or may have been.
+    pub(super) slot_freed: Notify,
+    pub(super) journal: Arc<BlockJournal>,
+    pub(super) counters: Arc<StoreCounters>,
+}
+
+/// The part that must be at the place of `found`.
+pub(super) fn expected(found: &Located, key: Option<Key>) -> ExpectedPart {
+    let Located { id, handle, version, len, .. } = *found;
+    ExpectedPart { id, handle, key, version, len }
+}
+
+impl Storage {
+    pub(super) fn new(directory: Directory, arena: Arena, nvme: Option<NvmeStore>, journal: BlockJournal) -> Arc<Self> {
+        Arc::new(Self {
+            directory: Mutex::new(directory),
+            arena,
+            nvme,
+            slot_freed: Notify::new(),
+            journal: Arc::new(journal),
+            counters: Arc::default(),
+        })
+    }
+
+    /// The location of a part.
+    pub(super) fn locate(&self, id: &PartId) -> Option<Located> {
+        self.directory.lock().locate(&id.digest, id.group, id.rank)
+    }
+
+    /// The parts of a block, with their locations.
+    pub(super) fn located(&self, digest: &Digest) -> Vec<Located> {
+        self.directory.lock().parts(digest).collect()
+    }
+
+    /// Frees copies on NVMe that the directory no longer refers to. After a failure, the device takes no more writes and
+    /// reports this. The copies then stay until the device is opened again.
+    pub(super) async fn free_places(&self, copies: &[PartCopy]) {
+        if let (Some(nvme), false) = (&self.nvme, copies.is_empty())
+            && let Err(error) = nvme.free(copies).await
+        {
+            tracing::warn!(copies = copies.len(), %error, "copies could not be freed");
+        }
+    }
+
+    /// The entries of these parts in the NVMe index, in the same order. RocksDB may read from disk, so this does not run on
+    /// a runtime thread.
+    pub(super) async fn index_entries(&self, parts: Vec<(Handle, PartId)>) -> Vec<Option<IndexEntry>> {
+        let (Some(nvme), false) = (self.nvme.clone(), parts.is_empty()) else { return Vec::new() };
+        let read = move || parts.into_iter().map(|(handle, id)| nvme.entry(handle, id).ok().flatten()).collect();
+        tokio::task::spawn_blocking(read).await.unwrap_or_default()
+    }
+
+    /// Frees copies that the directory never had.
+    pub(super) async fn drop_copies(&self, meta: &PartMeta, slot: SlotRef, place: Option<NvmePlace>) {
+        self.arena.free(slot);
+        if let Some(place) = place {
+            self.free_places(&[PartCopy { handle: meta.handle, id: meta.id, place }]).await;
+        }
+    }
+
+    /// Removes a damaged DRAM copy, which is not used again. Only the first caller that finds it counts it.
+    pub(super) fn drop_bad_copy(&self, id: &PartId, slot: SlotRef) {
+        if self.arena.quarantine(slot) {
+            tracing::error!(part = ?id, "a DRAM copy is damaged and was quarantined");
+            self.counters.corrupt_copies.one();
+            self.journal.quarantined(&id.digest, Tier::Dram);
+        }
+        self.directory.lock().drop_slot(id, slot, MissReason::Quarantined);
+    }
+
+    /// Removes a damaged copy on NVMe from the directory. The NVMe store has quarantined it.
+    pub(super) fn drop_bad_place(&self, id: &PartId, place: NvmePlace, why: Corruption) {
+        tracing::error!(part = ?id, %why, "an NVMe copy is damaged and was quarantined");
+        self.counters.corrupt_copies.one();
+        self.directory.lock().drop_place(id, place, MissReason::Quarantined);
+        self.journal.quarantined(&id.digest, Tier::Nvme);
+    }
+
+    /// Reads a copy on NVMe into `buf`. If it was not there or is damaged, the directory is updated.
+    pub(super) async fn read_nvme(
+        &self,
+        found: &Located,
+        key: Option<Key>,
+        buf: IoBuf,
+    ) -> Result<(Box<PartMeta>, IoBuf), ReadOutcome> {
+        let (Some(nvme), Some(place)) = (self.nvme.as_ref(), found.place) else { return Err(ReadOutcome::Again) };
+        let id = found.id;
+        match nvme.copy_at(place).read(&expected(found, key), buf).await {
+            ReadResult::Ok { meta, payload } => {
+                self.counters.nvme_read_bytes.add(u64::from(found.len));
+                return Ok((meta, payload));
+            }
+            ReadResult::Stale => {
+                self.directory.lock().drop_place(&id, place, MissReason::Evicted);
+            }
+            ReadResult::Corrupt(why) => self.drop_bad_place(&id, place, why),
+            ReadResult::Io(error) => {
+                tracing::error!(part = ?id, %error, "an NVMe read failed");
+                return Err(ReadOutcome::No(PartStatus::Miss, MissReason::Io));
+            }
+        }
+        Err(ReadOutcome::Again)
+    }
+}

@@ -8,11 +8,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::{ChunkSums, Digest, Error, ErrorKind, Handle, NamespaceId, Result};
 use kvkeep_crypto::{DataKey, MasterKeys};
+use kvkeep_rate::RateBudget;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::block_index::BlockIndex;
 use crate::bucket::{ArchiveBucket, Download, LIST_PAGE};
-use crate::budget::RateBudget;
 use crate::config::ArchiveSection;
 use crate::inventory::{ArchivedObject, CurrentBlocks, Inventory, is_locked};
 use crate::keyring::{Keyring, MasterKeyCounts};

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_rate::RateBudget;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
@@ -20,7 +21,6 @@ use object_store::{
 };
 use parking_lot::Mutex;
 
-use crate::budget::RateBudget;
 use crate::folder::{ArchiveFolder, Listing};
 use crate::names::ROOT;
 

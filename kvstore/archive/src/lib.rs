@@ -8,7 +8,7 @@
 //! Objects never change. Each upload of a session adds objects with its new blocks, and each object names the one before it. The
 //! archive has no other state, so any cluster can continue from it.
 //!
-//! Read in this order: `names` (paths) -> `object` (the format) -> `bucket` (requests, with `budget` and `folder`) -> `keyring` -> `inventory`
+//! Read in this order: `names` (paths) -> `object` (the format) -> `bucket` (requests, with `folder`) -> `keyring` -> `inventory`
 //! (which objects make a session, and which are orphans) -> `block_index` -> `archive` (joins them) -> `upload`.
 //!
 //! The node decides what is uploaded, loaded and deleted. This crate does not depend on its blocks or on raft.
@@ -16,7 +16,6 @@
 mod archive;
 mod block_index;
 mod bucket;
-mod budget;
 mod config;
 mod folder;
 mod inventory;

@@ -14,9 +14,10 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use kvkeep_core::{Digest, Handle, NamespaceId, WeightsVersion};
+use kvkeep_rate::RateBudget;
 
 use super::config::StoreConfig;
 use super::namespaces::Views;
@@ -123,10 +124,10 @@ impl WarmSet {
     async fn load(self: Arc<Self>, tasks: Tasks) {
         let data_dir = self.data_dir.clone();
         let Ok(Some(list)) = tokio::task::spawn_blocking(move || take(&data_dir)).await else { return };
-        let rate = self.bytes_per_s;
-        if rate == 0 {
+        if self.bytes_per_s == 0 {
             return;
         }
+        let budget = RateBudget::new(self.bytes_per_s);
         let (start, mut moved, mut parts_back) = (Instant::now(), 0u64, 0u64);
         for (digest, handle) in list {
             let usage = self.storage.arena.usage();
@@ -140,10 +141,7 @@ impl WarmSet {
                 moved += u64::from(found.len);
                 parts_back += 1;
                 self.promoter.read_up(caller, &found, None).await;
-            }
-            let due = Duration::from_secs_f64(moved as f64 / rate as f64);
-            if let Some(early) = due.checked_sub(start.elapsed()) {
-                tokio::time::sleep(early).await;
+                budget.spend(u64::from(found.len)).await;
             }
         }
         tracing::info!(

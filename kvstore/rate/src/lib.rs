@@ -9,13 +9,15 @@ use tokio::time::Instant;
 const MAX_CREDIT: Duration = Duration::from_millis(100);
 
 /// A number of bytes or requests per second that all callers share.
-pub(crate) struct RateBudget {
+#[derive(Debug)]
+pub struct RateBudget {
     per_s: f64,
     /// The time at which everything so far is within the budget.
     spent_until: Mutex<Instant>,
 }
 
 impl RateBudget {
+    /// A budget of `per_s` units per second, which must not be 0.
     pub fn new(per_s: u64) -> Self {
         Self { per_s: per_s as f64, spent_until: Mutex::new(Instant::now()) }
     }

@@ -4,7 +4,7 @@
 //! part ── encode ──> | frame | frame | ... ── decode ──> part       each frame names its codec, and is decoded alone
 //! ```
 //! Read in this order: `frame` (the format, and the choice of a codec) -> `bf16` (the default codec) -> `huffman` -> `int8g`
-//! (lossy). `docs/compression.md` has ratios and speeds.
+//! (lossy). `docs/benchmarks.md` has ratios and speeds.
 //!
 //! Frames have no checksums. The caller compares the decoded bytes with the checksums of the part, which also detects a bug in a
 //! lossless codec. `unsafe` is only in `bf16`, for vector instructions.

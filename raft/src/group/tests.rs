@@ -1,5 +1,6 @@
-//! The traps of embedding raft, each with a test that fails if the code falls into it. The numbers are those of
-//! `docs/decisions/0012-raft.md`.
+//! The traps of embedding raft, each with a test that fails if the code falls into it. Trap 7 has no test here: raft
+//! must be informed of messages that were not delivered (see `RaftTransport`). `settings.rs` tests the defaults that belong
+//! to traps 10 and 11.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

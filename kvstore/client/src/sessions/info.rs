@@ -19,7 +19,7 @@ pub struct OpenSession {
     /// Time after the last change when the session is deleted. `None` is never, or the current value of an existing
     /// session.
     pub ttl: Option<Duration>,
-    /// Priority of the session. The eviction policy does not use it yet. 0 is the current value of an existing session.
+    /// Priority of the session's blocks for the eviction policy. 0 is the current value of an existing session.
     pub priority: i32,
     /// Attributes for searches, at most 1 KiB with names and values.
     pub attributes: BTreeMap<String, String>,

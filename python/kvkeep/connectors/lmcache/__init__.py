@@ -8,7 +8,7 @@
 * `vllm`: a connector for vLLM that sends the engine's identity to LMCache's server, in the form of `tags`.
 * `models`: the identities of engines that use LMCache's own connector instead.
 
-docs/engines/lmcache.md has the options and the table of keys.
+docs/engines/lmcache.md has the options.
 """
 
 from .. import versions

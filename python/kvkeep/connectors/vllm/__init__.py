@@ -21,7 +21,7 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 * `saves`: the blocks that are being saved.
 * `metrics`: counters and histograms.
 
-docs/engines/vllm.md has the options, the table of keys, and the tested releases.
+docs/engines/vllm.md has the options and the table of keys, and docs/engines/README.md the tested releases.
 """
 
 from .. import versions

@@ -31,6 +31,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "kvkeep-cluster",
             "kvkeep-tiers",
             "kvkeep-raft",
+            "kvkeep-rate",
             "kvkeep-wire",
             "kvkeep-core",
             "kvkeep-proto",

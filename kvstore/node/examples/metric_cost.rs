@@ -8,11 +8,12 @@ use std::time::{Duration, Instant};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::layout::Fingerprint;
 use kvkeep_core::{
-    Digest, DigestKey, Key, KeyDomain, KvLayout, MissReason, NamespaceId, RequestId, TenantId, Topology, WeightsVersion,
+    Digest, DigestKey, Key, KeyDomain, KvLayout, MissReason, NamespaceId, RequestId, TenantId, Tier, Topology,
+    WeightsVersion,
 };
-use kvkeep_node::durations::{RequestDurations, recorder};
-use kvkeep_node::request_log::{LoggedCall, RequestLog};
-use kvkeep_node::traffic::{Traffic, split};
+use kvkeep_node::telemetry::durations::{RequestDurations, recorder};
+use kvkeep_node::telemetry::request_log::{LoggedCall, RequestLog};
+use kvkeep_node::telemetry::traffic::{Traffic, split};
 
 const CALLS: u32 = 2_000_000;
 
@@ -31,7 +32,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         if !traffic.is_repeated(&request, &digests[..=n as usize % 1024]) {
             let [dram, nvme] = split(1600, 1 << 20, 1 << 18);
             let missed = [(MissReason::Evicted, 160), (MissReason::NeverStored, 16)];
-            traffic.of(&namespace).looked_up([dram, nvme, 0, 0], missed);
+            traffic.of(&namespace).looked_up([(Tier::Dram, dram), (Tier::Nvme, nvme)].into_iter().collect(), missed);
         }
         log.log(LoggedCall {
             tenant: namespace.tenant,

@@ -22,8 +22,8 @@ use kvkeep_core::{
     Durability, Group, GroupId, Handle, InstanceId, Key, KvLayout, RankId, RequestId, RequestInfo, Rule, SizeRule,
     TenantId, Topology,
 };
+use kvkeep_node::clients::connection::Instances;
 use kvkeep_node::config::Config;
-use kvkeep_node::connection::Instances;
 use kvkeep_node::node::Node;
 use kvkeep_node::sessions::AppendRequest;
 use kvkeep_node::size::ByteSize;
@@ -140,7 +140,7 @@ async fn append(
     let id = SessionId::new(&format!("session-{n}-{round}"))?;
     let name = SessionName { namespace: handle.namespace, id: id.clone() };
     let declared = Declared { durability: Some(Durability::Durable), ..Declared::default() };
-    node.open_session(CALLER, handle, id, declared, None).await?;
+    node.sessions.open_session(CALLER, handle, id, declared, None).await?;
     let (mut took, mut at, mut token) = (Vec::new(), 0, 0);
     while Instant::now() < until && at < PREFIX {
         let text = tokens.then(|| AppendedTokens {
@@ -152,11 +152,11 @@ async fn append(
         let keys = vec![Bytes::from(key(at))];
         let request = AppendRequest { name: name.clone(), handle, from_block: at, keys, tokens: text };
         let began = Instant::now();
-        node.append_session(CALLER, request).await?;
+        node.sessions.append_session(CALLER, request).await?;
         took.push(u32::try_from(began.elapsed().as_micros()).unwrap_or(u32::MAX));
         at += 1;
     }
-    node.delete_session(CALLER, &name).await?;
+    node.removals.delete_session(CALLER, &name).await?;
     Ok(took)
 }
 
@@ -212,7 +212,7 @@ async fn run(dir: PathBuf, time: Duration) -> anyhow::Result<()> {
     let instances = Instances::new(config.listen.max_connections, config.instance_grace());
     let (node, background) = tokio::task::spawn_blocking(move || Node::open(config, instances)).await??;
     node.start(background);
-    let registered = node.register_namespace(CALLER, "example".into(), layout(), "weights".into()).await?;
+    let registered = node.namespaces.register_namespace(CALLER, "example".into(), layout(), "weights".into()).await?;
     let handle = registered.namespace.handle();
     for n in 0..PREFIX {
         put(&node, handle, n, &[n as u8; SMALL_BYTES], Durability::Durable).await?;
@@ -227,7 +227,7 @@ async fn run(dir: PathBuf, time: Duration) -> anyhow::Result<()> {
         for _ in 0..ROUNDS {
             number += 1;
             rounds.push(round(&node, handle, setting, time, number).await?);
-            node.collect_garbage().await?;
+            node.sessions.replicas.collect_garbage().await?;
         }
         rounds.sort_by(|a, b| a.appends_s.total_cmp(&b.appends_s));
         let (least, most) = (rounds[0].appends_s, rounds[ROUNDS - 1].appends_s);

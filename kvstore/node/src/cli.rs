@@ -17,18 +17,25 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
 
-use crate::address::{BlockListen, TcpListen};
-use crate::auth::Authenticator;
+use crate::clients::auth::Authenticator;
+use crate::clients::connection::Instances;
+use crate::clients::idle;
+use crate::clients::reload;
+use crate::clients::tls::ServerCertificate;
 use crate::cluster::Cluster;
+use crate::config::address::{BlockListen, TcpListen};
+use crate::config::data_folder;
+use crate::config::machine;
 use crate::config::{Config, PolicyClock};
-use crate::connection::Instances;
-use crate::data_folder;
+use crate::net::scrape;
+use crate::net::scrape::ScrapeAccess;
 use crate::node::Node;
-use crate::scrape::ScrapeAccess;
-use crate::signals::handle_signals;
+use crate::server;
 use crate::size::ByteSize;
-use crate::tls::ServerCertificate;
-use crate::{detach, durations, idle, machine, recover, reload, scrape, server};
+use crate::startup::detach;
+use crate::startup::recover;
+use crate::startup::signals::handle_signals;
+use crate::telemetry::durations;
 
 /// Pause between two searches for memory that killed servers of this user have left.
 const ABANDONED_EVERY: Duration = Duration::from_secs(60);
@@ -104,7 +111,7 @@ struct Flags {
     exit_when_idle_ms: Option<u32>,
     /// Address and port for the other nodes of a cluster, such as 10.0.0.5:7073 [default: none, this node has no cluster]. Needs
     /// --node-secret.
-    #[arg(long, env = "KVKEEP_NODES_LISTEN", global = true, value_parser = crate::address::parse_nodes_listen)]
+    #[arg(long, env = "KVKEEP_NODES_LISTEN", global = true, value_parser = crate::config::address::parse_nodes_listen)]
     nodes_listen: Option<SocketAddr>,
     /// File with the secret that all nodes of the cluster share. `openssl rand -hex 32` makes one.
     #[arg(long, env = "KVKEEP_NODE_SECRET", global = true)]
@@ -457,14 +464,14 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     // Programs that start a server wait for this line.
     println!("kvkeepd ready listen={}", bound.ready);
     if let Some(after) = node.config.exit_when_idle() {
-        tokio::spawn(stop_when_idle(Arc::clone(&node.instances), after, stop.clone()));
+        tokio::spawn(stop_when_idle(Arc::clone(&node.clients.instances), after, stop.clone()));
     }
     tokio::spawn(remove_abandoned_arenas(node.config.dram.dir.clone()));
     if let Some(certificate) = &certificate {
-        let _ = node.certificate.set(Arc::clone(certificate));
+        let _ = node.clients.certificate.set(Arc::clone(certificate));
     }
-    let failures = Arc::clone(&node.reload_failures);
-    tokio::spawn(reload::watch(Arc::clone(&node.auth), certificate, failures, reload_now));
+    let failures = Arc::clone(&node.clients.reload_failures);
+    tokio::spawn(reload::watch(Arc::clone(&node.clients.auth), certificate, failures, reload_now));
     let served = bound.serve().await;
     tracing::info!("draining");
     node.close().await;

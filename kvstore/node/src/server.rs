@@ -5,12 +5,11 @@
 //! ```
 //! While a node of a cluster drains, another node takes over the leadership of its raft groups. So the others need no election.
 
-use std::fs;
-use std::io;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{fs, io};
 
 use anyhow::Context as _;
 use futures_util::{FutureExt as _, Stream};
@@ -32,16 +31,19 @@ use tonic::transport::Server;
 use tonic::transport::server::Connected;
 use tower::Service as _;
 
-use crate::address::{BlockListen, SocketFile};
-use crate::api::{Api, starting};
-use crate::block_protocol::accept::Acceptor;
+use crate::api::Api;
+use crate::api::hello::Endpoints;
+use crate::clients::connection::Instances;
+use crate::clients::starting;
+use crate::clients::tls::ServerCertificate;
+use crate::clients::unsent_replies::charge_body;
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::connection::Instances;
-use crate::grpc::GrpcApi;
-use crate::node::{Endpoints, Node};
-use crate::tls::ServerCertificate;
-use crate::unsent_replies::charge_body;
+use crate::config::address::{BlockListen, SocketFile};
+use crate::net::block_protocol::accept::Acceptor;
+use crate::net::grpc::GrpcApi;
+use crate::net::nodes;
+use crate::node::Node;
 
 /// HTTP/2 flow-control window of one stream, in bytes. It is large, so that a part never waits for an update of the window.
 const STREAM_WINDOW_BYTES: u32 = 16 << 20;
@@ -97,7 +99,7 @@ pub(crate) async fn bind(
     }
     if let (Some(address), Some(cluster)) = (config.listen.nodes, cluster) {
         let listener = listen(address, "--nodes-listen").await?;
-        ports.servers.spawn(cluster.serve(listener, tls, ports.acceptor.clone()).map(Ok));
+        ports.servers.spawn(nodes::serve(cluster, listener, tls, ports.acceptor.clone()).map(Ok));
     }
     match (tcp, certificate) {
         (None, _) => {}
@@ -114,7 +116,7 @@ pub(crate) async fn bind(
 
 impl Starting {
     /// Serves the calls of clients when the node is open.
-    pub fn api(&self) -> Arc<OnceLock<Api>> {
+    pub fn api(&self) -> Arc<OnceLock<Arc<Api>>> {
         Arc::clone(&self.acceptor.api)
     }
 
@@ -127,7 +129,7 @@ impl Starting {
         let service = tower::service_fn(move |request: http::Request<Body>| {
             let routes = routes.get().cloned();
             async move {
-                match crate::old_clients::check_method(request.uri().path()).and(routes.ok_or_else(starting)) {
+                match crate::clients::old_clients::check_method(request.uri().path()).and(routes.ok_or_else(starting)) {
                     Ok(mut routes) => routes.call(request).await.map(charge_body),
                     Err(error) => Ok(convert::status_from_error(&error).into_http()),
                 }
@@ -142,7 +144,7 @@ impl Starting {
     pub async fn open(mut self, node: Arc<Node>) -> anyhow::Result<Bound> {
         let config = &node.config;
         let path = &config.listen.unix;
-        let mode = crate::data_folder::socket_mode(&config.data_dir, path);
+        let mode = crate::config::data_folder::socket_mode(&config.data_dir, path);
         let bind =
             || bind_unix(path, mode).with_context(|| format!("cannot listen on the Unix socket {}", path.display()));
         let (unix, socket_file) = (!path.as_os_str().is_empty()).then(bind).transpose()?.unzip();
@@ -152,8 +154,8 @@ impl Starting {
         health.set_serving::<BlocksServer<GrpcApi>>().await;
         let routes = routes(&node)?.add_service(health_service).prepare();
         // A node is opened only once, so no value is set twice. gRPC is last, because `Hello` returns the other endpoints.
-        let _ = node.endpoints.set(Endpoints { block_port: self.block_port, unix_socket });
-        let _ = self.acceptor.api.set(Api { node: Arc::clone(&node) });
+        let _ = node.api.endpoints.set(Endpoints { block_port: self.block_port, unix_socket });
+        let _ = self.acceptor.api.set(Arc::clone(&node.api));
         let _ = self.routes.set(routes);
         if let Some(unix) = unix {
             let (grpc, incoming) = mpsc::channel(GRPC_BACKLOG);
@@ -181,7 +183,7 @@ fn grpc_server() -> Server {
 
 fn routes(node: &Arc<Node>) -> anyhow::Result<Routes> {
     let max_message = node.config.limits.max_chunk_bytes as usize + MESSAGE_OVERHEAD_BYTES;
-    let api = GrpcApi(Api { node: Arc::clone(node) });
+    let api = GrpcApi(Arc::clone(&node.api));
     let blocks =
         BlocksServer::new(api.clone()).max_decoding_message_size(max_message).max_encoding_message_size(max_message);
     let sessions =

@@ -16,8 +16,8 @@ use kvkeep_core::{
     Digest, Durability, ErrorKind, EventKind, Group, GroupId, Handle, InstanceId, Key, KvLayout, PartId, PolicyKind,
     RankId, RequestId, RequestInfo, Rule, SizeRule, TenantId, Topology,
 };
+use kvkeep_node::clients::connection::Instances;
 use kvkeep_node::config::Config;
-use kvkeep_node::connection::Instances;
 use kvkeep_node::node::Node;
 use kvkeep_node::size::ByteSize;
 use kvkeep_store::Caller;
@@ -263,7 +263,7 @@ impl World {
             Op::Advance => {
                 let digest = format!("weights-{}", self.handle.weights_version.0 + 1);
                 let old = self.handle;
-                self.handle = self.node().update_weights(CALLER, old, digest).await.unwrap();
+                self.handle = self.node().removals.update_weights(CALLER, old, digest).await.unwrap();
                 assert_ne!(self.handle.weights_version, old.weights_version);
                 self.model.clear();
             }
@@ -294,7 +294,7 @@ proptest! {
         runtime.block_on(async {
             let node = open(dir.path(), NVME).await;
             let registered =
-                node.register_namespace(CALLER, "model".into(), layout(), "weights-1".into()).await.unwrap();
+                node.namespaces.register_namespace(CALLER, "model".into(), layout(), "weights-1".into()).await.unwrap();
             let mut world =
                 World { node: Some(node), handle: registered.namespace.handle(), model: Model::new() };
             for op in &ops {
@@ -317,7 +317,8 @@ proptest! {
 async fn a_class_that_could_not_be_raised_is_not_reported() {
     let dir = tempfile::tempdir().unwrap();
     let node = open(dir.path(), ByteSize::mib(64)).await;
-    let registered = node.register_namespace(CALLER, "full".into(), layout(), "weights-1".into()).await.unwrap();
+    let registered =
+        node.namespaces.register_namespace(CALLER, "full".into(), layout(), "weights-1".into()).await.unwrap();
     let mut world = World { node: Some(node), handle: registered.namespace.handle(), model: Model::new() };
     for n in 0..80 {
         world.put(n / CHAIN_LEN, n % CHAIN_LEN, 0, true).await;
@@ -439,7 +440,7 @@ impl Client {
 }
 
 async fn namespace(node: &Arc<Node>) -> Handle {
-    let registered = node.register_namespace(CALLER, "many".into(), layout(), "weights-1".into()).await;
+    let registered = node.namespaces.register_namespace(CALLER, "many".into(), layout(), "weights-1".into()).await;
     registered.unwrap().namespace.handle()
 }
 

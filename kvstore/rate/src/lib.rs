@@ -24,14 +24,18 @@ impl RateBudget {
 
     /// Waits until this amount is within the budget.
     pub async fn spend(&self, amount: u64) {
-        let now = Instant::now();
+        self.spend_since(Instant::now(), amount).await;
+    }
+
+    /// As [`Self::spend`], for work that has taken the time since `began`.
+    pub async fn spend_since(&self, began: Instant, amount: u64) {
         let until = {
             let mut until = self.spent_until.lock();
-            *until = now.checked_sub(MAX_CREDIT).unwrap_or(now).max(*until)
+            *until = began.checked_sub(MAX_CREDIT).unwrap_or(began).max(*until)
                 + Duration::from_secs_f64(amount as f64 / self.per_s);
             *until
         };
-        if until > now {
+        if until > Instant::now() {
             tokio::time::sleep_until(until).await;
         }
     }

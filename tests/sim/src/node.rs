@@ -36,7 +36,7 @@ pub const GROUP: RaftGroupId = RaftGroupId::ZERO;
 const TICK_MS: u64 = 100;
 /// As in `kvstore/node/src/cluster/replicas.rs`.
 const REPLICATE_TIMEOUT: Duration = Duration::from_secs(30);
-/// As in `kvstore/node/src/consensus.rs`.
+/// As in `kvstore/node/src/catalogue/consensus.rs`.
 const RETRY_FOR: Duration = Duration::from_secs(5);
 const RETRY_EVERY: Duration = Duration::from_millis(25);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -385,10 +385,10 @@ impl LocalBlocks for SimNode {
         self.blocks.make_durable(&id.digest).await
     }
 
-    async fn copy_durable(self: &Arc<Self>, _: TenantId, _: Handle, id: PartId, source: MemberId) -> Result<()> {
+    async fn copy_durable(self: &Arc<Self>, _: TenantId, _: Handle, id: PartId, source: MemberId) -> Result<u64> {
         let digest = id.digest;
         if self.blocks.keeps(&digest) {
-            return Ok(());
+            return Ok(0);
         }
         if !self.blocks.has(&digest) {
             let serve = move |node: Arc<Self>| async move { node.blocks.has(&digest) };
@@ -399,7 +399,8 @@ impl LocalBlocks for SimNode {
             }
             self.blocks.put(digest);
         }
-        self.blocks.make_durable(&digest).await
+        // Simulated blocks have no bytes.
+        self.blocks.make_durable(&digest).await.map(|()| 0)
     }
 
     fn needs_blocks(&self, _: &SessionName, session: &Session) -> bool {
@@ -463,9 +464,9 @@ impl OtherNodes for SimNode {
         self.ask(node, move |node| async move { complete_replica(&node, &name, uid).await }).await
     }
 
-    async fn repair(&self, copy: impl Future<Output = Result<()>> + Send) -> Result<()> {
+    async fn repair(&self, copy: impl Future<Output = (u64, Result<()>)> + Send) -> Result<()> {
         *self.repairs.lock() += 1;
-        let copied = copy.await;
+        let (_, copied) = copy.await;
         *self.repairs.lock() -= 1;
         copied
     }

@@ -117,6 +117,37 @@ async fn a_returning_node_takes_what_it_missed() {
     assert_eq!(found(&returned, &more, BYTES).await, 4);
 }
 
+/// A new node copies all sessions, while its clients get other blocks through it.
+#[tokio::test]
+async fn a_repair_is_not_charged_for_the_gets_of_clients() {
+    let settings = "accept_fewer_copies = true\nrepair_bytes_per_s = \"1MiB\"";
+    let mut cluster = Cluster::start(1, Options { cluster: settings.into(), ..Options::default() });
+    let first = namespace_on(&cluster.nodes[0]).await;
+    for n in 0..SESSIONS {
+        assert_eq!(create(&first, n).await, 1);
+    }
+    let prefixes: Vec<_> = (100..2100).map(|n| payload::prefix(n, 1)).collect();
+    for keys in &prefixes {
+        store(&first, keys, BYTES, Durability::Cached).await;
+    }
+    cluster.add();
+    let (second, client) = (namespace_on(&cluster.nodes[1]).await, cluster.nodes[1].client().await);
+    let gets = async {
+        let began = Instant::now();
+        for keys in &prefixes {
+            while found(&second, keys, BYTES).await == 0 {
+                assert!(began.elapsed() < Duration::from_secs(60), "a block is never found on the other node");
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        }
+    };
+    tokio::join!(gets, wait_for_replicas(&first, SESSIONS, &[1, 2]));
+    let counters = client.stats(&Call::default()).await.unwrap().counters;
+    let (repaired, received) = (counters["kvkeep_repaired_bytes_total"], counters["kvkeep_received_bytes_total"]);
+    assert!(repaired > (SESSIONS * BLOCKS * BYTES) as u64, "all blocks and token ids count: {repaired}");
+    assert_eq!(received - repaired, (prefixes.len() * BYTES) as u64);
+}
+
 /// A drained node has no session that needs it, so it can be removed at once.
 #[tokio::test]
 async fn a_drained_node_can_be_removed_without_a_loss() {

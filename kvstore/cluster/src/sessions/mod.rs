@@ -107,14 +107,14 @@ pub trait LocalBlocks: Send + Sync + 'static {
     /// Makes a stored part durable for sessions.
     fn make_durable(self: &Arc<Self>, handle: Handle, id: PartId) -> impl Future<Output = Result<()>> + Send;
 
-    /// The same. If this node does not have the part, it is read from the node `source`.
+    /// The same. If this node does not have the part, it is read from the node `source`. Returns the bytes that were read.
     fn copy_durable(
         self: &Arc<Self>,
         tenant: TenantId,
         handle: Handle,
         id: PartId,
         source: MemberId,
-    ) -> impl Future<Output = Result<()>> + Send;
+    ) -> impl Future<Output = Result<u64>> + Send;
 
     /// Whether replicas of a session need its blocks, and not only its token ids.
     fn needs_blocks(&self, name: &SessionName, session: &Session) -> bool;
@@ -181,8 +181,9 @@ pub trait OtherNodes: Send + Sync + 'static {
         session: &Session,
     ) -> impl Future<Output = Result<(), NotStored>> + Send;
 
-    /// Copies blocks, and then waits as long as the speed of repairs requires.
-    fn repair(&self, copy: impl Future<Output = Result<()>> + Send) -> impl Future<Output = Result<()>> + Send;
+    /// Copies blocks, and then waits as long as the speed of repairs requires. `copy` returns the bytes that it has read from other
+    /// nodes, also if it fails.
+    fn repair(&self, copy: impl Future<Output = (u64, Result<()>)> + Send) -> impl Future<Output = Result<()>> + Send;
 
     /// Waits. `false`: this node is stopping.
     fn pause(&self, time: Duration) -> impl Future<Output = bool> + Send;

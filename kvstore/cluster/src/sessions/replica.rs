@@ -29,19 +29,19 @@ pub async fn store_replica<N: SessionNode>(
     // The order matters, as in an append on this node: get the epoch, protect the parts, then make them durable.
     let gc_epoch = gc_epoch(&**node).await?;
     for list in parts {
-        store_parts(node, tenant, source, list).await?;
+        store_parts(node, tenant, source, list).await.1?;
     }
     Ok(gc_epoch)
 }
 
 /// Protects parts from the garbage collection, and makes them durable for sessions. Those that this node does not have are read
-/// from the node `source`.
+/// from the node `source`. Returns the bytes that were read, and the first error.
 async fn store_parts<N: SessionNode>(
     node: &Arc<N>,
     tenant: TenantId,
     source: MemberId,
     parts: &PartList,
-) -> Result<()> {
+) -> (u64, Result<()>) {
     let digests: Vec<Digest> = parts.ids.iter().map(|id| id.digest).collect();
     node.protect(&digests);
     let handle = parts.handle;
@@ -49,8 +49,8 @@ async fn store_parts<N: SessionNode>(
         let node = Arc::clone(node);
         async move { node.copy_durable(tenant, handle, id, source).await }
     });
-    let stored: Vec<Result<()>> = stored.buffer_unordered(MAX_PARTS).collect().await;
-    stored.into_iter().collect()
+    let stored: Vec<Result<u64>> = stored.buffer_unordered(MAX_PARTS).collect().await;
+    (stored.iter().flatten().sum(), stored.into_iter().try_for_each(|bytes| bytes.map(drop)))
 }
 
 /// Makes this node a complete replica of a session, because an append waits for that. Does nothing if the session was deleted.
@@ -147,22 +147,26 @@ pub(super) async fn copy_session<N: SessionNode>(node: &Arc<N>, name: &SessionNa
     missing
 }
 
-/// Makes blocks durable on this node. Not every block has all of the parts that its layout allows.
+/// Makes blocks durable on this node. Not every block has all of the parts that its layout allows. Returns the bytes that
+/// were read from other nodes, and the result.
 async fn copy_blocks<N: SessionNode>(
     node: &Arc<N>,
     session: &Session,
     handle: Handle,
     mut blocks: Vec<BlockParts>,
-) -> Result<()> {
+) -> (u64, Result<()>) {
     let digests: Vec<Digest> = blocks.iter().map(|(digest, _)| *digest).collect();
     node.protect(&digests);
     blocks.retain(|(digest, _)| !node.keeps(digest));
     let mut last = Error::new(ErrorKind::Unavailable, "no other node has all blocks of the session");
+    let mut copied = 0;
     // Blocks that are only cached here need no other node.
     for source in sources(&**node, session).into_iter().chain([node.member()]) {
         for (_, ids) in &blocks {
             let parts = PartList { handle, ids: ids.clone() };
-            if let Err(error) = store_parts(node, session.tenant, source, &parts).await {
+            let (bytes, stored) = store_parts(node, session.tenant, source, &parts).await;
+            copied += bytes;
+            if let Err(error) = stored {
                 last = error;
             }
         }
@@ -170,5 +174,5 @@ async fn copy_blocks<N: SessionNode>(
         node.protect(&digests);
         blocks.retain(|(digest, _)| !node.keeps(digest));
     }
-    if blocks.is_empty() { Ok(()) } else { Err(last.with("missing_blocks", blocks.len())) }
+    (copied, if blocks.is_empty() { Ok(()) } else { Err(last.with("missing_blocks", blocks.len())) })
 }

@@ -10,9 +10,10 @@ use kvkeep_proto::v1;
 use kvkeep_wire::convert;
 use tokio::time::Instant;
 
-use super::{Api, ApiCall, continued, cut_short, unknown_page};
+use super::{Api, ApiCall, continued, unknown_page};
 use crate::archive::{ArchiveTier, BetterCopy, OnDamage, id_in_use};
-use crate::node::Node;
+use crate::sessions::group::SessionGroup;
+use crate::tasks::cut_short;
 
 /// Sessions in one page of a list.
 const PAGE_SESSIONS: usize = 1000;
@@ -24,22 +25,22 @@ impl Api {
         let none = || {
             Error::new(ErrorKind::Config, "this server has no archive: start it with --archive URL (docs/archive.md)")
         };
-        self.node.archive.as_ref().ok_or_else(none)
+        self.archive.as_ref().ok_or_else(none)
     }
 
     /// Looks at the whole inventory, on a thread that can block.
     async fn walk_archive<T: Send + 'static>(
         &self,
-        walk: impl FnOnce(&Node, &ArchiveTier) -> T + Send + 'static,
+        walk: impl FnOnce(&SessionGroup, &ArchiveTier) -> T + Send + 'static,
     ) -> Result<T> {
-        let (node, tier) = (Arc::clone(&self.node), Arc::clone(self.archive()?));
-        let _turn = self.node.list_turns.acquire().await;
-        tokio::task::spawn_blocking(move || walk(&node, &tier)).await.map_err(|_| cut_short())
+        let (group, tier) = (self.sessions.group.clone(), Arc::clone(self.archive()?));
+        let _turn = self.list_turns.acquire().await;
+        tokio::task::spawn_blocking(move || walk(&group, &tier)).await.map_err(|_| cut_short())
     }
 
     /// Returns the state of the archive, without a request to it.
     pub async fn archive_status(&self, _: &ApiCall, _: v1::ArchiveStatusRequest) -> Result<v1::ArchiveStatusReply> {
-        self.walk_archive(|node, tier| {
+        self.walk_archive(|_, tier| {
             let (archive, traffic) = (&tier.archive, &tier.archive.bucket.traffic);
             let (totals, ids) = {
                 let inventory = archive.inventory();
@@ -47,14 +48,14 @@ impl Api {
             };
             let broken = ids.iter().filter(|id| archive.inventory().broken_upload(**id).is_some()).count() as u64;
             let of_sessions =
-                tier.session_problems(node).into_iter().map(|p| format!("{}: {}", p.problem, p.next_step));
+                tier.view.session_problems().into_iter().map(|p| format!("{}: {}", p.problem, p.next_step));
             v1::ArchiveStatusReply {
                 url: archive.config.url.clone().unwrap_or_default(),
                 listed: archive.listed().is_some(),
                 problems: tier.problems().into_iter().chain(of_sessions).collect(),
                 sessions: ids.into_iter().filter(|id| archive.inventory().copy(*id).is_some()).count() as u64,
-                pending_sessions: node.pending_sessions(tier, |_, _| {}),
-                pending_deletions: node.pending_deletions(tier),
+                pending_sessions: tier.uploads.pending_sessions(|_, _| {}),
+                pending_deletions: tier.deletions.pending_deletions(),
                 objects: totals.objects,
                 bytes: totals.bytes,
                 part_bytes: totals.part_bytes,
@@ -77,12 +78,12 @@ impl Api {
         if after.is_none() {
             continued(self.end_of_wait(call, request.wait_ms), tier.archive.reread(None)).await?;
         }
-        self.walk_archive(move |node, tier| {
-            node.follow_namespaces(tier);
+        self.walk_archive(move |group, tier| {
+            tier.view.follow_namespaces();
             let ids = tier.archive.inventory().copy_ids(None);
             let copies =
                 ids.into_iter().filter(|id| Some(*id) > after).filter_map(|id| tier.archive.inventory().copy(id));
-            let sessions: Vec<_> = copies.take(PAGE_SESSIONS).map(|copy| copy_to_proto(node, tier, &copy)).collect();
+            let sessions: Vec<_> = copies.take(PAGE_SESSIONS).map(|copy| copy_to_proto(group, tier, &copy)).collect();
             let next_page_token = sessions.get(PAGE_SESSIONS - 1).map(|last| last.copy_id.clone()).unwrap_or_default();
             v1::ListArchiveReply { sessions, next_page_token }
         })
@@ -95,7 +96,7 @@ impl Api {
         call: &ApiCall,
         request: v1::RestoreArchivedRequest,
     ) -> Result<v1::RestoreArchivedReply> {
-        let (node, tier, until) = (&self.node, self.archive()?, self.end_of_wait(call, request.wait_ms));
+        let (tier, until) = (self.archive()?, self.end_of_wait(call, request.wait_ms));
         let id = copy_id(&request.copy_id)?;
         if tier.archive.inventory().copy(id).is_none() {
             continued(until, tier.archive.reread(Some(id.scope()))).await?;
@@ -103,20 +104,20 @@ impl Api {
         let copy = tier.archive.inventory().copy(id).ok_or_else(|| unknown_copy(&request.copy_id))?;
         let as_id = Some(&request.session_id).filter(|id| !id.is_empty()).map(|id| SessionId::new(id)).transpose()?;
         let as_id = as_id.unwrap_or_else(|| copy.session.id.clone());
-        let namespace = node.register_archived_namespace(tier, &copy, &as_id).await?;
+        let namespace = tier.restores.register_archived_namespace(&copy, &as_id).await?;
         let name = SessionName { namespace: namespace.id, id: as_id };
-        let weights_current = node.current_blocks(&namespace).includes(&copy.last);
-        let better = tier.find_better_copy(node, &name).await.filter(|(_, better)| better.last.name.copy == id);
+        let weights_current = tier.view.current_blocks(&namespace).includes(&copy.last);
+        let better = tier.view.find_better_copy(&name).await.filter(|(_, better)| better.last.name.copy == id);
         let restore = match better {
-            Some(_) => node.begin_repair(tier, namespace, name.clone(), id, OnDamage::KeepRest)?,
-            None => node.begin_restore(tier, namespace, name.clone(), &copy, OnDamage::KeepRest)?,
+            Some(_) => tier.restores.begin_repair(namespace, name.clone(), id, OnDamage::KeepRest)?,
+            None => tier.restores.begin_restore(namespace, name.clone(), &copy, OnDamage::KeepRest)?,
         };
         let reply = v1::RestoreArchivedReply { weights_current, ..Default::default() };
         if !restore.wait(until).await? {
             return Ok(v1::RestoreArchivedReply { blocks: restore.blocks(), ..reply });
         }
         let (uid, blocks, tokens) =
-            node.sessions.group.get(&name).await?.map_or((id.uid, 0, 0), |s| (s.uid, s.blocks(), s.tokens));
+            self.sessions.group.get(&name).await?.map_or((id.uid, 0, 0), |s| (s.uid, s.blocks(), s.tokens));
         if matches!(better, Some((BetterCopy::Ahead, _))) && uid != id.uid {
             return Err(id_in_use(&name.id));
         }
@@ -135,19 +136,19 @@ impl Api {
         let ids = request.copy_ids.iter().map(|id| copy_id(id)).collect::<Result<Vec<_>>>()?;
         let pruning = async {
             tier.archive.reread(None).await?;
-            self.node.sessions.group.consensus().barrier().await?;
-            let names = self.walk_archive(move |node, tier| {
+            self.sessions.group.consensus().barrier().await?;
+            let names = self.walk_archive(move |group, tier| {
                 let is_better = |id: CopyId| {
                     let copy = tier.archive.inventory().copy(id);
-                    copy.is_some_and(|copy| matches!(state_of(node, tier, &copy), "needed" | "ahead"))
+                    copy.is_some_and(|copy| matches!(state_of(group, tier, &copy), "needed" | "ahead"))
                 };
-                let is_in_use = |id: &&CopyId| node.sessions.group.stored().has_uid(id.uid);
+                let is_in_use = |id: &&CopyId| group.stored().has_uid(id.uid);
                 if let Some(id) = ids.iter().filter(is_in_use).find(|id| !is_better(**id)) {
                     let message =
                         "the cluster has this session: `kvkeepctl session delete` deletes it there and in the archive";
                     return Err(Error::new(ErrorKind::Conflict, message).with("copy_id", id));
                 }
-                let mut names = node.unneeded_objects(tier, tier.archive.config.grace_ms());
+                let mut names = tier.deletions.unneeded_objects(tier.archive.config.grace_ms());
                 let inventory = tier.archive.inventory();
                 names.extend(ids.into_iter().flat_map(|id| inventory.newest_first(id)).map(|(name, _)| *name));
                 names.sort_unstable();
@@ -156,7 +157,7 @@ impl Api {
             });
             let names = names.await??;
             tier.archive.delete(&names).await?;
-            self.node.delete_unused_keys(tier, tier.archive.refresh(None).await?).await?;
+            tier.deletions.delete_unused_keys(tier.archive.refresh(None).await?).await?;
             Ok(v1::PruneArchiveReply { objects: names.len() as u64, bytes: names.iter().map(|name| name.bytes).sum() })
         };
         continued(self.end_of_wait(call, request.wait_ms), pruning).await
@@ -173,8 +174,8 @@ impl Api {
             return self.verify_objects(tier, after, until).await;
         }
         let others = continued(until, tier.archive.reread(None)).await?;
-        self.node.sessions.group.consensus().barrier().await?;
-        let mut reply = self.walk_archive(move |node, tier| check_inventory(node, tier, request.verify)).await?;
+        self.sessions.group.consensus().barrier().await?;
+        let mut reply = self.walk_archive(move |_, tier| check_inventory(tier, request.verify)).await?;
         reply.expiring += others.deleted;
         for path in others.foreign {
             reply.orphaned += 1;
@@ -195,7 +196,7 @@ impl Api {
     ) -> Result<v1::CheckArchiveReply> {
         let (mut reply, last_start) =
             (v1::CheckArchiveReply::default(), until - until.duration_since(Instant::now()) / 2);
-        let next = move |_: &Node, tier: &ArchiveTier| {
+        let next = move |_: &SessionGroup, tier: &ArchiveTier| {
             let inventory = tier.archive.inventory();
             let readable =
                 inventory.within(None).filter(|(name, _)| **name > after).filter_map(|(_, head)| head.clone().ok());
@@ -205,7 +206,7 @@ impl Api {
             match continued(until, tier.archive.verify(&object)).await {
                 Ok(()) => reply.verified_bytes += object.name.bytes,
                 Err(error) if error.kind() == ErrorKind::Corrupt => {
-                    self.node.note_damage(tier, &object, &error);
+                    tier.loads.note_damage(&object, &error);
                     reply.damaged += 1;
                     add_problem(&mut reply, &object.name, error);
                 }
@@ -227,10 +228,10 @@ impl Api {
 }
 
 /// Finds unreadable, missing and orphaned objects. `will_verify`: later pages report the damaged ones.
-fn check_inventory(node: &Node, tier: &ArchiveTier, will_verify: bool) -> v1::CheckArchiveReply {
+fn check_inventory(tier: &ArchiveTier, will_verify: bool) -> v1::CheckArchiveReply {
     // The leader has had much time to delete these.
     let (orphans, unneeded) =
-        (node.unneeded_objects(tier, 2 * tier.archive.config.grace_ms()), node.unneeded_objects(tier, 0));
+        (tier.deletions.unneeded_objects(2 * tier.archive.config.grace_ms()), tier.deletions.unneeded_objects(0));
     let inventory = tier.archive.inventory();
     let mut reply = v1::CheckArchiveReply {
         objects: inventory.totals().objects,
@@ -268,13 +269,13 @@ fn add_problem(reply: &mut v1::CheckArchiveReply, path: &impl ToString, why: imp
 }
 
 /// Returns the value for `ArchivedSessionInfo::state`. Blocks.
-fn state_of(node: &Node, tier: &ArchiveTier, copy: &SessionCopy) -> &'static str {
+fn state_of(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -> &'static str {
     let id = copy.last.name.copy;
     let name =
         tier.archive.namespace_id(id.namespace).map(|namespace| SessionName { namespace, id: copy.session.id.clone() });
-    let stored = name.as_ref().and_then(|name| node.sessions.group.stored().get(name).cloned());
+    let stored = name.as_ref().and_then(|name| group.stored().get(name).cloned());
     let Some((name, stored)) = name.zip(stored) else { return "only_archived" };
-    match tier.better_copy(node, &name).filter(|(_, better)| better.last.name.copy == id) {
+    match tier.view.better_copy(&name).filter(|(_, better)| better.last.name.copy == id) {
         Some((BetterCopy::Needed, _)) => "needed",
         Some((BetterCopy::Ahead, _)) => "ahead",
         None if stored.uid != id.uid => "replaced",
@@ -283,14 +284,14 @@ fn state_of(node: &Node, tier: &ArchiveTier, copy: &SessionCopy) -> &'static str
     }
 }
 
-fn copy_to_proto(node: &Node, tier: &ArchiveTier, copy: &SessionCopy) -> v1::ArchivedSessionInfo {
+fn copy_to_proto(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -> v1::ArchivedSessionInfo {
     let (session, last, namespace) = (&copy.session, copy.last.name, &copy.last.description.namespace);
     v1::ArchivedSessionInfo {
         copy_id: last.copy.to_string(),
         tenant: namespace.tenant.clone(),
         namespace: namespace.name.clone(),
         session_id: session.id.to_string(),
-        state: state_of(node, tier, copy).into(),
+        state: state_of(group, tier, copy).into(),
         damaged: copy.is_damaged(),
         durability: convert::durability_to_proto(session.durability),
         blocks: copy.blocks(),

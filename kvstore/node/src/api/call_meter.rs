@@ -5,17 +5,16 @@ use std::time::{Duration, Instant};
 use kvkeep_core::{MissReason, Tier};
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 
-use crate::node::Node;
-use crate::traces::CallSpan;
-
 use super::ApiCall;
+use crate::telemetry::Telemetry;
+use crate::telemetry::traces::CallSpan;
 
 /// Calls that wait as long as the client asks for. They are never slow.
 const WAITING_CALLS: [&str; 2] = ["scrub", "fsck"];
 
 /// Measures a call from its creation until it is dropped.
 pub struct CallMeter<'a> {
-    node: &'a Node,
+    telemetry: &'a Telemetry,
     call: &'a ApiCall,
     method: &'static str,
     /// The span to send. `None`: the call is not traced.
@@ -58,9 +57,9 @@ pub struct Waits {
 
 impl<'a> CallMeter<'a> {
     /// Begins to measure a call.
-    pub fn start(node: &'a Node, call: &'a ApiCall, method: &'static str) -> Self {
+    pub fn start(telemetry: &'a Telemetry, call: &'a ApiCall, method: &'static str) -> Self {
         let (span, began, waits) = (call.span, Instant::now(), Waits::default());
-        Self { node, call, method, span, began, keys: 0, bytes: 0, found: None, waits }
+        Self { telemetry, call, method, span, began, keys: 0, bytes: 0, found: None, waits }
     }
 
     /// The duration of the call so far.
@@ -69,7 +68,7 @@ impl<'a> CallMeter<'a> {
     }
 
     fn log(&self, took: Duration) {
-        let Self { node, call, method, keys, bytes, waits, .. } = self;
+        let Self { telemetry, call, method, keys, bytes, waits, .. } = self;
         tracing::warn!(
             method,
             ms = took.as_millis(),
@@ -79,7 +78,7 @@ impl<'a> CallMeter<'a> {
             client_ms = waits.client.as_millis(),
             keys,
             bytes,
-            tenant = node.catalogue.tenant_name(call.caller.tenant),
+            tenant = telemetry.tenant_name(call.caller.tenant),
             request = %call.context.request_id.as_bytes().escape_ascii(),
             client = %call.via,
             "slow call"
@@ -88,11 +87,11 @@ impl<'a> CallMeter<'a> {
 
     /// The attributes of the span. docs/monitoring.md describes them.
     fn attributes(&self) -> Vec<(&'static str, Value)> {
-        let Self { node, call, keys, bytes, found, waits, .. } = self;
+        let Self { telemetry, call, keys, bytes, found, waits, .. } = self;
         let number = |n: u64| Value::IntValue(n.cast_signed());
         let word = |word: &str| Value::StringValue(word.to_owned());
         let mut all = vec![
-            ("kvkeep.tenant", Value::StringValue(node.catalogue.tenant_name(call.caller.tenant))),
+            ("kvkeep.tenant", Value::StringValue(telemetry.tenant_name(call.caller.tenant))),
             ("kvkeep.request", Value::StringValue(call.context.request_id.as_bytes().escape_ascii().to_string())),
             ("kvkeep.keys", number(*keys as u64)),
             ("kvkeep.bytes", number(*bytes)),
@@ -117,22 +116,20 @@ impl<'a> CallMeter<'a> {
 
 impl Drop for CallMeter<'_> {
     fn drop(&mut self) {
-        let (node, took) = (self.node, self.elapsed());
-        if let (Some(traces), Some(span)) = (&node.traces, self.span) {
+        let (telemetry, took) = (self.telemetry, self.elapsed());
+        if let (Some(traces), Some(span)) = (&telemetry.traces, self.span) {
             traces.add(span, self.method, took, self.attributes());
         }
         if self.call.is_node {
             // The node of the client measures the whole call.
             return;
         }
-        if let Some(histogram) = node.durations.of(self.method) {
+        if let Some(histogram) = telemetry.durations.of(self.method) {
             histogram.record(took);
         }
-        let slow_ms = node.config.log.slow_call_ms;
-        let is_slow = slow_ms > 0 && took >= Duration::from_millis(u64::from(slow_ms));
-        if is_slow && !WAITING_CALLS.contains(&self.method) {
-            node.counters.slow_calls.one();
-            if node.slow_calls.admit() {
+        if telemetry.slow_calls.is_slow(took) && !WAITING_CALLS.contains(&self.method) {
+            telemetry.counters.slow_calls.one();
+            if telemetry.slow_calls.admit() {
                 self.log(took);
             }
         }

@@ -7,20 +7,22 @@ use kvkeep_core::Result;
 use kvkeep_proto::v1;
 use tokio::time::Instant;
 
-use super::{Api, ApiCall, cut_short};
+use super::{Api, ApiCall};
+use crate::tasks::cut_short;
 
 impl Api {
     /// Compares sessions, blocks and the index of the NVMe tier. It can run the garbage collection first.
-    pub async fn fsck(&self, call: &ApiCall, request: v1::FsckRequest) -> Result<v1::FsckReply> {
-        let node = Arc::clone(&self.node);
+    pub async fn fsck(self: &Arc<Self>, call: &ApiCall, request: v1::FsckRequest) -> Result<v1::FsckReply> {
+        let api = Arc::clone(self);
         let check = async move {
-            let index = node.blocks.check_index().await;
-            let reply = node.fsck(request.collect_garbage).await?;
-            Ok(v1::FsckReply { nvme_parts: index.copies, unindexed_parts: index.missing, ..reply })
+            let index = api.blocks.check_index().await;
+            let reply = api.sessions.checks.fsck(request.collect_garbage).await?;
+            let problems = api.session_health(false).await.problems();
+            Ok(v1::FsckReply { nvme_parts: index.copies, unindexed_parts: index.missing, problems, ..reply })
         };
         let (check_id, mut result) = match request.check_id {
-            0 => self.node.fsck_runs.begin(check)?,
-            id => self.node.fsck_runs.find(id)?,
+            0 => self.fsck_runs.begin(check)?,
+            id => self.fsck_runs.find(id)?,
         };
         // The reply must arrive before the deadline.
         let wait = match request.wait_ms {

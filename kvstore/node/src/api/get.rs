@@ -4,9 +4,10 @@
 //! read cannot keep memory of the arena: after `MAX_HELD` the server releases the parts, and reads them again when the client
 //! continues.
 
+use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
@@ -18,18 +19,18 @@ use kvkeep_core::{
 };
 use kvkeep_proto::v1;
 use kvkeep_store::get::{Compare, Fetched, PartRead};
-use kvkeep_store::{Caller, failpoint};
+use kvkeep_store::{BlockStore, Caller, failpoint};
 use kvkeep_tiers::dram::Pinned;
 use kvkeep_wire::convert;
 use tokio_util::sync::CancellationToken;
 
 use super::load_meter::LoadMeter;
 use super::{Api, ApiCall, narrow};
-use crate::admission::RunningTransfer;
-use crate::archive::ArchiveReads;
-use crate::cluster::RemoteNode;
-use crate::node::Node;
-use crate::read_budget::{Charge, ReadBudget};
+use crate::clients::admission::RunningTransfer;
+use crate::clients::read_budget::{Charge, ReadBudget};
+use crate::cluster::stored_part;
+use crate::read::{ReadPath, ReadPlan, WantedParts};
+use crate::telemetry::Telemetry;
 
 /// Maximum number of parts that are read at the same time.
 pub const MAX_PARTS_AHEAD: usize = 64;
@@ -59,10 +60,6 @@ pub struct Get {
     pub client_verifies: bool,
     /// How the data is compressed. Only other nodes get compressed data.
     pub encoding: Encoding,
-    /// The node that has the parts which this node does not have. Set when the first one is needed.
-    pub holder: OnceLock<Option<Arc<RemoteNode>>>,
-    /// The blocks that only the archive has. Set at the start, if there are any.
-    archived: OnceLock<ArchiveReads>,
 }
 
 impl Api {
@@ -73,23 +70,23 @@ impl Api {
         let (namespace, current) = match call.is_node {
             // Another node can also read the token ids of sessions.
             true => {
-                let namespace = self.node.blocks.views.get(call.caller.tenant, handle.namespace)?;
+                let namespace = self.blocks.views.get(call.caller.tenant, handle.namespace)?;
                 let current = namespace.weights_version == handle.weights_version;
                 (namespace, current)
             }
-            false => self.node.blocks.namespace_of(call.caller, handle)?,
+            false => self.blocks.namespace_of(call.caller, handle)?,
         };
         let lease = convert::lease_from_proto(request.lease_id);
         if let Some(id) = lease
-            && self.node.cluster.as_ref().and_then(|cluster| cluster.lease(call.caller, id)).is_none()
+            && self.cluster.as_ref().and_then(|cluster| cluster.remote.lease(call.caller, id)).is_none()
         {
             // Other nodes copy blocks under a lease of this node.
             let holder = if call.is_node { Caller::node(call.caller.tenant) } else { call.caller };
-            self.node.blocks.check_lease(holder, id)?;
+            self.blocks.check_lease(holder, id)?;
         }
         let digests = match call.is_node {
             true => request.items.iter().map(|item| Digest::from_slice(&item.digest)).collect::<Result<_>>()?,
-            false => self.node.blocks.digests(call.caller, handle, request.items.iter().map(|i| &i.key[..])),
+            false => self.blocks.digests(call.caller, handle, request.items.iter().map(|i| &i.key[..])),
         };
         let read = |(item, digest): (&v1::GetItem, &Digest)| {
             let (group, rank) = (GroupId(narrow("group", item.group)?), RankId(narrow("rank", item.rank)?));
@@ -102,34 +99,22 @@ impl Api {
             })
         };
         let reads = request.items.iter().zip(&digests).map(read).collect::<Result<_>>()?;
-        let max_chunk = self.node.config.limits.max_chunk_bytes;
+        let max_chunk = self.config.limits.max_chunk_bytes;
         let chunk = if request.chunk_bytes == 0 { max_chunk } else { request.chunk_bytes.clamp(4096, max_chunk) };
-        let (chunk_bytes, client_verifies, holder) = (chunk as usize, request.client_verifies, OnceLock::new());
+        let (chunk_bytes, client_verifies) = (chunk as usize, request.client_verifies);
         let accepts_frames = call.is_node && request.accepts_frames;
-        let encoding = if accepts_frames { Encoding::Exact(self.node.config.cluster.codec) } else { Encoding::RAW };
+        let encoding = if accepts_frames { Encoding::Exact(self.config.cluster.codec) } else { Encoding::RAW };
         // Frames are a part of the envelope, which is limited.
         let chunk_bytes =
             if encoding == Encoding::RAW { chunk_bytes } else { chunk_bytes.min(kvkeep_codec::FRAME_BYTES) };
-        Ok(Get {
-            call,
-            handle,
-            namespace,
-            current,
-            lease,
-            reads,
-            chunk_bytes,
-            client_verifies,
-            encoding,
-            holder,
-            archived: OnceLock::new(),
-        })
+        Ok(Get { call, handle, namespace, current, lease, reads, chunk_bytes, client_verifies, encoding })
     }
 }
 
 impl Get {
     /// Begins to measure this get.
-    pub fn meter(&self, node: &Arc<Node>) -> LoadMeter {
-        LoadMeter::start(node, &self.call, self.handle, &self.namespace, &self.reads)
+    pub fn meter(&self, telemetry: &Arc<Telemetry>) -> LoadMeter {
+        LoadMeter::start(telemetry, &self.call, self.handle, &self.namespace, &self.reads)
     }
 
     /// How much of a part the server verifies. A client cannot verify chunks of which it gets only a piece.
@@ -138,41 +123,18 @@ impl Get {
         if self.client_verifies && has_whole_chunks { Compare::None } else { Compare::First(self.chunk_bytes) }
     }
 
-    /// The size of each part in bytes, and whether all of them are in DRAM. A part that can only come from another node or from the archive
-    /// has the largest size of its group.
-    pub fn part_sizes(&self, node: &Node) -> (Vec<u32>, bool) {
-        let (mut sizes, mut in_dram) = node.blocks.sizes(&self.reads);
-        if self.call.is_node {
-            return (sizes, in_dram);
-        }
-        let missing = self.reads.iter().zip(&sizes).filter(|(_, size)| **size == 0).map(|(read, _)| read.id.digest);
-        let archived = node.archive.as_ref().and_then(|tier| tier.plan_reads(self.handle, missing));
-        if archived.is_some_and(|reads| self.archived.set(reads).is_ok()) || node.cluster.is_some() {
-            for (size, read) in sizes.iter_mut().zip(&*self.reads).filter(|(size, _)| **size == 0) {
-                let group = self.namespace.layout.groups.get(usize::from(read.id.group.0));
-                *size = group.map_or(0, |group| group.size.max() as u32); // at most 128 MiB
-                in_dram = false;
-            }
-        }
-        (sizes, in_dram)
-    }
-
-    /// Reads a part from the fastest tier that has it.
-    pub async fn fetch(&self, node: &Arc<Node>, read: PartRead, compare: Compare) -> Fetched {
-        let archived = self.archived.get().filter(|reads| reads.has(&read.id.digest));
-        match (node.fetch_from_cluster(self, &read).await, archived) {
-            (Some(Fetched::No(..)) | None, Some(reads)) => node.fetch_from_archive(reads, self.call.caller, read).await,
-            (Some(fetched), _) => fetched,
-            (None, None) => node.blocks.fetch(self.call.caller, self.handle, read, compare).await,
-        }
+    /// Decides which tiers the parts are read from.
+    pub fn plan(&self, reads: &ReadPath) -> ReadPlan {
+        let wanted = WantedParts { handle: self.handle, lease: self.lease, reads: &self.reads };
+        reads.plan(self.call.read(), wanted, &self.namespace.layout)
     }
 
     /// Counts an access to each block.
-    pub fn count(&self, node: &Node) {
+    pub fn count(&self, store: &BlockStore) {
         // The parts of one block are neighbours in the list.
         let blocks = self.reads.chunk_by(|a, b| a.id.digest == b.id.digest).map(|parts| &parts[0].id.digest);
         let ApiCall { caller, context, .. } = &self.call;
-        node.blocks.touch(*caller, &context.request_id, self.lease, &context.info, blocks);
+        store.touch(*caller, &context.request_id, self.lease, &context.info, blocks);
     }
 }
 
@@ -203,14 +165,14 @@ pub trait GetReplySink: Send {
 /// # Errors
 /// `Closed` if the client did not accept all replies.
 pub async fn serve(
-    node: &Arc<Node>,
+    api: &Arc<Api>,
     get: Get,
     stop: &CancellationToken,
     replies: &mut impl GetReplySink,
 ) -> Result<(), Closed> {
-    let replies = &mut Measured { meter: get.meter(node), sink: replies };
+    let replies = &mut Measured { meter: get.meter(&api.telemetry), sink: replies };
     let mut late = std::pin::pin!(tokio::time::sleep_until(get.call.deadline));
-    let mut parts = PartSender::start(node, get);
+    let mut parts = PartSender::start(api, get);
     while parts.next < parts.total() {
         let part = tokio::select! {
             biased;
@@ -262,23 +224,22 @@ struct FetchedPart {
 
 /// The data that all reads of one get share.
 struct Source {
-    node: Arc<Node>,
+    api: Arc<Api>,
     budget: ReadBudget,
     get: Get,
-    sizes: Vec<u32>,
+    plan: ReadPlan,
 }
 
 impl Source {
     /// Reads a part, or the rest of it.
     async fn fetch(&self, item: usize, rest: Option<PartRead>, charge: Charge) -> FetchedPart {
         let read = rest.unwrap_or_else(|| self.get.reads[item].clone());
-        let node = &self.node;
         let fetched = if self.get.current {
             // If the server verifies the part, this verifies the first chunk. Each further one is verified before it is sent.
             let compare = self.get.compare(&read);
-            self.get.fetch(node, read, compare).await
+            self.api.reads.fetch(&self.plan, read, compare).await
         } else {
-            node.blocks.counters.missed(MissReason::Weights);
+            self.api.blocks.counters.missed(MissReason::Weights);
             Fetched::No(PartStatus::Miss, MissReason::Weights)
         };
         FetchedPart { fetched, _charge: charge }
@@ -304,14 +265,14 @@ struct PartSender {
 
 impl PartSender {
     /// Begins a get, and counts its accesses.
-    fn start(node: &Arc<Node>, get: Get) -> Self {
+    fn start(api: &Arc<Api>, get: Get) -> Self {
         if get.current {
-            get.count(node);
+            get.count(&api.blocks);
         }
-        let (sizes, _) = get.part_sizes(node);
-        let budget = node.read_budgets.of(get.call.caller.instance, get.call.caller.tenant);
-        let source = Arc::new(Source { node: Arc::clone(node), budget, get, sizes });
-        let transfer = Some(node.admission.begin(source.get.call.caller.tenant));
+        let plan = get.plan(&api.reads);
+        let budget = api.clients.read_budgets.of(get.call.caller.instance, get.call.caller.tenant);
+        let source = Arc::new(Source { api: Arc::clone(api), budget, get, plan });
+        let transfer = Some(api.clients.admission.begin(source.get.call.caller.tenant));
         Self { source, next: 0, rest: None, transfer, ahead: None, client_wait: Duration::ZERO, moved: 0 }
     }
 
@@ -325,7 +286,7 @@ impl PartSender {
         let (charging, fetching, mut rest) = (Arc::clone(&self.source), Arc::clone(&self.source), self.rest.clone());
         let charge = move |item| {
             let source = Arc::clone(&charging);
-            async move { (item, source.budget.charge(u64::from(source.sizes[item])).await) }
+            async move { (item, source.budget.charge(u64::from(source.plan.sizes[item])).await) }
         };
         let fetch = move |(item, charge)| {
             let (source, rest) = (Arc::clone(&fetching), rest.take());
@@ -377,7 +338,7 @@ impl PartSender {
         let source = Arc::clone(&self.source);
         let (start, end) = (range.start, range.end);
         let mut head = first.then(|| v1::GetReply {
-            stored: source.get.call.is_node.then(|| source.node.stored_part(&meta)),
+            stored: source.get.call.is_node.then(|| stored_part(&source.api.blocks, &meta)),
             ..hit_reply(item, &meta, tier, start)
         });
         for chunk in chunks(range, source.get.chunk_bytes) {
@@ -391,10 +352,10 @@ impl PartSender {
                 };
                 ready?;
             }
-            if !source.node.blocks.compare_to(&part, &meta, &mut compared, chunk.end) {
+            if !source.api.blocks.compare_to(&part, &meta, &mut compared, chunk.end) {
                 // The client drops the chunks that it has received. The next get can use the copy on NVMe.
-                source.node.blocks.drop_bad_copy(&meta.id, part.slot());
-                source.node.blocks.counters.missed(MissReason::Quarantined);
+                source.api.blocks.drop_bad_copy(&meta.id, part.slot());
+                source.api.blocks.counters.missed(MissReason::Quarantined);
                 return replies.send(miss(item, MissReason::Quarantined), None, is_last).await;
             }
             let mut reply = head.take().unwrap_or_else(|| v1::GetReply {
@@ -416,7 +377,7 @@ impl PartSender {
     async fn miss_rest(mut self, reason: MissReason, replies: &mut impl GetReplySink) -> Result<(), Closed> {
         self.ahead = None;
         for item in self.next..self.total() {
-            self.source.node.blocks.counters.missed(reason);
+            self.source.api.blocks.counters.missed(reason);
             replies.send(miss(item, reason), None, item + 1 == self.total()).await?;
         }
         Ok(())
@@ -432,16 +393,6 @@ fn compressed(encoding: Encoding, chunk: &[u8]) -> Vec<u8> {
     let len = kvkeep_codec::encode(encoding, chunk, &mut frames);
     frames.truncate(len);
     frames
-}
-
-/// Index of the sums for a tier: DRAM, NVMe, another node, the archive.
-pub(super) fn tier_index(tier: Tier) -> usize {
-    match tier {
-        Tier::Gpu | Tier::Dram => 0,
-        Tier::Nvme => 1,
-        Tier::Remote => 2,
-        Tier::Archive => 3,
-    }
 }
 
 /// The reply for a miss.

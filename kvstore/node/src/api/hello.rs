@@ -6,8 +6,17 @@ use kvkeep_store::failpoint;
 use kvkeep_wire::convert;
 
 use super::Api;
-use crate::auth::Identity;
-use crate::connection::{ClientHello, Connection, Via};
+use crate::clients::auth::Identity;
+use crate::clients::connection::{ClientHello, Connection, Via};
+
+/// The endpoints of the block protocol. Every reply to a hello names them.
+#[derive(Clone, Debug, Default)]
+pub struct Endpoints {
+    /// The TCP port; 0: none.
+    pub block_port: u16,
+    /// The absolute path of the Unix socket; empty: none.
+    pub unix_socket: String,
+}
 
 impl Api {
     /// Answers a hello. `bearer` is a token that was sent beside the message.
@@ -23,17 +32,17 @@ impl Api {
                 .with("client", request.major)
                 .with("server", PROTOCOL_MAJOR));
         }
-        crate::old_clients::check_hello(&request)?;
+        crate::clients::old_clients::check_hello(&request)?;
         let instance = convert::instance_from_proto(&request.instance_id)?;
         let token = if request.token.is_empty() { bearer.unwrap_or_default() } else { request.token };
         // An administrator can act for any tenant.
         let needed = if request.tenant.is_empty() { Role::Read } else { Role::Admin };
         let Identity { tenant: own_tenant, role, token } =
             self.authenticate(connection.via, &token, "Hello", needed)?;
-        let (tenant_name, tenant) = match self.node.catalogue.tenant_id(&request.tenant) {
+        let (tenant_name, tenant) = match self.catalogue.tenant_id(&request.tenant) {
             Some(tenant) => (request.tenant, tenant),
             None if request.tenant.is_empty() => {
-                let tenant = self.node.tenant(&own_tenant).await?;
+                let tenant = self.namespaces.tenant(&own_tenant).await?;
                 (own_tenant, tenant)
             }
             None => {
@@ -46,34 +55,34 @@ impl Api {
         connection.say_hello(hello, token).await?;
         tracing::debug!(client = %request.client, %instance, tenant = %tenant_name, via = %connection.via, "hello");
         failpoint::at("hello.said");
-        let endpoints = self.node.endpoints.get().cloned().unwrap_or_default();
+        let endpoints = self.endpoints.get().cloned().unwrap_or_default();
         Ok(v1::HelloReply {
             major: PROTOCOL_MAJOR,
             minor: PROTOCOL_MINOR,
             features: [
                 ("blocks", true),
                 ("whole_put", true),
-                ("archive", self.node.archive.is_some()),
-                ("encryption", self.node.keys.is_some()),
+                ("archive", self.archive.is_some()),
+                ("encryption", self.namespaces.keys.is_some()),
             ]
             .into_iter()
             .filter(|(_, is_on)| *is_on)
             .map(|(feature, _)| feature.into())
             .collect(),
             server: concat!("kvkeepd ", env!("CARGO_PKG_VERSION")).into(),
-            server_epoch: self.node.epoch,
+            server_epoch: self.epoch,
             limits: Some(self.limits()),
             tenant: tenant_name,
-            node: self.node.config.node_name.clone(),
+            node: self.config.node_name.clone(),
             block_port: u32::from(endpoints.block_port),
             unix_socket: endpoints.unix_socket,
-            may_map: connection.via.may_map(&self.node.config.auth),
+            may_map: connection.via.may_map(&self.config.auth),
             may_register: matches!(connection.via, Via::Unix { .. }),
         })
     }
 
     fn limits(&self) -> v1::Limits {
-        let l = &self.node.config.limits;
+        let l = &self.config.limits;
         v1::Limits {
             max_batch_keys: l.max_batch_keys,
             max_prompt_keys: self.max_prompt_keys(),

@@ -17,14 +17,14 @@ use kvkeep_tiers::nvme::NvmeUsage;
 use kvkeep_wire::convert;
 
 use super::{Api, ApiCall, page_size, unknown_page};
-use crate::connection::Via;
-use crate::loads::Loaded;
-use crate::machine;
-use crate::metrics::GET_MISSES;
-use crate::request_log::MAX_CALLS;
+use crate::clients::connection::Via;
+use crate::config::machine;
 use crate::sessions::health::SessionHealth;
 use crate::sessions::manifest::sentence;
-use crate::traffic::ModelCounters;
+use crate::telemetry::metrics::GET_MISSES;
+use crate::telemetry::request_log::MAX_CALLS;
+use crate::telemetry::top_labels::Loaded;
+use crate::telemetry::traffic::ModelCounters;
 
 /// Blocks of one page if the client names no size.
 const DEFAULT_PAGE: u32 = 256;
@@ -45,7 +45,7 @@ const MAX_SCRUB_WAIT: Duration = Duration::from_secs(600);
 impl Api {
     /// Returns counts and sizes.
     pub async fn stats(&self, _: &ApiCall, _: v1::StatsRequest) -> Result<v1::StatsReply> {
-        let blocks = &self.node.blocks;
+        let blocks = &self.blocks;
         let usage = blocks.usage();
         let (dram_rate, nvme_rate) = blocks.rates.read();
         let tier_stats = |t: TierUsage| v1::TierStats {
@@ -64,21 +64,21 @@ impl Api {
             read_bytes_per_s: if t.tier == Tier::Dram { dram_rate } else { nvme_rate },
             gpu: String::new(),
         };
-        let mut counters: HashMap<_, _> =
-            self.node.gauges(&usage).into_iter().map(|(name, _, value)| (name.to_owned(), value)).collect();
+        let mut counters = HashMap::new();
         let misses = blocks.counters.misses();
         counters.extend(misses.map(|(reason, n)| (format!("{}{{reason=\"{reason}\"}}", GET_MISSES.0), n)));
         let mut add = |name: &str, value| {
             counters.insert(name.to_owned(), value);
         };
+        self.gauges(&usage).each(&mut add);
         blocks.counters.each(&mut add);
-        self.node.counters.each(&mut add);
-        let of_gpus = self.node.gpu_tiers.counters().into_iter();
+        self.telemetry.counters.each(&mut add);
+        let of_gpus = self.telemetry.gpu_tiers.counters().into_iter();
         counters.extend(of_gpus.map(|(name, gpu, value)| (format!("{name}{{gpu=\"{gpu}\"}}"), value)));
         Ok(v1::StatsReply {
             blocks: usage.stored.blocks,
             parts: usage.stored.parts,
-            tiers: self.node.gpu_tiers.tiers().into_iter().chain(usage.tiers().map(tier_stats)).collect(),
+            tiers: self.telemetry.gpu_tiers.tiers().into_iter().chain(usage.tiers().map(tier_stats)).collect(),
             leases: usage.leases as u32,
             leased_blocks: usage.leased_blocks,
             reservations: usage.reservations as u32,
@@ -94,67 +94,78 @@ impl Api {
             let message = "the agent of a GPU must use the Unix socket of the server on its host";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("from", call.via));
         }
-        self.node.gpu_tiers.report(call.caller.tenant, report).map(|()| v1::ReportGpuReply {})
+        self.telemetry.gpu_tiers.report(call.caller.tenant, report).map(|()| v1::ReportGpuReply {})
     }
 
     /// Returns the number of the last event, and whether the weights of a handle are the current ones.
     pub fn latest_event(&self, call: &ApiCall, request: v1::LatestEventRequest) -> Result<v1::LatestEventReply> {
         let handle = convert::handle_from_proto(request.handle)?;
-        let (_, weights_current) = self.node.blocks.namespace_of(call.caller, handle)?;
+        let (_, weights_current) = self.blocks.namespace_of(call.caller, handle)?;
         // Events are published in order. The event of a change that has ended can still wait for an earlier one.
-        let sequence = self.node.blocks.journal.last_change();
+        let sequence = self.blocks.journal.last_change();
         Ok(v1::LatestEventReply { sequence, weights_current })
     }
 
     /// Returns the state of the node, with warnings.
     pub async fn status(&self, call: &ApiCall, _: v1::StatusRequest) -> Result<v1::StatusReply> {
-        let node = &self.node;
-        let report = &node.blocks.report;
+        let report = &self.blocks.report;
         let mut warnings = report.warnings.clone();
-        warnings.extend(machine::memory_shortage(node.config.dram.bytes));
-        warnings.extend(node.certificate.get().and_then(|certificate| certificate.warning()));
-        let health = SessionHealth::check(node, true).await;
+        warnings.extend(machine::memory_shortage(self.config.dram.bytes));
+        warnings.extend(self.clients.certificate.get().and_then(|certificate| certificate.warning()));
+        let health = self.session_health(true).await;
         warnings.extend(health.problems().iter().map(|p| format!("{}; {}", p.problem, p.next_step)));
-        let usage = node.blocks.usage();
+        let usage = self.blocks.usage();
         if usage.tiers().any(|tier| tier.read_only) {
             warnings.push("nvme: a flush failed, so the device takes no more writes; check it, then restart".into());
         }
-        warnings.extend(usage.nvme.as_ref().and_then(|nvme| disk_warning(nvme, &node.config.nvme)));
-        if let Some(error) = node.catalogue.failure() {
+        warnings.extend(usage.nvme.as_ref().and_then(|nvme| disk_warning(nvme, &self.config.nvme)));
+        if let Some(error) = self.catalogue.failure() {
             warnings.push(format!("raft: namespaces cannot be changed; check the disk, then restart: {error}"));
         }
-        warnings.extend(node.reload_failures.warnings());
-        warnings.extend(node.planning_warnings());
+        warnings.extend(self.clients.reload_failures.warnings());
+        warnings.extend(self.telemetry.planning_warnings());
         warnings
-            .extend(node.archive.iter().flat_map(|tier| tier.problems()).map(|problem| format!("archive: {problem}")));
-        let refusals = node.cluster.as_ref().map(|cluster| cluster.refusals()).unwrap_or_default();
+            .extend(self.archive.iter().flat_map(|tier| tier.problems()).map(|problem| format!("archive: {problem}")));
+        let refusals = self.cluster.as_ref().map(|cluster| cluster.connections.refusals()).unwrap_or_default();
         let refused = refusals.iter().map(|r| format!("cluster: no connection to node {}: {}", r.node, r.reason));
         warnings.extend(refused);
         Ok(v1::StatusReply {
-            node: node.config.node_name.clone(),
+            node: self.config.node_name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
-            state: if node.blocks.stopping().is_cancelled() { "draining" } else { "serving" }.into(),
-            uptime_ms: convert::long_millis_to_proto(node.blocks.clock.uptime()),
-            data_dir: node.config.data_dir.display().to_string(),
-            server_epoch: node.epoch,
+            state: if self.blocks.stopping().is_cancelled() { "draining" } else { "serving" }.into(),
+            uptime_ms: convert::long_millis_to_proto(self.blocks.clock.uptime()),
+            data_dir: self.config.data_dir.display().to_string(),
+            server_epoch: self.epoch,
             stats: Some(self.stats(call, v1::StatsRequest::default()).await?),
             warnings,
-            start_to_first_hit_ms: node.blocks.first_hit_ms(),
+            start_to_first_hit_ms: self.blocks.first_hit_ms(),
             arena_page_bytes: report.arena_page_bytes,
             io_engine: report.io_engine.clone(),
             adopted_slots: report.adopted_slots,
             index_entries_at_open: report.index_entries,
             index_open_ms: report.index_open_ms,
-            top_labels: node.top_labels.top(TOP_LABELS).into_iter().map(|top| self.label_to_proto(top)).collect(),
-            traffic: node.models().into_iter().map(traffic_to_proto).collect(),
-            plan: node.plan_comparison(),
+            top_labels: self
+                .telemetry
+                .top_labels
+                .top(TOP_LABELS)
+                .into_iter()
+                .map(|top| self.label_to_proto(top))
+                .collect(),
+            traffic: self.telemetry.models().into_iter().map(traffic_to_proto).collect(),
+            plan: self.telemetry.plan_comparison(),
             compression: self.compression(),
             session_problems: health.own,
         })
     }
 
+    /// Returns the problems of the sessions. `may_reuse`: the count of a large store may be some seconds old.
+    pub(super) async fn session_health(&self, may_reuse: bool) -> SessionHealth {
+        let of_archive = self.archive.as_ref().map(|tier| tier.view.session_problems()).unwrap_or_default();
+        self.sessions.checks.health(may_reuse, of_archive).await
+    }
+
     fn compression(&self) -> Option<v1::CompressionStatus> {
-        let blocks = &self.node.blocks;
+        let blocks = &self.blocks;
         let codecs = Codec::ALL.into_iter().zip(blocks.usage().nvme?.codecs).map(|(codec, usage)| v1::CodecParts {
             codec: codec.name().into(),
             parts: usage.parts,
@@ -173,14 +184,14 @@ impl Api {
 
     fn label_to_proto(&self, (tenant, label, loaded): (TenantId, String, Loaded)) -> v1::LabelLoads {
         let Loaded { tokens, bytes } = loaded;
-        v1::LabelLoads { tenant: self.node.catalogue.tenant_name(tenant), label, tokens, bytes }
+        v1::LabelLoads { tenant: self.catalogue.tenant_name(tenant), label, tokens, bytes }
     }
 
     /// Returns one page of the blocks of a namespace whose key starts with a prefix.
     pub async fn list(&self, call: &ApiCall, request: v1::ListRequest) -> Result<v1::ListReply> {
         let handle = convert::handle_from_proto(request.handle)?;
-        self.node.blocks.namespace_of(call.caller, handle)?;
-        let _turn = self.node.list_turns.acquire().await;
+        self.blocks.namespace_of(call.caller, handle)?;
+        let _turn = self.list_turns.acquire().await;
         let page = page_size(request.page_size, DEFAULT_PAGE, MAX_PAGE);
         let mut cursor = match &request.page_token[..] {
             [] => 0,
@@ -190,11 +201,11 @@ impl Api {
         let mut looked = 0;
         loop {
             let count = (page - blocks.len()).min(SLICE_KEYS);
-            let (mut views, next) = self.node.blocks.scan(cursor, count);
+            let (mut views, next) = self.blocks.scan(cursor, count);
             looked += count;
             views.retain(|view| view.handle == handle);
             let digests: Vec<_> = views.iter().map(|v| (v.digest, handle)).collect();
-            for (view, key) in views.iter().zip(self.node.blocks.keys_of(&digests).await) {
+            for (view, key) in views.iter().zip(self.blocks.keys_of(&digests).await) {
                 if let Some(key) = key.filter(|k| k.as_bytes().starts_with(&request.key_prefix)) {
                     blocks.push(self.block_info(view, &key));
                 }
@@ -211,7 +222,7 @@ impl Api {
     }
 
     fn block_info(&self, view: &BlockView, key: &Key) -> v1::BlockInfo {
-        let now = self.node.blocks.clock.policy();
+        let now = self.blocks.clock.policy();
         let tier = |here: bool, tier| here.then(|| convert::tier_to_proto(tier));
         let parts = view.parts.iter().map(|p| v1::PartInfo {
             group: u32::from(p.id.group.0),
@@ -229,7 +240,7 @@ impl Api {
             accesses: view.accesses,
             idle_ms: convert::long_millis_to_proto(now.since(view.last_access)),
             digest: Bytes::copy_from_slice(view.digest.as_bytes()),
-            index_value: self.node.blocks.directory().index_value(&view.digest, now),
+            index_value: self.blocks.directory().index_value(&view.digest, now),
         }
     }
 
@@ -240,7 +251,7 @@ impl Api {
         }
         let handle = convert::handle_from_proto(request.handle)?;
         let key = Key::new(&request.key)?;
-        let blocks = &self.node.blocks;
+        let blocks = &self.blocks;
         let (namespace, current) = blocks.namespace_of(call.caller, handle)?;
         let digest = blocks.digests(call.caller, handle, [key.as_bytes()])[0];
         let view = blocks.directory().view(&digest).filter(|v| !v.parts.is_empty());
@@ -286,7 +297,7 @@ impl Api {
     }
 
     fn explain_request(&self, call: &ApiCall, request: &RequestId) -> v1::ExplainReply {
-        let calls = self.node.request_log.of(call.caller.tenant, request).into_iter().map(|c| {
+        let calls = self.telemetry.request_log.of(call.caller.tenant, request).into_iter().map(|c| {
             let (key, reason) = c.miss.unzip();
             v1::RequestCall {
                 method: c.method.into(),
@@ -314,7 +325,7 @@ impl Api {
     ) -> Result<v1::ListNamespacesReply> {
         let info = |(n, usage): (&Arc<NamespaceRecord>, Usage)| v1::NamespaceInfo {
             namespace_id: n.id.0,
-            tenant: self.node.catalogue.tenant_name(n.tenant),
+            tenant: self.catalogue.tenant_name(n.tenant),
             name: n.name.clone(),
             layout: Some(convert::layout_to_proto(&n.layout)),
             weights_version: n.weights_version.0,
@@ -325,11 +336,11 @@ impl Api {
             nvme_bytes: usage.lower_bytes,
         };
         let mut namespaces = Vec::new();
-        let mut all = self.node.blocks.views.all();
+        let mut all = self.blocks.views.all();
         all.retain(|namespace| call.role == Role::Admin || namespace.tenant == call.caller.tenant);
         for slice in all.chunks(SLICE_KEYS) {
             let usages: Vec<_> = {
-                let directory = self.node.blocks.directory();
+                let directory = self.blocks.directory();
                 slice.iter().map(|n| directory.usage(n.handle())).collect()
             };
             namespaces.extend(slice.iter().zip(usages).map(info));
@@ -341,9 +352,9 @@ impl Api {
     /// Returns some leases, and the number of all leases.
     pub async fn list_leases(&self, _: &ApiCall, request: v1::ListLeasesRequest) -> Result<v1::ListLeasesReply> {
         let limit = page_size(request.limit, MAX_LEASES, MAX_LEASES);
-        let now = self.node.blocks.clock.monotonic();
+        let now = self.blocks.clock.monotonic();
         let (leases, total) = {
-            let directory = self.node.blocks.directory();
+            let directory = self.blocks.directory();
             (directory.leases(limit), directory.lease_count())
         };
         let leases = leases.into_iter().map(|l| v1::LeaseInfo {
@@ -362,7 +373,7 @@ impl Api {
     pub async fn scrub(&self, _: &ApiCall, request: v1::ScrubRequest) -> Result<v1::ScrubReply> {
         let tier = convert::tier_from_proto(request.tier)?;
         let wait = Duration::from_millis(u64::from(request.wait_ms)).min(MAX_SCRUB_WAIT);
-        let result = self.node.blocks.scrub(tier, wait).await?;
+        let result = self.blocks.scrub(tier, wait).await?;
         Ok(v1::ScrubReply {
             checked_parts: result.checked_parts,
             checked_bytes: result.checked_bytes,

@@ -9,14 +9,14 @@ use kvkeep_store::namespaces::SYSTEM_PREFIX;
 use tokio::time::Instant;
 
 use super::{Api, ApiCall, continued};
-use crate::encryption::NodeKeys;
+use crate::catalogue::keys::NodeKeys;
 
 impl Api {
     fn keys(&self) -> Result<&NodeKeys> {
         let off = || {
             Error::new(ErrorKind::Config, "this server does not encrypt: start it with --key-file (docs/encryption.md)")
         };
-        self.node.keys.as_ref().ok_or_else(off)
+        self.namespaces.keys.as_ref().ok_or_else(off)
     }
 
     /// Returns the master keys with the number of data keys that they wrap, after a rotation if the request asks for one.
@@ -26,7 +26,7 @@ impl Api {
         let (now, end) = (Instant::now(), self.end_of_wait(call, request.wait_ms));
         let until = now + end.duration_since(now) / 2;
         let MasterKeyCounts { wrapped: in_archive, refused } =
-            keys.count(&self.node.blocks, self.node.archive.as_ref(), request.rotate, until).await?;
+            keys.count(&self.blocks, self.archive.as_ref().map(|tier| &tier.archive), request.rotate, until).await?;
         if let Some((count, cause)) = refused {
             let message = "the storage refuses some data keys of the archive, so they may need an old master key: keep the old keys, \
                            make these objects accessible, and repeat the command";
@@ -53,20 +53,19 @@ impl Api {
     /// Removes all namespaces of a tenant, also those that only the archive has.
     pub async fn delete_keys(&self, call: &ApiCall, request: v1::DeleteKeysRequest) -> Result<v1::DeleteKeysReply> {
         self.keys()?;
-        let node = &self.node;
-        node.catalogue.group().barrier().await?;
-        let (tenant, mut namespaces) = (node.catalogue.tenant_id(&request.tenant), 0);
-        for namespace in node.blocks.views.all() {
+        self.catalogue.group().barrier().await?;
+        let (tenant, mut namespaces) = (self.catalogue.tenant_id(&request.tenant), 0);
+        for namespace in self.blocks.views.all() {
             if Some(namespace.tenant) == tenant && !namespace.name.starts_with(SYSTEM_PREFIX) {
-                node.remove_namespace(namespace.tenant, namespace.id, true).await?;
+                self.removals.remove_namespace(namespace.tenant, namespace.id, true).await?;
                 namespaces += 1;
             }
         }
-        if let Some(tier) = &node.archive {
+        if let Some(tier) = &self.archive {
             let listing = continued(self.end_of_wait(call, request.wait_ms), tier.archive.reread(None)).await;
             let advice =
                 "the namespaces of the cluster are removed. Repeat the command for those that only the archive has";
-            node.delete_unused_keys(tier, listing.map_err(|error| error.with("next_step", advice))?).await?;
+            tier.deletions.delete_unused_keys(listing.map_err(|error| error.with("next_step", advice))?).await?;
             let folders: BTreeSet<Scope> = {
                 let inventory = tier.archive.inventory();
                 let objects = inventory.within(None).filter_map(|(_, head)| head.as_ref().ok());
@@ -76,7 +75,7 @@ impl Api {
                     .collect()
             };
             for folder in folders {
-                node.add_tombstone(tier, folder).await?;
+                tier.view.add_tombstone(folder).await?;
                 namespaces += 1;
             }
             // Objects that this node cannot read may belong to the tenant, too.

@@ -12,10 +12,10 @@ use kvkeep_wire::convert;
 
 use super::ApiCall;
 use super::call_meter::{CallMeter, FoundKeys};
-use super::get::tier_index;
-use crate::loads::Loaded;
-use crate::node::Node;
-use crate::request_log::LoggedCall;
+use crate::telemetry::Telemetry;
+use crate::telemetry::by_tier::ByTier;
+use crate::telemetry::request_log::LoggedCall;
+use crate::telemetry::top_labels::Loaded;
 
 /// The time for which a get waits for its socket counts for the rates only up to that of a transfer at this speed. A busy or distant
 /// client must not make all engines compute.
@@ -24,7 +24,7 @@ const MIN_SOCKET_BYTES_PER_S: f64 = 1e9;
 /// Measures one get, from its start until this value is dropped. Then it adds the result to the counters, the durations and
 /// the log of the node.
 pub struct LoadMeter {
-    node: Arc<Node>,
+    telemetry: Arc<Telemetry>,
     call: ApiCall,
     handle: Handle,
     namespace: Arc<NamespaceRecord>,
@@ -32,11 +32,11 @@ pub struct LoadMeter {
     hits: u32,
     /// Key and reason of the first miss.
     miss: Option<(Key, MissReason)>,
-    /// Tokens from DRAM, from NVMe and from other nodes.
-    tokens: [u64; 4],
+    /// The tokens from each tier.
+    tokens: ByTier,
     bytes: u64,
     /// The bytes of whole parts, by tier.
-    tier_bytes: [u64; 4],
+    tier_bytes: ByTier,
     /// The last reply of the last part was counted.
     is_complete: bool,
     began: Instant,
@@ -60,23 +60,23 @@ impl Drop for ClientWait<'_> {
 impl LoadMeter {
     /// Begins to measure a get of these parts.
     pub fn start(
-        node: &Arc<Node>,
+        telemetry: &Arc<Telemetry>,
         call: &ApiCall,
         handle: Handle,
         namespace: &Arc<NamespaceRecord>,
         reads: &Arc<[PartRead]>,
     ) -> Self {
         Self {
-            node: Arc::clone(node),
+            telemetry: Arc::clone(telemetry),
             call: call.clone(),
             handle,
             namespace: Arc::clone(namespace),
             reads: Arc::clone(reads),
             hits: 0,
             miss: None,
-            tokens: [0; 4],
+            tokens: ByTier::default(),
             bytes: 0,
-            tier_bytes: [0; 4],
+            tier_bytes: ByTier::default(),
             is_complete: false,
             began: Instant::now(),
             client_wait: Duration::ZERO,
@@ -109,30 +109,30 @@ impl LoadMeter {
         let tier = convert::tier_opt_from_proto(reply.tier).unwrap_or(Tier::Dram);
         self.slowest = self.slowest.max(tier);
         if read.length == 0 {
-            self.tier_bytes[tier_index(tier)] += reply.part_bytes;
+            self.tier_bytes[tier] += reply.part_bytes;
         }
         let layout = &self.namespace.layout;
         let group = counted_group(layout);
         // Each rank has a part of the same tokens, so only the first one counts.
         if (read.id.group, read.id.rank) == (group, RankId(0)) {
-            self.tokens[tier_index(tier)] += u64::from(layout.groups[usize::from(group.0)].tokens_per_part);
+            self.tokens[tier] += u64::from(layout.groups[usize::from(group.0)].tokens_per_part);
         }
     }
 
     /// Records the speed of a get that has delivered all its parts, at least three quarters of the bytes from its slowest tier.
     fn record_rate(&self, without_client: Duration) {
-        let bytes = self.tier_bytes[tier_index(self.slowest)];
+        let bytes = self.tier_bytes[self.slowest];
         if self.is_complete && self.hits as usize == self.reads.len() && bytes >= self.bytes / 4 * 3 {
             let sending = sending_time(self.client_wait, self.bytes);
-            self.node.blocks.rates.record(self.slowest, bytes, without_client + sending);
+            self.telemetry.record_rate(self.slowest, bytes, without_client + sending);
         }
     }
 }
 
 impl Drop for LoadMeter {
     fn drop(&mut self) {
-        let (node, context) = (&self.node, &self.call.context);
-        let mut meter = CallMeter::start(node, &self.call, "get");
+        let (telemetry, context) = (&self.telemetry, &self.call.context);
+        let mut meter = CallMeter::start(telemetry, &self.call, "get");
         (meter.began, meter.keys, meter.bytes) = (self.began, self.reads.len(), self.bytes);
         let took = meter.elapsed();
         meter.waits.client = self.client_wait;
@@ -153,13 +153,12 @@ impl Drop for LoadMeter {
             // The node of the client counts the load.
             return;
         }
-        let [dram, nvme, remote, archive] = self.tokens;
-        let tokens = dram + nvme + remote + archive;
-        let counters = &node.counters;
-        counters.loaded_dram_tokens.add(dram);
-        counters.loaded_nvme_tokens.add(nvme);
-        counters.loaded_remote_tokens.add(remote);
-        counters.loaded_archive_tokens.add(archive);
+        let tokens = self.tokens.sum();
+        let counters = &telemetry.counters;
+        counters.loaded_dram_tokens.add(self.tokens[Tier::Dram]);
+        counters.loaded_nvme_tokens.add(self.tokens[Tier::Nvme]);
+        counters.loaded_remote_tokens.add(self.tokens[Tier::Remote]);
+        counters.loaded_archive_tokens.add(self.tokens[Tier::Archive]);
         let compute_us = match context.compute_us_per_token {
             0 => self.namespace.layout.prefill_us(tokens),
             measured => tokens.saturating_mul(u64::from(measured)),
@@ -169,9 +168,9 @@ impl Drop for LoadMeter {
             counters.timed_tokens.add(tokens);
             counters.avoided_compute_us.add(compute_us);
             counters.load_us.add(load_us);
-            node.traffic.of(&self.namespace).saved(compute_us.cast_signed().saturating_sub_unsigned(load_us));
+            telemetry.traffic.of(&self.namespace).saved(compute_us.cast_signed().saturating_sub_unsigned(load_us));
         }
-        node.request_log.log(LoggedCall {
+        telemetry.request_log.log(LoggedCall {
             tenant: self.call.caller.tenant,
             request: context.request_id.clone(),
             method: "get",
@@ -182,7 +181,7 @@ impl Drop for LoadMeter {
             unix_ms: Clock::unix_ms(),
         });
         if self.bytes > 0 {
-            node.top_labels.add(self.call.caller.tenant, &context.label, Loaded { tokens, bytes: self.bytes });
+            telemetry.top_labels.add(self.call.caller.tenant, &context.label, Loaded { tokens, bytes: self.bytes });
         }
     }
 }

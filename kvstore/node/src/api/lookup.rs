@@ -1,11 +1,11 @@
 //! Lookup, lease, release, touch and prefetch: the requests that move no blocks.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use kvkeep_cluster::Holder;
 use kvkeep_core::directory::Level;
-use kvkeep_core::{Error, ErrorKind, Handle, Key, LeaseId, MissReason, PartStatus, RequestId, Result, Tier};
+use kvkeep_core::{Digest, Error, ErrorKind, Handle, Key, LeaseId, MissReason, PartStatus, RequestId, Result, Tier};
 use kvkeep_proto::v1;
 use kvkeep_store::clock::Clock;
 use kvkeep_store::failpoint;
@@ -17,57 +17,37 @@ use kvkeep_wire::convert;
 use kvkeep_wire::mapped_table::{self, Record, RecordPlace};
 
 use super::call_meter::{CallMeter, FoundKeys};
-use super::{Api, ApiCall, KeyBatch, check_keys, cut_short, digests_from_proto, within};
-use crate::cluster::RemotePrefix;
-use crate::request_log::LoggedCall;
-use crate::traffic::split;
+use super::{Api, ApiCall, KeyBatch, check_keys, digests_from_proto, within};
+use crate::read::{FoundPrefix, FurtherBlocks};
+use crate::tasks::cut_short;
+use crate::telemetry::by_tier::ByTier;
+use crate::telemetry::request_log::LoggedCall;
+use crate::telemetry::traffic::split;
 
 /// A lookup of more keys takes longer than about 200 us. It runs on a thread of its own, so that short calls do not wait for
 /// it.
 pub const MAX_INLINE_KEYS: usize = 1024;
 
-/// A query for which another node has more blocks than this one.
-struct LocalLookup {
+/// A query that must wait for a slower tier.
+struct WaitingLookup {
     query: v1::LookupQuery,
     lookup: Lookup,
-    found: LookupResult,
-    holder: Holder,
-}
-
-/// Blocks from another node or from the archive that continue a prefix.
-#[derive(Clone, Copy, Default)]
-struct FurtherBlocks {
-    blocks: u32,
-    bytes: u64,
-    /// Estimated time to load them, if it is known.
-    load_us: Option<u64>,
-    /// Why the prefix ends after them.
-    reason: Option<MissReason>,
-}
-
-impl FurtherBlocks {
-    fn extend(self, found: &mut LookupResult) {
-        if self.blocks == 0 {
-            return;
-        }
-        let (outcome, layout) = (&mut found.outcome, &found.namespace.layout);
-        (outcome.prefix_blocks, outcome.reason) = (outcome.prefix_blocks + self.blocks, self.reason);
-        let end = (outcome.prefix_blocks as usize).min(outcome.statuses.len());
-        outcome.statuses[..end].fill(PartStatus::Hit.code());
-        found.prefix_tokens = u64::from(outcome.prefix_blocks) * u64::from(layout.tokens_per_block);
-        found.load_us = found.load_us.zip(self.load_us).map(|(own, further)| own + further);
-        found.recompute_us = layout.prefill_us(found.prefix_tokens);
-    }
+    prefix: FoundPrefix,
 }
 
 impl Api {
     /// Finds the longest cached prefix of each query. `may_map`: the client may learn where parts are in the shared memory.
-    pub async fn lookup(&self, call: ApiCall, queries: Vec<v1::LookupQuery>, may_map: bool) -> Result<v1::LookupReply> {
+    pub async fn lookup(
+        self: &Arc<Self>,
+        call: ApiCall,
+        queries: Vec<v1::LookupQuery>,
+        may_map: bool,
+    ) -> Result<v1::LookupReply> {
         let began = Instant::now();
-        within("limits.max_lookup_queries", queries.len(), self.node.config.limits.max_lookup_queries)?;
+        within("limits.max_lookup_queries", queries.len(), self.config.limits.max_lookup_queries)?;
         let keys = queries.iter().map(|q| q.keys.len() + q.digests.len() / 16).sum();
         within("limits.max_prompt_keys", keys, self.max_prompt_keys())?;
-        let api = self.clone();
+        let api = Arc::clone(self);
         let look = move || {
             let mut elsewhere = Vec::new();
             let mut results = Vec::with_capacity(queries.len());
@@ -75,8 +55,8 @@ impl Api {
                 let at = results.len();
                 results.push(match api.lookup_one(&call, query, may_map) {
                     Ok(Ok(result)) => result,
-                    Ok(Err(local)) => {
-                        elsewhere.push((at, local));
+                    Ok(Err(waiting)) => {
+                        elsewhere.push((at, waiting));
                         v1::LookupResult::default()
                     }
                     Err(error) => error_result(&error),
@@ -93,9 +73,13 @@ impl Api {
         if !elsewhere.is_empty() {
             let asked = Instant::now();
             // All queries wait for the other nodes at the same time.
-            let looking = elsewhere.into_iter().map(|(at, local)| {
+            let looking = elsewhere.into_iter().map(|(at, waiting)| {
                 let call = &call;
-                async move { (at, self.lookup_elsewhere(call, *local).await) }
+                async move {
+                    let WaitingLookup { query, lookup, mut prefix } = *waiting;
+                    self.reads.finish_lookup(call.read(), &lookup, &mut prefix).await;
+                    (at, self.result(call, &query, &lookup, prefix))
+                }
             });
             for (at, result) in futures_util::future::join_all(looking).await {
                 results[at] = result.unwrap_or_else(|e| error_result(&e));
@@ -103,20 +87,20 @@ impl Api {
             nodes_wait = asked.elapsed();
         }
         failpoint::at("match.answered");
-        let mut meter = CallMeter::start(&self.node, &call, "lookup");
+        let mut meter = CallMeter::start(&self.telemetry, &call, "lookup");
         (meter.began, meter.keys, meter.waits.nodes) = (began, keys, nodes_wait);
         let (found, bytes) = found_keys(&results);
         (meter.found, meter.bytes) = (Some(found), bytes);
         Ok(v1::LookupReply { results })
     }
 
-    /// Looks up a prefix on this node. `Err` in the result: another node has more of it.
+    /// Looks up a prefix. `Err` in the result: it must wait for a slower tier.
     fn lookup_one(
         &self,
         call: &ApiCall,
         query: v1::LookupQuery,
         may_map: bool,
-    ) -> Result<Result<v1::LookupResult, Box<LocalLookup>>> {
+    ) -> Result<Result<v1::LookupResult, Box<WaitingLookup>>> {
         if let Some(lease) = convert::lease_from_proto(query.release_lease_id) {
             failpoint::at("release.asked");
             self.end_leases(call, &[lease], &[]);
@@ -137,7 +121,7 @@ impl Api {
         }
         let digests = match call.is_node {
             true => digests_from_proto(&query.digests)?,
-            false => self.node.blocks.digests(call.caller, handle, query.keys.iter().map(|k| &k[..])),
+            false => self.blocks.digests(call.caller, handle, query.keys.iter().map(|k| &k[..])),
         };
         let lookup = Lookup {
             request_id,
@@ -147,15 +131,20 @@ impl Api {
             promote: query.promote,
             statuses: query.want_statuses,
         };
-        let found = self.node.blocks.lookup(call.caller, &call.context.info, &lookup)?;
+        let prefix = self.reads.lookup(call.read(), &lookup)?;
+        self.note_prompt(call, &lookup.request_id, handle, &lookup.digests);
+        if prefix.must_wait() {
+            return Ok(Err(Box::new(WaitingLookup { query, lookup, prefix })));
+        }
+        self.result(call, &query, &lookup, prefix).map(Ok)
+    }
+
+    /// Remembers a prompt for later hints, and records it for capacity planning. The node of the client does this for other nodes.
+    fn note_prompt(&self, call: &ApiCall, request: &RequestId, handle: Handle, digests: &[Digest]) {
         if !call.is_node {
-            self.node.session_prompts.set(handle.namespace, &call.context.info, &lookup.digests);
+            self.sessions.hints.prompts.set(handle.namespace, &call.context.info, digests);
+            self.telemetry.record_prompt(call.caller, &call.context.info, request, handle, digests);
         }
-        self.node.record_prompt(call, &lookup.request_id, handle, &lookup.digests);
-        if let Some(holder) = self.node.holder(call, &lookup, &found) {
-            return Ok(Err(Box::new(LocalLookup { query, lookup, found, holder })));
-        }
-        self.result(call, &query, &lookup, found, None).map(Ok)
     }
 
     /// Checks whether the node accepts new work. If not, the tokens of the lookup count as missed. Lookups of other nodes pass,
@@ -164,108 +153,73 @@ impl Api {
         if call.is_node {
             return Ok(());
         }
-        let admitted = self.node.admission.check(call.caller.tenant);
+        let admitted = self.clients.admission.check(call.caller.tenant);
         if admitted.is_err() {
-            let (namespace, _) = self.node.blocks.namespace_of(call.caller, handle)?;
+            let (namespace, _) = self.blocks.namespace_of(call.caller, handle)?;
             let tokens = blocks as u64 * u64::from(namespace.layout.tokens_per_block);
             let missed = [(MissReason::Throttled, tokens), (MissReason::Throttled, 0)];
-            self.node.traffic.of(&namespace).looked_up([0; 4], missed);
-            self.node.counters.throttled_lookups.one();
+            self.telemetry.traffic.of(&namespace).looked_up(ByTier::default(), missed);
+            self.telemetry.counters.throttled_lookups.one();
         }
         admitted
     }
 
-    /// Makes the result from the blocks of this node, those of another node, and those of the archive.
+    /// Counts and logs a lookup, and makes its result.
     fn result(
         &self,
         call: &ApiCall,
         query: &v1::LookupQuery,
         lookup: &Lookup,
-        mut found: LookupResult,
-        remote: Option<FurtherBlocks>,
+        prefix: FoundPrefix,
     ) -> Result<v1::LookupResult> {
-        let prefix = found.outcome.prefix_blocks as usize;
-        let remote = remote.unwrap_or_default();
-        remote.extend(&mut found);
-        let tier = self.node.archive.as_ref().filter(|_| !call.is_node);
-        let archived = tier.and_then(|tier| tier.lookup(lookup, &found));
-        let archived = archived.map_or_else(FurtherBlocks::default, |(blocks, bytes, load_us)| {
-            let next = lookup.digests.get((found.outcome.prefix_blocks + blocks) as usize);
-            let reason = next.map(|next| self.node.blocks.journal.why_absent(next).unwrap_or(MissReason::NeverStored));
-            FurtherBlocks { blocks, bytes, load_us, reason }
-        });
-        archived.extend(&mut found);
-        self.count_tokens(call, lookup, &found, [remote.blocks, archived.blocks]);
+        let FoundPrefix { found, local_blocks, further, .. } = prefix;
+        self.count_tokens(call, lookup, &found, &further);
         self.log_lookup(call, query, lookup, &found)?;
         // Blocks from elsewhere are not in this node's memory yet, so the client then reads all parts with a get.
-        let mapped = match found.lease.filter(|_| query.map && remote.blocks + archived.blocks == 0) {
+        let mapped = match found.lease.filter(|_| query.map && further.is_empty()) {
             None => None,
             Some((lease, _)) => {
-                let digests = &lookup.digests[..prefix];
-                let parts = self.node.blocks.map_blocks(call.caller, lease, digests, &query.keys)?;
+                let digests = &lookup.digests[..local_blocks];
+                let parts = self.blocks.map_blocks(call.caller, lease, digests, &query.keys)?;
                 if found.outcome.lower_bytes == 0 {
                     // The client reads all of these blocks in place, without a get.
-                    self.node.counters.loaded_dram_tokens.add(found.prefix_tokens);
+                    self.telemetry.counters.loaded_dram_tokens.add(found.prefix_tokens);
                     self.log(call, "get", lookup, found.outcome.prefix_blocks, found.outcome.prefix_blocks, None);
                 }
                 Some(mapped_to_proto(parts))
             }
         };
-        Ok(v1::LookupResult { mapped, ..lookup_to_proto(found, remote, archived) })
+        Ok(v1::LookupResult { mapped, ..lookup_to_proto(found, &further) })
     }
 
-    /// Looks up a prefix on the node that has more of it. If that node does not answer in time, the result has only the blocks of
-    /// this node.
-    async fn lookup_elsewhere(&self, call: &ApiCall, local: LocalLookup) -> Result<v1::LookupResult> {
-        let LocalLookup { query, lookup, mut found, holder } = local;
-        let (node, own) = (&self.node, found.outcome.prefix_blocks);
-        let Some(cluster) = &node.cluster else { return self.result(call, &query, &lookup, found, None) };
-        node.counters.remote_lookups.one();
-        let asking = cluster.lookup(holder, call.caller, &call.context, &lookup, own);
-        let Some(RemotePrefix { result, lease }) = asking.await else {
-            return self.result(call, &query, &lookup, found, None);
-        };
-        let ttl = lease.ends.saturating_duration_since(Instant::now());
-        if lookup.lease.is_some() {
-            let Some(id) = cluster.add_lease(found.lease.map(|(id, _)| id), lease) else {
-                return self.result(call, &query, &lookup, found, None);
-            };
-            found.lease = Some((id, found.lease.map_or(ttl, |(_, left)| left.min(ttl))));
-            found.outcome.leased_blocks = result.prefix_blocks;
-        }
-        node.counters.remote_lookup_hits.one();
-        let total = result.estimate.as_ref().map_or(0, |estimate| estimate.bytes);
-        let bytes = total.saturating_sub(found.outcome.upper_bytes + found.outcome.lower_bytes);
-        let (blocks, reason) = (result.prefix_blocks - own, convert::reason_opt_from_proto(result.reason));
-        let remote = FurtherBlocks { blocks, bytes, load_us: node.blocks.rates.remote_us(bytes), reason };
-        self.result(call, &query, &lookup, found, Some(remote))
-    }
-
-    /// Counts each token of a lookup once: in the tier that has it, or with the reason of its miss. `further`: the numbers of blocks
-    /// that only another node has, and that only the archive has.
-    fn count_tokens(&self, call: &ApiCall, lookup: &Lookup, found: &LookupResult, further: [u32; 2]) {
+    /// Counts each token of a lookup once: in the tier that has it, or with the reason of its miss. `further`: the blocks that only
+    /// slower tiers have.
+    fn count_tokens(&self, call: &ApiCall, lookup: &Lookup, found: &LookupResult, further: &[(Tier, FurtherBlocks)]) {
         // The node of the client counts the lookups of other nodes.
-        if call.is_node || self.node.traffic.is_repeated(&lookup.request_id, &lookup.digests) {
+        if call.is_node || self.telemetry.traffic.is_repeated(&lookup.request_id, &lookup.digests) {
             return;
         }
-        let (model, outcome) = (self.node.traffic.of(&found.namespace), &found.outcome);
+        let (model, outcome) = (self.telemetry.traffic.of(&found.namespace), &found.outcome);
         let tokens = |blocks: usize| blocks as u64 * u64::from(found.namespace.layout.tokens_per_block);
         if tokio::time::Instant::now() >= call.deadline {
             // The engine does not wait any more, and computes the whole prompt.
-            return model.looked_up([0; 4], [(MissReason::Late, tokens(lookup.digests.len())), (MissReason::Late, 0)]);
+            return model.looked_up(
+                ByTier::default(),
+                [(MissReason::Late, tokens(lookup.digests.len())), (MissReason::Late, 0)],
+            );
         }
         let (prefix, missing) = lookup.digests.split_at(lookup.digests.len().min(outcome.prefix_blocks as usize));
         // The first missing block ends the prefix. It is also the reason for all later blocks that are or were stored.
         let (reason, known) = match (outcome.reason.unwrap_or(MissReason::NeverStored), missing) {
             (MissReason::NeverStored, _) | (_, []) => (MissReason::NeverStored, 0),
             (MissReason::Weights, _) => (MissReason::Weights, missing.len()),
-            (reason, [_, later @ ..]) => (reason, 1 + self.node.blocks.known_blocks(later)),
+            (reason, [_, later @ ..]) => (reason, 1 + self.blocks.known_blocks(later)),
         };
-        let [remote, archive] = further.map(|blocks| tokens(blocks as usize));
-        let [dram, nvme] =
-            split(tokens(prefix.len()).saturating_sub(remote + archive), outcome.upper_bytes, outcome.lower_bytes);
+        let mut by_tier: ByTier = further.iter().map(|(tier, found)| (*tier, tokens(found.blocks as usize))).collect();
+        [by_tier[Tier::Dram], by_tier[Tier::Nvme]] =
+            split(tokens(prefix.len()).saturating_sub(by_tier.sum()), outcome.upper_bytes, outcome.lower_bytes);
         let unknown = tokens(missing.len() - known);
-        model.looked_up([dram, nvme, remote, archive], [(reason, tokens(known)), (MissReason::NeverStored, unknown)]);
+        model.looked_up(by_tier, [(reason, tokens(known)), (MissReason::NeverStored, unknown)]);
     }
 
     fn log_lookup(&self, call: &ApiCall, query: &v1::LookupQuery, lookup: &Lookup, found: &LookupResult) -> Result<()> {
@@ -284,7 +238,7 @@ impl Api {
         hits: u32,
         miss: Option<(Key, MissReason)>,
     ) {
-        self.node.request_log.log(LoggedCall {
+        self.telemetry.request_log.log(LoggedCall {
             tenant: call.caller.tenant,
             request: lookup.request_id.clone(),
             method,
@@ -298,9 +252,9 @@ impl Api {
 
     /// Ends leases by their ids and requests, on this node and on others. Returns how many there were.
     fn end_leases(&self, call: &ApiCall, leases: &[LeaseId], requests: &[RequestId]) -> u32 {
-        let ended = self.node.blocks.release(call.caller, leases, requests);
-        let cluster = self.node.cluster.as_ref();
-        let remote = cluster.map_or(0, |cluster| cluster.release_leases(call.caller, leases, requests));
+        let ended = self.blocks.release(call.caller, leases, requests);
+        let cluster = self.cluster.as_ref();
+        let remote = cluster.map_or(0, |cluster| cluster.remote.release_leases(call.caller, leases, requests));
         // A lease can cover blocks of both.
         ended.max(remote as u32)
     }
@@ -309,13 +263,15 @@ impl Api {
     pub async fn lease(&self, call: &ApiCall, request: v1::LeaseRequest) -> Result<v1::LeaseReply> {
         let ttl = self.lease_term(request.ttl_ms);
         if let Some(id) = convert::lease_from_proto(request.lease_id) {
-            let remote =
-                self.node.cluster.as_ref().and_then(|cluster| Some((cluster, cluster.lease(call.caller, id)?)));
-            let own = self.node.blocks.renew(call.caller, id, ttl);
+            let remote = self
+                .cluster
+                .as_ref()
+                .and_then(|cluster| Some((&cluster.remote, cluster.remote.lease(call.caller, id)?)));
+            let own = self.blocks.renew(call.caller, id, ttl);
             let left = match remote {
                 None => own?,
-                Some((cluster, lease)) => {
-                    let left = cluster.renew(id, &lease, ttl).await?;
+                Some((remote, lease)) => {
+                    let left = remote.renew(id, &lease, ttl).await?;
                     own.map_or(left, |own| own.min(left))
                 }
             };
@@ -325,7 +281,7 @@ impl Api {
         let digests = if current { digests } else { Vec::new() };
         let request_id = call.context.request_id.clone();
         let (lease, statuses) =
-            self.node.blocks.lease(call.caller, request_id, handle, &digests, ttl, &call.context.info)?;
+            self.blocks.lease(call.caller, request_id, handle, &digests, ttl, &call.context.info)?;
         failpoint::at("lease.taken");
         let blocks = statuses.iter().filter(|s| **s == PartStatus::Hit).count() as u32;
         Ok(v1::LeaseReply {
@@ -341,27 +297,26 @@ impl Api {
         let requests: Vec<_> = request.request_ids.iter().map(|r| RequestId::new(r)).collect::<Result<_>>()?;
         let leases: Vec<_> = request.lease_ids.into_iter().map(LeaseId).collect();
         let mut released = self.end_leases(call, &leases, &requests);
-        released += self.node.blocks.abandon(call.caller, request.reservation_ids.into_iter().map(ReservationId));
+        released += self.blocks.abandon(call.caller, request.reservation_ids.into_iter().map(ReservationId));
         Ok(v1::ReleaseReply { released })
     }
 
     /// Counts an access to each block.
-    pub async fn touch(&self, call: &ApiCall, request: v1::TouchRequest) -> Result<v1::TouchReply> {
+    pub async fn touch(self: &Arc<Self>, call: &ApiCall, request: v1::TouchRequest) -> Result<v1::TouchReply> {
         failpoint::at("touch.asked");
         if request.keys.len() <= MAX_INLINE_KEYS {
             return self.touch_prompt(call, &request);
         }
-        let (api, call) = (self.clone(), call.clone());
+        let (api, call) = (Arc::clone(self), call.clone());
         tokio::task::spawn_blocking(move || api.touch_prompt(&call, &request)).await.map_err(|_| cut_short())?
     }
 
     fn touch_prompt(&self, call: &ApiCall, request: &v1::TouchRequest) -> Result<v1::TouchReply> {
         let batch = self.prompt(call, request.handle, &request.keys)?;
         let (request, info) = (&call.context.request_id, &call.context.info);
-        self.node.session_prompts.set(batch.handle.namespace, info, &batch.digests);
         // Some connectors look up only the blocks that the engine lacks. Their touch has the whole prompt.
-        self.node.record_prompt(call, request, batch.handle, &batch.digests);
-        Ok(v1::TouchReply { touched: self.node.blocks.touch(call.caller, request, None, info, &batch.digests) })
+        self.note_prompt(call, request, batch.handle, &batch.digests);
+        Ok(v1::TouchReply { touched: self.blocks.touch(call.caller, request, None, info, &batch.digests) })
     }
 
     /// Starts to load blocks from NVMe into DRAM.
@@ -370,7 +325,7 @@ impl Api {
             return Err(Error::new(ErrorKind::InvalidArgument, "a storage node prefetches into dram and nowhere else"));
         }
         let batch = self.batch(call, request.handle, &request.keys)?;
-        let (started, already, refused) = self.node.blocks.prefetch(call.caller, &batch.digests);
+        let (started, already, refused) = self.blocks.prefetch(call.caller, &batch.digests);
         Ok(v1::PrefetchReply { started, already, refused })
     }
 }
@@ -430,11 +385,13 @@ fn tier_code(level: Option<Level>) -> u8 {
     }
 }
 
-fn lookup_to_proto(found: LookupResult, remote: FurtherBlocks, archived: FurtherBlocks) -> v1::LookupResult {
+fn lookup_to_proto(found: LookupResult, further: &[(Tier, FurtherBlocks)]) -> v1::LookupResult {
     let outcome = found.outcome;
     let mut tiers: Vec<u8> = outcome.levels.into_iter().map(tier_code).collect();
     let mut end = outcome.prefix_blocks as usize;
-    for (tier, further) in [(Tier::Archive, archived), (Tier::Remote, remote)] {
+    let mut bytes = ByTier::from_iter([(Tier::Dram, outcome.upper_bytes), (Tier::Nvme, outcome.lower_bytes)]);
+    for (tier, further) in further.iter().rev() {
+        bytes[*tier] += further.bytes;
         let start = end - further.blocks as usize;
         tiers.get_mut(start..end).unwrap_or_default().fill(tier.code());
         end = start;
@@ -449,11 +406,11 @@ fn lookup_to_proto(found: LookupResult, remote: FurtherBlocks, archived: Further
         prefix_tokens: found.prefix_tokens,
         lease: found.lease.map(|lease| lease_to_proto(lease, outcome.leased_blocks)),
         estimate: Some(v1::LoadEstimate {
-            bytes: outcome.upper_bytes + outcome.lower_bytes + remote.bytes + archived.bytes,
+            bytes: bytes.sum(),
             dram_bytes: outcome.upper_bytes,
             nvme_bytes: outcome.lower_bytes,
-            remote_bytes: remote.bytes,
-            archive_bytes: archived.bytes,
+            remote_bytes: bytes[Tier::Remote],
+            archive_bytes: bytes[Tier::Archive],
             load_us: found.load_us.unwrap_or(0),
             recompute_us: found.recompute_us,
             verdict: verdict as i32,

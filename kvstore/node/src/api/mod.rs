@@ -1,6 +1,6 @@
-//! The requests of clients. Each request has one function here, for every protocol: it checks the message, calls the node and
-//! returns the reply as a message of `kvkeep.v1`. The protocols are gRPC ([`crate::grpc`]) and the block protocol
-//! ([`crate::block_protocol`]).
+//! The requests of clients. Each request has one function here, for every protocol: it checks the message, calls a component and
+//! returns the reply as a message of `kvkeep.v1`. The protocols are gRPC ([`crate::net::grpc`]) and the block protocol
+//! ([`crate::net::block_protocol`]).
 //!
 //! This file has what the requests share: caller, deadline and limits. Then read [`hello`] -> [`roles`] (who can call what) ->
 //! [`namespaces`] -> [`lookup`] (with leases and prefetch) -> [`get`] (measured by `load_meter`) -> [`put`] (reserve and
@@ -9,6 +9,8 @@
 mod archive;
 pub mod call_meter;
 mod fsck;
+pub(crate) mod fsck_runs;
+mod gauges;
 pub mod get;
 pub mod hello;
 mod inspect;
@@ -23,28 +25,36 @@ pub mod roles;
 pub mod sessions;
 mod tenants;
 
-use std::sync::Arc;
+use std::future::Future;
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_core::{Digest, Error, ErrorKind, Handle, Key, NamespaceId, Result, Role};
 use kvkeep_proto::v1;
-use kvkeep_store::Caller;
+use kvkeep_store::{BlockStore, Caller};
 use kvkeep_wire::convert::{self, Context};
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-use crate::connection::{ClientHello, Via};
-use crate::node::Node;
-use crate::traces::CallSpan;
+use crate::archive::{ArchiveTier, Removals};
+use crate::catalogue::Registry;
+use crate::catalogue::namespaces::Namespaces;
+use crate::clients::Clients;
+use crate::clients::connection::{ClientHello, Via};
+use crate::cluster::ClusterMember;
+use crate::config::Config;
+use crate::read::{ReadCall, ReadPath};
+use crate::sessions::Sessions;
+use crate::tasks::cut_short;
+use crate::telemetry::Telemetry;
+use crate::telemetry::traces::CallSpan;
+use fsck_runs::FsckRuns;
+use hello::Endpoints;
 
-/// Clients that connect before the node is open are asked to retry after this time.
-const STARTING_RETRY: Duration = Duration::from_millis(100);
-
-/// The reply to every request until the node is open.
-pub fn starting() -> Error {
-    Error::new(ErrorKind::Unavailable, "this server is starting; try again").retry_after(STARTING_RETRY)
-}
+/// Maximum number of long lists that are made at the same time.
+pub(crate) const MAX_LISTS: usize = 8;
 
 /// Caller and context of a request.
 #[derive(Clone)]
@@ -65,11 +75,36 @@ pub struct ApiCall {
     pub span: Option<CallSpan>,
 }
 
-/// Serves the requests of clients.
-#[derive(Clone)]
-pub struct Api {
-    /// The node that serves them.
-    pub node: Arc<Node>,
+impl ApiCall {
+    /// Returns what the read path needs of the call.
+    pub(crate) fn read(&self) -> ReadCall<'_> {
+        let Self { caller, is_node, deadline, ref context, span, .. } = *self;
+        ReadCall { caller, is_node, deadline, context, span }
+    }
+}
+
+/// Serves the requests of clients with the components of a node.
+pub(crate) struct Api {
+    pub config: Arc<Config>,
+    pub blocks: Arc<BlockStore>,
+    pub clients: Arc<Clients>,
+    pub telemetry: Arc<Telemetry>,
+    pub catalogue: Arc<Registry>,
+    pub namespaces: Arc<Namespaces>,
+    /// `None`: this node has no cluster.
+    pub cluster: Option<Arc<ClusterMember>>,
+    pub sessions: Arc<Sessions>,
+    /// `None`: the configuration has no archive.
+    pub archive: Option<Arc<ArchiveTier>>,
+    pub removals: Arc<Removals>,
+    pub reads: ReadPath,
+    /// A number that changes with every start.
+    pub epoch: u64,
+    /// The endpoints of the block protocol. Set when the listeners are bound.
+    pub endpoints: OnceLock<Endpoints>,
+    /// Requests that make long lists take turns, because each needs megabytes.
+    pub list_turns: Semaphore,
+    pub fsck_runs: FsckRuns,
 }
 
 /// The keys of one call, after their check.
@@ -88,15 +123,15 @@ impl Api {
         let [a, b, c, d, e, f, g, h, ..] = hello.instance.0;
         context.info.client = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
         if let Some(now) = context.policy_clock {
-            self.node.blocks.clock.tell(now.0);
+            self.blocks.clock.tell(now.0);
         }
-        self.node.counters.late_lookups.add(u64::from(context.late_lookups));
-        let span = self.node.traces.as_ref().and_then(|_| CallSpan::of(&context.traceparent));
+        self.telemetry.counters.late_lookups.add(u64::from(context.late_lookups));
+        let span = self.telemetry.traces.as_ref().and_then(|_| CallSpan::of(&context.traceparent));
         if let Some(span) = span {
             // Calls to other nodes are a part of this one.
             context.traceparent = span.traceparent();
         }
-        let limits = &self.node.config.limits;
+        let limits = &self.config.limits;
         let max = Duration::from_millis(u64::from(limits.max_deadline_ms));
         let default = Duration::from_millis(u64::from(limits.default_deadline_ms));
         let deadline = Instant::now() + context.deadline.unwrap_or(default).min(max);
@@ -105,12 +140,12 @@ impl Api {
     }
 
     pub(crate) fn keys_within(&self, count: usize) -> Result<()> {
-        within("limits.max_batch_keys", count, self.node.config.limits.max_batch_keys)
+        within("limits.max_batch_keys", count, self.config.limits.max_batch_keys)
     }
 
     /// A prompt can be at least as long as any other batch.
     fn max_prompt_keys(&self) -> u32 {
-        let limits = &self.node.config.limits;
+        let limits = &self.config.limits;
         limits.max_prompt_keys.max(limits.max_batch_keys)
     }
 
@@ -118,7 +153,7 @@ impl Api {
     pub(crate) fn namespace_filter(&self, call: &ApiCall, handle: Option<v1::Handle>) -> Result<Option<NamespaceId>> {
         let Some(handle) = handle.filter(|h| h.namespace_id != 0) else { return Ok(None) };
         let handle = convert::handle_from_proto(Some(handle))?;
-        self.node.blocks.namespace_of(call.caller, handle)?;
+        self.blocks.namespace_of(call.caller, handle)?;
         Ok(Some(handle.namespace))
     }
 
@@ -133,19 +168,19 @@ impl Api {
         within("limits.max_prompt_keys", keys.len(), self.max_prompt_keys())?;
         check_keys(keys)?;
         let handle = convert::handle_from_proto(handle)?;
-        let (_, current) = self.node.blocks.namespace_of(call.caller, handle)?;
-        let digests = self.node.blocks.digests(call.caller, handle, keys.iter().map(|k| &k[..]));
+        let (_, current) = self.blocks.namespace_of(call.caller, handle)?;
+        let digests = self.blocks.digests(call.caller, handle, keys.iter().map(|k| &k[..]));
         Ok(KeyBatch { handle, current, digests })
     }
 
     /// Returns the end of the time that a call for operators names. 0: the default deadline.
     fn end_of_wait(&self, call: &ApiCall, wait_ms: u32) -> Instant {
-        let wait = Duration::from_millis(wait_ms.min(self.node.config.limits.max_deadline_ms).into());
+        let wait = Duration::from_millis(wait_ms.min(self.config.limits.max_deadline_ms).into());
         if wait_ms == 0 { call.deadline } else { Instant::now() + wait }
     }
 
     pub(crate) fn lease_term(&self, ttl_ms: u32) -> Duration {
-        let limits = &self.node.config.limits;
+        let limits = &self.config.limits;
         let ms = if ttl_ms == 0 { limits.default_lease_ttl_ms } else { ttl_ms.min(limits.max_lease_ttl_ms) };
         Duration::from_millis(u64::from(ms))
     }
@@ -172,11 +207,6 @@ async fn continued<T>(until: Instant, work: impl Future<Output = Result<T>>) -> 
         Error::new(ErrorKind::Late, "the archive is large, slow or unreachable: repeat the call, or allow it more time")
     };
     tokio::time::timeout_at(until, work).await.map_err(late)?
-}
-
-/// The reply if a task of the server ended before its work was done.
-pub(crate) fn cut_short() -> Error {
-    Error::new(ErrorKind::Unavailable, "the server stopped its work on this call; try again")
 }
 
 /// Refuses a batch that exceeds a limit.

@@ -28,15 +28,16 @@ impl Api {
         let texts = [&request.name, &request.weights_id, &layout.model, &layout.dtype, &layout.memory_layout];
         check_printable(texts.into_iter().map(String::as_str))?;
         let is_known = |n: &Arc<NamespaceRecord>| n.tenant == call.caller.tenant && n.name == request.name;
-        if !call.role.includes(Role::Write) && !self.node.blocks.views.all().iter().any(is_known) {
+        if !call.role.includes(Role::Write) && !self.blocks.views.all().iter().any(is_known) {
             let message = "the namespace does not exist, and creating it needs a token with the role write";
             return Err(Error::new(ErrorKind::Denied, message).with("name", request.name).with("role", call.role));
         }
-        if is_private(&request.name) && !self.node.blocks.views.all().iter().any(is_known) {
+        if is_private(&request.name) && !self.blocks.views.all().iter().any(is_known) {
             let message = "names of this form belong to private sessions: choose another name";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("name", request.name));
         }
-        let registered = self.node.register_namespace(call.caller, request.name, layout, request.weights_id).await?;
+        let registered =
+            self.namespaces.register_namespace(call.caller, request.name, layout, request.weights_id).await?;
         let n = &registered.namespace;
         Ok(v1::RegisterNamespaceReply {
             handle: Some(convert::handle_to_proto(n.handle())),
@@ -55,17 +56,17 @@ impl Api {
     ) -> Result<v1::UpdateWeightsReply> {
         check_printable([&*request.weights_id])?;
         let from = convert::handle_from_proto(request.from)?;
-        let handle = self.node.update_weights(call.caller, from, request.weights_id).await?;
+        let handle = self.removals.update_weights(call.caller, from, request.weights_id).await?;
         Ok(v1::UpdateWeightsReply { handle: Some(convert::handle_to_proto(handle)) })
     }
 
     /// Returns a note of a namespace. If it does not exist, a client with the role `write` can set it.
     pub async fn note(&self, call: &ApiCall, request: v1::NoteRequest) -> Result<v1::NoteReply> {
         let handle = convert::handle_from_proto(request.handle)?;
-        self.node.blocks.namespace_of(call.caller, handle)?;
+        self.blocks.namespace_of(call.caller, handle)?;
         check_printable([&*request.name])?;
         let value = request.value.as_deref().filter(|_| call.role.includes(Role::Write));
-        let notes = Notes { sessions: &self.node.sessions.group, catalogue: &self.node.catalogue };
+        let notes = Notes { sessions: &self.sessions.group, catalogue: &self.catalogue };
         Ok(v1::NoteReply { value: notes.get_or_set(call.caller.tenant, handle, &request.name, value).await? })
     }
 
@@ -76,19 +77,21 @@ impl Api {
         request: v1::RemoveNamespaceRequest,
     ) -> Result<v1::RemoveNamespaceReply> {
         let id = NamespaceId(request.namespace_id);
-        let any = self.node.blocks.views.any(id).filter(|_| call.role == Role::Admin);
+        let any = self.blocks.views.any(id).filter(|_| call.role == Role::Admin);
         let owner = any.map_or(call.caller.tenant, |namespace| namespace.tenant);
-        self.node.remove_namespace(owner, id, request.force).await?;
+        self.removals.remove_namespace(owner, id, request.force).await?;
         Ok(v1::RemoveNamespaceReply {})
     }
 
     /// Deletes blocks.
     pub async fn remove(&self, call: &ApiCall, request: v1::RemoveRequest) -> Result<v1::RemoveReply> {
         let batch = self.batch(call, request.handle, &request.keys)?;
-        self.node.remove_archived_prefixes(batch.handle, &batch.digests);
-        let (removed, absent) = self.node.remove_blocks(&batch.digests).await;
-        let unreachable_nodes = match &self.node.cluster {
-            Some(cluster) => cluster.remove_everywhere(call.caller.tenant, &batch.digests).await,
+        if let Some(tier) = &self.archive {
+            tier.deletions.remove_archived_prefixes(batch.handle, &batch.digests);
+        }
+        let (removed, absent) = self.sessions.replicas.remove_blocks(&batch.digests).await;
+        let unreachable_nodes = match &self.cluster {
+            Some(cluster) => cluster.remote.remove_everywhere(call.caller.tenant, &batch.digests).await,
             None => 0,
         };
         Ok(v1::RemoveReply { removed, absent, held: 0, unreachable_nodes })

@@ -1,16 +1,15 @@
-//! The nodes of the cluster, for operators.
+//! The nodes of the cluster: the requests of operators, and the offers of other nodes.
 
 use std::time::Duration;
 
 use kvkeep_core::catalogue::{CatalogueCommand, MemberRecord};
-use kvkeep_core::{Error, ErrorKind, MemberId, Result};
+use kvkeep_core::{Error, ErrorKind, MemberId, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_wire::convert;
 use tokio::time::Instant;
 
 use super::{Api, ApiCall};
-use crate::cluster::overview;
-use crate::sessions::health::only_copies;
+use crate::sessions::health::{SessionHealth, problem};
 
 /// Time between two checks whether a removed node still votes.
 const REMOVAL_POLL: Duration = Duration::from_millis(50);
@@ -18,9 +17,9 @@ const REMOVAL_POLL: Duration = Duration::from_millis(50);
 impl Api {
     /// Returns the nodes of the cluster, as this one sees them.
     pub async fn list_nodes(&self, _: &ApiCall, _: v1::ListNodesRequest) -> Result<v1::ListNodesReply> {
-        let Some(cluster) = &self.node.cluster else { return Ok(v1::ListNodesReply::default()) };
-        let (own, peers) = (cluster.member(), cluster.peers());
-        let group = self.node.sessions.group.consensus();
+        let Some(cluster) = &self.cluster else { return Ok(v1::ListNodesReply::default()) };
+        let (own, peers) = (cluster.connections.member(), cluster.connections.peers());
+        let group = self.sessions.group.consensus();
         let (members, leader) = (group.members().await?, group.leader());
         let info = |record: &MemberRecord| {
             let peer = peers.iter().find(|peer| peer.id == record.id);
@@ -31,7 +30,7 @@ impl Api {
                 _ if record.draining => "draining",
                 _ => "serving",
             };
-            let (zone, host) = cluster.location(record.id);
+            let (zone, host) = cluster.connections.location(record.id);
             v1::NodeInfo {
                 node: record.id.0,
                 name: record.name.clone(),
@@ -45,43 +44,78 @@ impl Api {
                 host,
             }
         };
-        Ok(v1::ListNodesReply { nodes: self.node.catalogue.members().borrow().iter().map(info).collect() })
+        Ok(v1::ListNodesReply { nodes: self.catalogue.members().borrow().iter().map(info).collect() })
     }
 
     /// Returns the state of one node, which is asked for it.
     pub async fn show_node(&self, call: &ApiCall, request: v1::ShowNodeRequest) -> Result<v1::ShowNodeReply> {
-        let (member, group) = (MemberId(request.node), &self.node.sessions.group);
+        let (member, group) = (MemberId(request.node), &self.sessions.group);
         let mut nodes = self.list_nodes(call, v1::ListNodesRequest {}).await?.nodes;
         nodes.retain(|node| node.node == member.0);
-        let (Some(info), Some(cluster)) = (nodes.pop(), &self.node.cluster) else {
+        let (Some(info), Some(cluster)) = (nodes.pop(), &self.cluster) else {
             let message = "the cluster has no node with this number: `kvkeepctl node list` shows all of them";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("node", member));
         };
         let status = match info.is_this {
             true => Some(self.status(call, v1::StatusRequest {}).await?),
-            false => cluster.status_of(member).await,
+            false => cluster.connections.status_of(member).await,
         };
         let (sessions, incomplete_sessions) = group.replica_counts(member);
-        let only_copies = only_copies(&self.node, member);
+        let only_copies = self.sessions.checks.only_copies(member);
         Ok(v1::ShowNodeReply { info: Some(info), status, sessions, incomplete_sessions, only_copies })
     }
 
     /// Returns whether the cluster keeps its promises.
     pub async fn cluster_status(&self, call: &ApiCall, _: v1::ClusterStatusRequest) -> Result<v1::ClusterStatusReply> {
-        let nodes = self.list_nodes(call, v1::ListNodesRequest {}).await?.nodes;
-        overview::cluster_status(&self.node, nodes).await
+        let mut nodes = self.list_nodes(call, v1::ListNodesRequest {}).await?.nodes;
+        let is_removed = nodes.iter().any(|n| n.is_this && n.state == "removed");
+        // A removed node cannot read the state of the sessions.
+        let Some(cluster) = self.cluster.as_ref().filter(|_| !is_removed) else {
+            return Ok(v1::ClusterStatusReply { nodes, ..Default::default() });
+        };
+        // The order matters: each node reports its lost blocks before it answers, and the barrier waits for these reports.
+        let others = nodes.iter().filter(|n| !n.is_this && n.state != "removed" && n.state != "unreachable");
+        let asking = others.map(async |other| (other.node, cluster.connections.status_of(MemberId(other.node)).await));
+        let others = futures_util::future::join_all(asking).await;
+        let has_majority =
+            self.catalogue.group().barrier().await.is_ok() && self.sessions.group.consensus().barrier().await.is_ok();
+        let SessionHealth { copies, shared: mut problems, own, .. } = self.session_health(false).await;
+        problems.extend(own);
+        let [mut repair_bytes_per_s, _] = self.sessions.checks.repair();
+        for (number, status) in others {
+            let Some(status) = status else {
+                nodes.iter_mut().filter(|info| info.node == number).for_each(|info| info.state = "unreachable".into());
+                continue;
+            };
+            let rate = status.stats.and_then(|stats| stats.counters.get("kvkeep_repair_bytes_per_s").copied());
+            repair_bytes_per_s += rate.unwrap_or_default();
+            let of_node = |found: v1::Problem| problem(format!("node {number}: {}", found.problem), found.next_step);
+            problems.extend(status.session_problems.into_iter().map(of_node));
+        }
+        Ok(v1::ClusterStatusReply {
+            has_majority,
+            copies: self.sessions.replicas.copies() as u32,
+            sessions: copies.sessions,
+            short_sessions: copies.short,
+            unreadable_sessions: copies.unreadable,
+            missing_bytes: copies.missing_bytes,
+            repair_bytes_per_s,
+            refusals: cluster.connections.refusals(),
+            nodes,
+            problems,
+        })
     }
 
     /// Removes a node from the cluster. Returns when the cluster does not need the vote of the node any more, so that it can stop.
     pub async fn remove_node(&self, call: &ApiCall, request: v1::RemoveNodeRequest) -> Result<v1::RemoveNodeReply> {
         let member = MemberId(request.node);
-        if self.node.cluster.as_ref().is_none_or(|cluster| cluster.member() == member) {
+        let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.connections.member() != member) else {
             let message = "a server cannot remove itself: stop it, and call another node of the cluster";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("node", member));
-        }
-        self.node.catalogue.apply(CatalogueCommand::RemoveMember { member }).await?;
+        };
+        self.catalogue.apply(CatalogueCommand::RemoveMember { member }).await?;
         tracing::info!(node = %member, "removed a node from the cluster");
-        while !self.node.is_in_no_group(member).await {
+        while !cluster.membership.is_in_no_group(member).await {
             if Instant::now() >= call.deadline {
                 let message = "the node is removed, but still votes: do not stop it yet, and repeat the command";
                 return Err(Error::new(ErrorKind::Late, message).with("node", member));
@@ -95,8 +129,14 @@ impl Api {
     pub async fn drain_node(&self, _: &ApiCall, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeReply> {
         let member = MemberId(request.node);
         let drain = CatalogueCommand::DrainMember { member, draining: !request.cancel };
-        self.node.catalogue.apply(drain).await?;
-        let sessions = self.node.sessions.group.of_replica(member).await?.len() as u64;
+        self.catalogue.apply(drain).await?;
+        let sessions = self.sessions.group.of_replica(member).await?.len() as u64;
         Ok(v1::DrainNodeReply { sessions })
+    }
+
+    /// Copies a prefix that another node will evict, if this node accepts it.
+    pub async fn copy_offered(&self, tenant: TenantId, request: v1::OfferRequest) -> Result<v1::OfferReply> {
+        let Some(cluster) = &self.cluster else { return Ok(v1::OfferReply::default()) };
+        cluster.spiller.copy_offered(tenant, request).await
     }
 }

@@ -13,23 +13,23 @@ use kvkeep_wire::convert;
 
 use super::call_meter::CallMeter;
 use super::{Api, ApiCall, finish, narrow};
-use crate::traces::CallSpan;
+use crate::telemetry::traces::CallSpan;
 
 impl Api {
     /// Answers for each part of a put whether its bytes are needed, and reserves memory for those that are.
     pub async fn reserve(&self, call: &ApiCall, request: v1::ReserveRequest) -> Result<v1::ReserveReply> {
-        let mut meter = CallMeter::start(&self.node, call, "reserve");
+        let mut meter = CallMeter::start(&self.telemetry, call, "reserve");
         let parts: usize = request.blocks.iter().map(|p| p.parts.len().max(1)).sum();
         self.keys_within(parts)?;
         let request = put_request(call, request)?;
         meter.keys = parts;
         meter.bytes = request.blocks.iter().flat_map(|block| &block.parts).map(|part| u64::from(part.len)).sum();
         let can_drop = request.durability == Durability::Cached && !request.keep && !call.is_node;
-        if can_drop && let Err(overloaded) = self.node.admission.check(call.caller.tenant) {
-            self.node.counters.throttled_puts.one();
+        if can_drop && let Err(overloaded) = self.clients.admission.check(call.caller.tenant) {
+            self.telemetry.counters.throttled_puts.one();
             return Err(overloaded);
         }
-        let reserved = self.node.blocks.reserve(call.caller, request, call.deadline).await;
+        let reserved = self.blocks.reserve(call.caller, request, call.deadline).await;
         meter.waits.disk = reserved.as_ref().map_or(Duration::ZERO, |reserves| reserves.disk_wait);
         meter.waits.memory = meter.elapsed().saturating_sub(meter.waits.disk);
         let reserves = reserved?;
@@ -38,21 +38,21 @@ impl Api {
             answers: reserves.answers.into_iter().map(answer_to_proto).collect(),
             granted_blocks: reserves.granted_blocks,
             lease_id: convert::lease_to_proto(reserves.lease),
-            reservation_ms: self.node.config.limits.reservation_ms,
+            reservation_ms: self.config.limits.reservation_ms,
         })
     }
 
     /// Makes parts readable, and acknowledges them when they have their durability.
     pub async fn commit(&self, call: &ApiCall, request: v1::CommitRequest) -> Result<v1::CommitReply> {
-        let mut meter = CallMeter::start(&self.node, call, "commit");
+        let mut meter = CallMeter::start(&self.telemetry, call, "commit");
         self.keys_within(request.parts.len())?;
         // A put in one call has a `reserve` before, which has the span of the call.
         meter.span = meter.span.map(CallSpan::sibling);
         meter.keys = request.parts.len();
         failpoint::at("commit.asked");
         let parts = request.parts.into_iter().map(|p| (ReservationId(p.reservation_id), p.crc32)).collect();
-        let (node, caller, info) = (Arc::clone(&self.node), call.caller, call.context.info);
-        let committing = async move { node.blocks.commit(caller, info, parts).await };
+        let (blocks, caller, info) = (Arc::clone(&self.blocks), call.caller, call.context.info);
+        let committing = async move { blocks.commit(caller, info, parts).await };
         let committed = finish(call, "the deadline passed before the commit; it may still be made", committing).await;
         meter.waits.disk = meter.elapsed();
         Ok(v1::CommitReply { results: committed?.into_iter().map(commit_to_proto).collect() })

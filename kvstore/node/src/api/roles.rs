@@ -6,9 +6,8 @@ use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 
 use super::Api;
-use crate::auth::Identity;
-use crate::connection::{ClientHello, Connection, Via};
-use crate::node::Node;
+use crate::clients::auth::Identity;
+use crate::clients::connection::{ClientHello, Connection, Via};
 
 /// A request of a client. A request without a role cannot be served: it does not compile.
 pub trait ClientRequest {
@@ -18,7 +17,7 @@ pub trait ClientRequest {
     const ROLE: Role;
 
     /// Returns what the request changes, for the audit log. `None`: the log does not have this request.
-    fn audited(&self, _: &Node) -> Option<String> {
+    fn audited(&self, _: &Api) -> Option<String> {
         None
     }
 }
@@ -29,9 +28,9 @@ macro_rules! roles {
         $($(impl ClientRequest for v1::$request {
             const NAME: &'static str = stringify!($name);
             const ROLE: Role = Role::$role;
-            $(fn audited(&self, node: &Node) -> Option<String> {
-                let object: fn(&Self, &Node) -> Option<String> = $object;
-                object(self, node)
+            $(fn audited(&self, api: &Api) -> Option<String> {
+                let object: fn(&Self, &Api) -> Option<String> = $object;
+                object(self, api)
             })?
         })+)+
     };
@@ -65,14 +64,14 @@ roles! {
         UnregisterRegion: UnregisterRegionRequest,
     }
     Write {
-        UpdateWeights: UpdateWeightsRequest => |m, node| Some(namespace(node, m.from)),
-        RemoveNamespace: RemoveNamespaceRequest => |m, node| {
-            Some(namespace(node, Some(v1::Handle { namespace_id: m.namespace_id, ..Default::default() })))
+        UpdateWeights: UpdateWeightsRequest => |m, api| Some(namespace(api, m.from)),
+        RemoveNamespace: RemoveNamespaceRequest => |m, api| {
+            Some(namespace(api, Some(v1::Handle { namespace_id: m.namespace_id, ..Default::default() })))
         },
         Reserve: ReserveRequest,
         Write: WriteRequest,
         Commit: CommitRequest,
-        Remove: RemoveRequest => |m, node| Some(format!("{} blocks of {}", m.keys.len(), namespace(node, m.handle))),
+        Remove: RemoveRequest => |m, api| Some(format!("{} blocks of {}", m.keys.len(), namespace(api, m.handle))),
         OpenSession: OpenSessionRequest,
         AppendSession: AppendSessionRequest,
         ForkSession: ForkSessionRequest,
@@ -81,9 +80,9 @@ roles! {
         UnpinSession: UnpinSessionRequest,
         HintSession: HintSessionRequest,
         CloseSession: CloseSessionRequest,
-        DeleteSession: DeleteSessionRequest => |m, node| {
+        DeleteSession: DeleteSessionRequest => |m, api| {
             let name = m.name.as_ref()?;
-            Some(format!("{} session {}", namespace(node, name.handle), name.session_id))
+            Some(format!("{} session {}", namespace(api, name.handle), name.session_id))
         },
         ReportGpu: ReportGpuRequest, // `kvkeep-agent` has the token of the engines.
         // Only in the block protocol:
@@ -113,10 +112,10 @@ roles! {
 }
 
 /// Returns the name of a namespace for the audit log.
-fn namespace(node: &Node, handle: Option<v1::Handle>) -> String {
+fn namespace(api: &Api, handle: Option<v1::Handle>) -> String {
     let id = handle.unwrap_or_default().namespace_id;
-    match node.blocks.views.any(NamespaceId(id)) {
-        Some(known) => format!("namespace {}/{} ({id})", node.catalogue.tenant_name(known.tenant), known.name),
+    match api.blocks.views.any(NamespaceId(id)) {
+        Some(known) => format!("namespace {}/{} ({id})", api.catalogue.tenant_name(known.tenant), known.name),
         None => format!("namespace {id}"),
     }
 }
@@ -154,7 +153,7 @@ impl Api {
     /// # Errors
     /// `Denied`.
     pub fn authenticate(&self, via: Via, token: &str, call: &str, needed: Role) -> Result<Identity> {
-        let identity = self.node.auth.identify(via, token);
+        let identity = self.clients.auth.identify(via, token);
         let checked = identity.and_then(|identity| check(identity.role, needed).map(|()| identity));
         let hash = (!token.is_empty()).then(|| TokenHash::of(token.as_bytes()));
         checked.inspect_err(|error| self.refused(via, hash, call, error))
@@ -173,8 +172,8 @@ impl Api {
     }
 
     fn refused(&self, via: Via, token: Option<TokenHash>, call: &str, error: &Error) {
-        self.node.counters.denied_calls.one();
-        self.node.auth.refusals.add(via, token, call, error);
+        self.telemetry.counters.denied_calls.one();
+        self.clients.auth.refusals.add(via, token, call, error);
     }
 }
 

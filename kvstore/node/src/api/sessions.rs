@@ -4,17 +4,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::text::{AppendedTokens, Content};
 use kvkeep_core::session::{Declared, Session, SessionChange, SessionCommand, SessionCut, SessionId, SessionName};
 use kvkeep_core::types::Hint;
 use kvkeep_core::{Error, ErrorKind, Handle, NamespaceId, RequestInfo, Result, Tier};
 use kvkeep_proto::v1;
-use kvkeep_store::SLICE_KEYS;
+use kvkeep_store::{Caller, SLICE_KEYS};
 use kvkeep_wire::convert;
 
 use super::{Api, ApiCall, check_keys, finish, page_size, unknown_page};
 use crate::sessions::group::SessionFilter;
-use crate::sessions::{AppendRequest, branches};
+use crate::sessions::private::private_namespace;
+use crate::sessions::{AppendRequest, is_private};
 
 /// How often a session is opened for one call, if other clients delete it at once.
 const MAX_OPENS: u32 = 3;
@@ -57,20 +59,41 @@ impl Api {
                     "a private session shares no blocks, so it cannot have a parent",
                 ));
             }
-            handle = self.node.private_handle(call.caller, handle, &name.id).await?;
+            handle = self.private_handle(call.caller, handle, &name.id).await?;
             name.namespace = handle.namespace;
         }
         self.restore_before_open(call, &name, from.as_ref()).await?;
         let mut opens = 1;
         loop {
             let (declared, from) = (declared.clone(), from.clone());
-            let created = self.node.open_session(call.caller, handle, name.id.clone(), declared, from).await?;
+            let created = self.sessions.open_session(call.caller, handle, name.id.clone(), declared, from).await?;
             match self.session_info(call, &name).await {
                 // Another client has deleted the session in between.
                 Err(error) if error.kind() == ErrorKind::UnknownSession && opens < MAX_OPENS => opens += 1,
                 session => return Ok(v1::OpenSessionReply { session: session?, created }),
             }
         }
+    }
+
+    /// Returns the handle for a private session. Its namespace gets the layout and the weights of `handle`.
+    ///
+    /// # Errors
+    /// `Config` without encryption; `StaleWeights`; errors of the registration.
+    async fn private_handle(&self, caller: Caller, handle: Handle, id: &SessionId) -> Result<Handle> {
+        let shared = self.namespaces.current_namespace(caller, handle)?;
+        if self.namespaces.keys.is_none() {
+            return Err(Error::new(ErrorKind::Config, "private sessions need a server with encryption (--key-file)"));
+        }
+        let NamespaceRecord { name, layout, weights_id, .. } = &*shared;
+        if is_private(name) {
+            return Ok(handle);
+        }
+        let name = private_namespace(name, id);
+        let own = self.namespaces.register_namespace(caller, name, layout.clone(), weights_id.clone()).await?;
+        if own.weights_current {
+            return Ok(own.namespace.handle());
+        }
+        self.removals.update_weights(caller, own.namespace.handle(), weights_id.clone()).await
     }
 
     /// Restores a session and its parent if only the archive has them, or has more of them. Otherwise an empty session would take its place.
@@ -82,7 +105,7 @@ impl Api {
     ) -> Result<()> {
         for id in std::iter::once(&name.id).chain(from.map(|(parent, _)| parent)) {
             let name = SessionName { namespace: name.namespace, id: id.clone() };
-            if let Some(restore) = self.node.restore_if_archived(call.caller, &name).await?
+            if let Some(restore) = self.restore_if_archived(call, &name).await?
                 && !restore.wait(call.deadline).await?
             {
                 let message = "the session is being restored from the archive; try again";
@@ -112,8 +135,8 @@ impl Api {
         tokens.check()?;
         let (from_block, keys, tokens) = (request.from_block, request.keys, Some(tokens));
         let append = AppendRequest { name, handle, from_block, keys, tokens };
-        let (node, caller) = (Arc::clone(&self.node), call.caller);
-        let appending = async move { node.append_session(caller, append).await };
+        let (sessions, caller) = (Arc::clone(&self.sessions), call.caller);
+        let appending = async move { sessions.append_session(caller, append).await };
         finish(call, "the deadline passed before the append; it may still be made", appending).await?
     }
 
@@ -130,9 +153,9 @@ impl Api {
         request: v1::ListSessionsRequest,
     ) -> Result<v1::ListSessionsReply> {
         let namespace = self.namespace_filter(call, request.handle)?;
-        let _turn = self.node.list_turns.acquire().await;
+        let _turn = self.list_turns.acquire().await;
         // Only the namespaces of the tenant are read, so the end of a page shows nothing of other tenants.
-        let ours = self.node.blocks.views.all().into_iter().filter(|n| n.tenant == call.caller.tenant);
+        let ours = self.blocks.views.all().into_iter().filter(|n| n.tenant == call.caller.tenant);
         let namespaces: Vec<_> = ours.map(|n| n.id).filter(|id| namespace.is_none_or(|asked| asked == *id)).collect();
         let filter = SessionFilter {
             id_prefix: request.id_prefix,
@@ -142,7 +165,7 @@ impl Api {
             after: page_from_proto(&request.page_token)?,
             most: page_size(request.page_size, DEFAULT_PAGE, MAX_PAGE),
         };
-        let (sessions, more_after) = self.node.sessions.group.list(&namespaces, &filter).await?;
+        let (sessions, more_after) = self.sessions.group.list(&namespaces, &filter).await?;
         Ok(v1::ListSessionsReply {
             sessions: sessions.iter().map(|(name, session)| self.session_to_proto(name, session)).collect(),
             next_page_token: more_after.map_or_else(Bytes::new, |name| page_to_proto(&name)),
@@ -152,30 +175,31 @@ impl Api {
     /// Returns the tier of each block of a session, or why it is missing.
     pub async fn session_manifest(&self, call: &ApiCall, request: v1::ManifestRequest) -> Result<v1::ManifestReply> {
         let (_, name) = named(request.name)?;
-        let (namespace, session) = self.node.session(call.caller, &name).await?;
-        let _turn = self.node.list_turns.acquire().await;
+        let (namespace, session) = self.sessions.session(call.caller, &name).await?;
+        let _turn = self.list_turns.acquire().await;
         let handle = session.handle(namespace.id);
         let count = page_size(request.count, DEFAULT_MANIFEST, MAX_MANIFEST);
         let digests = session.manifest.from(request.first_block).take(count);
         let digests: Vec<_> = digests.map(|digest| (digest, handle)).collect();
         let mut blocks = Vec::with_capacity(digests.len());
         for slice in digests.chunks(SLICE_KEYS) {
-            let keys = self.node.blocks.keys_of(slice).await;
+            let keys = self.blocks.keys_of(slice).await;
             let is_current = handle == namespace.handle();
-            blocks.extend(
-                slice.iter().zip(keys).map(|((d, _), key)| self.node.manifest_block(d, handle, key, is_current)),
-            );
+            blocks.extend(slice.iter().zip(keys).map(|((d, _), key)| {
+                let is_archived = || self.archive.as_ref().is_some_and(|tier| tier.view.has_block(handle, d));
+                self.sessions.manifest_block(d, key, is_current, is_archived)
+            }));
         }
-        self.node.name_holders(&name, &session, &mut blocks);
+        self.sessions.name_holders(&name, &session, &mut blocks);
         Ok(v1::ManifestReply { blocks, total: session.blocks() })
     }
 
     /// Returns token ids of a session.
     pub async fn session_tokens(&self, call: &ApiCall, request: v1::TokensRequest) -> Result<v1::TokensReply> {
         let (_, name) = named(request.name)?;
-        let (_, session) = self.node.session(call.caller, &name).await?;
-        let _turn = self.node.list_turns.acquire().await;
-        self.node.session_tokens(call.caller, &session, request.first_token, u64::from(request.count)).await
+        let (_, session) = self.sessions.session(call.caller, &name).await?;
+        let _turn = self.list_turns.acquire().await;
+        self.sessions.tokens.session_tokens(call.caller, &session, request.first_token, u64::from(request.count)).await
     }
 
     /// Creates a session that begins with the blocks of another one.
@@ -184,7 +208,8 @@ impl Api {
         let name = SessionName { namespace: handle.namespace, id: SessionId::new(&request.session_id)? };
         let from = Some((parent.id, (!request.whole).then_some(request.at_block)));
         self.restore_before_open(call, &name, from.as_ref()).await?;
-        let created = self.node.open_session(call.caller, handle, name.id.clone(), Declared::default(), from).await?;
+        let created =
+            self.sessions.open_session(call.caller, handle, name.id.clone(), Declared::default(), from).await?;
         Ok(v1::ForkSessionReply { session: self.session_info(call, &name).await?, created })
     }
 
@@ -195,15 +220,15 @@ impl Api {
         request: v1::TruncateSessionRequest,
     ) -> Result<v1::TruncateSessionReply> {
         let (handle, name) = named(request.name)?;
-        let namespace = self.node.current_namespace(call.caller, handle)?;
+        let namespace = self.namespaces.current_namespace(call.caller, handle)?;
         let tokens_per_block = u64::from(namespace.layout.tokens_per_block);
         let tokens = if request.keep_tokens { u64::MAX } else { request.blocks.saturating_mul(tokens_per_block) };
         let cut = SessionCut { blocks: Some(request.blocks), tokens };
-        if let Some(tier) = &self.node.archive {
-            tier.before_truncation(&self.node, &name, cut).await?;
+        if let Some(tier) = &self.archive {
+            tier.view.before_truncation(&name, cut).await?;
         }
         let truncate = SessionCommand::Truncate { name: name.clone(), weights_version: handle.weights_version, cut };
-        self.node.change_with_pins(&name, truncate).await?;
+        self.sessions.change_with_pins(&name, truncate).await?;
         Ok(v1::TruncateSessionReply { session: self.session_info(call, &name).await? })
     }
 
@@ -211,7 +236,7 @@ impl Api {
     pub async fn pin_session(&self, call: &ApiCall, request: v1::PinSessionRequest) -> Result<v1::PinSessionReply> {
         let (_, name) = named(request.name)?;
         let tier = convert::tier_from_proto(request.tier)?;
-        if !(tier == Tier::Dram || tier == Tier::Nvme && self.node.blocks.has_nvme()) {
+        if !(tier == Tier::Dram || tier == Tier::Nvme && self.blocks.has_nvme()) {
             let message = "sessions can be pinned to dram, and to nvme if the node has an NVMe tier";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("tier", tier));
         }
@@ -229,10 +254,10 @@ impl Api {
     }
 
     async fn pin(&self, call: &ApiCall, name: &SessionName, tier: Option<Tier>) -> Result<Option<v1::SessionInfo>> {
-        let max_blocks = u64::from(self.node.config.limits.max_pinned_blocks);
-        self.node.session(call.caller, name).await?;
+        let max_blocks = u64::from(self.config.limits.max_pinned_blocks);
+        self.sessions.session(call.caller, name).await?;
         let change = SessionChange::Pinned { tier, max_blocks };
-        self.node.change_with_pins(name, SessionCommand::Set { name: name.clone(), change }).await?;
+        self.sessions.change_with_pins(name, SessionCommand::Set { name: name.clone(), change }).await?;
         self.session_info(call, name).await
     }
 
@@ -241,33 +266,33 @@ impl Api {
     pub async fn hint_session(&self, call: &ApiCall, request: v1::HintSessionRequest) -> Result<v1::HintSessionReply> {
         use v1::hint::What;
         let (_, name) = named(request.name)?;
-        let (node, caller) = (&self.node, call.caller);
+        let (sessions, caller) = (&self.sessions, call.caller);
         let mut blocks = 0;
         for hint in request.hints {
             match hint.what {
                 Some(What::Finished(false)) => {
-                    node.set_session(caller, &name, SessionChange::Finished(false)).await?;
+                    sessions.set_session(caller, &name, SessionChange::Finished(false)).await?;
                 }
                 Some(What::Priority(priority)) => {
-                    node.set_session(caller, &name, SessionChange::Priority(priority)).await?;
-                    let (_, session) = node.session(caller, &name).await?;
-                    blocks = node.apply_priority(&name, &session, 0).await;
+                    sessions.set_session(caller, &name, SessionChange::Priority(priority)).await?;
+                    let (_, session) = sessions.session(caller, &name).await?;
+                    blocks = sessions.hints.apply_priority(&name, &session, 0).await;
                 }
                 _ => {}
             }
             let Some(next) = convert::hint_from_proto(&hint) else { continue };
-            let session = node.named_session(caller, &name).await?;
+            let session = sessions.named_session(caller, &name).await?;
             // The policy compares the hint with the later requests of this engine.
             let client = session.client.unwrap_or(call.context.info.client);
             let info = RequestInfo { hint: Some(next), client, ..call.context.info };
-            blocks = node.hint_blocks(&name, session.blocks.into_iter(), info).await;
+            blocks = sessions.hints.hint_blocks(&name, session.blocks.into_iter(), info).await;
             let due = match hint.what {
                 Some(What::DueMs(ms)) => Some(Duration::from_millis(ms)),
                 _ => None,
             };
-            node.expect_session(&name, due);
+            sessions.hints.expect_session(&name, due);
             if next == Hint::Ends && session.is_stored {
-                node.set_session(caller, &name, SessionChange::Finished(true)).await?;
+                sessions.set_session(caller, &name, SessionChange::Finished(true)).await?;
             }
         }
         Ok(v1::HintSessionReply { blocks })
@@ -280,7 +305,7 @@ impl Api {
         request: v1::CloseSessionRequest,
     ) -> Result<v1::CloseSessionReply> {
         let (_, name) = named(request.name)?;
-        self.node.set_session(call.caller, &name, SessionChange::Open(false)).await?;
+        self.sessions.set_session(call.caller, &name, SessionChange::Open(false)).await?;
         Ok(v1::CloseSessionReply { session: self.session_info(call, &name).await? })
     }
 
@@ -292,22 +317,22 @@ impl Api {
     ) -> Result<v1::DeleteSessionReply> {
         let (_, name) = named(request.name)?;
         let deleted = if request.only_uid != 0 {
-            branches::undo_creation(&self.node, call.caller, &name, request.only_uid).await?
+            self.removals.undo_creation(call.caller, &name, request.only_uid).await?
         } else if request.superseded {
-            branches::delete_superseded(&self.node, call.caller, &name).await?
+            self.removals.delete_superseded(call.caller, &name).await?
         } else {
-            self.node.delete_session(call.caller, &name).await?
+            self.removals.delete_session(call.caller, &name).await?
         };
         Ok(v1::DeleteSessionReply { deleted })
     }
 
     async fn session_info(&self, call: &ApiCall, name: &SessionName) -> Result<Option<v1::SessionInfo>> {
-        let (_, session) = self.node.session(call.caller, name).await?;
+        let (_, session) = self.sessions.session(call.caller, name).await?;
         Ok(Some(self.session_to_proto(name, &session)))
     }
 
     fn session_to_proto(&self, name: &SessionName, s: &Session) -> v1::SessionInfo {
-        let now_ms = self.node.blocks.clock.steady_unix_ms();
+        let now_ms = self.blocks.clock.steady_unix_ms();
         let handle = s.handle(name.namespace);
         let (parent_id, parent_blocks) = s.parent.as_ref().map_or(("", 0), |(id, blocks)| (id.as_str(), *blocks));
         v1::SessionInfo {
@@ -330,7 +355,7 @@ impl Api {
             created_unix_ms: s.created_ms,
             changed_unix_ms: s.changed_ms,
             appends: s.appends,
-            weights_current: self.node.blocks.views.is_current(handle),
+            weights_current: self.blocks.views.is_current(handle),
             uid: s.uid,
             replicas: s.complete_replicas().map(|node| node.0).collect(),
         }

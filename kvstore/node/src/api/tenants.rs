@@ -14,9 +14,9 @@ impl Api {
     /// namespaces at a time.
     pub async fn list_tenants(&self, _: &ApiCall, _: v1::ListTenantsRequest) -> Result<v1::ListTenantsReply> {
         let mut usages: HashMap<TenantId, Usage> = HashMap::new();
-        for slice in self.node.blocks.views.all().chunks(SLICE_KEYS) {
+        for slice in self.blocks.views.all().chunks(SLICE_KEYS) {
             {
-                let directory = self.node.blocks.directory();
+                let directory = self.blocks.directory();
                 for namespace in slice {
                     let sum = usages.entry(namespace.tenant).or_default();
                     *sum = sum.plus(directory.usage(namespace.handle()));
@@ -24,7 +24,7 @@ impl Api {
             }
             tokio::task::yield_now().await;
         }
-        let quotas = self.node.catalogue.quotas().borrow().clone();
+        let quotas = self.catalogue.quotas().borrow().clone();
         let info = |(id, name)| {
             let usage = usages.get(&TenantId(id)).copied().unwrap_or_default();
             let quota = quotas.iter().find(|quota| quota.tenant.0 == id).map_or([None; 2], |quota| quota.bytes);
@@ -37,7 +37,7 @@ impl Api {
                 nvme_quota_bytes: quota[1].unwrap_or(0),
             }
         };
-        Ok(v1::ListTenantsReply { tenants: (0..).zip(self.node.catalogue.tenant_names()).map(info).collect() })
+        Ok(v1::ListTenantsReply { tenants: (0..).zip(self.catalogue.tenant_names()).map(info).collect() })
     }
 
     /// Changes the quotas of a tenant.
@@ -51,12 +51,12 @@ impl Api {
             return Err(Error::new(ErrorKind::InvalidArgument, "the request has no quota: set one for dram or nvme"));
         }
         check_printable([&*request.tenant])?;
-        let tenant = self.node.tenant(&request.tenant).await?;
-        let known = self.node.catalogue.quotas().borrow().iter().find(|quota| quota.tenant == tenant).copied();
+        let tenant = self.namespaces.tenant(&request.tenant).await?;
+        let known = self.catalogue.quotas().borrow().iter().find(|quota| quota.tenant == tenant).copied();
         let mut quota = known.unwrap_or(TenantQuota { tenant, bytes: [None; 2] });
         for (bytes, wanted) in quota.bytes.iter_mut().zip(wanted) {
             *bytes = wanted.map_or(*bytes, |wanted| (wanted > 0).then_some(wanted));
         }
-        self.node.set_quota(quota).await.map(|()| v1::SetTenantQuotaReply {})
+        self.namespaces.set_quota(quota).await.map(|()| v1::SetTenantQuotaReply {})
     }
 }

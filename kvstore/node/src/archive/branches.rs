@@ -11,76 +11,74 @@ use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{ErrorKind, Result};
 
-use super::ArchiveTier;
-use crate::node::Node;
+use super::uploads::Uploads;
 use crate::sessions::branches;
 
 /// How often one upload looks for new branches. If clients keep making them, the session waits for the next round.
 const MAX_SEARCHES: usize = 3;
 
-impl ArchiveTier {
+impl Uploads {
     /// Returns whether this is an emptied branch whose session has not been archived since. Its copy must then stay as it is.
-    pub(super) fn waits_for_session(&self, node: &Node, name: &SessionName, branch: &Session) -> bool {
+    pub(super) fn waits_for_session(&self, name: &SessionName, branch: &Session) -> bool {
         let owner = branches::is_emptied(name, branch).then(|| branches::session_of(name, branch)).flatten();
-        let Some((owner, namespace)) = owner.zip(node.blocks.views.any(name.namespace)) else { return false };
-        let Some(session) = node.sessions.group.stored().get(&owner).cloned() else { return false };
-        let copy = self.archive.inventory().copy(node.copy_id(&namespace, &owner, &session));
+        let Some((owner, namespace)) = owner.zip(self.blocks.views.any(name.namespace)) else { return false };
+        let Some(session) = self.group.stored().get(&owner).cloned() else { return false };
+        let copy = self.archive.inventory().copy(self.view.copy_id(&namespace, &owner, &session));
         !copy.is_some_and(|copy| copy.session.is_state_of(&session) || copy.session.changed_ms > branch.changed_ms)
     }
 
     /// Returns the session that uploads this branch before itself, if there is one.
-    pub(super) fn uploaded_with(&self, node: &Node, name: &SessionName, branch: &Session) -> Option<SessionName> {
-        let (owner, namespace) = branches::session_of(name, branch).zip(node.blocks.views.any(name.namespace))?;
-        self.lacks(node, &namespace, name, branch).then_some(owner)
+    pub(super) fn uploaded_with(&self, name: &SessionName, branch: &Session) -> Option<SessionName> {
+        let (owner, namespace) = branches::session_of(name, branch).zip(self.blocks.views.any(name.namespace))?;
+        self.lacks(&namespace, name, branch).then_some(owner)
     }
 
-    fn lacks(&self, node: &Node, namespace: &NamespaceRecord, name: &SessionName, branch: &Session) -> bool {
+    fn lacks(&self, namespace: &NamespaceRecord, name: &SessionName, branch: &Session) -> bool {
         !branches::is_emptied(name, branch)
-            && self.archive.inventory().copy(node.copy_id(namespace, name, branch)).is_none()
+            && self.archive.inventory().copy(self.view.copy_id(namespace, name, branch)).is_none()
     }
 
     /// Uploads the branches of a session that have no copy, or deletes it if it is an emptied branch. Returns a state of the session
     /// at which all its branches had a copy. `None`: there is nothing to upload yet.
-    pub(super) async fn state_to_upload(&self, node: &Arc<Node>, name: &SessionName) -> Result<Option<Arc<Session>>> {
-        let session = node.sessions.group.get(name).await?;
-        let Some((session, namespace)) = session.zip(node.blocks.views.any(name.namespace)) else { return Ok(None) };
+    pub(super) async fn state_to_upload(&self, name: &SessionName) -> Result<Option<Arc<Session>>> {
+        let session = self.group.get(name).await?;
+        let Some((session, namespace)) = session.zip(self.blocks.views.any(name.namespace)) else { return Ok(None) };
         if branches::is_emptied(name, &session) {
-            if !self.waits_for_session(node, name, &session) {
-                node.delete_copies(&namespace, &name.id, false).await?;
-                node.drop_session(name).await?;
+            if !self.waits_for_session(name, &session) {
+                self.removals.delete_copies(&namespace, &name.id, false).await?;
+                self.sessions.drop_session(name).await?;
             }
             return Ok(None);
         }
         let mut given_up = Vec::new();
         for _ in 0..MAX_SEARCHES {
             let (session, mut lacking) = {
-                let table = node.sessions.group.stored();
+                let table = self.group.stored();
                 (table.get(name).cloned(), branches::stored(&table, name))
             };
             let Some(session) = session else { break };
-            lacking
-                .retain(|(name, branch)| !given_up.contains(&branch.uid) && self.lacks(node, &namespace, name, branch));
+            lacking.retain(|(name, branch)| !given_up.contains(&branch.uid) && self.lacks(&namespace, name, branch));
             if lacking.is_empty() {
                 return Ok(Some(session));
             }
             for (branch_name, branch) in lacking {
-                if self.archive.is_deleted(node.session_folder(&namespace, &branch_name.id)) {
+                if self.archive.is_deleted(self.view.session_folder(&namespace, &branch_name.id)) {
                     return Ok(None);
                 }
-                let Err(error) = node.upload_state(self, &branch_name, &branch).await else { continue };
-                if !node.sessions.group.stored().has_uid(branch.uid) {
+                let Err(error) = self.upload_state(&branch_name, &branch).await else { continue };
+                if !self.group.stored().has_uid(branch.uid) {
                     continue;
                 }
-                if error.kind() != ErrorKind::TooLarge && !self.is_damaged(node, &branch_name, &branch).await {
+                if error.kind() != ErrorKind::TooLarge && !self.view.is_damaged(&branch_name, &branch).await {
                     return Err(error.with("branch", &branch_name.id));
                 }
                 // A branch that cannot be uploaded must not hold up its session, whose copy may be the only whole one of it.
                 given_up.push(branch.uid);
-                let copy = self.archive.inventory().copy(node.copy_id(&namespace, name, &session));
+                let copy = self.archive.inventory().copy(self.view.copy_id(&namespace, name, &session));
                 if copy.is_some_and(|copy| {
                     copy.session.changed_ms <= branch.created_ms && !copy.session.is_state_of(&session)
                 }) {
-                    self.set_copy_aside(node, name, &session).await?;
+                    self.view.set_copy_aside(name, &session).await?;
                     break;
                 }
             }

@@ -1,7 +1,6 @@
 //! Compares the contents of a session with an archived copy, and fills its lost token ids from there.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use kvkeep_archive::SessionCopy;
 use kvkeep_cluster::sessions::LocalBlocks as _;
@@ -10,8 +9,9 @@ use kvkeep_core::session::Session;
 use kvkeep_core::session::text::{AppendedTokens, Content, MAX_CONTENT, MAX_TOKENS};
 use kvkeep_core::{Digest, Durability, ErrorKind, Result};
 
-use super::ArchiveTier;
-use crate::node::Node;
+use super::loads::Loads;
+use super::view::ArchiveView;
+use crate::sessions::Sessions;
 
 /// What a session and a copy have in common.
 pub(super) struct Comparison {
@@ -32,25 +32,28 @@ pub(super) struct Comparison {
 impl Comparison {
     /// Reads the token ids of both. `descends`: the session is known to descend from the copy.
     pub async fn of(
-        node: &Arc<Node>,
-        tier: &ArchiveTier,
+        view: &ArchiveView,
+        loads: &Loads,
+        sessions: &Sessions,
         namespace: &NamespaceRecord,
         session: &Session,
         copy: &SessionCopy,
         descends: bool,
     ) -> Result<Self> {
-        let current = node.current_blocks(namespace);
+        let current = view.current_blocks(namespace);
         let digests: Vec<_> =
             session.manifest.iter().filter(|_| session.handle(namespace.id) == current.handle).collect();
-        let common_blocks = u64::from(tier.archive.common_blocks(&copy.links, &current, &digests).await?.0);
-        let archived = node.archived_tokens(tier, copy).await?;
+        let common_blocks = u64::from(view.archive.common_blocks(&copy.links, &current, &digests).await?.0);
+        let archived = loads.archived_tokens(copy).await?;
         // The key of a block is a hash of its token ids. Beyond the common blocks, an append may have replaced the archived ones.
         let proven = match descends && session.appends == copy.session.appends {
             true => u64::MAX,
             false => common_blocks * u64::from(namespace.layout.tokens_per_block),
         };
-        let tokens = match node.all_tokens(session).await {
-            Err(error) if error.kind() == ErrorKind::Unavailable => salvage(node, session, &archived, proven).await?,
+        let tokens = match sessions.tokens.all_tokens(session).await {
+            Err(error) if error.kind() == ErrorKind::Unavailable => {
+                salvage(sessions, session, &archived, proven).await?
+            }
             tokens => tokens?,
         };
         let common_tokens = ids(&tokens).zip(ids(&archived)).take_while(|(own, other)| own == other).count() as u64;
@@ -86,7 +89,7 @@ fn count(pieces: &[AppendedTokens]) -> u64 {
 
 /// Reads each block of token ids, and takes a lost one from the first `proven` archived token ids.
 async fn salvage(
-    node: &Arc<Node>,
+    sessions: &Sessions,
     session: &Session,
     archived: &[AppendedTokens],
     proven: u64,
@@ -95,9 +98,9 @@ async fn salvage(
     for block in &session.token_blocks {
         one_block.token_blocks = vec![*block];
         let end = block.first + u64::from(block.count);
-        let pieces = match node.all_tokens(&one_block).await {
+        let pieces = match sessions.tokens.all_tokens(&one_block).await {
             // A read can also fail for a moment, for example for lack of memory.
-            Err(error) if error.kind() == ErrorKind::Unavailable && !node.keeps(&block.digest) => {
+            Err(error) if error.kind() == ErrorKind::Unavailable && !sessions.replicas.keeps(&block.digest) => {
                 archived.iter().filter_map(|piece| part_of(piece, block.first..end.min(proven))).collect()
             }
             pieces => pieces?,

@@ -4,17 +4,14 @@
 //! newer, and a `replaced` copy has a time to live of its own. Such copies stay until that has ended, except for a former state that
 //! the session itself has superseded.
 
-use std::sync::Arc;
-
 use kvkeep_archive::{CopyId, Scope};
 use kvkeep_core::Result;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{SessionId, SessionName};
 use parking_lot::Mutex;
 
-use super::ArchiveTier;
+use super::deletions::Deletions;
 use super::lineage::{AtStart, SetAside};
-use crate::node::Node;
 
 /// Maximum number of expired sessions that wait for the first listing. The copies of further ones expire by themselves.
 const MAX_WAITING: usize = 65_536;
@@ -34,25 +31,19 @@ struct ExpiredSession {
 #[derive(Default)]
 pub(super) struct Expiries(Mutex<Vec<ExpiredSession>>);
 
-impl ArchiveTier {
+impl Deletions {
     /// Deletes the copy of a session that has expired, or with `owns_namespace` the folder of its namespace. Returns `false`
     /// if a copy stays, or may stay.
-    pub async fn expire(
-        &self,
-        node: &Node,
-        namespace: &NamespaceRecord,
-        id: &SessionId,
-        owns_namespace: bool,
-    ) -> Result<bool> {
-        let (folder, is_listed) = (node.session_folder(namespace, id), self.archive.listed().is_some());
+    pub async fn expire(&self, namespace: &NamespaceRecord, id: &SessionId, owns_namespace: bool) -> Result<bool> {
+        let (folder, is_listed) = (self.view.session_folder(namespace, id), self.archive.listed().is_some());
         let expired = ExpiredSession {
             folder,
             erased: if owns_namespace { folder.of_namespace() } else { folder },
-            was_known: is_listed && self.lineage.has_begun(),
-            start: self.lineage.trust(&SessionName { namespace: namespace.id, id: id.clone() }),
+            was_known: is_listed && self.view.lineage.has_begun(),
+            start: self.view.lineage.trust(&SessionName { namespace: namespace.id, id: id.clone() }),
         };
         if is_listed {
-            return self.delete_expired(node, expired).await;
+            return self.delete_expired(expired).await;
         }
         let mut waiting = self.expiries.0.lock();
         if waiting.len() < MAX_WAITING {
@@ -62,10 +53,10 @@ impl ArchiveTier {
     }
 
     /// Deletes the copies of the sessions that have expired before the first listing.
-    pub(super) async fn delete_waiting_expiries(&self, node: &Arc<Node>) -> Result<()> {
+    pub(super) async fn delete_waiting_expiries(&self) -> Result<()> {
         let next = || self.expiries.0.lock().pop();
         while let Some(expired) = self.archive.listed().and_then(|_| next()) {
-            self.delete_expired(node, expired).await.inspect_err(|_| self.expiries.0.lock().push(expired))?;
+            self.delete_expired(expired).await.inspect_err(|_| self.expiries.0.lock().push(expired))?;
         }
         Ok(())
     }
@@ -75,7 +66,7 @@ impl ArchiveTier {
         self.expiries.0.lock().len() as u64
     }
 
-    async fn delete_expired(&self, node: &Node, expired: ExpiredSession) -> Result<bool> {
+    async fn delete_expired(&self, expired: ExpiredSession) -> Result<bool> {
         let must_stay = |id: &CopyId| {
             let copy = self.archive.inventory().copy(*id);
             let after_ms = copy.as_ref().map_or(0, |copy| copy.last.name.written_ms);
@@ -84,20 +75,20 @@ impl ArchiveTier {
                 Some(start) => {
                     id.uid == start.revision.uid
                         && is_accessible
-                        && !copy.as_ref().is_some_and(|copy| self.lineage.is_lost_state(copy, start))
+                        && !copy.as_ref().is_some_and(|copy| self.view.lineage.is_lost_state(copy, start))
                 }
-                None => expired.was_known && self.lineage.replaced_by(*id).is_none(),
+                None => expired.was_known && self.view.lineage.replaced_by(*id).is_none(),
             };
-            let uid = expired.start.map(|start| start.revision.uid).or_else(|| self.lineage.replaced_by(*id));
+            let uid = expired.start.map(|start| start.revision.uid).or_else(|| self.view.lineage.replaced_by(*id));
             let is_own = is_own
                 || (SetAside::Superseded.applies(&self.archive, *id, uid)
                     && !SetAside::Diverged.applies(&self.archive, *id, uid));
-            !is_own && (!is_accessible || copy.is_some_and(|copy| !node.has_expired(&copy.session, 0)))
+            !is_own && (!is_accessible || copy.is_some_and(|copy| !self.view.has_expired(&copy.session, 0)))
         };
         let ids = self.archive.inventory().copy_ids(Some(expired.folder));
         let (staying, ended): (Vec<_>, Vec<_>) = ids.into_iter().partition(must_stay);
         if staying.is_empty() {
-            return node.add_tombstone(self, expired.erased).await.map(|()| true);
+            return self.view.add_tombstone(expired.erased).await.map(|()| true);
         }
         for id in ended {
             let names: Vec<_> = self.archive.inventory().newest_first(id).map(|(name, _)| *name).collect();

@@ -50,6 +50,10 @@ impl SetAside {
     }
 }
 
+pub(super) fn new_uid() -> u64 {
+    rand::random::<u64>().max(1)
+}
+
 /// A session that was not compared with the archive yet.
 #[derive(Clone, Copy)]
 pub(super) struct AtStart {

@@ -12,7 +12,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{ArchivedBlock, ArchivedObject, ObjectIndex, ObjectName};
+use kvkeep_archive::{Archive, ArchivedBlock, ArchivedObject, ObjectIndex, ObjectName, Scope, SessionCopy};
+use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::{
     Digest, Durability, Error, ErrorKind, GroupId, Handle, Key, Lifetime, MissReason, PartId, PartMeta, PartStatus,
     RankId, Result, RetainedBy, Rule, TenantId, Tier,
@@ -20,13 +21,12 @@ use kvkeep_core::{
 use kvkeep_store::get::{Compare, Fetched, PartRead};
 use kvkeep_store::lookup::{Lookup, LookupResult};
 use kvkeep_store::transfer::TransferReason;
-use kvkeep_store::{Caller, SLICE_KEYS};
+use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use super::ArchiveTier;
-use crate::api::cut_short;
-use crate::node::Node;
+use crate::tasks::cut_short;
+use crate::telemetry::counters::NodeCounters;
 
 /// Maximum number of loads that run or wait for their turn.
 const MAX_LOADS: usize = 1024;
@@ -73,8 +73,11 @@ impl LoadState {
 
 type Load = watch::Receiver<LoadState>;
 
-/// The loads of a node.
-pub(super) struct Loads {
+/// Finds blocks in the archive, and loads them.
+pub(crate) struct Loads {
+    archive: Arc<Archive>,
+    blocks: Arc<BlockStore>,
+    counters: Arc<NodeCounters>,
     running: Mutex<HashMap<(ObjectName, Handle), Load>>,
     turns: Semaphore,
     paused_until: Mutex<Option<Instant>>,
@@ -82,13 +85,16 @@ pub(super) struct Loads {
 }
 
 impl Loads {
-    pub fn new(max_reads: u32) -> Self {
-        Self {
+    pub(super) fn new(archive: &Arc<Archive>, blocks: &Arc<BlockStore>, counters: &Arc<NodeCounters>) -> Arc<Self> {
+        Arc::new(Self {
+            archive: Arc::clone(archive),
+            blocks: Arc::clone(blocks),
+            counters: Arc::clone(counters),
             running: Mutex::default(),
-            turns: Semaphore::new(max_reads as usize),
+            turns: Semaphore::new(archive.config.max_reads as usize),
             paused_until: Mutex::default(),
             measured: Mutex::default(),
-        }
+        })
     }
 
     pub fn count(&self) -> u64 {
@@ -142,7 +148,7 @@ impl ArchiveReads {
     }
 }
 
-impl ArchiveTier {
+impl Loads {
     /// Chooses an object for each of these blocks. `None`: the archive has none of them.
     pub fn plan_reads(&self, handle: Handle, digests: impl Iterator<Item = Digest>) -> Option<ArchiveReads> {
         let (mut objects, mut blocks, mut numbers) = (Vec::new(), HashMap::new(), HashMap::new());
@@ -165,7 +171,7 @@ impl ArchiveTier {
     /// if it is known.
     pub fn lookup(&self, lookup: &Lookup, found: &LookupResult) -> Option<(u32, u64, Option<u64>)> {
         let (own, layout) = (found.outcome.prefix_blocks, &found.namespace.layout);
-        if own as usize >= lookup.digests.len() || found.namespace.handle() != lookup.handle || self.loads.is_paused() {
+        if own as usize >= lookup.digests.len() || found.namespace.handle() != lookup.handle || self.is_paused() {
             return None;
         }
         let (is_plain, unit) = (layout.groups.iter().all(|group| group.rule == Rule::All), layout.boundary_blocks());
@@ -182,7 +188,7 @@ impl ArchiveTier {
             }
         }
         drop(index);
-        let ((end, bytes, objects), speed) = (longest?, self.loads.speed());
+        let ((end, bytes, objects), speed) = (longest?, self.speed());
         let parallel = f64::from(objects.min(self.archive.config.max_reads));
         let load_us = speed.map(|speed| {
             ((f64::from(objects) * speed.latency_s + bytes as f64 / speed.bytes_per_s) / parallel * 1e6) as u64
@@ -192,18 +198,35 @@ impl ArchiveTier {
         let is_slower = recompute_us > 0 && load_us > Some(recompute_us.saturating_sub(found.recompute_us));
         (own == 0 || !is_slower).then_some((end - own, bytes, load_us))
     }
-}
 
-impl Node {
+    /// Lists one folder before the first listing has ended, unless the archive is slow to answer. Returns whether it did.
+    pub(super) async fn list_early(&self, folder: Scope) -> bool {
+        if self.is_paused() {
+            return false;
+        }
+        let timeout = Duration::from_millis(self.archive.config.get_timeout_ms.into());
+        let is_listed = matches!(tokio::time::timeout(timeout, self.archive.refresh(Some(folder))).await, Ok(Ok(_)));
+        if !is_listed {
+            self.pause();
+        }
+        is_listed
+    }
+
+    /// Reads the token ids of a copy. It has none if they are damaged.
+    pub(super) async fn archived_tokens(&self, copy: &SessionCopy) -> Result<Vec<AppendedTokens>> {
+        match self.archive.read_tokens(&copy.last).await {
+            Err(error) if error.kind() == ErrorKind::Corrupt => {
+                self.note_damage(&copy.last, &error);
+                Ok(Vec::new())
+            }
+            tokens => tokens,
+        }
+    }
+
     /// Reads a part whose block is in `reads`. The next objects are loaded meanwhile.
-    pub(crate) async fn fetch_from_archive(
-        self: &Arc<Self>,
-        reads: &ArchiveReads,
-        caller: Caller,
-        read: PartRead,
-    ) -> Fetched {
-        if let Some((tier, &(number, offset))) = self.archive.as_ref().zip(reads.blocks.get(&read.id.digest))
-            && let Err(reason) = self.wait_for_block(tier, reads, caller.tenant, number, offset).await
+    pub(crate) async fn fetch(self: &Arc<Self>, reads: &ArchiveReads, caller: Caller, read: PartRead) -> Fetched {
+        if let Some(&(number, offset)) = reads.blocks.get(&read.id.digest)
+            && let Err(reason) = self.wait_for_block(reads, caller.tenant, number, offset).await
             && !self.blocks.has_part(&read.id)
         {
             self.blocks.counters.missed(reason);
@@ -219,24 +242,23 @@ impl Node {
 
     async fn wait_for_block(
         self: &Arc<Self>,
-        tier: &Arc<ArchiveTier>,
         reads: &ArchiveReads,
         tenant: TenantId,
         number: usize,
         offset: u32,
     ) -> Result<(), MissReason> {
-        if tier.loads.is_paused() {
+        if self.is_paused() {
             return Err(MissReason::Unreachable);
         }
         let begin = |number: usize| {
             let (object, load) = &reads.objects[number];
-            load.get_or_init(|| self.begin_load(tier, object, tenant, reads.handle, TransferReason::Get)).clone()
+            load.get_or_init(|| self.begin_load(object, tenant, reads.handle, TransferReason::Get)).clone()
         };
         let mut load = begin(number);
-        let end = reads.objects.len().min(number + tier.archive.config.max_reads as usize);
+        let end = reads.objects.len().min(number + self.archive.config.max_reads as usize);
         (reads.begun.fetch_max(end, Ordering::Relaxed)..end).for_each(|ahead| drop(begin(ahead)));
         let (timeout, arrived) =
-            (Duration::from_millis(tier.archive.config.get_timeout_ms.into()), &tier.archive.bucket.traffic.read_bytes);
+            (Duration::from_millis(self.archive.config.get_timeout_ms.into()), &self.archive.bucket.traffic.read_bytes);
         loop {
             let before = arrived.load(Ordering::Relaxed);
             let waiting =
@@ -245,7 +267,7 @@ impl Node {
                 Ok(state) => return state.map_or(Err(MissReason::Late), |state| state.outcome_of_block(offset)),
                 Err(_) if arrived.load(Ordering::Relaxed) != before => {}
                 Err(_) => {
-                    tier.loads.pause();
+                    self.pause();
                     return Err(MissReason::Unreachable);
                 }
             }
@@ -253,28 +275,26 @@ impl Node {
     }
 
     /// Loads those of these blocks that only the archive has. Blocks that cannot be loaded stay missing.
-    pub(crate) async fn load_from_archive(self: &Arc<Self>, tenant: TenantId, handle: Handle, digests: &[Digest]) {
-        let Some(tier) = &self.archive else { return };
+    pub(crate) async fn load_missing(self: &Arc<Self>, tenant: TenantId, handle: Handle, digests: &[Digest]) {
         let mut missing = Vec::new();
         for slice in digests.chunks(SLICE_KEYS) {
             missing.extend(slice.iter().filter(|digest| self.blocks.directory().durability(digest).is_none()));
             tokio::task::consume_budget().await;
         }
-        let Some(reads) = tier.plan_reads(handle, missing.into_iter()) else { return };
+        let Some(reads) = self.plan_reads(handle, missing.into_iter()) else { return };
         let objects: Vec<_> = reads.objects.into_iter().map(|(object, _)| object).collect();
-        let loads = stream::iter(objects).map(|object| self.load_object(tier, object, tenant, handle));
-        loads.buffered(tier.archive.config.max_reads as usize).for_each(|_| async {}).await;
+        let loads = stream::iter(objects).map(|object| self.load_object(object, tenant, handle));
+        loads.buffered(self.archive.config.max_reads as usize).for_each(|_| async {}).await;
     }
 
     /// Loads an object for a restore, and returns the state at the end.
     pub(super) async fn load_object(
         self: &Arc<Self>,
-        tier: &Arc<ArchiveTier>,
         object: Arc<ArchivedObject>,
         tenant: TenantId,
         handle: Handle,
     ) -> LoadState {
-        let mut load = self.begin_load(tier, &object, tenant, handle, TransferReason::Restore);
+        let mut load = self.begin_load(&object, tenant, handle, TransferReason::Restore);
         let ended = load.wait_for(|state| state.result.is_some()).await;
         ended.map_or_else(|_| failed(cut_short()), |state| state.clone())
     }
@@ -282,13 +302,12 @@ impl Node {
     /// Joins the running load of an object, or starts it. It continues if its callers go away.
     fn begin_load(
         self: &Arc<Self>,
-        tier: &Arc<ArchiveTier>,
         object: &Arc<ArchivedObject>,
         tenant: TenantId,
         handle: Handle,
         why: TransferReason,
     ) -> Load {
-        let (mut running, key) = (tier.loads.running.lock(), (object.name, handle));
+        let (mut running, key) = (self.running.lock(), (object.name, handle));
         if let Some(load) = running.get(&key) {
             return load.clone();
         }
@@ -298,42 +317,41 @@ impl Node {
         }
         let (state, load) = watch::channel(LoadState::default());
         running.insert(key, load.clone());
-        let (node, tier, object) = (Arc::clone(self), Arc::clone(tier), Arc::clone(object));
+        let (loads, object) = (Arc::clone(self), Arc::clone(object));
         self.blocks.spawn(async move {
             let loading = async {
-                let _turn = tier.loads.turns.acquire().await;
-                let read = || node.store_object(&tier, &object, tenant, handle, why, &state);
+                let _turn = loads.turns.acquire().await;
+                let read = || loads.store_object(&object, tenant, handle, why, &state);
                 match read().await {
                     // The damage may have happened on the way.
                     Err(error) if error.kind() == ErrorKind::Corrupt => read().await,
                     result => result,
                 }
             };
-            let result = node.blocks.stopping().run_until_cancelled(loading).await.unwrap_or_else(|| Err(cut_short()));
+            let result = loads.blocks.stopping().run_until_cancelled(loading).await.unwrap_or_else(|| Err(cut_short()));
             match &result {
-                Err(error) if error.kind() == ErrorKind::Corrupt => node.note_damage(&tier, &object, error),
-                Err(error) if error.kind() == ErrorKind::Io => tier.loads.pause(),
+                Err(error) if error.kind() == ErrorKind::Corrupt => loads.note_damage(&object, error),
+                Err(error) if error.kind() == ErrorKind::Io => loads.pause(),
                 _ => {}
             }
-            tier.loads.running.lock().remove(&key);
+            loads.running.lock().remove(&key);
             state.send_modify(|state| state.result = Some(result));
         });
         load
     }
 
     /// Records that an object is damaged.
-    pub(crate) fn note_damage(&self, tier: &ArchiveTier, object: &ArchivedObject, error: &Error) {
+    pub(crate) fn note_damage(&self, object: &ArchivedObject, error: &Error) {
         if !object.is_damaged() {
             tracing::error!(object = %object.name, %error, "an object in the archive is damaged, so its blocks are misses");
             self.counters.archive_damaged_objects.one();
-            tier.archive.set_damaged(object);
+            self.archive.set_damaged(object);
         }
     }
 
     /// Reads an object, and stores the parts that this node does not have.
     async fn store_object(
         &self,
-        tier: &ArchiveTier,
         object: &ArchivedObject,
         tenant: TenantId,
         handle: Handle,
@@ -341,7 +359,7 @@ impl Node {
         state: &watch::Sender<LoadState>,
     ) -> Result<()> {
         let began = Instant::now();
-        let mut reader = tier.archive.read(object).await?;
+        let mut reader = self.archive.read(object).await?;
         let (latency, index) = (began.elapsed(), Arc::clone(&reader.index));
         state.send_modify(|state| state.index = Some(Arc::clone(&index)));
         let digests = self.blocks.digests(Caller::node(tenant), handle, index.keys());
@@ -384,7 +402,7 @@ impl Node {
             // The bytes of several parts can have arrived. Gets of other clients run between them.
             tokio::task::yield_now().await;
         }
-        tier.loads.measure(latency, object.part_bytes, began.elapsed() - latency);
+        self.measure(latency, object.part_bytes, began.elapsed() - latency);
         Ok(())
     }
 }

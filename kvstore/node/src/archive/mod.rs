@@ -7,12 +7,22 @@
 //! repairs    a session that is damaged or behind its copy ──> the same ──> replace
 //! deletions  delete ──> tombstone in the raft log ──> the leader deletes the objects
 //! ```
-//! Read in this order: `background` (the tasks) -> `uploads` (with `branches`) -> `loads` -> `restores` -> `lineage` (may an upload replace the copy?)
-//! -> `better_copies` -> `repairs` (with `comparison`) -> `deletions` -> `expiry`. Puts never wait for the archive, and lookups make no
-//! request to it.
+//! [`ArchiveTier`] has these parts, and `background` runs their tasks. Each uses only those before it:
+//!
+//! | part | files |
+//! |---|---|
+//! | `ArchiveView` | `view`, `tombstones`, `lineage` (may an upload replace the copy?), `better_copies` |
+//! | `Loads` | `loads` |
+//! | `Deletions` | `deletions`, `expiry` |
+//! | [`Removals`] | `removals`, `branch_search`: deletes in the cluster and in the archive, in the right order |
+//! | `Uploads` | `uploads`, `branches` |
+//! | `Restores` | `restores`, `repairs`, `comparison` |
+//!
+//! Puts never wait for the archive, and lookups make no request to it.
 
 mod background;
 mod better_copies;
+mod branch_search;
 mod branches;
 mod comparison;
 mod deletions;
@@ -20,48 +30,57 @@ mod expiry;
 mod failures;
 mod lineage;
 mod loads;
+mod removals;
 mod repairs;
 mod restores;
+mod tombstones;
 mod uploads;
+mod view;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kvkeep_archive::{Archive, ArchiveBucket, ArchiveSection, Scope};
-use kvkeep_core::{Digest, Handle, Result};
+use kvkeep_archive::{Archive, ArchiveBucket, ArchiveSection};
+use kvkeep_core::{Handle, Result};
 use kvkeep_crypto::MasterKeys;
 use kvkeep_store::{BlockStore, Caller};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
 
+use crate::catalogue::Registry;
+use crate::catalogue::namespaces::Namespaces;
+use crate::cluster::RemoteBlocks;
 use crate::config::Config;
+use crate::sessions::Sessions;
+use crate::telemetry::counters::NodeCounters;
+use deletions::Deletions;
+use restores::Restores;
+use uploads::Uploads;
+use view::ArchiveView;
 
 pub(crate) use better_copies::BetterCopy;
-pub(crate) use loads::ArchiveReads;
-pub(crate) use restores::{OnDamage, id_in_use};
+pub(crate) use loads::{ArchiveReads, Loads};
+pub use removals::Removals;
+pub(crate) use restores::{OnDamage, RunningRestore, id_in_use};
 
 /// A listing that is younger than this is never reported as old, however short `archive.list_interval_ms` is.
 const MIN_STALE_AGE: Duration = Duration::from_secs(10);
 
 /// The archive, and the work of this node with it.
 pub(crate) struct ArchiveTier {
-    pub archive: Archive,
-    loads: loads::Loads,
-    restores: restores::Restores,
-    lineage: lineage::Lineage,
-    failed_uploads: failures::SessionFailures,
-    failed_repairs: failures::SessionFailures,
-    expiries: expiry::Expiries,
+    pub archive: Arc<Archive>,
+    pub view: Arc<ArchiveView>,
+    pub loads: Arc<Loads>,
+    pub uploads: Arc<Uploads>,
+    pub restores: Arc<Restores>,
+    pub deletions: Arc<Deletions>,
+    pub removals: Arc<Removals>,
+    blocks: Arc<BlockStore>,
+    counters: Arc<NodeCounters>,
     started: Instant,
-    deletions: deletions::DeletionState,
-    /// Wakes the task that updates the block index.
-    namespaces_changed: Notify,
     /// The last error of each background task, until it succeeds again.
     failures: Mutex<BTreeMap<&'static str, String>>,
-    /// The result of the last search for sessions to upload.
-    pending_sessions: AtomicU64,
 }
 
 /// The values of the metrics of the archive.
@@ -83,49 +102,50 @@ impl ArchiveTier {
         archive.url.as_ref().map(|url| ArchiveBucket::open(url, archive.requests_per_s, &record)).transpose()
     }
 
-    pub fn new(
+    /// Connects the bucket to the keys and the digests of this node. It makes no request.
+    pub fn open_archive(
         config: &ArchiveSection,
         bucket: ArchiveBucket,
         masters: Option<Arc<MasterKeys>>,
         blocks: &Arc<BlockStore>,
-    ) -> Arc<Self> {
-        let (lineage, blocks) = (lineage::Lineage::new(blocks.clock.steady_unix_ms()), Arc::clone(blocks));
+    ) -> Arc<Archive> {
+        let blocks = Arc::clone(blocks);
         let digests = move |handle: Handle, keys: &[&[u8]]| {
             let tenant = blocks.views.any(handle.namespace).map(|namespace| namespace.tenant);
             tenant.map_or_else(Vec::new, |tenant| blocks.digests(Caller::node(tenant), handle, keys.iter().copied()))
         };
+        Arc::new(Archive::new(config, bucket, masters, Box::new(digests)))
+    }
+
+    /// `remote`: `None` without a cluster.
+    pub fn new(
+        archive: Arc<Archive>,
+        blocks: &Arc<BlockStore>,
+        catalogue: &Arc<Registry>,
+        namespaces: &Arc<Namespaces>,
+        sessions: &Arc<Sessions>,
+        remote: Option<&Arc<RemoteBlocks>>,
+        counters: &Arc<NodeCounters>,
+    ) -> Arc<Self> {
+        let view = ArchiveView::new(&archive, blocks, catalogue, sessions, remote.map(|remote| &remote.cluster));
+        let loads = Loads::new(&archive, blocks, counters);
+        let deletions = Deletions::new(&view, &loads, blocks, catalogue, &sessions.group);
+        let removals = Removals::new(blocks, namespaces, sessions, Some(&deletions));
+        let uploads = Uploads::new(&view, blocks, sessions, &removals, counters, remote);
+        let restores = Restores::new(&view, &loads, blocks, namespaces, sessions, &uploads.failed_uploads);
         Arc::new(Self {
-            archive: Archive::new(config, bucket, masters, Box::new(digests)),
-            loads: loads::Loads::new(config.max_reads),
-            restores: restores::Restores::default(),
-            lineage,
-            failed_uploads: Default::default(),
-            failed_repairs: Default::default(),
-            expiries: Default::default(),
+            archive,
+            view,
+            loads,
+            uploads,
+            restores,
+            deletions,
+            removals,
+            blocks: Arc::clone(blocks),
+            counters: Arc::clone(counters),
             started: Instant::now(),
-            deletions: deletions::DeletionState::default(),
-            namespaces_changed: Notify::new(),
             failures: Mutex::default(),
-            pending_sessions: AtomicU64::new(0),
         })
-    }
-
-    /// Returns whether lookups can find a block in the archive.
-    pub fn has_block(&self, handle: Handle, digest: &Digest) -> bool {
-        self.archive.block_index().find(handle, digest).next().is_some()
-    }
-
-    /// Lists one folder before the first listing has ended, unless the archive is slow to answer. Returns whether it did.
-    async fn list_early(&self, folder: Scope) -> bool {
-        if self.loads.is_paused() {
-            return false;
-        }
-        let timeout = Duration::from_millis(self.archive.config.get_timeout_ms.into());
-        let is_listed = matches!(tokio::time::timeout(timeout, self.archive.refresh(Some(folder))).await, Ok(Ok(_)));
-        if !is_listed {
-            self.loads.pause();
-        }
-        is_listed
     }
 
     /// Returns a sentence if listings take too long.
@@ -162,7 +182,7 @@ impl ArchiveTier {
         let totals = self.archive.inventory().totals();
         let problems = self.problems().len() as u64;
         let (blocks, pending_sessions) =
-            (self.archive.block_index().blocks() as u64, self.pending_sessions.load(Ordering::Relaxed));
+            (self.archive.block_index().blocks() as u64, self.uploads.pending_sessions.load(Ordering::Relaxed));
         let (loads, restores) = (self.loads.count(), self.restores.count());
         ArchiveGauges {
             loads,

@@ -12,47 +12,88 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use kvkeep_archive::{ChainLink, CopyId, SessionCopy};
 use kvkeep_cluster::sessions::LocalBlocks as _;
-use kvkeep_core::catalogue::{CatalogueCommand, NamespaceRecord};
-use kvkeep_core::session::{Session, SessionCommand, SessionCut, SessionName};
+use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::session::{Session, SessionCut, SessionName};
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, PartId, Result};
 use kvkeep_store::{Caller, SLICE_KEYS};
 
-use super::ArchiveTier;
 use super::comparison::Comparison;
-use super::lineage::{SetAside, Standing};
-use super::restores::{LostEnd, MAX_LOADS_OF_OBJECT, OnDamage, RestoreState, RunningRestore, no_space};
-use crate::node::Node;
+use super::lineage::{SetAside, Standing, new_uid};
+use super::restores::{LostEnd, MAX_LOADS_OF_OBJECT, OnDamage, RestoreState, Restores, RunningRestore, no_space};
 use crate::sessions::AppendRequest;
+use crate::tasks::cut_short;
 
 /// How often a repair begins if clients keep changing its session.
 const MAX_ATTEMPTS: usize = 3;
+/// Maximum number of repairs that the background runs at the same time, so that restores of clients get a turn.
+const MAX_REPAIRS: usize = 4;
 
-impl Node {
+impl Restores {
     /// Joins the running repair of a session from a copy, or starts it.
     pub(crate) fn begin_repair(
         self: &Arc<Self>,
-        tier: &Arc<ArchiveTier>,
         namespace: Arc<NamespaceRecord>,
         name: SessionName,
         copy: CopyId,
         on_damage: OnDamage,
     ) -> Result<RunningRestore> {
-        let (node, repairing) = (Arc::clone(self), Arc::clone(tier));
-        self.join_or_begin(tier, (name.clone(), copy), on_damage, move |state| async move {
-            Repair { node: &node, tier: &repairing, namespace: &namespace, name: &name, state: &state }.run().await?;
-            repairing.failed_repairs.forget(&name);
-            repairing.failed_uploads.forget(&name);
+        let restores = Arc::clone(self);
+        self.join_or_begin((name.clone(), copy), on_damage, move |state| async move {
+            Repair { restores: &restores, namespace: &namespace, name: &name, state: &state }.run().await?;
+            restores.failed_repairs.forget(&name);
+            restores.failed_uploads.forget(&name);
             Ok(())
         })
+    }
+
+    /// Returns the sessions that this node must compare with their copies, or repair. Blocks.
+    fn due_repairs(&self) -> Vec<(Arc<NamespaceRecord>, SessionName, CopyId)> {
+        let mut names = self.view.lineage.unchecked(|_| true, usize::MAX);
+        names.extend(self.view.reported_as_damaged(usize::MAX));
+        names.sort_unstable();
+        names.dedup();
+        let due = |name: SessionName| {
+            let (namespace, session) = self.view.stored(&name).filter(|_| !self.failed_repairs.has(&name))?;
+            let id = self.view.copy_id(&namespace, &name, &session);
+            let is_due = self.view.is_in_charge_of(&session)
+                && !self.archive.is_deleted(id.scope())
+                && (self.view.lineage.standing(&self.archive, id, &name, &session).0 != Standing::Continues
+                    || (session.complete_replicas().all(|member| self.view.is_removed(member))
+                        && self.view.better_copy(&name).is_some()));
+            is_due.then_some((namespace, name, id))
+        };
+        names.into_iter().filter_map(due).collect()
+    }
+
+    /// Runs the repairs that are due. The error is that of a session whose repair has failed recently.
+    pub(super) async fn repair_sessions(self: Arc<Self>) -> Result<()> {
+        if !self.view.lineage.has_begun() {
+            self.view.begin_lineage().await;
+        }
+        if self.archive.listed().is_none() {
+            return Ok(());
+        }
+        let restores = Arc::clone(&self);
+        let due = tokio::task::spawn_blocking(move || restores.due_repairs()).await.map_err(|_| cut_short())?;
+        let restores = &self;
+        let repair = |(namespace, name, id): (Arc<NamespaceRecord>, SessionName, CopyId)| async move {
+            let result = async { restores.begin_repair(namespace, name.clone(), id, OnDamage::Fail)?.end().await };
+            (result.await, name)
+        };
+        let mut repairs = stream::iter(due).map(repair).buffer_unordered(MAX_REPAIRS).boxed();
+        while let Some((result, name)) = repairs.next().await {
+            self.failed_repairs.note(&self.archive, name, result)?;
+        }
+        self.failed_repairs.result()
     }
 }
 
 /// The repair of one session.
 struct Repair<'a> {
-    node: &'a Arc<Node>,
-    tier: &'a Arc<ArchiveTier>,
+    restores: &'a Restores,
     namespace: &'a NamespaceRecord,
     name: &'a SessionName,
     state: &'a RestoreState,
@@ -70,25 +111,25 @@ impl Repair<'_> {
     }
 
     async fn attempt(&self) -> Result<()> {
-        let Self { node, tier, namespace, name, .. } = *self;
-        let (archive, folder) = (&tier.archive, node.session_folder(namespace, &name.id));
+        let Self { restores, namespace, name, .. } = *self;
+        let (archive, folder) = (&restores.archive, restores.view.session_folder(namespace, &name.id));
         let was_hidden = archive.is_deleted(folder);
         archive.refresh(Some(folder)).await?;
-        let Some(session) = node.sessions.group.get(name).await?.filter(|_| !was_hidden) else { return Ok(()) };
-        let id = node.copy_id(namespace, name, &session);
-        let (standing, own_copy) = tier.lineage.standing(archive, id, name, &session);
-        let is_damaged = tier.is_damaged(node, name, &session).await;
+        let Some(session) = restores.group.get(name).await?.filter(|_| !was_hidden) else { return Ok(()) };
+        let id = restores.view.copy_id(namespace, name, &session);
+        let (standing, own_copy) = restores.view.lineage.standing(archive, id, name, &session);
+        let is_damaged = restores.view.is_damaged(name, &session).await;
         if standing == Standing::Continues && !is_damaged {
             return Ok(());
         }
-        let start = tier.lineage.at_start(name).map(|start| start.revision);
+        let start = restores.view.lineage.at_start(name).map(|start| start.revision);
         let after_ms = own_copy.as_ref().map_or(0, |copy| copy.last.name.written_ms);
         let accessible = archive.inventory().check_accessible(folder, Some(id.uid), after_ms);
         if let Err(error) = accessible {
             // The refusal may end soon, so only a session with new changes is worth a second copy.
             let has_changed = start.is_some_and(|start| start != session.revision());
             return if has_changed && !is_damaged {
-                tier.set_copy_aside(node, name, &session).await
+                restores.view.set_copy_aside(name, &session).await
             } else {
                 Err(error)
             };
@@ -99,11 +140,13 @@ impl Repair<'_> {
             copy = self.copy_of_parent(&session).await?;
         }
         let Some(copy) = copy else {
-            tier.lineage.trust(name);
+            restores.view.lineage.trust(name);
             return Ok(());
         };
         let descends = is_own && standing == Standing::Continues;
-        let found = Comparison::of(node, tier, namespace, &session, &copy, descends).await?;
+        let found =
+            Comparison::of(&restores.view, &restores.loads, &restores.sessions, namespace, &session, &copy, descends)
+                .await?;
         if !is_damaged && found.token_count() < session.tokens {
             let message = "no node that answers has the token ids of the session: see `kvkeepctl cluster status`";
             return Err(Error::new(ErrorKind::Unavailable, message));
@@ -111,8 +154,9 @@ impl Repair<'_> {
         if let Some(block) = session.token_blocks.iter().find(|b| b.first + u64::from(b.count) > found.token_count()) {
             self.confirm_loss(&session, block.digest).await?;
         }
-        let is_usable =
-            is_own && !copy.is_damaged() && (copy.blocks() == 0 || node.current_blocks(namespace).includes(&copy.last));
+        let is_usable = is_own
+            && !copy.is_damaged()
+            && (copy.blocks() == 0 || restores.view.current_blocks(namespace).includes(&copy.last));
         // A truncation since the start also makes a beginning of the copy, and must not be undone.
         let has_only_grown = start.is_some_and(|start| {
             start.blocks <= session.blocks() && start.tokens <= session.tokens && session.appends < copy.session.appends
@@ -137,25 +181,26 @@ impl Repair<'_> {
         } else if !may_replace_copy {
             // A copy that was only truncated has nothing for an operator to rescue, so it must not count as newer.
             let changed_ms = session.changed_ms.max(if found.includes_copy { copy.session.changed_ms } else { 0 });
-            let lost =
-                has_diverged.then_some(session.uid).or_else(|| tier.lineage.other_lost_copy(archive, name, &copy));
+            let lost = has_diverged
+                .then_some(session.uid)
+                .or_else(|| restores.view.lineage.other_lost_copy(archive, name, &copy));
             let uid =
                 lost.map_or_else(|| SetAside::Superseded.next_uid(session.uid), |uid| SetAside::Diverged.next_uid(uid));
             let renumbered = Session { uid, changed_ms, ..Session::clone(&session) };
-            tier.replace(node, name.clone(), name, &session, renumbered).await?;
+            restores.view.replace(name.clone(), name, &session, renumbered).await?;
         }
-        tier.lineage.trust(name);
+        restores.view.lineage.trust(name);
         Ok(())
     }
 
     /// Returns the copy of its parent that has most blocks of a fork or a branch that was never archived itself.
     async fn copy_of_parent(&self, session: &Session) -> Result<Option<SessionCopy>> {
-        let Self { node, tier, namespace, .. } = *self;
+        let Self { restores, namespace, .. } = *self;
         let Some((parent, _)) = &session.parent else { return Ok(None) };
-        let (archive, folder) = (&tier.archive, node.session_folder(namespace, parent));
+        let (archive, folder) = (&restores.archive, restores.view.session_folder(namespace, parent));
         archive.refresh(Some(folder)).await?;
         archive.inventory().check_accessible(folder, None, 0)?;
-        let (current, digests) = (node.current_blocks(namespace), session.manifest.iter().collect::<Vec<_>>());
+        let (current, digests) = (restores.view.current_blocks(namespace), session.manifest.iter().collect::<Vec<_>>());
         let (ids, mut best) = (archive.inventory().copy_ids(Some(folder)), (0, None));
         for id in &ids {
             let Some(copy) = archive.inventory().copy(*id) else { continue };
@@ -173,11 +218,11 @@ impl Repair<'_> {
 
     /// Replaces the session by the state in its copy. With `lost`, that state is an older one, so the session keeps its properties.
     async fn take_copy(&self, session: &Session, copy: &SessionCopy, lost: Option<LostEnd>) -> Result<()> {
-        let Self { node, tier, namespace, state, .. } = *self;
-        check_versions(node)?;
-        node.check_space(copy)?;
+        let Self { restores, namespace, state, .. } = *self;
+        restores.view.check_versions()?;
+        restores.check_space(copy)?;
         let finish = |unfinished: SessionName| async move {
-            let built = node.append_copy(tier, namespace, &unfinished, copy, &state.blocks).await?;
+            let built = restores.append_copy(namespace, &unfinished, copy, &state.blocks).await?;
             if (built.blocks(), built.tokens) != (copy.blocks(), copy.session.tokens) {
                 // The next attempt knows of the damage.
                 return Err(Error::new(ErrorKind::Throttled, "the archived copy is damaged; try again"));
@@ -185,7 +230,7 @@ impl Repair<'_> {
             let properties = if lost.is_some() { session.clone() } else { copy.session.applied_to(session) };
             self.replace(unfinished, session, properties, lost).await
         };
-        node.build_session(namespace, session.durability, None, finish).await
+        restores.build_session(namespace, session.durability, None, finish).await
     }
 
     /// Replaces the session by what remains of it in the cluster and in a copy. `other_uid`: the session gets it if the copy has more.
@@ -197,8 +242,8 @@ impl Repair<'_> {
         other_uid: Option<u64>,
         descends: bool,
     ) -> Result<()> {
-        let Self { node, namespace, name, .. } = *self;
-        check_versions(node)?;
+        let Self { restores, namespace, name, .. } = *self;
+        restores.view.check_versions()?;
         let (tokens, mut blocks) = (found.token_count(), found.digests.len() as u64);
         if tokens < session.tokens {
             // The next append must be able to continue both lists.
@@ -226,24 +271,24 @@ impl Repair<'_> {
             for piece in &found.tokens {
                 let (name, handle, tokens) = (unfinished.clone(), namespace.handle(), Some(piece.clone()));
                 let append = AppendRequest { name, handle, from_block: blocks, keys: Vec::new(), tokens };
-                node.append_session(Caller::node(namespace.tenant), append).await?;
+                restores.sessions.append_session(Caller::node(namespace.tenant), append).await?;
             }
             let lost =
                 Some(self.allow_loss(session, found, blocks, tokens)?).filter(|lost| *lost != LostEnd::default());
             let uid = other_uid.filter(|_| !descends || lost.is_some()).unwrap_or(session.uid);
             self.replace(unfinished, session, Session { uid, ..session.clone() }, lost).await
         };
-        node.build_session(namespace, session.durability, parent, finish).await
+        restores.build_session(namespace, session.durability, parent, finish).await
     }
 
     /// Fails unless every replica has answered that it lacks a part of this block. A failed read proves no loss.
     async fn confirm_loss(&self, session: &Session, digest: Digest) -> Result<()> {
         let replicas = session.replicas.iter().map(|replica| replica.node);
-        let members: Vec<_> = replicas.filter(|member| !self.node.is_removed(*member)).collect();
-        for (handle, blocks) in self.node.needed_parts(self.name, session).await? {
+        let members: Vec<_> = replicas.filter(|member| !self.restores.view.is_removed(*member)).collect();
+        for (handle, blocks) in self.restores.sessions.replicas.needed_parts(self.name, session).await? {
             let parts = blocks.into_iter().find(|(other, _)| *other == digest).map(|(_, parts)| parts);
             for part in parts.unwrap_or_default() {
-                if self.node.is_part_lost(session.tenant, handle, part, &members).await? {
+                if self.restores.sessions.replicas.is_part_lost(session.tenant, handle, part, &members).await? {
                     return Ok(());
                 }
             }
@@ -266,9 +311,9 @@ impl Repair<'_> {
 
     async fn replace(&self, by: SessionName, old: &Session, mut new: Session, lost: Option<LostEnd>) -> Result<()> {
         if lost.is_some() {
-            new.changed_ms = new.changed_ms.max(self.node.blocks.clock.steady_unix_ms());
+            new.changed_ms = new.changed_ms.max(self.restores.blocks.clock.steady_unix_ms());
         }
-        self.tier.replace(self.node, by, self.name, old, new).await?;
+        self.restores.view.replace(by, self.name, old, new).await?;
         if let Some(LostEnd { blocks, tokens }) = lost {
             tracing::error!(namespace = ?self.namespace.name, session = %self.name.id, blocks, tokens, "a damaged session continues without its end, which was lost before it was archived");
         }
@@ -278,20 +323,18 @@ impl Repair<'_> {
 
     /// Copies a range of blocks from the other replicas, and returns how many of its first ones this node has then.
     async fn gather(&self, session: &Session, digests: &[Digest], range: Range<u64>) -> u64 {
-        let Self { node, namespace, .. } = *self;
-        let sources = node.sources(session);
+        let Self { restores, namespace, .. } = *self;
+        let sources = restores.sessions.replicas.sources(session);
         for index in range.clone() {
             let digest = digests[index as usize];
-            let is_here = || node.blocks.directory().durability(&digest).is_some();
+            let is_here = || restores.blocks.directory().durability(&digest).is_some();
             for source in sources.iter().filter(|_| !is_here()) {
                 for (group, rank) in namespace.layout.parts_at(index as u32).collect::<Vec<_>>() {
-                    node.copy_for_replica(
-                        namespace.tenant,
-                        namespace.handle(),
-                        PartId { digest, group, rank },
-                        *source,
-                    )
-                    .await;
+                    restores
+                        .sessions
+                        .replicas
+                        .copy_for_replica(namespace.tenant, namespace.handle(), PartId { digest, group, rank }, *source)
+                        .await;
                 }
             }
             if !is_here() {
@@ -336,65 +379,26 @@ impl Repair<'_> {
         digests: &[Digest],
         range: Range<u64>,
     ) -> Result<bool> {
-        let Self { node, tier, namespace, .. } = *self;
+        let Self { restores, namespace, .. } = *self;
         let (caller, handle) = (Caller::node(namespace.tenant), namespace.handle());
         let blocks: Vec<_> = range.clone().map(|index| (digests[index as usize], handle)).collect();
         for _ in 0..MAX_LOADS_OF_OBJECT {
             if self.gather(session, digests, range.clone()).await < blocks.len() as u64 {
                 let Some(link) = link else { return Ok(false) };
-                match node.load_object(tier, Arc::clone(&link.object), caller.tenant, handle).await.result {
+                match restores.loads.load_object(Arc::clone(&link.object), caller.tenant, handle).await.result {
                     Some(Err(error)) if error.kind() == ErrorKind::Corrupt => return Ok(false),
                     result => result.transpose()?,
                 };
             }
-            let keys = node.blocks.keys_of(&blocks).await.into_iter();
+            let keys = restores.blocks.keys_of(&blocks).await.into_iter();
             let Some(keys) = keys.map(|key| Some(Bytes::copy_from_slice(key?.as_bytes()))).collect() else { continue };
             let append = AppendRequest { name: to.clone(), handle, from_block: range.start, keys, tokens: None };
-            match node.append_session(caller, append).await {
+            match restores.sessions.append_session(caller, append).await {
                 // A block was evicted since its load.
                 Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Expired) => {}
                 result => return result.map(|_| true),
             }
         }
         Err(no_space().with("restored_blocks", range.start))
-    }
-}
-
-/// Fails if another node may be unable to apply the replacement.
-fn check_versions(node: &Node) -> Result<()> {
-    node.cluster.as_ref().map_or(Ok(()), |cluster| cluster.check_commands(CatalogueCommand::VERSION))
-}
-
-fn new_uid() -> u64 {
-    rand::random::<u64>().max(1)
-}
-
-impl ArchiveTier {
-    /// Gives a session a new uid. Its archived copy stays as `replaced`, and the next upload begins another one.
-    pub(super) async fn set_copy_aside(&self, node: &Arc<Node>, name: &SessionName, session: &Session) -> Result<()> {
-        let renumbered = Session { uid: new_uid(), ..session.clone() };
-        self.replace(node, name.clone(), name, session, renumbered).await
-    }
-
-    /// Lets the session `by` take the place of `old`, with the uid and the properties of `new`.
-    async fn replace(
-        &self,
-        node: &Arc<Node>,
-        by: SessionName,
-        name: &SessionName,
-        old: &Session,
-        new: Session,
-    ) -> Result<()> {
-        check_versions(node)?;
-        let namespace = node.blocks.views.get(old.tenant, name.namespace)?;
-        let (id, expected, uid) = (name.id.clone(), old.revision(), new.uid);
-        let replace = SessionCommand::Replace { name: by, id, expected, uid, properties: Box::new(new) };
-        node.change_with_pins(name, replace).await?;
-        if uid != old.uid {
-            let copy = node.copy_id(&namespace, name, old);
-            self.lineage.note_copies([copy], uid);
-            tracing::warn!(namespace = ?namespace.name, session = %name.id, %copy, "the archived copy of a session differs from it, and stays as `replaced`: `kvkeepctl archive restore ID --as NEW_ID` restores it");
-        }
-        Ok(())
     }
 }

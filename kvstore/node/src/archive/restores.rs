@@ -4,6 +4,7 @@
 //! One command then gives it its name. After a crash, the next start deletes the internal session. If the node does not return, it expires.
 
 use std::collections::HashMap;
+use std::future::Future;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -11,22 +12,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{ArchivedSession, ChainLink, CopyId, NameHash, SessionCopy};
+use kvkeep_archive::{Archive, ChainLink, CopyId, NameHash, SessionCopy};
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::session::{Declared, Session, SessionCommand, SessionCut, SessionId, SessionName};
 use kvkeep_core::{Durability, Error, ErrorKind, Result};
 use kvkeep_crypto::hash_of_names;
-use kvkeep_store::Caller;
+use kvkeep_store::{BlockStore, Caller};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
-use super::ArchiveTier;
-use super::loads::LoadState;
-use crate::api::cut_short;
-use crate::node::Node;
-use crate::sessions::AppendRequest;
+use super::failures::SessionFailures;
+use super::loads::{LoadState, Loads};
+use super::view::ArchiveView;
+use crate::catalogue::namespaces::Namespaces;
+use crate::sessions::group::SessionGroup;
+use crate::sessions::private::namespace_for_copy;
+use crate::sessions::{AppendRequest, Sessions};
+use crate::tasks::cut_short;
 
 /// Maximum number of restores that run at the same time.
 const MAX_RUNNING: usize = 8;
@@ -36,24 +39,6 @@ const MAX_RESTORES: usize = 1024;
 const UNFINISHED_TTL_MS: u64 = 600_000;
 /// How often an object is loaded if its blocks are evicted before their append.
 pub(super) const MAX_LOADS_OF_OBJECT: usize = 3;
-
-/// The restores of a node.
-pub(super) struct Restores {
-    running: Mutex<HashMap<(SessionName, CopyId), RunningRestore>>,
-    turns: Semaphore,
-}
-
-impl Restores {
-    pub fn count(&self) -> u64 {
-        self.running.lock().len() as u64
-    }
-}
-
-impl Default for Restores {
-    fn default() -> Self {
-        Self { running: Mutex::default(), turns: Semaphore::new(MAX_RUNNING) }
-    }
-}
 
 /// What a restore or a repair does if a part of the data is lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -125,95 +110,128 @@ impl RunningRestore {
     }
 }
 
-impl Node {
+/// Restores and repairs sessions from their archived copies.
+pub(crate) struct Restores {
+    pub(super) archive: Arc<Archive>,
+    pub(super) view: Arc<ArchiveView>,
+    pub(super) loads: Arc<Loads>,
+    pub(super) blocks: Arc<BlockStore>,
+    namespaces: Arc<Namespaces>,
+    pub(super) sessions: Arc<Sessions>,
+    pub(super) group: SessionGroup,
+    pub(super) failed_uploads: Arc<SessionFailures>,
+    pub(super) failed_repairs: SessionFailures,
+    /// A number that changes with every start of the self.
+    epoch: u64,
+    running: Mutex<HashMap<(SessionName, CopyId), RunningRestore>>,
+    turns: Semaphore,
+}
+
+impl Restores {
+    pub(super) fn new(
+        view: &Arc<ArchiveView>,
+        loads: &Arc<Loads>,
+        blocks: &Arc<BlockStore>,
+        namespaces: &Arc<Namespaces>,
+        sessions: &Arc<Sessions>,
+        failed_uploads: &Arc<SessionFailures>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            archive: Arc::clone(&view.archive),
+            view: Arc::clone(view),
+            loads: Arc::clone(loads),
+            blocks: Arc::clone(blocks),
+            namespaces: Arc::clone(namespaces),
+            sessions: Arc::clone(sessions),
+            group: sessions.group.clone(),
+            failed_uploads: Arc::clone(failed_uploads),
+            failed_repairs: SessionFailures::default(),
+            epoch: rand::random(),
+            running: Mutex::default(),
+            turns: Semaphore::new(MAX_RUNNING),
+        })
+    }
+
+    pub(super) fn count(&self) -> u64 {
+        self.running.lock().len() as u64
+    }
+
     /// Begins the restore of a session that only the archive has, or the repair of one whose archived copy is better.
     pub(crate) async fn restore_if_archived(
         self: &Arc<Self>,
         caller: Caller,
         name: &SessionName,
     ) -> Result<Option<RunningRestore>> {
-        let Some(tier) = &self.archive else { return Ok(None) };
         let namespace = self.blocks.views.of_client(caller.tenant, name.namespace)?;
-        let folder = self.session_folder(&namespace, &name.id);
-        let session = self.sessions.group.stored().get(name).cloned();
-        if tier.archive.listed().is_none() {
+        let folder = self.view.session_folder(&namespace, &name.id);
+        let session = self.group.stored().get(name).cloned();
+        if self.archive.listed().is_none() {
             // Sessions must not depend on the archive. If this fails, `archive list` later shows a copy with this id as `replaced`.
-            tier.list_early(folder).await;
+            self.loads.list_early(folder).await;
         }
         if let Some(session) = session {
-            let better = tier.find_better_copy(self, name).await.filter(|_| !tier.loads.is_paused());
+            let better = self.view.find_better_copy(name).await.filter(|_| !self.loads.is_paused());
             let Some((_, copy)) = better else { return Ok(None) };
-            let repair = self.begin_repair(tier, namespace, name.clone(), copy.last.name.copy, OnDamage::KeepRest)?;
-            let is_readable = !tier.is_damaged(self, name, &session).await;
-            let patience = is_readable.then(|| Duration::from_millis(tier.archive.config.get_timeout_ms.into()));
+            let repair = self.begin_repair(namespace, name.clone(), copy.last.name.copy, OnDamage::KeepRest)?;
+            let is_readable = !self.view.is_damaged(name, &session).await;
+            let patience = is_readable.then(|| Duration::from_millis(self.archive.config.get_timeout_ms.into()));
             return Ok(Some(RunningRestore { is_optional: true, patience, ..repair }));
         }
-        let newest = tier.archive.inventory().newest_copy(folder);
+        let newest = self.archive.inventory().newest_copy(folder);
         // Neither an empty session nor an older state may take the place of one that only needs the right key or storage class.
         let after_ms = newest.as_ref().map_or(0, |copy| copy.last.name.written_ms);
-        tier.archive.inventory().check_accessible(folder, None, after_ms)?;
-        let Some(copy) = newest.filter(|copy| !self.has_expired(&copy.session, 0)) else { return Ok(None) };
-        if self.sessions.group.get(name).await?.is_some() || self.has_tombstone(folder) {
+        self.archive.inventory().check_accessible(folder, None, after_ms)?;
+        let Some(copy) = newest.filter(|copy| !self.view.has_expired(&copy.session, 0)) else { return Ok(None) };
+        if self.group.get(name).await?.is_some() || self.view.has_tombstone(folder) {
             return Ok(None);
         }
-        self.begin_restore(tier, namespace, name.clone(), &copy, OnDamage::Fail).map(Some)
-    }
-
-    /// Returns whether the time to live of an archived session has ended at least `since_ms` ago.
-    pub(super) fn has_expired(&self, session: &ArchivedSession, since_ms: u64) -> bool {
-        session.ttl_ms != 0
-            && session.changed_ms.saturating_add(session.ttl_ms).saturating_add(since_ms)
-                <= self.blocks.clock.steady_unix_ms()
+        self.begin_restore(namespace, name.clone(), &copy, OnDamage::Fail).map(Some)
     }
 
     /// Returns the namespace into which a copy is restored under an id. If it does not exist, it is created with the weights of its newest object.
     pub(crate) async fn register_archived_namespace(
         &self,
-        tier: &ArchiveTier,
         copy: &SessionCopy,
         id: &SessionId,
     ) -> Result<Arc<NamespaceRecord>> {
         let (folder, archived) = (copy.last.name.copy.scope().of_namespace(), &copy.last.description.namespace);
-        let name =
-            if *id == copy.session.id { archived.name.clone() } else { Self::namespace_for_copy(&archived.name, id) };
-        let known = tier.archive.namespace_id(folder.namespace).and_then(|id| self.blocks.views.any(id));
+        let name = if *id == copy.session.id { archived.name.clone() } else { namespace_for_copy(&archived.name, id) };
+        let known = self.archive.namespace_id(folder.namespace).and_then(|id| self.blocks.views.any(id));
         if let Some(known) = known.filter(|known| known.name == name) {
             return Ok(known);
         }
         let weights_id = {
-            let inventory = tier.archive.inventory();
+            let inventory = self.archive.inventory();
             let objects = inventory.within(Some(folder)).filter_map(|(_, head)| head.as_ref().ok());
             objects.max_by_key(|object| object.name.written_ms).unwrap_or(&copy.last).description.weights_id.clone()
         };
-        let caller = Caller::node(self.tenant(&archived.tenant).await?);
-        Ok(self.register_namespace(caller, name, archived.layout.clone(), weights_id).await?.namespace)
+        let caller = Caller::node(self.namespaces.tenant(&archived.tenant).await?);
+        Ok(self.namespaces.register_namespace(caller, name, archived.layout.clone(), weights_id).await?.namespace)
     }
 
     /// Joins the running restore of a copy under this name, or starts it.
     pub(crate) fn begin_restore(
         self: &Arc<Self>,
-        tier: &Arc<ArchiveTier>,
         namespace: Arc<NamespaceRecord>,
         name: SessionName,
         copy: &SessionCopy,
         on_damage: OnDamage,
     ) -> Result<RunningRestore> {
-        let (node, restoring, id) = (Arc::clone(self), Arc::clone(tier), copy.last.name.copy);
-        self.join_or_begin(tier, (name.clone(), id), on_damage, move |state| async move {
-            node.restore_copy(&restoring, &namespace, &name, id, &state).await
+        let (restores, id) = (Arc::clone(self), copy.last.name.copy);
+        self.join_or_begin((name.clone(), id), on_damage, move |state| async move {
+            restores.restore_copy(&namespace, &name, id, &state).await
         })
     }
 
     /// Joins the running work for a session and a copy, or starts `work`.
     pub(super) fn join_or_begin<F: Future<Output = Result<()>> + Send + 'static>(
         self: &Arc<Self>,
-        tier: &Arc<ArchiveTier>,
         key: (SessionName, CopyId),
         on_damage: OnDamage,
         work: impl FnOnce(Arc<RestoreState>) -> F,
     ) -> Result<RunningRestore> {
-        let total_blocks = tier.archive.inventory().copy(key.1).map_or(0, |copy| copy.blocks());
-        let (mut running, may_shorten) = (tier.restores.running.lock(), on_damage == OnDamage::KeepRest);
+        let total_blocks = self.archive.inventory().copy(key.1).map_or(0, |copy| copy.blocks());
+        let (mut running, may_shorten) = (self.running.lock(), on_damage == OnDamage::KeepRest);
         if let Some(restore) = running.get(&key) {
             restore.state.may_shorten.fetch_or(may_shorten, Ordering::Relaxed);
             return Ok(restore.clone());
@@ -227,22 +245,21 @@ impl Node {
         let restore =
             RunningRestore { total_blocks, is_optional: false, patience: None, state: Arc::clone(&state), result };
         running.insert(key.clone(), restore.clone());
-        let (stopping, tier, work) = (self.blocks.stopping().clone(), Arc::clone(tier), Box::pin(work(state)));
+        let (stopping, restores, work) = (self.blocks.stopping().clone(), Arc::clone(self), Box::pin(work(state)));
         self.blocks.spawn(async move {
             let restoring = async {
-                let _turn = tier.restores.turns.acquire().await;
+                let _turn = restores.turns.acquire().await;
                 work.await
             };
             let result = stopping.run_until_cancelled(restoring).await;
-            tier.restores.running.lock().remove(&key);
+            restores.running.lock().remove(&key);
             done.send_replace(result);
         });
         Ok(restore)
     }
 
     async fn restore_copy(
-        self: &Arc<Self>,
-        tier: &Arc<ArchiveTier>,
+        &self,
         namespace: &NamespaceRecord,
         name: &SessionName,
         id: CopyId,
@@ -254,7 +271,7 @@ impl Node {
         let other_uid = u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1);
         let whole_uid = if NameHash::of_session(&name.id) == id.session { id.uid } else { other_uid };
         let is_restored = || async {
-            match self.sessions.group.get(name).await? {
+            match self.group.get(name).await? {
                 Some(session) if ![whole_uid, other_uid].contains(&session.uid) => Err(id_in_use(&name.id)),
                 session => Ok(session.is_some()),
             }
@@ -262,13 +279,13 @@ impl Node {
         if is_restored().await? {
             return Ok(());
         }
-        tier.archive.refresh(Some(id.scope())).await?;
-        let copy = tier.archive.inventory().copy(id).ok_or_else(deleted)?;
-        tier.archive.inventory().check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms)?;
+        self.archive.refresh(Some(id.scope())).await?;
+        let copy = self.archive.inventory().copy(id).ok_or_else(deleted)?;
+        self.archive.inventory().check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms)?;
         self.check_space(&copy)?;
         let copy = &copy;
         let finish = |unfinished: SessionName| async move {
-            let built = self.append_copy(tier, namespace, &unfinished, copy, &state.blocks).await?;
+            let built = self.append_copy(namespace, &unfinished, copy, &state.blocks).await?;
             let is_whole = (built.blocks(), built.tokens) == (copy.blocks(), copy.session.tokens);
             if !is_whole && copy.is_damaged() && !state.may_shorten.load(Ordering::Relaxed) {
                 let message = "the archived copy of the session is damaged: `kvkeepctl archive restore` restores the rest, or delete the session";
@@ -279,13 +296,12 @@ impl Node {
             let restored =
                 Session { uid: if is_whole { whole_uid } else { other_uid }, ..copy.session.applied_to(&built) };
             let (uid, revision, properties) = (restored.uid, restored.revision(), Box::new(restored));
-            self.sessions
-                .group
+            self.group
                 .change(&SessionCommand::Rename { name: unfinished, id: name.id.clone(), uid, properties })
                 .await?;
             if uid != id.uid {
                 // Before the restore of a backup, the same restore may have begun a copy with this number.
-                tier.lineage.doubt(name, revision);
+                self.view.lineage.doubt(name, revision);
             }
             Ok(())
         };
@@ -299,7 +315,7 @@ impl Node {
 
     /// Opens an internal session, which `finish` fills and gives its name. If that fails, the session is deleted.
     pub(super) async fn build_session<F: Future<Output = Result<()>>>(
-        self: &Arc<Self>,
+        &self,
         namespace: &NamespaceRecord,
         durability: Durability,
         from: Option<(SessionId, SessionCut)>,
@@ -310,39 +326,40 @@ impl Node {
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
         let uid = rand::random::<u64>().max(1);
-        let id = SessionId::internal(&format!("{}{uid:016x}", unfinished_prefixes(self).1));
+        let id = SessionId::internal(&format!("{}{uid:016x}", self.unfinished_prefixes().1));
         let name = SessionName { namespace: namespace.id, id };
         let declared = Declared { durability: Some(durability), ttl_ms: UNFINISHED_TTL_MS, ..Declared::default() };
         let (tenant, weights_version) = (namespace.tenant, namespace.weights_version);
         let open = SessionCommand::Open { name: name.clone(), tenant, weights_version, uid, declared, from };
-        self.sessions.group.change(&open).await?;
+        self.group.change(&open).await?;
         let Err(error) = finish(name.clone()).await else { return Ok(()) };
-        self.drop_session(&name).await?;
+        self.sessions.drop_session(&name).await?;
         if error.kind() == ErrorKind::Full {
             // Its blocks fill the disk. The second run releases them.
-            self.collect_garbage().await?;
-            self.collect_garbage().await?;
+            self.sessions.replicas.collect_garbage().await?;
+            self.sessions.replicas.collect_garbage().await?;
         }
         Err(error)
     }
 
-    /// Refuses a durable session that is larger than the NVMe tier.
+    /// Refuses a durable session that is larger than the NVMe self.
     pub(super) fn check_space(&self, copy: &SessionCopy) -> Result<()> {
         // The last blocks of an object can belong to an earlier state.
         let used =
             |link: &ChainLink| link.object.name.bytes * u64::from(link.blocks) / u64::from(link.object.blocks.max(1));
         let bytes: u64 = copy.links.iter().map(used).sum();
-        if copy.session.durability == Durability::Durable && self.blocks.has_nvme() && bytes > self.config.nvme.bytes.0
+        if copy.session.durability == Durability::Durable
+            && self.blocks.has_nvme()
+            && bytes > self.blocks.config.nvme.bytes.0
         {
-            return Err(no_space().with("session_bytes", bytes).with("nvme.bytes", self.config.nvme.bytes));
+            return Err(no_space().with("session_bytes", bytes).with("nvme.bytes", self.blocks.config.nvme.bytes));
         }
         Ok(())
     }
 
     /// Appends the blocks of a copy up to the first damaged one, and its token ids unless they are damaged. Returns the session.
     pub(super) async fn append_copy(
-        self: &Arc<Self>,
-        tier: &Arc<ArchiveTier>,
+        &self,
         namespace: &NamespaceRecord,
         name: &SessionName,
         copy: &SessionCopy,
@@ -351,17 +368,17 @@ impl Node {
         blocks.store(0, Ordering::Relaxed);
         let (caller, handle) = (Caller::node(namespace.tenant), namespace.handle());
         let append = |keys, tokens| {
-            self.append_session(
+            self.sessions.append_session(
                 caller,
                 AppendRequest { name: name.clone(), handle, from_block: blocks.load(Ordering::Relaxed), keys, tokens },
             )
         };
         let load = |link: ChainLink| async move {
-            (self.load_object(tier, Arc::clone(&link.object), caller.tenant, handle).await, link)
+            (self.loads.load_object(Arc::clone(&link.object), caller.tenant, handle).await, link)
         };
-        let has_weights = self.current_blocks(namespace).includes(&copy.last);
+        let has_weights = self.view.current_blocks(namespace).includes(&copy.last);
         let links: Vec<_> = copy.links.iter().filter(|link| has_weights && link.blocks > 0).cloned().collect();
-        let mut loads = stream::iter(links).map(load).buffered(tier.archive.config.max_reads as usize).boxed();
+        let mut loads = stream::iter(links).map(load).buffered(self.archive.config.max_reads as usize).boxed();
         while let Some((mut state, link)) = loads.next().await {
             for attempt in 1.. {
                 match append(loaded_keys(&state, &link)?, None).await {
@@ -381,21 +398,31 @@ impl Node {
             }
         }
         drop(loads);
-        for tokens in self.archived_tokens(tier, copy).await? {
+        for tokens in self.loads.archived_tokens(copy).await? {
             append(Vec::new(), Some(tokens)).await?;
         }
-        let built = self.sessions.group.get(name).await?;
-        built.filter(|_| !self.has_tombstone(copy.last.name.copy.scope())).ok_or_else(deleted)
+        let built = self.group.get(name).await?;
+        built.filter(|_| !self.view.has_tombstone(copy.last.name.copy.scope())).ok_or_else(deleted)
     }
 
-    /// Reads the token ids of a copy. It has none if they are damaged.
-    pub(super) async fn archived_tokens(&self, tier: &ArchiveTier, copy: &SessionCopy) -> Result<Vec<AppendedTokens>> {
-        match tier.archive.read_tokens(&copy.last).await {
-            Err(error) if error.kind() == ErrorKind::Corrupt => {
-                self.note_damage(tier, &copy.last, &error);
-                Ok(Vec::new())
+    /// How the ids of unfinished sessions begin: those of this node, and those of its current run.
+    fn unfinished_prefixes(&self) -> (String, String) {
+        let of_node = format!("restore {} ", self.group.member());
+        let of_run = format!("{of_node}{:016x} ", self.epoch);
+        (of_node, of_run)
+    }
+
+    /// Deletes the unfinished sessions that a crash of this node has left, because their blocks are durable.
+    pub(super) async fn drop_unfinished(self: Arc<Self>) {
+        let ((of_node, of_run), mut from) = (self.unfinished_prefixes(), Bound::Unbounded);
+        let is_left = |id: &str| id.starts_with(&of_node) && !id.starts_with(&of_run);
+        while let Some(page) = self.group.stored_page(&mut from) {
+            for (name, _) in page.iter().filter(|(name, _)| name.id.as_internal().is_some_and(is_left)) {
+                if let Err(error) = self.sessions.drop_session(name).await {
+                    return tracing::debug!(%error, "an unfinished restore stays until it expires");
+                }
             }
-            tokens => tokens,
+            tokio::task::yield_now().await;
         }
     }
 }
@@ -429,25 +456,4 @@ fn deleted() -> Error {
         ErrorKind::UnknownSession,
         "the session was deleted during its restore, or its objects have vanished from the archive",
     )
-}
-
-/// How the ids of unfinished sessions begin: those of this node, and those of its current run.
-fn unfinished_prefixes(node: &Node) -> (String, String) {
-    let of_node = format!("restore {} ", node.sessions.group.member());
-    let of_run = format!("{of_node}{:016x} ", node.epoch);
-    (of_node, of_run)
-}
-
-/// Deletes the unfinished sessions that a crash of this node has left, because their blocks are durable.
-pub(super) async fn drop_unfinished(node: Arc<Node>) {
-    let ((of_node, of_run), mut from) = (unfinished_prefixes(&node), Bound::Unbounded);
-    let is_left = |id: &str| id.starts_with(&of_node) && !id.starts_with(&of_run);
-    while let Some(page) = node.sessions.group.stored_page(&mut from) {
-        for (name, _) in page.iter().filter(|(name, _)| name.id.as_internal().is_some_and(is_left)) {
-            if let Err(error) = node.drop_session(name).await {
-                return tracing::debug!(%error, "an unfinished restore stays until it expires");
-            }
-        }
-        tokio::task::yield_now().await;
-    }
 }

@@ -6,26 +6,33 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{ArchiveUpload, ArchivedSession, CopyId, NameHash, ObjectDescription, Scope, SessionCopy};
+use kvkeep_archive::{
+    Archive, ArchiveUpload, ArchivedSession, CopyId, NameHash, ObjectDescription, Scope, SessionCopy,
+};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{
     Digest, Durability, Error, ErrorKind, Lifetime, PartId, PartMeta, RequestId, RequestInfo, Result, Rule,
 };
-use kvkeep_store::Caller;
 use kvkeep_store::clock::Clock;
 use kvkeep_store::get::PartBytes;
 use kvkeep_store::lookup::Lookup;
+use kvkeep_store::{BlockStore, Caller};
 
-use super::ArchiveTier;
+use super::failures::SessionFailures;
 use super::lineage::Standing;
-use crate::api::cut_short;
-use crate::node::Node;
-use crate::sessions::is_private;
+use super::removals::Removals;
+use super::view::ArchiveView;
+use crate::cluster::RemoteBlocks;
+use crate::cluster::cold_prefixes::ColdPrefixes;
+use crate::sessions::group::SessionGroup;
+use crate::sessions::{Sessions, is_private};
+use crate::tasks::{cut_short, spawn_walk};
+use crate::telemetry::counters::NodeCounters;
 
 /// Maximum number of sessions that are uploaded at the same time. Each has memory for one object.
 const MAX_UPLOADS: usize = 4;
@@ -72,18 +79,58 @@ fn needs_upload(copy: Option<&SessionCopy>, session: &Session, dropped_ms: u64) 
     })
 }
 
-impl Node {
+/// Uploads sessions and prefixes.
+pub(crate) struct Uploads {
+    pub(super) archive: Arc<Archive>,
+    pub(super) view: Arc<ArchiveView>,
+    pub(super) blocks: Arc<BlockStore>,
+    pub(super) sessions: Arc<Sessions>,
+    pub(super) group: SessionGroup,
+    pub(super) removals: Arc<Removals>,
+    counters: Arc<NodeCounters>,
+    remote: Option<Arc<RemoteBlocks>>,
+    cold: ColdPrefixes,
+    /// The sessions that wait for their next attempt.
+    pub(super) failed_uploads: Arc<SessionFailures>,
+    /// The result of the last search for sessions to upload.
+    pub(super) pending_sessions: AtomicU64,
+}
+
+impl Uploads {
+    pub(super) fn new(
+        view: &Arc<ArchiveView>,
+        blocks: &Arc<BlockStore>,
+        sessions: &Arc<Sessions>,
+        removals: &Arc<Removals>,
+        counters: &Arc<NodeCounters>,
+        remote: Option<&Arc<RemoteBlocks>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            archive: Arc::clone(&view.archive),
+            view: Arc::clone(view),
+            blocks: Arc::clone(blocks),
+            sessions: Arc::clone(sessions),
+            group: sessions.group.clone(),
+            removals: Arc::clone(removals),
+            counters: Arc::clone(counters),
+            remote: remote.cloned(),
+            cold: ColdPrefixes::new(blocks),
+            failed_uploads: Arc::default(),
+            pending_sessions: AtomicU64::new(0),
+        })
+    }
+
     /// Calls `found` for each session of the cluster whose state is not archived, and returns their number. Blocks.
-    pub(crate) fn pending_sessions(&self, tier: &ArchiveTier, mut found: impl FnMut(PendingSession, &Session)) -> u64 {
+    pub(crate) fn pending_sessions(&self, mut found: impl FnMut(PendingSession, &Session)) -> u64 {
         let (mut from, mut count) = (Bound::Unbounded, 0);
-        while let Some(page) = self.sessions.group.stored_page(&mut from) {
+        while let Some(page) = self.group.stored_page(&mut from) {
             for (name, session) in page.into_iter().filter(|(name, _)| name.id.as_internal().is_none()) {
                 let Some(namespace) = self.blocks.views.any(name.namespace) else { continue };
-                let id = self.copy_id(&namespace, &name, &session);
-                let (standing, copy) = tier.lineage.standing(&tier.archive, id, &name, &session);
-                let copies = tier.archive.inventory().copy_ids(Some(id.scope()));
-                tier.lineage.note_copies(copies, session.uid);
-                if needs_upload(copy.as_ref(), &session, self.current_blocks(&namespace).dropped_ms) {
+                let id = self.view.copy_id(&namespace, &name, &session);
+                let (standing, copy) = self.view.lineage.standing(&self.archive, id, &name, &session);
+                let copies = self.archive.inventory().copy_ids(Some(id.scope()));
+                self.view.lineage.note_copies(copies, session.uid);
+                if needs_upload(copy.as_ref(), &session, self.view.current_blocks(&namespace).dropped_ms) {
                     let is_damaged = copy.as_ref().is_some_and(SessionCopy::is_damaged);
                     count += 1;
                     let since_ms = copy.map_or(session.created_ms, |copy| copy.last.name.written_ms);
@@ -91,28 +138,28 @@ impl Node {
                 }
             }
         }
-        tier.pending_sessions.store(count, Ordering::Relaxed);
+        self.pending_sessions.store(count, Ordering::Relaxed);
         count
     }
 
     /// Returns the sessions that this node must upload now, first those that have waited longest. Blocks.
-    fn due_sessions(&self, tier: &ArchiveTier) -> Vec<PendingSession> {
-        let (now_ms, delay_ms) = (self.blocks.clock.steady_unix_ms(), u64::from(tier.archive.config.delay_ms));
+    fn due_sessions(&self) -> Vec<PendingSession> {
+        let (now_ms, delay_ms) = (self.blocks.clock.steady_unix_ms(), u64::from(self.archive.config.delay_ms));
         let mut due = Vec::new();
-        self.pending_sessions(tier, |pending, session| {
+        self.pending_sessions(|pending, session| {
             // After a restore, the time of the last change can be ahead of this cluster's clock.
             let is_due = now_ms.abs_diff(session.changed_ms) >= delay_ms
                 || now_ms.abs_diff(pending.since_ms) >= MAX_DELAYS * delay_ms;
             let is_deleted =
-                |namespace: Arc<_>| tier.archive.is_deleted(self.session_folder(&namespace, &pending.name.id));
+                |namespace: Arc<_>| self.archive.is_deleted(self.view.session_folder(&namespace, &pending.name.id));
             if is_due
                 && pending.standing == Standing::Continues
-                && (self.is_in_charge_of(session) || pending.is_damaged)
-                && !tier.failed_uploads.has(&pending.name)
-                && !tier.waits_for_session(self, &pending.name, session)
+                && (self.view.is_in_charge_of(session) || pending.is_damaged)
+                && !self.failed_uploads.has(&pending.name)
+                && !self.waits_for_session(&pending.name, session)
                 && !self.blocks.views.any(pending.name.namespace).is_none_or(is_deleted)
             {
-                due.push((tier.uploaded_with(self, &pending.name, session), pending));
+                due.push((self.uploaded_with(&pending.name, session), pending));
             }
         });
         let names: BTreeSet<_> = due.iter().map(|(_, pending)| pending.name.clone()).collect();
@@ -124,48 +171,43 @@ impl Node {
     }
 
     /// Uploads the sessions that are due. The error is that of a session whose upload has failed recently.
-    pub(super) async fn upload_sessions(self: Arc<Self>, tier: Arc<ArchiveTier>) -> Result<()> {
-        let (node, searched, began) = (Arc::clone(&self), Arc::clone(&tier), Instant::now());
-        let due = tokio::task::spawn_blocking(move || node.due_sessions(&searched)).await.map_err(|_| cut_short())?;
+    pub(super) async fn upload_sessions(self: Arc<Self>) -> Result<()> {
+        let (uploads, began) = (Arc::clone(&self), Instant::now());
+        let due = tokio::task::spawn_blocking(move || uploads.due_sessions()).await.map_err(|_| cut_short())?;
         let next_search = began + began.elapsed() * SEARCH_PAUSES;
-        let uploads = stream::iter(due).take_while(|_| std::future::ready(tier.archive.listed().is_some()));
+        let uploads = stream::iter(due).take_while(|_| std::future::ready(self.archive.listed().is_some()));
         let mut uploads =
-            uploads.map(|pending| self.upload_session(&tier, pending.name)).buffer_unordered(MAX_UPLOADS).boxed();
+            uploads.map(|pending| self.upload_session(pending.name)).buffer_unordered(MAX_UPLOADS).boxed();
         while let Some((name, result)) = uploads.next().await {
-            tier.failed_uploads.note(&tier.archive, name, result)?;
+            self.failed_uploads.note(&self.archive, name, result)?;
         }
         tokio::time::sleep_until(next_search.into()).await;
-        tier.failed_uploads.result()
+        self.failed_uploads.result()
     }
 
-    async fn upload_session(self: &Arc<Self>, tier: &ArchiveTier, name: SessionName) -> (SessionName, Result<()>) {
-        let uid = || self.sessions.group.stored().get(&name).map(|session| session.uid);
+    async fn upload_session(&self, name: SessionName) -> (SessionName, Result<()>) {
+        let uid = || self.group.stored().get(&name).map(|session| session.uid);
         let before = uid();
-        let result = self.upload_changes(tier, &name).await;
+        let result = self.upload_changes(&name).await;
         // An upload can fail because its session was deleted or replaced.
         let exists = uid() == before && before.is_some() && self.blocks.views.any(name.namespace).is_some();
         (name, if exists { result } else { Ok(()) })
     }
 
-    async fn upload_changes(self: &Arc<Self>, tier: &ArchiveTier, name: &SessionName) -> Result<()> {
-        let Some(session) = tier.state_to_upload(self, name).await? else { return Ok(()) };
-        self.upload_state(tier, name, &session).await
+    async fn upload_changes(&self, name: &SessionName) -> Result<()> {
+        let Some(session) = self.state_to_upload(name).await? else { return Ok(()) };
+        self.upload_state(name, &session).await
     }
 
-    pub(super) async fn upload_state(
-        self: &Arc<Self>,
-        tier: &ArchiveTier,
-        name: &SessionName,
-        session: &Session,
-    ) -> Result<()> {
+    pub(super) async fn upload_state(&self, name: &SessionName, session: &Session) -> Result<()> {
         let Some(namespace) = self.blocks.views.any(name.namespace) else { return Ok(()) };
-        let id = self.copy_id(&namespace, name, session);
-        let current = self.current_blocks(&namespace);
-        if !tier.archive.is_listed_recently() {
-            tier.archive.refresh(Some(id.scope())).await?;
+        let id = self.view.copy_id(&namespace, name, session);
+        let current = self.view.current_blocks(&namespace);
+        if !self.archive.is_listed_recently() {
+            self.archive.refresh(Some(id.scope())).await?;
         }
         // The inventory may have changed since the search.
-        let (standing, copy) = tier.lineage.standing(&tier.archive, id, name, session);
+        let (standing, copy) = self.view.lineage.standing(&self.archive, id, name, session);
         if standing != Standing::Continues || !needs_upload(copy.as_ref(), session, current.dropped_ms) {
             return Ok(());
         }
@@ -178,12 +220,12 @@ impl Node {
         // Blocks of old weights are useless, but the token ids are not.
         let digests: Vec<_> =
             session.manifest.iter().filter(|_| session.handle(namespace.id) == namespace.handle()).collect();
-        let (archived, previous) = tier.archive.archived_blocks(id, &current, &digests).await?;
+        let (archived, previous) = self.archive.archived_blocks(id, &current, &digests).await?;
         let owner =
             if session.durability == Durability::Durable { BlockOwner::DurableSession } else { BlockOwner::Other };
-        let tokens = self.all_tokens(session).await?;
+        let tokens = self.sessions.tokens.all_tokens(session).await?;
         let mut upload = self
-            .begin_upload(tier, id, &namespace, &digests[..archived as usize], previous.map(|name| name.to_string()))
+            .begin_upload(id, &namespace, &digests[..archived as usize], previous.map(|name| name.to_string()))
             .await?;
         let end = self.add_blocks(&mut upload, id, &namespace, &digests, archived as usize, owner).await?;
         if end < digests.len() && owner == BlockOwner::DurableSession {
@@ -196,31 +238,30 @@ impl Node {
     }
 
     /// Replaces the copies that have dropped blocks and no session by their token ids, as an upload does for the others.
-    pub(super) async fn drop_archived_blocks(self: Arc<Self>, tier: Arc<ArchiveTier>) -> Result<()> {
-        if self.sessions.group.led().is_none() || tier.archive.listed().is_none() {
+    pub(super) async fn drop_archived_blocks(self: Arc<Self>) -> Result<()> {
+        if self.group.led().is_none() || self.archive.listed().is_none() {
             return Ok(());
         }
         let mut result = Ok(());
         for namespace in self.blocks.views.all() {
-            let dropped_ms = self.current_blocks(&namespace).dropped_ms;
+            let dropped_ms = self.view.current_blocks(&namespace).dropped_ms;
             if dropped_ms == 0 {
                 continue;
             }
-            let (searched, folder) =
-                (Arc::clone(&tier), Scope { namespace: self.namespace_hash(&namespace), session: None });
-            let search = move |node: &Self| {
-                let mut ids = searched.archive.inventory().copy_ids(Some(folder));
-                ids.retain(|id| !node.sessions.group.stored().has_uid(id.uid));
-                let copies = ids.into_iter().filter_map(|id| searched.archive.inventory().copy(id));
+            let folder = Scope { namespace: self.view.namespace_hash(&namespace), session: None };
+            let search = move |uploads: &Self| {
+                let mut ids = uploads.archive.inventory().copy_ids(Some(folder));
+                ids.retain(|id| !uploads.group.stored().has_uid(id.uid));
+                let copies = ids.into_iter().filter_map(|id| uploads.archive.inventory().copy(id));
                 let mut copies: Vec<_> = copies.filter(|copy| has_dropped_blocks(copy, dropped_ms)).collect();
                 copies.sort_by_key(|copy| (copy.last.name.copy.session, copy.last.name.written_ms));
                 copies
             };
-            for copies in self.spawn_walk(search).await.chunk_by(|a, b| a.session.id == b.session.id) {
+            for copies in spawn_walk(&self, search).await.chunk_by(|a, b| a.session.id == b.session.id) {
                 // The copies with one id keep their order.
                 for (copy, written_ms) in copies.iter().zip(dropped_ms + 1..) {
-                    match self.keep_only_tokens(&tier, &namespace, copy, written_ms).await {
-                        Err(error) if tier.archive.bucket.failure().is_some() => return Err(error),
+                    match self.keep_only_tokens(&namespace, copy, written_ms).await {
+                        Err(error) if self.archive.bucket.failure().is_some() => return Err(error),
                         kept => result = result.and(kept),
                     }
                 }
@@ -229,72 +270,62 @@ impl Node {
         result
     }
 
-    async fn keep_only_tokens(
-        &self,
-        tier: &ArchiveTier,
-        namespace: &NamespaceRecord,
-        copy: &SessionCopy,
-        written_ms: u64,
-    ) -> Result<()> {
-        let (id, tokens) = (copy.last.name.copy, tier.archive.read_tokens(&copy.last).await?);
-        tier.archive.inventory().check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms)?;
-        self.sessions.group.consensus().barrier().await?;
-        if self.has_tombstone(id.scope()) {
+    async fn keep_only_tokens(&self, namespace: &NamespaceRecord, copy: &SessionCopy, written_ms: u64) -> Result<()> {
+        let (id, tokens) = (copy.last.name.copy, self.archive.read_tokens(&copy.last).await?);
+        self.archive.inventory().check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms)?;
+        self.group.consensus().barrier().await?;
+        if self.view.has_tombstone(id.scope()) {
             return Ok(());
         }
         let first = ObjectDescription { first_block: 0, previous: None, ..copy.last.description.clone() };
-        let mut upload = tier.archive.upload(id, namespace.handle(), first, None).await?;
+        let mut upload = self.archive.upload(id, namespace.handle(), first, None).await?;
         upload.end(0, Some(copy.session.clone()), tokens).await?;
         upload.backdate(written_ms);
         upload.write_object(Clock::unix_ms()).await
     }
 
     /// Uploads valuable prefixes that this node will evict soon.
-    pub(super) async fn upload_prefixes(self: Arc<Self>, tier: Arc<ArchiveTier>) -> Result<()> {
-        if tier.archive.config.prefix_bytes.0 == 0 {
+    pub(super) async fn upload_prefixes(self: Arc<Self>) -> Result<()> {
+        if self.archive.config.prefix_bytes.0 == 0 {
             return Ok(());
         }
-        let (node, began) = (Arc::clone(&self), Instant::now());
-        let victims =
-            tokio::task::spawn_blocking(move || node.valuable_victims(|_| false)).await.map_err(|_| cut_short())?;
+        let (uploads, began) = (Arc::clone(&self), Instant::now());
+        let victims = tokio::task::spawn_blocking(move || uploads.cold.valuable_victims(|_| false))
+            .await
+            .map_err(|_| cut_short())?;
         for prefix in victims {
             let handle = self.blocks.directory().parts(&prefix.end).next().map(|part| part.handle);
             let namespace =
                 handle.and_then(|handle| self.blocks.views.any(handle.namespace).filter(|n| n.handle() == handle));
             let Some(namespace) =
-                namespace.filter(|n| !is_private(&n.name) && !tier.has_block(n.handle(), &prefix.end))
+                namespace.filter(|n| !is_private(&n.name) && !self.view.has_block(n.handle(), &prefix.end))
             else {
                 continue;
             };
-            if tier.archive.listed().is_none() || began.elapsed() > MAX_VICTIMS_AGE {
+            if self.archive.listed().is_none() || began.elapsed() > MAX_VICTIMS_AGE {
                 break;
             }
             let caller = Caller::node(namespace.tenant);
-            let Some(leased) = self.lease_prefix(caller, &prefix.end, namespace.handle()) else { continue };
+            let Some(leased) = self.cold.lease_prefix(caller, &prefix.end, namespace.handle()) else { continue };
             let mut digests: Vec<_> = leased.parts.ids.iter().map(|id| id.digest).collect();
             digests.dedup();
             let is_whole = digests.len() as u64 * u64::from(namespace.layout.tokens_per_block) == prefix.tokens;
-            let is_small = leased.bytes <= self.last_tier(&self.blocks.usage()).1.capacity_bytes / MAX_PREFIX_SHARE;
-            let result =
-                if is_whole && is_small { self.upload_prefix(&tier, &namespace, &digests).await } else { Ok(()) };
+            let is_small =
+                leased.bytes <= self.cold.last_tier(&self.blocks.usage()).1.capacity_bytes / MAX_PREFIX_SHARE;
+            let result = if is_whole && is_small { self.upload_prefix(&namespace, &digests).await } else { Ok(()) };
             self.blocks.release(caller, &[leased.lease], &[]);
             result?;
         }
         Ok(())
     }
 
-    async fn upload_prefix(
-        self: &Arc<Self>,
-        tier: &ArchiveTier,
-        namespace: &NamespaceRecord,
-        digests: &[Digest],
-    ) -> Result<()> {
-        let id = CopyId { namespace: self.namespace_hash(namespace), session: NameHash::PREFIXES, uid: 0 };
-        let archived = digests.iter().take_while(|digest| tier.has_block(namespace.handle(), digest)).count();
-        if tier.archive.is_deleted(id.scope()) || !tier.archive.has_space(digests.len() - archived) {
+    async fn upload_prefix(&self, namespace: &NamespaceRecord, digests: &[Digest]) -> Result<()> {
+        let id = CopyId { namespace: self.view.namespace_hash(namespace), session: NameHash::PREFIXES, uid: 0 };
+        let archived = digests.iter().take_while(|digest| self.view.has_block(namespace.handle(), digest)).count();
+        if self.archive.is_deleted(id.scope()) || !self.archive.has_space(digests.len() - archived) {
             return Ok(());
         }
-        let mut upload = self.begin_upload(tier, id, namespace, &digests[..archived], None).await?;
+        let mut upload = self.begin_upload(id, namespace, &digests[..archived], None).await?;
         let end = self.add_blocks(&mut upload, id, namespace, digests, archived, BlockOwner::Other).await?;
         if end > archived {
             upload.end(self.usable_blocks(namespace, &digests[..end]).await?, None, Vec::new()).await?;
@@ -305,31 +336,30 @@ impl Node {
     }
 
     /// Begins an upload of the blocks after `archived`.
-    async fn begin_upload<'a>(
+    async fn begin_upload(
         &self,
-        tier: &'a ArchiveTier,
         id: CopyId,
         namespace: &NamespaceRecord,
         archived: &[Digest],
         previous: Option<String>,
-    ) -> Result<ArchiveUpload<'a>> {
+    ) -> Result<ArchiveUpload<'_>> {
         let parent: Vec<_> = archived.last().map(|parent| (*parent, namespace.handle())).into_iter().collect();
         let parent_key = self.blocks.keys_of(&parent).await.pop().flatten();
         let first = ObjectDescription {
-            namespace: self.archived_namespace(namespace),
+            namespace: self.view.archived_namespace(namespace),
             weights_id: namespace.weights_id.clone(),
             first_block: archived.len() as u32,
             previous,
             usable_blocks: 0,
             session: None,
         };
-        self.check_not_deleted(id, namespace).await?;
-        tier.archive.upload(id, namespace.handle(), first, parent_key).await
+        self.view.check_not_deleted(id, namespace).await?;
+        self.archive.upload(id, namespace.handle(), first, parent_key).await
     }
 
     /// Adds the blocks from index `first` on, up to the first one that is missing. Returns its index.
     async fn add_blocks(
-        self: &Arc<Self>,
+        &self,
         upload: &mut ArchiveUpload<'_>,
         id: CopyId,
         namespace: &NamespaceRecord,
@@ -359,28 +389,24 @@ impl Node {
     ) -> Result<()> {
         // The order matters: a drop of blocks that the check does not see has a later time than the object.
         let now_ms = Clock::unix_ms();
-        self.check_not_deleted(id, namespace).await?;
+        self.view.check_not_deleted(id, namespace).await?;
         upload.write_object(now_ms).await
     }
 
     /// Reads all parts of a block, from another node if necessary. `None`: no lookup would find the block, or it may not be archived.
     async fn read_block(
-        self: &Arc<Self>,
+        &self,
         namespace: &NamespaceRecord,
         index: u32,
         digest: Digest,
         owner: BlockOwner,
     ) -> Result<Option<Vec<(PartMeta, PartBytes)>>> {
         let is_complete = || self.blocks.directory().durability(&digest).is_some();
-        if !is_complete() {
+        if let Some(remote) = self.remote.as_ref().filter(|_| !is_complete()) {
             for (group, rank) in namespace.layout.parts_at(index).collect::<Vec<_>>() {
-                self.copy_part(
-                    Caller::node(namespace.tenant),
-                    namespace.handle(),
-                    PartId { digest, group, rank },
-                    None,
-                )
-                .await;
+                remote
+                    .copy_part(Caller::node(namespace.tenant), namespace.handle(), PartId { digest, group, rank }, None)
+                    .await;
             }
         }
         let (located, mut parts) = (self.blocks.located(&digest), Vec::new());
@@ -402,7 +428,7 @@ impl Node {
     }
 
     /// Returns the value for [`ObjectDescription::usable_blocks`].
-    async fn usable_blocks(self: &Arc<Self>, namespace: &NamespaceRecord, digests: &[Digest]) -> Result<u32> {
+    async fn usable_blocks(&self, namespace: &NamespaceRecord, digests: &[Digest]) -> Result<u32> {
         if namespace.layout.groups.iter().all(|group| group.rule == Rule::All) {
             return Ok(0);
         }

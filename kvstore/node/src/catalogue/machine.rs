@@ -29,7 +29,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use crate::consensus::FirstState;
+use crate::catalogue::consensus::FirstState;
 use kvkeep_store::namespaces::Views;
 
 const COMMANDS: FormatVersions<u8> = FormatVersions { name: "catalogue command", oldest: 1, current: 1 };

@@ -4,9 +4,15 @@
 //! apply -> does the command change anything? no:  reply from the state, without a log entry
 //!                                            yes: propose -> sync -> `machine` applies it and sets the views -> reply
 //! ```
-//! Read [`machine`] first (commands, keys and values), then this file.
+//! Read [`consensus`] (the raft groups) and [`machine`] (commands, keys and values) first, then this file. [`namespaces`] changes
+//! tenants, namespaces and their `quotas`. [`keys`] has the data keys of the namespaces, and `key_destruction` ends them.
 
+pub(crate) mod consensus;
+mod key_destruction;
+pub(crate) mod keys;
 pub mod machine;
+pub(crate) mod namespaces;
+mod quotas;
 #[cfg(test)]
 mod tests;
 
@@ -16,10 +22,10 @@ use std::sync::Arc;
 use kvkeep_core::catalogue::{Catalogue, CatalogueCommand, CatalogueOutcome, MemberRecord, WeightsAge, cluster_id};
 use kvkeep_core::{DigestKey, Error, ErrorKind, Handle, MemberId, Result, TenantId, TenantQuota};
 use kvkeep_raft::RaftGroupId;
+use kvkeep_store::namespaces::Views;
 use tokio::sync::watch;
 
-use crate::consensus::{Consensus, ConsensusGroup, FirstState};
-use kvkeep_store::namespaces::Views;
+use consensus::{Consensus, ConsensusGroup, FirstState};
 use machine::{CatalogueMachine, SharedCatalogue, encode_command, first_state};
 
 /// The raft group of the catalogue.

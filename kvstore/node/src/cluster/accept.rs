@@ -1,124 +1,70 @@
-//! The port for other nodes. It is open before the blocks are: a node that joins needs raft messages to open.
+//! The connections that other nodes make to this one: their hello, raft messages, heartbeats and snapshots.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bytes::BytesMut;
 use kvkeep_cluster::{AcceptedPrefixes, Location, NodeStatus, PrefixHash, SILENT_AFTER};
-use kvkeep_core::{Error, ErrorKind, MemberId, Result, Role, TenantId};
+use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
-use kvkeep_proto::v1::node_hello::{Calls, Join, Purpose, Snapshot};
-use kvkeep_raft::transport;
+use kvkeep_proto::v1::node_hello::{Join, Purpose};
+use kvkeep_raft::{SnapshotSink as _, transport};
 use kvkeep_wire::reader::FrameReader;
-use kvkeep_wire::stream::{self, ReadHalf, WriteHalf};
-use kvkeep_wire::{convert, frame};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
-use tokio_rustls::TlsAcceptor;
 
-use super::identity::close_when_silent;
+use super::membership::Membership;
+use super::snapshot::{MAX_PIECE_BYTES, PIECE_TIMEOUT};
 use super::{Cluster, RemoteNode};
-use crate::api::{Api, starting};
-use crate::block_protocol::accept::Acceptor;
-use crate::block_protocol::{connection, peer::last_frame};
-use crate::connection::{ClientHello, Via};
+use crate::clients::starting;
 
-/// Maximum number of connections from other nodes. Each node needs one for raft messages and heartbeats, and some for blocks.
-const MAX_CONNECTIONS: usize = 1024;
-/// Time for the hello of a new connection.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// A connection with heartbeats has ended if nothing arrives for this long: a host without power does not close it.
 const CONTROL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Largest hello, in bytes.
-const MAX_HELLO_BYTES: usize = 16 << 10;
 const TWO_NODES: &str =
     "two nodes have the same number: one of them runs on a copy of the other's data folder. Stop the copy";
 /// Largest frame with raft messages or advertisements, in bytes.
 const MAX_CONTROL_BYTES: usize = 128 << 20;
 
 impl Cluster {
-    /// Serves the port until this node stops.
-    pub(crate) async fn serve(self: Arc<Self>, listener: TcpListener, tls: Option<TlsAcceptor>, acceptor: Acceptor) {
-        let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-        while let Some((tcp, peer)) = acceptor.next(|| listener.accept()).await {
-            let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-                metrics::counter!("kvkeep_connections_refused_total").increment(1);
-                continue;
-            };
-            let (cluster, tls, this) = (Arc::clone(&self), tls.clone(), acceptor.clone());
-            // A stop waits only for the calls: the connections for raft messages end last.
-            tokio::spawn(async move {
-                if let Err(error) = cluster.accept(tcp, peer, tls, this).await {
-                    tracing::debug!(%peer, %error, "a connection of another node has ended");
-                }
-                drop(place);
-            });
-        }
-    }
-
-    async fn accept(
-        self: Arc<Self>,
-        tcp: TcpStream,
-        peer: SocketAddr,
-        tls: Option<TlsAcceptor>,
-        acceptor: Acceptor,
-    ) -> io::Result<()> {
-        tcp.set_nodelay(true)?;
-        close_when_silent(&tcp)?;
-        let greeting = async {
-            let (read, write) = match tls {
-                None => stream::tcp(tcp),
-                Some(tls) => stream::split_tls(stream::accept_tls(&tls, tcp).await?),
-            };
-            read_hello(read).await.map(|(frames, call, hello)| (frames, write, call, hello))
-        };
-        let (frames, mut write, call, hello) = tokio::time::timeout(HELLO_TIMEOUT, greeting).await??;
-        let api = acceptor.api.get().cloned();
-        let mut reply =
+    /// Checks the hello of another node, and returns the answer. `membership`: `None` until this node is open.
+    pub(crate) async fn greet(
+        &self,
+        hello: &v1::NodeHello,
+        membership: Option<&Membership>,
+    ) -> Result<v1::NodeHelloReply> {
+        let reply =
             v1::NodeHelloReply { node: self.member().0, cluster_id: self.identity.cluster_id(), ..Default::default() };
         let sender = MemberId(hello.node);
-        if self.identity.is_mistaken_by(&hello) {
+        if self.identity.is_mistaken_by(hello) {
             *self.former_peer.lock() = Some((Instant::now(), hello.address.clone()));
         }
         // A node that is about to join has no number yet. One that begins a cluster cannot recognize the nodes of another one yet, and
         // must not get their raft messages: it may have been their member until it lost its data folder.
         let is_unidentified =
             self.member().0 == 0 || self.member() == MemberId::FIRST && self.identity.cluster_id() == 0;
-        let opened = async {
-            self.identity.check(&hello)?;
-            match &hello.purpose {
-                Some(Purpose::Join(Join { join_number, name, first_cluster_id: 0, .. })) => {
-                    reply = self.admit(&api.clone().ok_or_else(starting)?, *join_number, name, &hello.address).await?;
-                }
-                Some(Purpose::Join(join)) => {
-                    let api = api.clone().ok_or_else(starting)?;
-                    self.check_sender(MemberId(join.node), Some(&api))?;
-                    reply = self.readmit(&api, join, &hello.address).await?;
-                }
-                Some(Purpose::Calls(_)) if api.is_none() => return Err(starting()),
-                _ if is_unidentified => return Err(starting()),
-                _ => {
-                    self.check_sender(sender, api.as_ref())?;
-                    self.check_start(sender, hello.start)?;
-                }
+        self.identity.check(hello)?;
+        match &hello.purpose {
+            Some(Purpose::Join(Join { join_number, name, first_cluster_id: 0, .. })) => {
+                membership.ok_or_else(starting)?.admit(*join_number, name, &hello.address).await
             }
-            Ok(Message::NodeHelloReply(reply))
-        };
-        let opened: Result<Message> = opened.await;
-        let refused = opened.is_err();
-        if let Err(error) = &opened
-            && error.kind() != ErrorKind::Unavailable
-        {
-            tracing::warn!(%peer, node = %sender, %error, "refused a connection of another node");
+            Some(Purpose::Join(join)) => {
+                let membership = membership.ok_or_else(starting)?;
+                self.check_sender(MemberId(join.node), Some(membership))?;
+                membership.readmit(join, &hello.address).await
+            }
+            Some(Purpose::Calls(_)) if membership.is_none() => Err(starting()),
+            _ if is_unidentified => Err(starting()),
+            _ => {
+                self.check_sender(sender, membership)?;
+                self.check_start(sender, hello.start)?;
+                Ok(reply)
+            }
         }
-        answer(&mut write, call, opened).await?;
-        if refused {
-            return Ok(());
-        }
+    }
+
+    /// Notes what the hello of an accepted node says about it.
+    pub(crate) fn connected(self: &Arc<Self>, hello: &v1::NodeHello) {
+        let sender = MemberId(hello.node);
         self.set_address(sender, &hello.address);
         if let Some(node) = self.node(sender) {
             node.catalogue_version.store(hello.catalogue_version, Ordering::Relaxed);
@@ -126,20 +72,6 @@ impl Cluster {
                 // It may accept this node now.
                 self.addresses.notify_waiters();
             }
-        }
-        match (hello.purpose, api) {
-            (Some(Purpose::Control(_)), _) => self.read_control(sender, hello.start, frames).await,
-            (Some(Purpose::Snapshot(Snapshot { group })), _) => {
-                let mut frames = frames;
-                let received = self.receive_snapshot(group, &mut frames).await;
-                let done = received.map(|call| (call, Ok(Message::SnapshotDone(v1::SnapshotDone {}))));
-                let (call, done) = done?;
-                answer(&mut write, call, done).await
-            }
-            (Some(Purpose::Calls(calls)), Some(api)) => {
-                self.serve_calls(peer, calls, api, frames, write, acceptor).await
-            }
-            _ => Ok(()),
         }
     }
 
@@ -154,11 +86,11 @@ impl Cluster {
     }
 
     /// Fails if the sender was removed from the cluster.
-    fn check_sender(&self, sender: MemberId, api: Option<&Api>) -> Result<()> {
+    fn check_sender(&self, sender: MemberId, membership: Option<&Membership>) -> Result<()> {
         if sender == self.member() {
             return Err(Error::new(ErrorKind::Conflict, TWO_NODES).with("node", sender));
         }
-        match api.and_then(|api| api.node.catalogue.member(sender)) {
+        match membership.and_then(|membership| membership.record(sender)) {
             Some(record) if record.removed => Err(Error::new(
                 ErrorKind::Denied,
                 "the node was removed from the cluster: start it with an empty data folder to join as a new node",
@@ -168,28 +100,8 @@ impl Cluster {
         }
     }
 
-    /// Serves the calls of another node like those of a client of this tenant.
-    async fn serve_calls(
-        &self,
-        peer: SocketAddr,
-        Calls { tenant_id, instance_id }: Calls,
-        api: Api,
-        frames: FrameReader,
-        write: WriteHalf,
-        acceptor: Acceptor,
-    ) -> io::Result<()> {
-        let Some(connection) = acceptor.instances.admit(Via::Tcp(peer)) else { return Ok(()) };
-        let instance = convert::instance_from_proto(&instance_id).map_err(io::Error::other)?;
-        let (tenant, via) = (TenantId(tenant_id), connection.via);
-        let hello = ClientHello { instance, tenant, role: Role::Write, is_node: true, via };
-        connection.say_hello(hello, None).await.map_err(io::Error::other)?;
-        let serving = connection::serve(api, connection, frames, write, acceptor.stop);
-        acceptor.served.track_future(serving).await;
-        Ok(())
-    }
-
     /// Reads the messages of another node until the connection ends.
-    async fn read_control(&self, sender: MemberId, start: u32, mut frames: FrameReader) -> io::Result<()> {
+    pub(crate) async fn read_control(&self, sender: MemberId, start: u32, mut frames: FrameReader) -> io::Result<()> {
         let node = self.node(sender).ok_or_else(|| io::Error::other("the sender has no address"))?;
         node.starts.lock().push(start);
         let _open = OpenStart { node: &node, start };
@@ -252,6 +164,40 @@ impl Cluster {
         self.index.change(list.list, &prefixes(&heartbeat.added), &prefixes(&heartbeat.removed));
         Ok(())
     }
+
+    /// Receives a snapshot. Returns the number of its call when it is stored.
+    pub(crate) async fn receive_snapshot(&self, group: u64, frames: &mut FrameReader) -> io::Result<u64> {
+        let handle = self.groups.read().get(&group).cloned();
+        let handle = handle.ok_or_else(|| io::Error::other("this node does not have the raft group"))?;
+        let mut receiver = Box::new(handle.receive_snapshot().map_err(io::Error::other)?);
+        frames.timeout = Some(PIECE_TIMEOUT);
+        loop {
+            let head = frames.head().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let envelope = frames.envelope(head.envelope as usize).await?;
+            let Some(Message::SnapshotPiece(v1::SnapshotPiece { last })) = envelope.message else {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "this is not a piece of a snapshot"));
+            };
+            if head.payload as usize > MAX_PIECE_BYTES {
+                return Err(io::Error::new(io::ErrorKind::InvalidData, "a piece of a snapshot is too large"));
+            }
+            let mut piece = vec![0; head.payload as usize];
+            frames.payload(&mut piece, |_| {}).await?;
+            // Writes to the raft log block.
+            let written = tokio::task::spawn_blocking(move || {
+                if last {
+                    return receiver.finish().map(|()| None);
+                }
+                receiver.write(&piece).map(|()| Some(receiver))
+            });
+            match written.await?.map_err(io::Error::other)? {
+                Some(again) => receiver = again,
+                None => {
+                    tracing::info!(group, "received the state of a raft group");
+                    return Ok(envelope.call);
+                }
+            }
+        }
+    }
 }
 
 /// Forgets the start of a node when its control connection ends.
@@ -279,22 +225,4 @@ impl Drop for EndList<'_> {
     fn drop(&mut self) {
         self.cluster.index.end(self.list);
     }
-}
-
-async fn read_hello(read: ReadHalf) -> io::Result<(FrameReader, u64, v1::NodeHello)> {
-    let mut frames = FrameReader::new(read);
-    let head = frames.head().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-    if head.envelope as usize > MAX_HELLO_BYTES || head.payload > 0 {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "the first frame is larger than a hello"));
-    }
-    match frames.envelope(head.envelope as usize).await? {
-        v1::Envelope { call, message: Some(Message::NodeHello(hello)), .. } => Ok((frames, call, hello)),
-        _ => Err(io::Error::new(io::ErrorKind::InvalidData, "this port is only for other nodes of the cluster")),
-    }
-}
-
-async fn answer(write: &mut WriteHalf, call: u64, answer: Result<Message>) -> io::Result<()> {
-    let mut out = BytesMut::new();
-    frame::encode(&last_frame(call, answer), 0, &mut out);
-    write.write_frame(&out, &[], None, Some(HELLO_TIMEOUT), || false).await
 }

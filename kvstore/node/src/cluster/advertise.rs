@@ -2,17 +2,16 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use kvkeep_cluster::{PrefixHash, is_advertised};
 use kvkeep_core::events::EventsRead;
-use kvkeep_core::{Digest, Handle};
-use kvkeep_store::SLICE_KEYS;
+use kvkeep_core::{Digest, Handle, Tier};
+use kvkeep_store::{BlockStore, SLICE_KEYS};
 
 use super::Cluster;
-use super::overview::RepairRate;
-use crate::node::Node;
+use super::membership::Membership;
+use super::spill::Spiller;
 
 /// Maximum number of events that are read at once.
 const MAX_EVENTS: usize = 4096;
@@ -23,12 +22,34 @@ const COMPARE_EVERY: Duration = Duration::from_secs(600);
 /// Time between two measurements of the load, and between two removals of old entries from the prefix index.
 const MEASURE_EVERY: Duration = Duration::from_millis(500);
 
-impl Node {
+/// Tells the other nodes which prefixes this one has, and how busy and how full it is.
+pub(super) struct Advertiser {
+    cluster: Arc<Cluster>,
+    membership: Arc<Membership>,
+    spiller: Arc<Spiller>,
+    blocks: Arc<BlockStore>,
+}
+
+impl Advertiser {
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        membership: &Arc<Membership>,
+        spiller: &Arc<Spiller>,
+        blocks: &Arc<BlockStore>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            membership: Arc::clone(membership),
+            spiller: Arc::clone(spiller),
+            blocks: Arc::clone(blocks),
+        })
+    }
+
     /// Keeps the advertisements up to date until this node stops.
-    pub(crate) async fn advertise(self: Arc<Self>, cluster: Arc<Cluster>) {
+    pub(super) async fn advertise(self: Arc<Self>) {
         let mut latest = self.blocks.journal.latest();
         let mut seen = *latest.borrow_and_update();
-        self.compare_directory(&cluster).await;
+        self.compare_directory().await;
         let mut compared = tokio::time::Instant::now();
         loop {
             tokio::select! {
@@ -44,7 +65,7 @@ impl Node {
                         seen = last;
                         let changed = events.iter().filter(|e| self.counts(e.event.handle, e.event.index));
                         let digests: HashSet<Digest> = changed.map(|e| e.event.digest).collect();
-                        self.set_advertised(&cluster, &digests.into_iter().collect::<Vec<_>>());
+                        self.set_advertised(&digests.into_iter().collect::<Vec<_>>());
                     }
                     EventsRead::Gap { newest } => {
                         seen = newest;
@@ -55,7 +76,7 @@ impl Node {
             }
             seen = seen.max(newest);
             if compared.elapsed() >= COMPARE_EVERY {
-                self.compare_directory(&cluster).await;
+                self.compare_directory().await;
                 compared = tokio::time::Instant::now();
             }
         }
@@ -67,22 +88,22 @@ impl Node {
         namespace.is_some_and(|n| is_advertised(index, n.layout.tokens_per_block))
     }
 
-    fn set_advertised(&self, cluster: &Cluster, digests: &[Digest]) {
+    fn set_advertised(&self, digests: &[Digest]) {
         for slice in digests.chunks(SLICE_KEYS) {
             let cached: Vec<bool> = {
                 let directory = self.blocks.directory();
                 slice.iter().map(|digest| directory.durability(digest).is_some()).collect()
             };
-            let mut own = cluster.advertisements.lock();
+            let mut own = self.cluster.advertisements.lock();
             slice.iter().zip(cached).for_each(|(digest, is_cached)| own.set(digest.into(), is_cached));
             let changes = own.changes();
             drop(own);
-            cluster.advertised.send_if_modified(|known| std::mem::replace(known, changes) != changes);
+            self.cluster.advertised.send_if_modified(|known| std::mem::replace(known, changes) != changes);
         }
     }
 
     /// Compares the advertisements with the whole directory.
-    async fn compare_directory(&self, cluster: &Cluster) {
+    async fn compare_directory(&self) {
         let (mut cached, mut cursor) = (HashSet::new(), Some(0));
         while let Some(at) = cursor {
             let (views, next) = self.blocks.scan(at, SLICE_KEYS);
@@ -92,39 +113,44 @@ impl Node {
             tokio::task::yield_now().await;
         }
         let changes = {
-            let mut own = cluster.advertisements.lock();
+            let mut own = self.cluster.advertisements.lock();
             own.replace(&cached);
             own.changes()
         };
-        cluster.advertised.send_if_modified(|known| std::mem::replace(known, changes) != changes);
+        self.cluster.advertised.send_if_modified(|known| std::mem::replace(known, changes) != changes);
     }
 
     /// Measures load and free space of this node for the others, and removes old entries from the prefix index, until this node stops.
-    pub(crate) async fn measure_load(self: Arc<Self>, cluster: Arc<Cluster>) {
+    pub(super) async fn measure_load(self: Arc<Self>) {
         let mut before = self.blocks.counters.get_bytes.get();
-        let mut repair = RepairRate::default();
         loop {
             let now = self.blocks.counters.get_bytes.get();
             let mib = (now - std::mem::replace(&mut before, now)) >> 20;
-            let repair_rate = repair.update(self.counters.repaired_bytes.get(), MEASURE_EVERY);
-            cluster.repair_bytes_per_s.store(repair_rate, Ordering::Relaxed);
             // Nodes without free space get no replicas of other sessions.
-            let free_bytes = if self.is_draining(&cluster) { 0 } else { self.room_for_sessions() };
-            let accepted = self.accepted_prefixes(&cluster);
+            let free_bytes = if self.membership.is_draining() { 0 } else { room_for_sessions(&self.blocks) };
+            let accepted = self.spiller.accepted_prefixes();
             let was_full = {
-                let mut status = cluster.status.lock();
+                let mut status = self.cluster.status.lock();
                 status.load = u32::try_from(mib).unwrap_or(u32::MAX);
                 status.accepted = accepted;
                 std::mem::replace(&mut status.free_bytes, free_bytes) == 0
             };
             if was_full && free_bytes > 0 {
                 // The next heartbeat is sent at once, so that this node gets replicas soon after its start.
-                cluster.advertised.send_modify(|_| {});
+                self.cluster.advertised.send_modify(|_| {});
             }
-            cluster.index.sweep();
+            self.cluster.index.sweep();
             if self.blocks.stopping().run_until_cancelled(tokio::time::sleep(MEASURE_EVERY)).await.is_none() {
                 return;
             }
         }
     }
+}
+
+/// Free bytes on NVMe for sessions. 0 if the tier has refused a part, or takes no more writes.
+pub(crate) fn room_for_sessions(blocks: &BlockStore) -> u64 {
+    let usage = blocks.usage();
+    let nvme = usage.tiers().find(|tier| tier.tier == Tier::Nvme && !tier.full && !tier.read_only);
+    // A tier without free bytes that is not full evicts cached blocks.
+    nvme.map_or(0, |tier| tier.free_bytes.max(1))
 }

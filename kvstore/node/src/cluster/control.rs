@@ -6,17 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_cluster::{Changes, NodeStatus, PrefixHash};
-use kvkeep_core::{ErrorKind, MemberId};
+use kvkeep_core::{Error, ErrorKind, MemberId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::node_hello::{Control, Purpose};
-use kvkeep_raft::{Message as RaftMessage, NodeId, RaftGroupId, RaftTransport, SnapshotSink, transport};
+use kvkeep_raft::{GroupHandle, Message as RaftMessage, NodeId, RaftGroupId, RaftTransport, SnapshotSink, transport};
 use kvkeep_wire::calls::{CallConnection, CallError};
 use tokio::sync::mpsc;
 
 use super::identity::DIAL_TIMEOUT;
 use super::snapshot::NetworkSnapshot;
 use super::{Cluster, RemoteNode};
+use crate::catalogue::consensus::Peers;
 
 /// Time between two heartbeats if nothing has changed.
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
@@ -51,6 +52,30 @@ impl RaftQueue {
 
 /// The network of the raft groups.
 pub(crate) struct ClusterTransport(pub(crate) Arc<Cluster>, pub(crate) tokio::runtime::Handle);
+
+impl Peers for ClusterTransport {
+    fn member(&self) -> MemberId {
+        self.0.member()
+    }
+
+    fn check_running(&self) -> kvkeep_core::Result<()> {
+        if self.0.stop.is_cancelled() {
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                "this node was stopped before it had the state of its cluster",
+            ));
+        }
+        Ok(())
+    }
+
+    fn add_group(&self, id: RaftGroupId, group: GroupHandle) {
+        self.0.groups.write().insert(id.number(), group);
+    }
+
+    fn check_commands(&self, version: u32) -> kvkeep_core::Result<()> {
+        self.0.check_commands(version)
+    }
+}
 
 impl RaftTransport for ClusterTransport {
     fn send(&self, group: RaftGroupId, messages: Vec<RaftMessage>) {

@@ -1,10 +1,9 @@
 //! The identity of this node, and the hello with which nodes authenticate themselves to each other.
 
-use std::fs;
-use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fs, io};
 
 use kvkeep_core::catalogue::CatalogueCommand;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
@@ -187,7 +186,7 @@ fn boot_id() -> String {
 }
 
 /// Sets the time after which a connection without confirmed bytes is closed.
-pub(super) fn close_when_silent(tcp: &TcpStream) -> io::Result<()> {
+pub(crate) fn close_when_silent(tcp: &TcpStream) -> io::Result<()> {
     let ms = SILENT_CONNECTION.as_millis() as u32;
     Ok(rustix::net::sockopt::set_tcp_user_timeout(tcp, ms)?)
 }

@@ -9,20 +9,24 @@
 //! replicas ── durable blocks of a session ───────────> accept ──> sessions, which read them with `transfer`
 //! spill    ── prefixes that this node will evict ────> accept ──> spill, which reads them with `transfer`
 //! ```
-//! Each arrow is a separate connection, so that a large transfer does not delay heartbeats. Read in this order: `identity` (who
-//! this node is, and the first message of a connection) -> `accept` -> `control` -> `snapshot` -> `join` (new nodes, and the
-//! members of the raft groups) -> `advertise` -> `remote` -> `leases` -> `transfer` ->
-//! `replicas` -> `spill` -> `overview` (counts for operators).
+//! Each arrow is a separate connection, so that a large transfer does not delay heartbeats. [`Cluster`] has these connections,
+//! and exists before the node is open: `identity` (who this node is, and the first message of a connection) -> `accept` -> `control` ->
+//! `snapshot` -> `join` -> `replicas` -> `overview`. [`ClusterMember`] adds the parts that need the blocks and the catalogue:
+//! `membership` (the members of the raft groups), `advertise`, `remote` (with `leases` and `transfer`), and `spill` (with
+//! `cold_prefixes`).
 //!
 //! `kvkeep_cluster` decides which node to ask. A put and a hit on this node never wait for another node.
 
-pub(crate) mod accept;
+mod accept;
 mod advertise;
+pub(crate) mod cold_prefixes;
 mod control;
 mod identity;
-pub(crate) mod join;
+mod join;
 mod leases;
-pub(crate) mod overview;
+mod member;
+mod membership;
+mod overview;
 mod remote;
 mod replicas;
 mod snapshot;
@@ -31,12 +35,12 @@ mod transfer;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use kvkeep_cluster::{Advertisements, Location, NodeStatus, PeerHealth, PrefixIndex};
-use kvkeep_core::{Error, ErrorKind, MemberId, Result};
-use kvkeep_raft::{GroupHandle, RaftGroupId};
+use kvkeep_cluster::{Advertisements, Holder, Location, NodeStatus, PeerHealth, PrefixHash, PrefixIndex};
+use kvkeep_core::{Error, ErrorKind, InstanceId, MemberId, Result, TenantId};
+use kvkeep_raft::GroupHandle;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -46,11 +50,14 @@ use control::RaftQueue;
 use identity::Identity;
 use transfer::Transfers;
 
+pub(crate) use advertise::room_for_sessions;
 pub(crate) use control::ClusterTransport;
-pub(crate) use identity::{joined, recovered_cluster, store_recovered_cluster};
+pub(crate) use identity::{close_when_silent, joined, recovered_cluster, store_recovered_cluster};
 pub(crate) use leases::RemoteLease;
-pub(crate) use remote::RemotePrefix;
+pub(crate) use member::ClusterMember;
+pub(crate) use remote::{RemoteBlocks, RemotePrefix};
 pub(crate) use replicas::{parts_from_proto, session_from_proto};
+pub(crate) use transfer::{stored_part, whole};
 
 /// Number of changes that are kept for nodes that receive them late. Beyond it, they get the whole list again.
 const MAX_ADVERTISEMENT_LOG: usize = 65_536;
@@ -65,11 +72,10 @@ pub(crate) struct Cluster {
     advertisements: Mutex<Advertisements>,
     /// Notified when the advertisements have changed.
     advertised: watch::Sender<u64>,
-    leases: leases::RemoteLeases,
+
     /// The status of this node for the others.
     status: Mutex<NodeStatus>,
-    spill: spill::SpillState,
-    lookup_timeout: Duration,
+
     started: Instant,
     /// Cancelled when this node begins to stop. It then still takes part in the raft groups.
     stop: CancellationToken,
@@ -77,10 +83,7 @@ pub(crate) struct Cluster {
     closed: CancellationToken,
     /// Notified when the address of a node has changed.
     addresses: Notify,
-    /// Speed at which this node copies durable blocks that it has missed, as an average of the last seconds.
-    repair_bytes_per_s: AtomicU64,
-    /// Durable sessions with too few copies. 0 if this node does not lead their group.
-    short_sessions: AtomicU64,
+
     /// The last node of another cluster that has taken this one for a member of its own: the time, and its address.
     former_peer: Mutex<Option<(Instant, String)>>,
 }
@@ -124,16 +127,11 @@ impl Cluster {
             index: PrefixIndex::default(),
             advertisements: Mutex::new(Advertisements::new(max, MAX_ADVERTISEMENT_LOG)),
             advertised: watch::Sender::default(),
-            leases: leases::RemoteLeases::default(),
             status: Mutex::new(status),
-            spill: spill::SpillState::default(),
-            lookup_timeout: Duration::from_millis(u64::from(config.cluster.lookup_timeout_ms)),
             started: Instant::now(),
             stop,
             closed: CancellationToken::new(),
             addresses: Notify::new(),
-            repair_bytes_per_s: AtomicU64::new(0),
-            short_sessions: AtomicU64::new(0),
             former_peer: Mutex::default(),
         })))
     }
@@ -146,17 +144,6 @@ impl Cluster {
     /// The time since the start, for `PeerHealth`.
     fn now(&self) -> Duration {
         self.started.elapsed()
-    }
-
-    /// Fails if this node is stopping.
-    pub(crate) fn check_running(&self) -> Result<()> {
-        if self.stop.is_cancelled() {
-            return Err(Error::new(
-                ErrorKind::Unavailable,
-                "this node was stopped before it had the state of its cluster",
-            ));
-        }
-        Ok(())
     }
 
     /// Ends the connections to the other nodes. Call this after the raft groups have stopped.
@@ -186,11 +173,6 @@ impl Cluster {
         let message = "a node has an older version of kvkeepd that cannot apply this change, or it does not answer: upgrade or \
                        start it, or remove a lost node with `kvkeepctl node remove`, then try again";
         Err(Error::new(ErrorKind::Unavailable, message).with("node", old))
-    }
-
-    /// Lets a raft group receive messages.
-    pub(crate) fn add_group(&self, id: RaftGroupId, group: GroupHandle) {
-        self.groups.write().insert(id.number(), group);
     }
 
     fn node(&self, id: MemberId) -> Option<Arc<RemoteNode>> {
@@ -250,16 +232,27 @@ impl Cluster {
         self.nodes.read().values().map(state).collect()
     }
 
-    /// Speed of the repair on this node, and the number of durable sessions with too few copies if it leads their group.
-    pub(crate) fn repair(&self) -> [u64; 2] {
-        [&self.repair_bytes_per_s, &self.short_sessions].map(|value| value.load(Ordering::Relaxed))
-    }
-
     /// Number of prefixes that this node advertises, that it does not advertise because of the limit, and that other nodes have
     /// advertised.
     pub(crate) fn prefixes(&self) -> [u64; 3] {
         let own = self.advertisements.lock();
         [own.len() as u64, own.dropped(), self.index.len() as u64]
+    }
+
+    /// The instance id with which this node makes calls for a tenant.
+    fn instance(&self, tenant: TenantId) -> InstanceId {
+        let mut id = [0; 16];
+        id[..8].copy_from_slice(&self.member().0.to_le_bytes());
+        id[8..12].copy_from_slice(&tenant.0.to_le_bytes());
+        // Different for each start, because the other node still has the leases of an earlier one.
+        id[12..].copy_from_slice(&self.identity.start.to_le_bytes());
+        InstanceId(id)
+    }
+
+    /// The node that has the last one of these blocks that any node advertises.
+    pub(crate) fn longest(&self, blocks: impl Iterator<Item = (usize, PrefixHash)>) -> Option<Holder> {
+        let now = self.now();
+        self.index.longest(blocks, |member| Some(self.node(member)?.health.lock().usable(now)?.load))
     }
 }
 

@@ -10,16 +10,17 @@ use kvkeep_core::{Digest, Error, ErrorKind, InstanceId, LeaseId, RequestId, Resu
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::node_hello::{Calls, Purpose};
-use kvkeep_store::Caller;
-use kvkeep_store::lookup::Lookup;
+use kvkeep_store::lookup::{Lookup, LookupResult};
+use kvkeep_store::{BlockStore, Caller};
 use kvkeep_wire::calls::{CallConnection, CallError};
 use kvkeep_wire::convert::{self, Context};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::identity::{DIAL_TIMEOUT, failed};
+use super::leases::RemoteLeases;
 use super::{Cluster, RemoteLease, RemoteNode};
-use crate::api::cut_short;
+use crate::tasks::cut_short;
 
 /// A lookup gets `cluster.lookup_timeout_ms` for this many keys, because its work grows with their number.
 const KEYS_PER_TIMEOUT: usize = 8192;
@@ -100,43 +101,42 @@ impl RemoteNode {
     }
 }
 
-impl Cluster {
-    /// The instance id with which this node makes calls for a tenant.
-    fn instance(&self, tenant: TenantId) -> InstanceId {
-        let mut id = [0; 16];
-        id[..8].copy_from_slice(&self.member().0.to_le_bytes());
-        id[8..12].copy_from_slice(&tenant.0.to_le_bytes());
-        // Different for each start, because the other node still has the leases of an earlier one.
-        id[12..].copy_from_slice(&self.identity.start.to_le_bytes());
-        InstanceId(id)
+/// The blocks of the other nodes: it finds, leases, reads and removes them.
+pub(crate) struct RemoteBlocks {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(super) blocks: Arc<BlockStore>,
+    leases: RemoteLeases,
+    lookup_timeout: Duration,
+}
+
+impl RemoteBlocks {
+    pub(super) fn new(cluster: &Arc<Cluster>, blocks: &Arc<BlockStore>, lookup_timeout: Duration) -> Arc<Self> {
+        let (cluster, blocks) = (Arc::clone(cluster), Arc::clone(blocks));
+        Arc::new(Self { cluster, blocks, leases: RemoteLeases::default(), lookup_timeout })
     }
 
-    /// The node that has more of a prefix than this one, which has the first `local` blocks.
-    pub(crate) fn holder(&self, local: usize, digests: &[Digest], tokens_per_block: u32) -> Option<Holder> {
+    /// The other node that has more of a prefix than a lookup has found here.
+    pub(crate) fn holder(&self, lookup: &Lookup, found: &LookupResult) -> Option<Holder> {
+        let (local, digests) = (found.outcome.prefix_blocks as usize, &lookup.digests);
         if local >= digests.len() {
             return None;
         }
-        let beyond = advertised(digests.len(), tokens_per_block).take_while(|index| *index >= local);
-        self.longest(beyond.map(|index| (index, PrefixHash::from(&digests[index]))))
-    }
-
-    /// The node that has the last one of these blocks that any node advertises.
-    pub(crate) fn longest(&self, blocks: impl Iterator<Item = (usize, PrefixHash)>) -> Option<Holder> {
-        let now = self.now();
-        self.index.longest(blocks, |member| Some(self.node(member)?.health.lock().usable(now)?.load))
+        let namespace = self.blocks.views.any(lookup.handle.namespace).filter(|n| n.handle() == lookup.handle)?;
+        let beyond = advertised(digests.len(), namespace.layout.tokens_per_block).take_while(|index| *index >= local);
+        self.cluster.longest(beyond.map(|index| (index, PrefixHash::from(&digests[index]))))
     }
 
     /// Looks up a prefix on another node. `None` if it does not answer in time or has no more than the `local` blocks of this
     /// node. Its advertisement is then forgotten.
     pub(crate) async fn lookup(
-        self: &Arc<Self>,
+        &self,
         holder: Holder,
         caller: Caller,
         context: &Context,
         lookup: &Lookup,
         local: u32,
     ) -> Option<RemotePrefix> {
-        let node = self.node(holder.member)?;
+        let node = self.cluster.node(holder.member)?;
         let request = remote_request(caller.instance, &lookup.request_id);
         let query = v1::LookupQuery {
             request_id: request,
@@ -148,7 +148,7 @@ impl Cluster {
         let timeout = self.lookup_timeout * lookup.digests.len().div_ceil(KEYS_PER_TIMEOUT).max(1) as u32;
         let ctx = Some(convert::context_to_proto(&Context { deadline: Some(timeout), ..context.clone() }));
         let message = Message::Lookup(v1::LookupRequest { ctx, queries: vec![query] });
-        let (cluster, asked, tenant) = (Arc::clone(self), Arc::clone(&node), caller.tenant);
+        let (cluster, asked, tenant) = (Arc::clone(&self.cluster), Arc::clone(&node), caller.tenant);
         let (done, asking) = oneshot::channel();
         // After the timeout, the call continues, so that the connection can be used again. A new one may need longer.
         tokio::spawn(async move {
@@ -166,11 +166,11 @@ impl Cluster {
             Ok(Ok(Message::LookupReply(mut reply))) => reply.results.pop(),
             Ok(Err(error)) => {
                 tracing::debug!(node = %node.id, %error, "a lookup on another node has failed");
-                node.health.lock().was_late(self.now());
+                node.health.lock().was_late(self.cluster.now());
                 None
             }
             Ok(Ok(_)) | Err(_) => {
-                node.health.lock().was_late(self.now());
+                node.health.lock().was_late(self.cluster.now());
                 None
             }
         }?;
@@ -187,14 +187,14 @@ impl Cluster {
         if result.prefix_blocks > local {
             return Some(RemotePrefix { result, lease });
         }
-        self.index.forget(holder);
+        self.cluster.index.forget(holder);
         self.release(vec![lease]);
         None
     }
 
     /// Adds the lease of a remote prefix to the client's lease `id`, or to a new one. Returns the id for the client. `None`: there
     /// are too many leases on other nodes.
-    pub(crate) fn add_lease(self: &Arc<Self>, id: Option<LeaseId>, lease: RemoteLease) -> Option<LeaseId> {
+    pub(crate) fn add_lease(&self, id: Option<LeaseId>, lease: RemoteLease) -> Option<LeaseId> {
         let known = || self.leases.of_request(lease.instance, &lease.request);
         let id = id.or_else(known).unwrap_or_else(|| LeaseId(rand::random::<u64>().max(1)));
         let (member, remote) = (lease.member, lease.lease);
@@ -222,10 +222,10 @@ impl Cluster {
     /// `Unavailable`, and the errors of the other node.
     pub(crate) async fn renew(&self, id: LeaseId, lease: &RemoteLease, ttl: Duration) -> Result<Duration> {
         let gone = || Error::new(ErrorKind::Expired, "the lease has ended: look the prefix up again");
-        let node = self.node(lease.member).ok_or_else(gone)?;
+        let node = self.cluster.node(lease.member).ok_or_else(gone)?;
         let (Some(remote), ttl_ms) = (lease.lease, convert::millis_to_proto(ttl)) else { return Err(gone()) };
         let request = v1::LeaseRequest { lease_id: remote.0, ttl_ms, ..Default::default() };
-        let renewing = node.call(self, lease.tenant, Message::Lease(request));
+        let renewing = node.call(&self.cluster, lease.tenant, Message::Lease(request));
         let late = |_| Error::new(ErrorKind::Unavailable, "the node that has the blocks does not answer");
         match tokio::time::timeout(BACKGROUND_TIMEOUT, renewing).await.map_err(late)?? {
             Message::LeaseReply(v1::LeaseReply { lease: Some(granted), .. }) => {
@@ -238,7 +238,7 @@ impl Cluster {
     }
 
     /// Ends the leases on other nodes that belong to leases of a client. Returns how many there were.
-    pub(crate) fn release_leases(self: &Arc<Self>, caller: Caller, ids: &[LeaseId], requests: &[RequestId]) -> usize {
+    pub(crate) fn release_leases(&self, caller: Caller, ids: &[LeaseId], requests: &[RequestId]) -> usize {
         let ended = self.leases.take(caller.instance, ids, requests);
         let count = ended.len();
         self.release(ended);
@@ -246,7 +246,7 @@ impl Cluster {
     }
 
     /// Ends the leases of a client that has ended.
-    pub(crate) fn end_instance(self: &Arc<Self>, instance: InstanceId) {
+    pub(crate) fn end_instance(&self, instance: InstanceId) {
         self.release(self.leases.end_instance(instance));
     }
 
@@ -256,10 +256,10 @@ impl Cluster {
     }
 
     /// Ends leases on other nodes, in the background. If this fails, they end by themselves.
-    pub(crate) fn release(self: &Arc<Self>, leases: Vec<RemoteLease>) {
+    pub(crate) fn release(&self, leases: Vec<RemoteLease>) {
         for lease in leases {
-            let (Some(node), Some(id)) = (self.node(lease.member), lease.lease) else { continue };
-            let cluster = Arc::clone(self);
+            let (Some(node), Some(id)) = (self.cluster.node(lease.member), lease.lease) else { continue };
+            let cluster = Arc::clone(&self.cluster);
             tokio::spawn(async move {
                 let request = v1::ReleaseRequest { lease_ids: vec![id.0], ..Default::default() };
                 let releasing = node.call(&cluster, lease.tenant, Message::Release(request));
@@ -269,13 +269,13 @@ impl Cluster {
     }
 
     /// Removes blocks on all other nodes. Returns the number of nodes that did not answer.
-    pub(crate) async fn remove_everywhere(self: &Arc<Self>, tenant: TenantId, digests: &[Digest]) -> u32 {
+    pub(crate) async fn remove_everywhere(&self, tenant: TenantId, digests: &[Digest]) -> u32 {
         let digests: Bytes = digests.iter().flat_map(|digest| *digest.as_bytes()).collect();
-        let nodes: Vec<Arc<RemoteNode>> = self.nodes.read().values().cloned().collect();
+        let nodes: Vec<Arc<RemoteNode>> = self.cluster.nodes.read().values().cloned().collect();
         let removals = nodes.into_iter().map(|node| {
             let message = Message::RemoveCopies(v1::RemoveCopiesRequest { digests: digests.clone() });
             async move {
-                let removing = node.call(self, tenant, message);
+                let removing = node.call(&self.cluster, tenant, message);
                 matches!(
                     tokio::time::timeout(BACKGROUND_TIMEOUT, removing).await,
                     Ok(Ok(Message::RemoveCopiesReply(_)))

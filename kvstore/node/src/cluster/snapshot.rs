@@ -1,6 +1,5 @@
 //! Sends the state of a raft group to another node, on a connection of its own.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,16 +10,15 @@ use kvkeep_proto::v1::node_hello::{Purpose, Snapshot};
 use kvkeep_raft::error::{Error, ErrorKind, Result};
 use kvkeep_raft::{NodeId, RaftGroupId, SnapshotSink};
 use kvkeep_wire::calls::{CallConnection, CallError};
-use kvkeep_wire::reader::FrameReader;
 use tokio::runtime::Handle;
 
 use super::Cluster;
 use super::identity::DIAL_TIMEOUT;
 
 /// Longest time for one piece, and for the last sync of the receiver.
-const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const PIECE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Largest piece: 1 MiB and one value of a state machine.
-const MAX_PIECE_BYTES: usize = 16 << 20;
+pub(super) const MAX_PIECE_BYTES: usize = 16 << 20;
 
 /// A snapshot on its way to another node. Its functions block a thread of raft.
 pub(super) struct NetworkSnapshot {
@@ -73,41 +71,5 @@ fn text(error: CallError) -> String {
     match error {
         CallError::Lost(error) => error.to_string(),
         CallError::Refused(detail) => detail.message,
-    }
-}
-
-impl Cluster {
-    /// Receives a snapshot. Returns the number of its call when it is stored.
-    pub(super) async fn receive_snapshot(&self, group: u64, frames: &mut FrameReader) -> io::Result<u64> {
-        let handle = self.groups.read().get(&group).cloned();
-        let handle = handle.ok_or_else(|| io::Error::other("this node does not have the raft group"))?;
-        let mut receiver = Box::new(handle.receive_snapshot().map_err(io::Error::other)?);
-        frames.timeout = Some(PIECE_TIMEOUT);
-        loop {
-            let head = frames.head().await?.ok_or(io::ErrorKind::UnexpectedEof)?;
-            let envelope = frames.envelope(head.envelope as usize).await?;
-            let Some(Message::SnapshotPiece(v1::SnapshotPiece { last })) = envelope.message else {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "this is not a piece of a snapshot"));
-            };
-            if head.payload as usize > MAX_PIECE_BYTES {
-                return Err(io::Error::new(io::ErrorKind::InvalidData, "a piece of a snapshot is too large"));
-            }
-            let mut piece = vec![0; head.payload as usize];
-            frames.payload(&mut piece, |_| {}).await?;
-            // Writes to the raft log block.
-            let written = tokio::task::spawn_blocking(move || {
-                if last {
-                    return receiver.finish().map(|()| None);
-                }
-                receiver.write(&piece).map(|()| Some(receiver))
-            });
-            match written.await?.map_err(io::Error::other)? {
-                Some(again) => receiver = again,
-                None => {
-                    tracing::info!(group, "received the state of a raft group");
-                    return Ok(envelope.call);
-                }
-            }
-        }
     }
 }

@@ -19,17 +19,19 @@ use kvkeep_cluster::{AcceptedPrefixes, ColdPrefix, LastTier, OfferResult, Spill}
 use kvkeep_core::{LeaseId, MemberId, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
-use kvkeep_store::Caller;
+use kvkeep_rate::RateBudget;
+use kvkeep_store::{BlockStore, Caller};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::cold_prefixes::{ColdPrefixes, LeasedPrefix, MAX_TRANSFER};
+use super::membership::Membership;
 use super::replicas::{parts_from_proto, parts_to_proto};
 use super::transfer::{MAX_PARTS, OfferedPrefix, SILENCE_TIMEOUT, copy_parts};
 use super::{Cluster, RemoteNode};
-use crate::cold_prefixes::{LeasedPrefix, MAX_TRANSFER};
-use crate::node::Node;
+use crate::telemetry::counters::NodeCounters;
 
 /// Time between two searches for prefixes that will be evicted.
 const SEARCH_EVERY: Duration = Duration::from_millis(200);
@@ -40,47 +42,56 @@ const CALL_BYTES: u64 = 8 << 20;
 /// Time between two looks at a write-behind queue that is too long.
 const QUEUE_POLL: Duration = Duration::from_millis(10);
 
-/// The decisions of this node, and the time from which on it may copy more bytes.
-#[derive(Default)]
-pub(super) struct SpillState {
+/// Gives prefixes to other nodes, and accepts theirs.
+pub(crate) struct Spiller {
+    cluster: Arc<Cluster>,
+    membership: Arc<Membership>,
+    blocks: Arc<BlockStore>,
+    counters: Arc<NodeCounters>,
+    cold: ColdPrefixes,
     decisions: Mutex<Spill>,
-    next_copy: Mutex<Option<Instant>>,
+    /// Limits the speed at which this node copies prefixes. `None`: it neither gives nor accepts any.
+    budget: Option<RateBudget>,
 }
 
-impl Cluster {
+impl Spiller {
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        membership: &Arc<Membership>,
+        blocks: &Arc<BlockStore>,
+        counters: &Arc<NodeCounters>,
+        bytes_per_s: u64,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            membership: Arc::clone(membership),
+            blocks: Arc::clone(blocks),
+            counters: Arc::clone(counters),
+            cold: ColdPrefixes::new(blocks),
+            decisions: Mutex::default(),
+            budget: (bytes_per_s > 0).then(|| RateBudget::new(bytes_per_s)),
+        })
+    }
+
     /// The prefixes that are in transfer, in both directions.
     pub(crate) fn spilling(&self) -> Transfers {
-        let [sent, received] = self.spill.decisions.lock().transfers();
+        let [sent, received] = self.decisions.lock().transfers();
         Transfers { count: sent.count + received.count, bytes: sent.bytes + received.bytes }
     }
 
     /// The other nodes that accept prefixes, in random order.
     fn accepting_nodes(&self) -> Vec<(MemberId, AcceptedPrefixes)> {
-        let now = self.now();
+        let now = self.cluster.now();
         let accepted = |node: &Arc<RemoteNode>| Some((node.id, node.health.lock().usable(now)?.accepted));
-        let mut nodes: Vec<_> = self.nodes.read().values().filter_map(accepted).collect();
+        let mut nodes: Vec<_> = self.cluster.nodes.read().values().filter_map(accepted).collect();
         nodes.retain(|(_, accepted)| *accepted != AcceptedPrefixes::default());
         nodes.shuffle(&mut rand::rng());
         nodes
     }
 
-    /// Waits until this node may copy more, after it has copied these bytes.
-    async fn limit_speed(&self, bytes: u64, bytes_per_s: u64) {
-        let time = Duration::from_secs_f64(bytes as f64 / bytes_per_s as f64);
-        let until = {
-            let (mut next, now) = (self.spill.next_copy.lock(), Instant::now());
-            let until = next.unwrap_or(now).max(now) + time;
-            *next = Some(until);
-            until
-        };
-        tokio::time::sleep_until(until).await;
-    }
-}
-
-impl Node {
     /// Gives prefixes to other nodes before this one evicts them, until it stops.
-    pub(crate) async fn spill(self: Arc<Self>, cluster: Arc<Cluster>) {
-        if self.config.cluster.spill_bytes_per_s.0 == 0 {
+    pub(super) async fn spill(self: Arc<Self>) {
+        if self.budget.is_none() {
             return;
         }
         let (mut prefixes, mut offers) = (VecDeque::new(), JoinSet::new());
@@ -94,8 +105,8 @@ impl Node {
                     }
                 }
                 () = tokio::time::sleep_until(next_search) => {
-                    let (node, others) = (Arc::clone(&self), Arc::clone(&cluster));
-                    let searching = tokio::task::spawn_blocking(move || node.prefixes_to_offer(&others));
+                    let spiller = Arc::clone(&self);
+                    let searching = tokio::task::spawn_blocking(move || spiller.prefixes_to_offer());
                     prefixes = searching.await.unwrap_or_default();
                     next_search = Instant::now() + SEARCH_EVERY;
                 }
@@ -103,49 +114,49 @@ impl Node {
             while offers.len() < MAX_TRANSFERS
                 && let Some(prefix) = prefixes.pop_front()
             {
-                offers.spawn(Arc::clone(&self).offer(Arc::clone(&cluster), prefix));
+                offers.spawn(Arc::clone(&self).offer(prefix));
             }
         }
     }
 
     /// The next prefixes that this node will evict, as far as they are worth a transfer.
-    fn prefixes_to_offer(&self, cluster: &Cluster) -> VecDeque<ColdPrefix> {
-        if cluster.accepting_nodes().is_empty() {
+    fn prefixes_to_offer(&self) -> VecDeque<ColdPrefix> {
+        if self.accepting_nodes().is_empty() {
             return VecDeque::new();
         }
-        self.valuable_victims(|prefix| cluster.longest(std::iter::once((0, prefix))).is_some()).into()
+        self.cold.valuable_victims(|prefix| self.cluster.longest(std::iter::once((0, prefix))).is_some()).into()
     }
 
     /// Offers a prefix to another node, and waits until that node has copied it. `false`: no node has.
-    async fn offer(self: Arc<Self>, cluster: Arc<Cluster>, prefix: ColdPrefix) -> bool {
-        let (tier, nodes) = (self.last_tier(&self.blocks.usage()).1, cluster.accepting_nodes());
-        let chosen = cluster.spill.decisions.lock().begin_offer(tier, cluster.now(), &prefix, nodes);
+    async fn offer(self: Arc<Self>, prefix: ColdPrefix) -> bool {
+        let (tier, nodes) = (self.cold.last_tier(&self.blocks.usage()).1, self.accepting_nodes());
+        let chosen = self.decisions.lock().begin_offer(tier, self.cluster.now(), &prefix, nodes);
         let Some(member) = chosen else { return false };
         self.counters.offered_prefixes.one();
-        let result = self.send_prefix(&cluster, &prefix, member).await;
+        let result = self.send_prefix(&prefix, member).await;
         self.counters.refused_prefixes.add(u64::from(result != OfferResult::Copied));
-        cluster.spill.decisions.lock().end_offer(cluster.now(), &prefix, member, result);
+        self.decisions.lock().end_offer(self.cluster.now(), &prefix, member, result);
         result == OfferResult::Copied
     }
 
-    async fn send_prefix(&self, cluster: &Arc<Cluster>, prefix: &ColdPrefix, member: MemberId) -> OfferResult {
+    async fn send_prefix(&self, prefix: &ColdPrefix, member: MemberId) -> OfferResult {
         let handle = self.blocks.directory().parts(&prefix.end).next().map(|part| part.handle);
         let namespace = handle.and_then(|handle| self.blocks.views.any(handle.namespace));
-        let (Some(node), Some(handle), Some(namespace)) = (cluster.node(member), handle, namespace) else {
+        let (Some(node), Some(handle), Some(namespace)) = (self.cluster.node(member), handle, namespace) else {
             return OfferResult::Failed;
         };
         let caller = Caller::node(namespace.tenant);
-        let Some(LeasedPrefix { lease, parts, bytes }) = self.lease_prefix(caller, &prefix.end, handle) else {
+        let Some(LeasedPrefix { lease, parts, bytes }) = self.cold.lease_prefix(caller, &prefix.end, handle) else {
             return OfferResult::Failed;
         };
         let request = v1::OfferRequest {
             parts: Some(parts_to_proto(&parts)),
-            source: cluster.member().0,
+            source: self.cluster.member().0,
             lease_id: lease.0,
             bytes,
             idle_ms: prefix.idle.as_millis() as u64,
         };
-        let calling = node.call(cluster, namespace.tenant, Message::Offer(request));
+        let calling = node.call(&self.cluster, namespace.tenant, Message::Offer(request));
         let answer = tokio::time::timeout(MAX_TRANSFER, calling).await;
         self.blocks.release(caller, &[lease], &[]);
         match answer {
@@ -162,78 +173,67 @@ impl Node {
         }
     }
 
-    /// Whether this node is about to leave the cluster.
-    pub(super) fn is_draining(&self, cluster: &Cluster) -> bool {
-        let own = cluster.member();
-        self.catalogue.members().borrow().iter().any(|record| record.id == own && record.draining)
-    }
-
     /// The tier for prefixes of other nodes, and the time since their last use within which they replace others. `None`: this node
     /// accepts none.
-    fn accepting_tier(&self, cluster: &Cluster) -> Option<(LastTier, Duration)> {
+    fn accepting_tier(&self) -> Option<(LastTier, Duration)> {
         let usage = self.blocks.usage();
-        let is_on = self.config.cluster.spill_bytes_per_s.0 > 0 && !self.is_draining(cluster);
+        let is_on = self.budget.is_some() && !self.membership.is_draining();
         // Without NVMe, the memory is for the engines of this host.
         usage.nvme.as_ref().filter(|nvme| is_on && !nvme.poisoned && nvme.budget_left_bytes != Some(0))?;
-        let (level, tier) = self.last_tier(&usage);
+        let (level, tier) = self.cold.last_tier(&usage);
         Some((tier, self.blocks.directory().replaced_within(level, self.blocks.clock.policy())))
     }
 
     /// The prefixes that this node accepts from others. Also counts the blocks of earlier ones that were used.
-    pub(super) fn accepted_prefixes(&self, cluster: &Cluster) -> AcceptedPrefixes {
+    pub(super) fn accepted_prefixes(&self) -> AcceptedPrefixes {
         let reused = self.blocks.directory().reused();
         self.counters.reused_blocks.add(reused - self.counters.reused_blocks.get());
-        let Some((tier, max_idle)) = self.accepting_tier(cluster) else { return AcceptedPrefixes::default() };
-        cluster.spill.decisions.lock().accepted(tier, max_idle)
+        let Some((tier, max_idle)) = self.accepting_tier() else { return AcceptedPrefixes::default() };
+        self.decisions.lock().accepted(tier, max_idle)
     }
 
     /// Copies a prefix that another node will evict, if this node accepts it.
     ///
     /// # Errors
     /// `InvalidArgument` if the list of parts is damaged.
-    pub(crate) async fn copy_offered(
-        self: &Arc<Self>,
-        tenant: TenantId,
-        request: v1::OfferRequest,
-    ) -> Result<v1::OfferReply> {
+    pub(crate) async fn copy_offered(&self, tenant: TenantId, request: v1::OfferRequest) -> Result<v1::OfferReply> {
         let refused = v1::OfferReply::default();
         let PartList { handle, mut ids } = parts_from_proto(&request.parts.unwrap_or_default())?;
-        let Some(cluster) = self.cluster.as_ref().filter(|_| self.blocks.views.is_current(handle)) else {
+        if !self.blocks.views.is_current(handle) {
             return Ok(refused);
-        };
+        }
         let (Some(source), Some((tier, max_idle))) =
-            (cluster.node(MemberId(request.source)), self.accepting_tier(cluster))
+            (self.cluster.node(MemberId(request.source)), self.accepting_tier())
         else {
             return Ok(refused);
         };
         let part_bytes = request.bytes / ids.len().max(1) as u64;
         ids.retain(|id| !self.blocks.has_part(id));
         let (bytes, idle) = (part_bytes * ids.len() as u64, Duration::from_millis(request.idle_ms));
-        if !cluster.spill.decisions.lock().accept(tier, max_idle, bytes, idle) {
+        if !self.decisions.lock().accept(tier, max_idle, bytes, idle) {
             return Ok(refused);
         }
         let offer = OfferedPrefix { lease: LeaseId(request.lease_id), idle };
         let parts = PartList { handle, ids };
-        let copying = self.copy_prefix(cluster, &source, tenant, &parts, part_bytes, offer);
+        let copying = self.copy_prefix(&source, tenant, &parts, part_bytes, offer);
         let copied_bytes = tokio::time::timeout(MAX_TRANSFER, copying).await.unwrap_or_default();
-        cluster.spill.decisions.lock().end_transfer(bytes);
+        self.decisions.lock().end_transfer(bytes);
         self.counters.accepted_bytes.add(copied_bytes);
         Ok(v1::OfferReply { accepted: true, copied_bytes })
     }
 
     /// Copies the parts in their order, up to the first one that cannot be read. Returns about how many bytes it has copied.
     async fn copy_prefix(
-        self: &Arc<Self>,
-        cluster: &Cluster,
+        &self,
         source: &RemoteNode,
         tenant: TenantId,
         parts: &PartList,
         part_bytes: u64,
         offer: OfferedPrefix,
     ) -> u64 {
-        let Ok(mut connection) = source.connect(cluster, tenant).await else { return 0 };
+        let Ok(mut connection) = source.connect(&self.cluster, tenant).await else { return 0 };
         connection.timeout = SILENCE_TIMEOUT;
-        let (mut copied, bytes_per_s) = (0, self.config.cluster.spill_bytes_per_s.0);
+        let mut copied = 0;
         let parts_per_call = (CALL_BYTES / part_bytes.max(1)).clamp(1, MAX_PARTS as u64);
         for ids in parts.ids.chunks(parts_per_call as usize) {
             // If the queue was full, parts would not be written to NVMe.
@@ -248,7 +248,9 @@ impl Node {
                     return copied;
                 }
             }
-            cluster.limit_speed(ids.len() as u64 * part_bytes, bytes_per_s).await;
+            if let Some(budget) = &self.budget {
+                budget.spend(ids.len() as u64 * part_bytes).await;
+            }
         }
         source.calls.give_back(tenant, connection);
         copied

@@ -15,17 +15,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvkeep_cluster::{Holder, PrefixHash, SILENT_AFTER};
+use kvkeep_cluster::{PrefixHash, SILENT_AFTER};
 use kvkeep_codec::{Frames, Isa};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{
     ChunkSums, Digest, Durability, Error, ErrorKind, Handle, Key, LeaseId, Lifetime, MemberId, MissReason, PartId,
-    PartMeta, PartStatus, RetainedBy, TenantId,
+    PartMeta, PartStatus, Result, RetainedBy, TenantId,
 };
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
-use kvkeep_store::get::{Compare, Fetched, PartRead};
-use kvkeep_store::lookup::{Lookup, LookupResult};
+use kvkeep_store::get::{Fetched, PartRead};
 use kvkeep_store::read_coalescing::ReadOutcome;
 use kvkeep_store::transfer::TransferReason;
 use kvkeep_store::{BlockStore, Caller};
@@ -35,11 +34,9 @@ use kvkeep_wire::convert;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use super::{Cluster, RemoteNode};
-use crate::api::ApiCall;
-use crate::api::get::Get;
-use crate::node::Node;
-use crate::traces::CallSpan;
+use super::RemoteNode;
+use super::remote::RemoteBlocks;
+use crate::telemetry::traces::CallSpan;
 
 /// Maximum number of connections that read parts for one tenant from one node.
 const MAX_CONNECTIONS: usize = 4;
@@ -113,13 +110,17 @@ impl Transfers {
         }
         Some(parts)
     }
+
+    /// Adds a part again for a connection that is counted already.
+    fn add_again(&self, tenant: TenantId, part: WantedPart) {
+        self.0.lock().entry(tenant).or_default().waiting.push_front(part);
+    }
 }
 
-impl Cluster {
+impl RemoteBlocks {
     /// Reads a part from another node and stores it.
-    pub(crate) async fn transfer(
+    async fn transfer(
         self: Arc<Self>,
-        blocks: Arc<BlockStore>,
         node: Arc<RemoteNode>,
         tenant: TenantId,
         handle: Handle,
@@ -128,7 +129,7 @@ impl Cluster {
     ) -> ReadOutcome {
         let (done, outcome) = oneshot::channel();
         if node.transfers.add(tenant, WantedPart { handle, id, span, done }) {
-            tokio::spawn(self.read_queue(blocks, node, tenant));
+            tokio::spawn(self.read_queue(node, tenant));
         }
         // The sender is dropped if the connection fails.
         outcome.await.unwrap_or(ReadOutcome::No(PartStatus::Miss, MissReason::Unreachable))
@@ -137,29 +138,27 @@ impl Cluster {
     /// Reads all bytes of a part from another node, unless this is being done already.
     async fn read_whole(
         self: &Arc<Self>,
-        blocks: &Arc<BlockStore>,
         node: Arc<RemoteNode>,
         tenant: TenantId,
         handle: Handle,
         id: PartId,
     ) -> Fetched {
-        let transfer = || Arc::clone(self).transfer(Arc::clone(blocks), node, tenant, handle, id, None);
-        blocks.fetch_from_peer(&whole(id), transfer).await
+        let transfer = || Arc::clone(self).transfer(node, tenant, handle, id, None);
+        self.blocks.fetch_from_peer(&whole(id), transfer).await
     }
 
     /// As [`Self::read_whole`], but it repeats a late read while the node answers.
     async fn read_patiently(
         self: &Arc<Self>,
-        blocks: &Arc<BlockStore>,
         source: MemberId,
         tenant: TenantId,
         handle: Handle,
         id: PartId,
     ) -> Fetched {
         for _ in 0..REPLICA_ATTEMPTS {
-            let Some(node) = self.node(source) else { break };
-            match self.read_whole(blocks, node, tenant, handle, id).await {
-                Fetched::No(_, MissReason::Unreachable | MissReason::Late) if self.answers(source) => {}
+            let Some(node) = self.cluster.node(source) else { break };
+            match self.read_whole(node, tenant, handle, id).await {
+                Fetched::No(_, MissReason::Unreachable | MissReason::Late) if self.cluster.answers(source) => {}
                 fetched => return fetched,
             }
         }
@@ -167,46 +166,51 @@ impl Cluster {
     }
 
     /// The node that has the parts of a get: that of the lease, or the one that advertises the last of these blocks.
-    fn holder_of(&self, get: &Get) -> Option<Arc<RemoteNode>> {
-        if let Some(lease) = get.lease.and_then(|id| self.lease(get.call.caller, id)) {
-            return self.node(lease.member);
+    pub(crate) fn holder_of(
+        &self,
+        caller: Caller,
+        lease: Option<LeaseId>,
+        reads: &[PartRead],
+    ) -> Option<Arc<RemoteNode>> {
+        if let Some(lease) = lease.and_then(|id| self.lease(caller, id)) {
+            return self.cluster.node(lease.member);
         }
-        let blocks = get.reads.iter().enumerate().rev().take(MAX_SEARCHED_PARTS);
-        let holder = self.longest(blocks.map(|(index, read)| (index, PrefixHash::from(&read.id.digest))))?;
-        self.node(holder.member)
+        let blocks = reads.iter().enumerate().rev().take(MAX_SEARCHED_PARTS);
+        let holder = self.cluster.longest(blocks.map(|(index, read)| (index, PrefixHash::from(&read.id.digest))))?;
+        self.cluster.node(holder.member)
     }
 
     /// The nodes that may have a block: `member`, or all that send heartbeats. Those that advertise the block and those that answer
     /// come first.
     fn candidates(&self, digest: &Digest, member: Option<MemberId>) -> Vec<Arc<RemoteNode>> {
         if let Some(member) = member {
-            return self.node(member).into_iter().collect();
+            return self.cluster.node(member).into_iter().collect();
         }
-        let holder = self.longest(std::iter::once((0, PrefixHash::from(digest)))).map(|holder| holder.member);
-        let now = self.now();
-        let mut nodes: Vec<_> = self.nodes.read().values().cloned().collect();
+        let holder = self.cluster.longest(std::iter::once((0, PrefixHash::from(digest)))).map(|holder| holder.member);
+        let now = self.cluster.now();
+        let mut nodes: Vec<_> = self.cluster.nodes.read().values().cloned().collect();
         nodes.retain(|node| node.health.lock().silent_for(now).is_some_and(|silent| silent < SILENT_AFTER));
         nodes.sort_by_key(|node| (Some(node.id) != holder, node.health.lock().usable(now).is_none()));
         nodes
     }
 
-    async fn read_queue(self: Arc<Self>, blocks: Arc<BlockStore>, node: Arc<RemoteNode>, tenant: TenantId) {
+    async fn read_queue(self: Arc<Self>, node: Arc<RemoteNode>, tenant: TenantId) {
         let mut connection = node.calls.take(tenant);
         while let Some(mut parts) = node.transfers.take(tenant) {
             let was_idle = connection.is_some();
             let mut open = match connection.take() {
                 Some(open) => open,
-                None => match node.connect(&self, tenant).await {
+                None => match node.connect(&self.cluster, tenant).await {
                     Ok(open) => open,
                     Err(error) => {
                         tracing::debug!(node = %node.id, %error, "cannot read parts from another node");
-                        node.health.lock().was_late(self.now());
+                        node.health.lock().was_late(self.cluster.now());
                         continue;
                     }
                 },
             };
             open.timeout = SILENCE_TIMEOUT;
-            match read_parts(&blocks, &mut open, tenant, &mut parts, None).await {
+            match read_parts(&self.blocks, &mut open, tenant, &mut parts, None).await {
                 Ok(()) => connection = Some(open),
                 // An idle connection may have been closed in the meantime.
                 Err(CallError::Lost(_)) if was_idle => {
@@ -214,58 +218,12 @@ impl Cluster {
                 }
                 Err(error) => {
                     tracing::debug!(node = %node.id, ?error, "a get from another node has failed");
-                    node.health.lock().was_late(self.now());
+                    node.health.lock().was_late(self.cluster.now());
                 }
             }
         }
         if let Some(connection) = connection {
             node.calls.give_back(tenant, connection);
-        }
-    }
-}
-
-impl Transfers {
-    /// Adds a part again for a connection that is counted already.
-    fn add_again(&self, tenant: TenantId, part: WantedPart) {
-        self.0.lock().entry(tenant).or_default().waiting.push_front(part);
-    }
-}
-
-impl Node {
-    /// The other node that has more of a prefix than a lookup has found here.
-    pub(crate) fn holder(&self, call: &ApiCall, lookup: &Lookup, found: &LookupResult) -> Option<Holder> {
-        let cluster = self.cluster.as_ref().filter(|_| !call.is_node)?;
-        let namespace = self.blocks.views.any(lookup.handle.namespace)?;
-        let is_current = namespace.weights_version == lookup.handle.weights_version;
-        let (own, tokens) = (found.outcome.prefix_blocks as usize, namespace.layout.tokens_per_block);
-        is_current.then(|| cluster.holder(own, &lookup.digests, tokens)).flatten()
-    }
-
-    /// Reads a part that this node does not have from the node that has it. `None`: this node has the part, or no other node is
-    /// known to have it.
-    pub(crate) async fn fetch_from_cluster(self: &Arc<Self>, get: &Get, read: &PartRead) -> Option<Fetched> {
-        let cluster = self.cluster.as_ref().filter(|_| !get.call.is_node)?;
-        if self.blocks.has_part(&read.id) {
-            return None;
-        }
-        let holder = get.holder.get_or_init(|| cluster.holder_of(get)).clone()?;
-        let (cluster, blocks, tenant) = (Arc::clone(cluster), Arc::clone(&self.blocks), get.call.caller.tenant);
-        let (handle, id, span) = (get.handle, read.id, get.call.span);
-        let transfer = move || cluster.transfer(blocks, holder, tenant, handle, id, span);
-        Some(self.blocks.fetch_from_peer(read, transfer).await)
-    }
-
-    /// Reads a whole part by its digest: from this node, or from another one as in [`Self::copy_part`]. All bytes are verified.
-    pub(crate) async fn fetch_part(
-        self: &Arc<Self>,
-        caller: Caller,
-        handle: Handle,
-        id: PartId,
-        member: Option<MemberId>,
-    ) -> Fetched {
-        match self.copy_part(caller, handle, id, member).await {
-            Some(copied) => copied,
-            None => self.blocks.fetch(caller, handle, whole(id), Compare::All).await,
         }
     }
 
@@ -278,9 +236,11 @@ impl Node {
         id: PartId,
         member: Option<MemberId>,
     ) -> Option<Fetched> {
-        let cluster = self.cluster.as_ref().filter(|_| !self.blocks.has_part(&id))?;
-        for node in cluster.candidates(&id.digest, member) {
-            let fetched = cluster.read_whole(&self.blocks, node, caller.tenant, handle, id).await;
+        if self.blocks.has_part(&id) {
+            return None;
+        }
+        for node in self.candidates(&id.digest, member) {
+            let fetched = self.read_whole(node, caller.tenant, handle, id).await;
             if matches!(fetched, Fetched::Hit { .. }) {
                 return Some(fetched);
             }
@@ -297,8 +257,10 @@ impl Node {
         id: PartId,
         source: MemberId,
     ) -> Option<Fetched> {
-        let cluster = self.cluster.as_ref().filter(|_| !self.blocks.has_part(&id))?;
-        let fetched = cluster.read_patiently(&self.blocks, source, tenant, handle, id).await;
+        if self.blocks.has_part(&id) {
+            return None;
+        }
+        let fetched = self.read_patiently(source, tenant, handle, id).await;
         matches!(fetched, Fetched::Hit { .. }).then_some(fetched)
     }
 
@@ -307,18 +269,18 @@ impl Node {
     /// # Errors
     /// `Unavailable` if a read has failed for any other reason.
     pub(crate) async fn is_part_lost(
-        &self,
+        self: &Arc<Self>,
         tenant: TenantId,
         handle: Handle,
         id: PartId,
         members: &[MemberId],
     ) -> kvkeep_core::Result<bool> {
-        let Some(cluster) = self.cluster.as_ref().filter(|_| !self.blocks.has_part(&id)) else {
-            return Ok(!self.blocks.has_part(&id));
-        };
+        if self.blocks.has_part(&id) {
+            return Ok(false);
+        }
         let mut result = Ok(true);
-        for member in members.iter().filter(|member| **member != cluster.member()) {
-            match cluster.read_patiently(&self.blocks, *member, tenant, handle, id).await {
+        for member in members.iter().filter(|member| **member != self.cluster.member()) {
+            match self.read_patiently(*member, tenant, handle, id).await {
                 Fetched::Hit { .. } => return Ok(false),
                 Fetched::No(PartStatus::Miss, reason) if !INCONCLUSIVE.contains(&reason) => {}
                 _ => {
@@ -330,26 +292,39 @@ impl Node {
         result
     }
 
-    /// The properties of a part that another node needs to store it.
-    pub(crate) fn stored_part(&self, meta: &PartMeta) -> v1::StoredPart {
-        let promised = self.blocks.directory().promised(&meta.id);
-        let expires_in_ms = match promised.map_or(0, |known| known.promise.lifetime.ends_ms) {
-            Lifetime::NEVER => 0,
-            // Only sessions keep the block.
-            0 => SESSION_COPY_MS,
-            ends_ms => ends_ms.saturating_sub(self.blocks.clock.steady_unix_ms()).max(1),
-        };
-        v1::StoredPart {
-            key: Bytes::copy_from_slice(meta.key.as_bytes()),
-            index: meta.index,
-            parent_digest: meta.parent.map_or_else(Bytes::new, |parent| Bytes::copy_from_slice(parent.as_bytes())),
-            expires_in_ms,
-        }
+    /// Reads a part for a get from the node that has it, unless this is being done already.
+    pub(crate) async fn fetch(
+        self: &Arc<Self>,
+        holder: &Arc<RemoteNode>,
+        tenant: TenantId,
+        handle: Handle,
+        read: &PartRead,
+        span: Option<CallSpan>,
+    ) -> Fetched {
+        let transfer = || Arc::clone(self).transfer(Arc::clone(holder), tenant, handle, read.id, span);
+        self.blocks.fetch_from_peer(read, transfer).await
+    }
+}
+
+/// The properties of a part that another node needs to store it.
+pub(crate) fn stored_part(blocks: &BlockStore, meta: &PartMeta) -> v1::StoredPart {
+    let promised = blocks.directory().promised(&meta.id);
+    let expires_in_ms = match promised.map_or(0, |known| known.promise.lifetime.ends_ms) {
+        Lifetime::NEVER => 0,
+        // Only sessions keep the block.
+        0 => SESSION_COPY_MS,
+        ends_ms => ends_ms.saturating_sub(blocks.clock.steady_unix_ms()).max(1),
+    };
+    v1::StoredPart {
+        key: Bytes::copy_from_slice(meta.key.as_bytes()),
+        index: meta.index,
+        parent_digest: meta.parent.map_or_else(Bytes::new, |parent| Bytes::copy_from_slice(parent.as_bytes())),
+        expires_in_ms,
     }
 }
 
 /// Reads all bytes of a part, whatever its version.
-fn whole(id: PartId) -> PartRead {
+pub(crate) fn whole(id: PartId) -> PartRead {
     PartRead { id, key: None, offset: 0, length: 0, version: None }
 }
 

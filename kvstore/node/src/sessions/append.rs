@@ -1,7 +1,5 @@
 //! Appends of clients. `kvkeep_cluster::sessions` stores the blocks on enough nodes before the session names them.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use kvkeep_cluster::sessions::append::{NewBlocks, append};
 use kvkeep_core::session::text::AppendedTokens;
@@ -10,8 +8,7 @@ use kvkeep_core::{Durability, Error, ErrorKind, Handle, Result};
 use kvkeep_proto::v1;
 use kvkeep_store::{Caller, failpoint};
 
-use super::unexpected_outcome;
-use crate::node::Node;
+use super::{Sessions, unexpected_outcome};
 
 /// Blocks and token ids to append.
 #[derive(Clone, Debug)]
@@ -28,26 +25,26 @@ pub struct AppendRequest {
     pub tokens: Option<AppendedTokens>,
 }
 
-impl Node {
+impl Sessions {
     /// Appends blocks and token ids to a session.
     ///
     /// # Errors
     /// `Conflict` if the session does not have `from_block` blocks, or a block is not completely cached; `StaleWeights`;
     /// `UnknownSession`; `Full` or `Unavailable` if too few nodes store a copy.
-    pub async fn append_session(
-        self: &Arc<Self>,
-        caller: Caller,
-        request: AppendRequest,
-    ) -> Result<v1::AppendSessionReply> {
+    pub async fn append_session(&self, caller: Caller, request: AppendRequest) -> Result<v1::AppendSessionReply> {
         let AppendRequest { name, handle, from_block, keys, tokens } = &request;
-        self.current_namespace(caller, *handle)?;
+        self.namespaces.current_namespace(caller, *handle)?;
         let digests = self.blocks.digests(caller, *handle, keys.iter().map(|k| &k[..]));
         let (_, session) = self.session(caller, name).await?;
         if !session.names(*from_block, &digests) {
             self.pins_allow(&session, digests.len()).await?;
         }
         let text = match tokens.as_ref().filter(|t| !t.ids.is_empty()) {
-            Some(tokens) => Some(self.text_block(caller, name.namespace, session.uid, tokens).await?),
+            Some(_) if !self.replicas.has_disks() => {
+                let message = "token ids need an NVMe tier, and this node has none: append without token ids";
+                return Err(Error::new(ErrorKind::InvalidArgument, message));
+            }
+            Some(tokens) => Some(self.tokens.text_block(caller, name.namespace, session.uid, tokens).await?),
             None => None,
         };
         let text = &text;
@@ -55,7 +52,7 @@ impl Node {
             failpoint::at("session.append.ready");
             let Some(text) = text else { return Ok(None) };
             match durability {
-                Durability::Durable => self.put_text(caller, text).await?,
+                Durability::Durable => self.tokens.put_text(caller, text).await?,
                 _ => text.hand_over(&self.blocks, caller).await?,
             }
             Ok(Some(text.parts()))
@@ -69,30 +66,32 @@ impl Node {
             digests: &digests,
             text: text_block,
         };
-        let SessionOutcome::Appended { blocks, tokens, repeated, copies } = append(self, new, store_text).await? else {
+        let SessionOutcome::Appended { blocks, tokens, repeated, copies } =
+            append(&self.replicas, new, store_text).await?
+        else {
             return Err(unexpected_outcome());
         };
         failpoint::at("session.append.applied");
         self.counters.session_appends.one();
         if session.pinned.is_some() {
-            self.settle_pins(name).await;
+            self.pins.settle_pins(name).await;
         }
         if session.priority != 0
             && let Ok((_, session)) = self.session(caller, name).await
         {
-            self.apply_priority(name, &session, *from_block).await;
+            self.hints.apply_priority(name, &session, *from_block).await;
         }
-        let (copies, wanted_copies) = (copies.into(), self.copies() as u32);
+        let (copies, wanted_copies) = (copies.into(), self.replicas.copies() as u32);
         Ok(v1::AppendSessionReply { blocks, tokens, repeated, copies, wanted_copies })
     }
 
     /// Checks the limit of pinned blocks. The appended blocks of a pinned session are pinned, too.
     async fn pins_allow(&self, session: &Session, more: usize) -> Result<()> {
-        let max_blocks = u64::from(self.config.limits.max_pinned_blocks);
+        let max_blocks = self.max_pinned_blocks;
         if session.pinned.is_none() {
             return Ok(());
         }
-        let pinned = self.sessions.group.pinned_blocks(session.tenant).await?;
+        let pinned = self.group.pinned_blocks(session.tenant).await?;
         if pinned + more as u64 > max_blocks {
             return Err(Error::new(
                 ErrorKind::TooLarge,

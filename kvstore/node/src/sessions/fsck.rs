@@ -8,12 +8,14 @@ use std::sync::atomic::Ordering;
 use kvkeep_cluster::sessions::losses::report_missing;
 use kvkeep_cluster::sessions::{Members, OtherNodes as _};
 use kvkeep_core::directory::Marks;
-use kvkeep_core::session::{SeenRuns, Session, SessionName};
+use kvkeep_core::session::{SeenRuns, Session, SessionName, TokenBlock};
 use kvkeep_core::{Digest, Durability, Result};
 use kvkeep_proto::v1;
 
-use super::health::{SessionHealth, has_promise, is_lost};
-use crate::node::Node;
+use super::health::{SessionChecks, is_lost};
+use super::manifest::why_missing;
+use super::token_blocks::part_of;
+use crate::tasks::spawn_walk;
 
 /// Maximum number of missing blocks in a reply.
 const MAX_MISSING: usize = 1000;
@@ -28,43 +30,42 @@ struct Check {
     checked: SeenRuns,
 }
 
-impl Node {
+impl SessionChecks {
     /// Compares sessions and blocks, after a garbage collection if `collect_garbage` is set.
     ///
     /// # Errors
-    /// As [`Self::collect_garbage`].
+    /// As [`super::Replicas::collect_garbage`].
     pub async fn fsck(self: &Arc<Self>, collect_garbage: bool) -> Result<v1::FsckReply> {
         if collect_garbage {
-            self.collect_garbage().await?;
+            self.replicas.collect_garbage().await?;
         }
-        if self.sessions.group.failure().is_none() {
-            report_missing(self).await?;
+        if self.group.failure().is_none() {
+            report_missing(&self.replicas).await?;
         }
-        let _no_gc = self.sessions.gc.running.lock().await;
-        let sessions = self.sessions.group.of_replica(self.sessions.group.member()).await?;
-        let found = self.find_unnamed(sessions).await;
+        let _no_gc = self.replicas.gc.running.lock().await;
+        let sessions = self.group.of_replica(self.group.member()).await?;
+        let found = self.replicas.find_unnamed(sessions).await;
         let mut check = Check::default();
         let mut from = Bound::Unbounded;
         loop {
-            let page = self.sessions.group.next_page(&mut from).await?;
+            let page = self.group.next_page(&mut from).await?;
             if page.is_empty() {
                 break;
             }
-            let look = move |node: &Self| {
-                let members = node.members();
-                page.iter().for_each(|(name, session)| node.check_session(name, session, &members, &mut check));
+            let look = move |checks: &Self| {
+                let members = checks.replicas.members();
+                page.iter().for_each(|(name, session)| checks.check_session(name, session, &members, &mut check));
                 check
             };
-            check = self.spawn_walk(look).await;
+            check = spawn_walk(self, look).await;
         }
         Ok(v1::FsckReply {
             blocks: check.named.count() + check.absent,
             durable_parts: found.durable_parts,
             unreferenced_parts: found.unnamed.iter().map(|u| u64::from(u.1)).sum(),
             unreferenced_bytes: found.unnamed.iter().map(|u| u.2).sum(),
-            collected_blocks: self.sessions.gc.collected.load(Ordering::Relaxed),
-            gc_runs: self.sessions.gc.runs.load(Ordering::Relaxed),
-            problems: SessionHealth::check(self, false).await.problems(),
+            collected_blocks: self.replicas.gc.collected.load(Ordering::Relaxed),
+            gc_runs: self.replicas.gc.runs.load(Ordering::Relaxed),
             ..check.reply
         })
     }
@@ -74,9 +75,9 @@ impl Node {
         for (_, run) in session.manifest.unseen(&mut check.seen) {
             check.absent += self.blocks.directory().mark(&mut check.named, run) as u64;
         }
-        let own = self.sessions.group.member();
+        let own = self.group.member();
         // Unless the session is lost, other nodes have its durable blocks, and this one copies them if it needs them.
-        let is_lost = has_promise(self, name, session) && is_lost(session, members);
+        let is_lost = self.has_promise(name, session) && is_lost(session, members);
         if !is_lost && session.complete_replicas().all(|node| node != own) {
             return;
         }
@@ -104,9 +105,15 @@ impl Node {
         };
         reply.missing_blocks += missing.len() as u64;
         for (index, digest) in missing {
-            let reason = kvkeep_wire::convert::reason_to_proto(self.why_missing(digest));
+            let reason = kvkeep_wire::convert::reason_to_proto(why_missing(&self.blocks, digest));
             list_missing(name, v1::MissingBlock { index, reason, ..Default::default() }, reply);
         }
+    }
+
+    /// Whether a block of token ids is stored.
+    fn has_text(&self, text: &TokenBlock) -> bool {
+        let id = part_of(text.digest);
+        self.blocks.directory().locate(&id.digest, id.group, id.rank).is_some()
     }
 }
 

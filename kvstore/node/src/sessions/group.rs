@@ -14,7 +14,7 @@ use kvkeep_raft::RaftGroupId;
 use parking_lot::{RwLock, RwLockReadGuard};
 
 use super::machine::SessionMachine;
-use crate::consensus::{Consensus, ConsensusGroup, FirstState, raft_error};
+use crate::catalogue::consensus::{Consensus, ConsensusGroup, FirstState, raft_error};
 
 /// Maximum number of sessions that one request for a list looks at.
 const MAX_LIST_LOOKS: usize = 4096;
@@ -52,6 +52,7 @@ fn page<'a>(
 }
 
 /// The raft group.
+#[derive(Clone)]
 pub(crate) struct SessionGroup {
     group: ConsensusGroup,
     state: Arc<RwLock<SessionTable>>,

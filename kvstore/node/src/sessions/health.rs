@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kvkeep_cluster::sessions::losses::report_losses;
@@ -11,9 +12,19 @@ use kvkeep_core::directory::Level;
 use kvkeep_core::session::{MAX_BLOCKS, MAX_TEXTS, Session, SessionName};
 use kvkeep_core::{MemberId, TenantId};
 use kvkeep_proto::v1;
+use kvkeep_store::BlockStore;
 
-use crate::node::Node;
+use super::group::SessionGroup;
+use super::repair_rate::RepairRate;
+use super::replicate::Replicas;
+use crate::catalogue::Registry;
+use crate::cluster::Cluster;
+use crate::telemetry::counters::NodeCounters;
 
+/// Time between two counts by the leader.
+const COUNT_EVERY: Duration = Duration::from_secs(10);
+/// Time between two measurements of the speed of repairs.
+const MEASURE_EVERY: Duration = Duration::from_millis(500);
 /// Longest wait until this node has reported the blocks that it has lost.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A count of more sessions than this is reused, so that a console that asks every second does not occupy a processor.
@@ -46,22 +57,6 @@ pub(crate) struct SessionCopies {
 }
 
 impl SessionCopies {
-    /// Counts the copies of all sessions, in the state of this node.
-    pub(crate) async fn count(node: &Node) -> Self {
-        let (mut copies, mut from, members) = (Self::default(), Bound::Unbounded, node.members());
-        while let Some(page) = node.sessions.group.stored_page(&mut from) {
-            for (name, session) in &page {
-                let is_long = session.blocks() >= MAX_BLOCKS || session.token_blocks.len() >= MAX_TEXTS;
-                copies.at_limit += u64::from(session.open && is_long);
-                if has_promise(node, name, session) {
-                    copies.add(session, &members, node.copies(), || durable_bytes(node, name, session));
-                }
-            }
-            tokio::task::yield_now().await;
-        }
-        copies
-    }
-
     fn add(&mut self, session: &Session, members: &Members, wanted: usize, bytes: impl FnOnce() -> u64) {
         let complete = session.complete_replicas().filter(|node| members.is_verified(*node)).count();
         self.sessions += 1;
@@ -77,12 +72,6 @@ impl SessionCopies {
     }
 }
 
-/// Whether a session of a client has blocks or token ids that must be on disks.
-pub(super) fn has_promise(node: &Node, name: &SessionName, session: &Session) -> bool {
-    let is_listed = name.id.as_internal().is_none() && node.blocks.views.any(name.namespace).is_some();
-    is_listed && (session.tokens > 0 || session.blocks() > 0 && node.needs_blocks(name, session))
-}
-
 /// The members that have all that a session needs. If there are none, those replicas that are away, and may have what the others lack.
 fn possible_holders(session: &Session, members: &Members) -> Vec<MemberId> {
     let complete: Vec<_> = session.complete_replicas().filter(|node| members.get(*node).is_some()).collect();
@@ -94,25 +83,6 @@ fn possible_holders(session: &Session, members: &Members) -> Vec<MemberId> {
 pub(super) fn is_lost(session: &Session, members: &Members) -> bool {
     session.complete_replicas().all(|node| members.get(node).is_none()) && possible_holders(session, members).is_empty()
 }
-
-/// Number of sessions that no other member than this one may have completely.
-pub(crate) fn only_copies(node: &Node, holder: MemberId) -> u64 {
-    let (members, sessions) = (node.members(), node.sessions.group.stored().of_replica(holder));
-    let is_only = |session: &Session| possible_holders(session, &members) == [holder];
-    sessions.iter().filter(|(name, session)| has_promise(node, name, session) && is_only(session)).count() as u64
-}
-
-fn durable_bytes(node: &Node, name: &SessionName, session: &Session) -> u64 {
-    let namespace = node.blocks.views.any(name.namespace).filter(|_| node.needs_blocks(name, session));
-    namespace.map_or(0, |namespace| {
-        let tokens = session.blocks() * u64::from(namespace.layout.tokens_per_block);
-        (tokens as f64 * namespace.layout.bytes_per_token()) as u64
-    })
-}
-
-/// The last count of the copies if it was slow, and the time until which it is reused.
-#[derive(Default)]
-pub(super) struct SlowCount(tokio::sync::Mutex<Option<(Instant, SessionCopies)>>);
 
 /// The state of the sessions at one moment.
 pub(crate) struct SessionHealth {
@@ -127,28 +97,6 @@ pub(crate) struct SessionHealth {
 }
 
 impl SessionHealth {
-    /// Looks at all sessions. `may_reuse`: the count of a large store may be some seconds old.
-    pub(crate) async fn check(node: &Arc<Node>, may_reuse: bool) -> Self {
-        let has_leader = node.sessions.group.consensus().leader().is_some();
-        let reporting = tokio::time::timeout(REPORT_TIMEOUT, report_losses(node));
-        let mut own = own_problems(node);
-        if has_leader && !matches!(reporting.await, Ok(Ok(()))) {
-            own.push(problem("the sessions were not compared with the stored blocks yet", "wait, and ask again"));
-        }
-        let mut slow = node.sessions.slow_count.0.lock().await;
-        let began = Instant::now();
-        let copies = match &*slow {
-            Some((until, copies)) if may_reuse && began < *until => copies.clone(),
-            _ => {
-                let (copies, time) = (SessionCopies::count(node).await, began.elapsed());
-                let is_slow = node.sessions.group.usage().0 > MANY_SESSIONS;
-                *slow = is_slow.then(|| (began + time * REUSE_FACTOR, copies.clone()));
-                copies
-            }
-        };
-        Self { shared: shared_problems(node, &copies), copies, own, wanted_copies: node.copies(), has_leader }
-    }
-
     /// All problems, the worst first.
     pub(crate) fn problems(&self) -> Vec<v1::Problem> {
         let more = "`kvkeepctl cluster status` shows the cause and the next step";
@@ -161,104 +109,242 @@ impl SessionHealth {
     }
 }
 
-fn shared_problems(node: &Node, copies: &SessionCopies) -> Vec<v1::Problem> {
-    let (mut problems, members) = (Vec::new(), node.members());
-    if copies.lost > 0 {
-        let from_archive = match node.archive {
-            Some(_) => "`kvkeepctl archive restore --all` repairs them from the archive, and ",
-            None => "",
-        };
-        problems.push(problem(
-            format!("{} sessions have lost blocks or token ids", copies.lost),
-            format!(
-                "`kvkeepctl fsck` lists them. {from_archive}`kvkeepctl session import FILE` repairs one from its backup. If there \
-                 is no copy, delete them"
-            ),
-        ));
-    }
-    if !copies.awaited.is_empty() {
-        let nodes = copies.awaited.iter().map(MemberId::to_string).collect::<Vec<_>>().join(", ");
-        problems.push(problem(
-            format!(
-                "{} sessions have their only complete copies on the nodes {nodes}",
-                copies.unreadable - copies.lost
-            ),
-            match node.archive {
-                Some(_) => "start these nodes. If they are lost for good, remove them with --force: the archive then repairs the \
-                            sessions, without the changes since their last upload",
-                None => "start these nodes, and wait until they serve. If you remove them, the sessions are lost",
-            },
-        ));
-    }
-    let required = if node.accepts_fewer_copies() { 1 } else { members.required_copies(node.copies(), &[]) };
-    let answering = || members.0.iter().filter(|member| member.answers && !member.status.no_disk);
-    // A drained node reports no free space, but takes a copy if no other node can.
-    let with_room = answering().filter(|member| member.has_room() || member.leaves).count();
-    if with_room < required && node.has_disks() && node.sessions.group.usage().0 > 0 {
-        let next_step = match answering().count() < required {
-            true => "start the nodes that are away, or remove those that are lost for good",
-            false => {
-                "delete sessions and run `kvkeepctl fsck --collect-garbage` on each full node, or free disk space, or raise nvme.bytes"
-            }
-        };
-        let what = match node.cluster {
-            Some(_) => format!("{required} nodes must store a copy, and {with_room} answer and have space on NVMe"),
-            None => "the NVMe tier is full, or takes no more writes".to_owned(),
-        };
-        problems.push(problem(format!("durable sessions cannot be appended to: {what}"), next_step));
-    }
-    if copies.at_limit > 0 {
-        problems.push(problem(
-            format!(
-                "{} sessions cannot be appended to: they have {MAX_BLOCKS} blocks, or {MAX_TEXTS} appends with token ids",
-                copies.at_limit
-            ),
-            "continue them under new ids, and close or delete them",
-        ));
-    }
-    let differs = |copies: u32| copies != 0 && copies as usize != node.copies();
-    problems.extend(members.0.iter().filter(|member| differs(member.status.copies)).take(1).map(|other| {
-        problem(
-            format!(
-                "cluster.copies is {} on node {}, but {} on this one",
-                other.status.copies,
-                other.node,
-                node.copies()
-            ),
-            "set the same value on all nodes, and restart those that you have changed",
-        )
-    }));
-    problems
+/// Checks whether the promises about sessions are kept.
+pub(crate) struct SessionChecks {
+    pub(super) group: SessionGroup,
+    pub(super) blocks: Arc<BlockStore>,
+    pub(super) replicas: Arc<Replicas>,
+    catalogue: Arc<Registry>,
+    cluster: Option<Arc<Cluster>>,
+    counters: Arc<NodeCounters>,
+    /// The advice for lost sessions depends on it.
+    has_archive: bool,
+    /// The last count of the copies if it was slow, and the time until which it is reused.
+    slow_count: tokio::sync::Mutex<Option<(Instant, SessionCopies)>>,
+    /// Speed at which this node copies durable blocks that it has missed, as an average of the last seconds.
+    repair_bytes_per_s: AtomicU64,
+    /// Durable sessions with too few copies. 0 if this node does not lead their group.
+    short_sessions: AtomicU64,
 }
 
-fn own_problems(node: &Node) -> Vec<v1::Problem> {
-    let failed = node
-        .sessions
-        .group
-        .failure()
-        .map(|error| problem("raft: sessions cannot be changed", format!("check the disk, then restart: {error}")));
-    // The store remembers a refusal for minutes, also if the operator has made room since.
-    let is_full = |tenant: &TenantId| {
-        let quota = node.blocks.directory().quota(*tenant, Level::Lower);
-        quota.is_none_or(|(used, quota)| used > quota / 2)
-    };
-    let full = node.blocks.full_quotas().into_iter().filter(is_full).map(|tenant| {
-        problem(
-            format!(
-                "tenant {}: durable blocks were refused, because its part of NVMe is full of blocks that cannot be evicted",
-                node.catalogue.tenant_name(tenant)
-            ),
-            "remove some, or raise the quota (kvkeepctl tenant set-quota)",
-        )
-    });
-    // A recovered cluster refuses its former nodes on purpose.
-    let is_new = node.catalogue.cluster_id() == node.catalogue.first_cluster_id() && node.members().0.len() == 1;
-    let former = node.cluster.as_ref().filter(|_| is_new).and_then(|cluster| cluster.former_peer()).map(|address| {
-        problem(
-            format!("the node at {address} expects a member of another cluster here, so this node has begun a second cluster"),
-            format!("if this node has lost its data folder, start it with an empty one and with --join {address}"),
-        )
-    });
-    let archived = node.archive.iter().flat_map(|tier| tier.session_problems(node));
-    failed.into_iter().chain(full).chain(former).chain(archived).collect()
+impl SessionChecks {
+    pub(super) fn new(
+        group: &SessionGroup,
+        blocks: &Arc<BlockStore>,
+        catalogue: &Arc<Registry>,
+        replicas: &Arc<Replicas>,
+        cluster: Option<&Arc<Cluster>>,
+        counters: &Arc<NodeCounters>,
+        has_archive: bool,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            group: group.clone(),
+            blocks: Arc::clone(blocks),
+            replicas: Arc::clone(replicas),
+            catalogue: Arc::clone(catalogue),
+            cluster: cluster.cloned(),
+            counters: Arc::clone(counters),
+            has_archive,
+            slow_count: Default::default(),
+            repair_bytes_per_s: AtomicU64::new(0),
+            short_sessions: AtomicU64::new(0),
+        })
+    }
+
+    /// Starts the measurements for [`Self::repair`], if this node has a cluster.
+    pub(super) fn start(self: &Arc<Self>) {
+        if self.cluster.is_some() {
+            self.blocks.spawn(Arc::clone(self).watch_copies());
+            self.blocks.spawn(Arc::clone(self).measure_repair());
+        }
+    }
+
+    /// Speed of the repair on this node, and the number of durable sessions with too few copies if it leads their group.
+    pub(crate) fn repair(&self) -> [u64; 2] {
+        [&self.repair_bytes_per_s, &self.short_sessions].map(|value| value.load(Ordering::Relaxed))
+    }
+
+    /// Counts the sessions with too few copies for the metrics, while this node leads their group, until it stops.
+    async fn watch_copies(self: Arc<Self>) {
+        while self.replicas.pause(COUNT_EVERY).await {
+            let short = if self.group.consensus().leads() { self.count().await.short } else { 0 };
+            self.short_sessions.store(short, Ordering::Relaxed);
+        }
+    }
+
+    async fn measure_repair(self: Arc<Self>) {
+        let mut rate = RepairRate::default();
+        while self.replicas.pause(MEASURE_EVERY).await {
+            let bytes_per_s = rate.update(self.counters.repaired_bytes.get(), MEASURE_EVERY);
+            self.repair_bytes_per_s.store(bytes_per_s, Ordering::Relaxed);
+        }
+    }
+
+    /// Counts the copies of all sessions, in the state of this self.
+    async fn count(&self) -> SessionCopies {
+        let (mut copies, mut from, members) = (SessionCopies::default(), Bound::Unbounded, self.replicas.members());
+        while let Some(page) = self.group.stored_page(&mut from) {
+            for (name, session) in &page {
+                let is_long = session.blocks() >= MAX_BLOCKS || session.token_blocks.len() >= MAX_TEXTS;
+                copies.at_limit += u64::from(session.open && is_long);
+                if self.has_promise(name, session) {
+                    copies.add(session, &members, self.replicas.copies(), || self.durable_bytes(name, session));
+                }
+            }
+            tokio::task::yield_now().await;
+        }
+        copies
+    }
+
+    /// Looks at all sessions. `may_reuse`: the count of a large store may be some seconds old. `of_archive`: the
+    /// problems that the archive has found with sessions.
+    pub(crate) async fn health(&self, may_reuse: bool, of_archive: Vec<v1::Problem>) -> SessionHealth {
+        let has_leader = self.group.consensus().leader().is_some();
+        let reporting = tokio::time::timeout(REPORT_TIMEOUT, report_losses(&self.replicas));
+        let mut own = self.own_problems();
+        own.extend(of_archive);
+        if has_leader && !matches!(reporting.await, Ok(Ok(()))) {
+            own.push(problem("the sessions were not compared with the stored blocks yet", "wait, and ask again"));
+        }
+        let mut slow = self.slow_count.lock().await;
+        let began = Instant::now();
+        let copies = match &*slow {
+            Some((until, copies)) if may_reuse && began < *until => copies.clone(),
+            _ => {
+                let (copies, time) = (self.count().await, began.elapsed());
+                let is_slow = self.group.usage().0 > MANY_SESSIONS;
+                *slow = is_slow.then(|| (began + time * REUSE_FACTOR, copies.clone()));
+                copies
+            }
+        };
+        SessionHealth {
+            shared: self.shared_problems(&copies),
+            copies,
+            own,
+            wanted_copies: self.replicas.copies(),
+            has_leader,
+        }
+    }
+
+    /// Whether a session of a client has blocks or token ids that must be on disks.
+    pub(super) fn has_promise(&self, name: &SessionName, session: &Session) -> bool {
+        let is_listed = name.id.as_internal().is_none() && self.blocks.views.any(name.namespace).is_some();
+        is_listed && (session.tokens > 0 || session.blocks() > 0 && self.replicas.needs_blocks(name, session))
+    }
+
+    /// Number of sessions that no other member than this one may have completely.
+    pub(crate) fn only_copies(&self, holder: MemberId) -> u64 {
+        let (members, sessions) = (self.replicas.members(), self.group.stored().of_replica(holder));
+        let is_only = |session: &Session| possible_holders(session, &members) == [holder];
+        sessions.iter().filter(|(name, session)| self.has_promise(name, session) && is_only(session)).count() as u64
+    }
+
+    fn durable_bytes(&self, name: &SessionName, session: &Session) -> u64 {
+        let namespace = self.blocks.views.any(name.namespace).filter(|_| self.replicas.needs_blocks(name, session));
+        namespace.map_or(0, |namespace| {
+            let tokens = session.blocks() * u64::from(namespace.layout.tokens_per_block);
+            (tokens as f64 * namespace.layout.bytes_per_token()) as u64
+        })
+    }
+
+    fn shared_problems(&self, copies: &SessionCopies) -> Vec<v1::Problem> {
+        let (mut problems, members) = (Vec::new(), self.replicas.members());
+        if copies.lost > 0 {
+            let from_archive = match self.has_archive {
+                true => "`kvkeepctl archive restore --all` repairs them from the archive, and ",
+                false => "",
+            };
+            problems.push(problem(
+                format!("{} sessions have lost blocks or token ids", copies.lost),
+                format!(
+                    "`kvkeepctl fsck` lists them. {from_archive}`kvkeepctl session import FILE` repairs one from its backup. If there \
+                     is no copy, delete them"
+                ),
+            ));
+        }
+        if !copies.awaited.is_empty() {
+            let nodes = copies.awaited.iter().map(MemberId::to_string).collect::<Vec<_>>().join(", ");
+            problems.push(problem(
+                format!(
+                    "{} sessions have their only complete copies on the nodes {nodes}",
+                    copies.unreadable - copies.lost
+                ),
+                match self.has_archive { true => "start these nodes. If they are lost for good, remove them with --force: the archive then repairs the \
+                                sessions, without the changes since their last upload",
+                    false => "start these nodes, and wait until they serve. If you remove them, the sessions are lost",
+                },
+            ));
+        }
+        let required =
+            if self.replicas.accepts_fewer_copies() { 1 } else { members.required_copies(self.replicas.copies(), &[]) };
+        let answering = || members.0.iter().filter(|member| member.answers && !member.status.no_disk);
+        // A drained node reports no free space, but takes a copy if no other node can.
+        let with_room = answering().filter(|member| member.has_room() || member.leaves).count();
+        if with_room < required && self.replicas.has_disks() && self.group.usage().0 > 0 {
+            let next_step = match answering().count() < required {
+                true => "start the nodes that are away, or remove those that are lost for good",
+                false => {
+                    "delete sessions and run `kvkeepctl fsck --collect-garbage` on each full node, or free disk space, or raise nvme.bytes"
+                }
+            };
+            let what = match self.cluster {
+                Some(_) => format!("{required} nodes must store a copy, and {with_room} answer and have space on NVMe"),
+                None => "the NVMe tier is full, or takes no more writes".to_owned(),
+            };
+            problems.push(problem(format!("durable sessions cannot be appended to: {what}"), next_step));
+        }
+        if copies.at_limit > 0 {
+            problems.push(problem(
+                format!(
+                    "{} sessions cannot be appended to: they have {MAX_BLOCKS} blocks, or {MAX_TEXTS} appends with token ids",
+                    copies.at_limit
+                ),
+                "continue them under new ids, and close or delete them",
+            ));
+        }
+        let differs = |copies: u32| copies != 0 && copies as usize != self.replicas.copies();
+        problems.extend(members.0.iter().filter(|member| differs(member.status.copies)).take(1).map(|other| {
+            problem(
+                format!(
+                    "cluster.copies is {} on node {}, but {} on this one",
+                    other.status.copies,
+                    other.node,
+                    self.replicas.copies()
+                ),
+                "set the same value on all nodes, and restart those that you have changed",
+            )
+        }));
+        problems
+    }
+
+    fn own_problems(&self) -> Vec<v1::Problem> {
+        let failed = self
+            .group
+            .failure()
+            .map(|error| problem("raft: sessions cannot be changed", format!("check the disk, then restart: {error}")));
+        // The store remembers a refusal for minutes, also if the operator has made room since.
+        let is_full = |tenant: &TenantId| {
+            let quota = self.blocks.directory().quota(*tenant, Level::Lower);
+            quota.is_none_or(|(used, quota)| used > quota / 2)
+        };
+        let full = self.blocks.full_quotas().into_iter().filter(is_full).map(|tenant| {
+            problem(
+                format!(
+                    "tenant {}: durable blocks were refused, because its part of NVMe is full of blocks that cannot be evicted",
+                    self.catalogue.tenant_name(tenant)
+                ),
+                "remove some, or raise the quota (kvkeepctl tenant set-quota)",
+            )
+        });
+        // A recovered cluster refuses its former nodes on purpose.
+        let is_new =
+            self.catalogue.cluster_id() == self.catalogue.first_cluster_id() && self.replicas.members().0.len() == 1;
+        let former = self.cluster.as_ref().filter(|_| is_new).and_then(|cluster| cluster.former_peer()).map(|address| {
+            problem(
+                format!("the node at {address} expects a member of another cluster here, so this node has begun a second cluster"),
+                format!("if this node has lost its data folder, start it with an empty one and with --join {address}"),
+            )
+        });
+        failed.into_iter().chain(full).chain(former).collect()
+    }
 }

@@ -4,42 +4,48 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use kvkeep_cluster::sessions::losses::report_missing;
 use kvkeep_core::Result;
-use kvkeep_core::session::{SessionCommand, SessionOutcome};
+use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::session::{SessionCommand, SessionId, SessionOutcome};
 
-use crate::node::Node;
+use super::Sessions;
 
 /// Maximum number of expired sessions that one command deletes.
 const EXPIRE_MOST: u32 = 256;
 /// Time between two searches for expired sessions and sessions that are due.
 const EXPIRE_EVERY: Duration = Duration::from_secs(1);
 
-impl Node {
+/// Deletes what else belongs to a session that has expired.
+pub(crate) type OnExpired =
+    Box<dyn Fn(Arc<NamespaceRecord>, SessionId) -> BoxFuture<'static, Result<()>> + Send + Sync>;
+
+impl Sessions {
     /// Does the background work until the node stops.
-    pub(crate) async fn maintain_sessions(self: Arc<Self>) {
+    pub(super) async fn maintain_sessions(self: Arc<Self>, on_expired: OnExpired) {
         if let Err(error) = self.apply_pins_and_priorities().await {
             tracing::warn!(%error, "cannot read the sessions: pins and priorities have no effect until the session changes");
         }
-        let every = Duration::from_millis(self.config.sessions.gc_interval_ms);
+        let every = self.gc_interval;
         let mut next_gc = tokio::time::Instant::now() + every;
         loop {
             tokio::select! {
                 () = self.blocks.stopping().cancelled() => return,
                 () = tokio::time::sleep(EXPIRE_EVERY) => {}
             }
-            self.prefetch_due().await;
-            if let Err(error) = self.expire_sessions().await {
+            self.hints.prefetch_due().await;
+            if let Err(error) = self.expire_sessions(&on_expired).await {
                 tracing::warn!(%error, "cannot delete expired sessions");
             }
             if tokio::time::Instant::now() >= next_gc {
-                match self.collect_garbage().await {
+                match self.replicas.collect_garbage().await {
                     Ok(released) => tracing::debug!(released, "collected garbage"),
                     Err(error) => {
                         tracing::warn!(%error, "cannot collect garbage: blocks of deleted sessions stay until the next attempt")
                     }
                 }
-                if let Err(error) = report_missing(&self).await {
+                if let Err(error) = report_missing(&self.replicas).await {
                     tracing::debug!(%error, "cannot compare the sessions with the blocks of this node");
                 }
                 next_gc = tokio::time::Instant::now() + every;
@@ -48,16 +54,16 @@ impl Node {
     }
 
     /// Applies the pins and priorities of all sessions to their blocks. This is needed after a start.
-    async fn apply_pins_and_priorities(self: &Arc<Self>) -> Result<()> {
+    async fn apply_pins_and_priorities(&self) -> Result<()> {
         let mut from = Bound::Unbounded;
         loop {
-            let page = self.sessions.group.next_page(&mut from).await?;
+            let page = self.group.next_page(&mut from).await?;
             for (name, session) in &page {
                 if session.pinned.is_some() {
-                    self.settle_pins(name).await;
+                    self.pins.settle_pins(name).await;
                 }
                 if session.priority != 0 {
-                    self.apply_priority(name, session, 0).await;
+                    self.hints.apply_priority(name, session, 0).await;
                 }
             }
             if page.is_empty() {
@@ -67,11 +73,11 @@ impl Node {
     }
 
     /// Deletes expired sessions, if this node leads the group.
-    async fn expire_sessions(self: &Arc<Self>) -> Result<()> {
+    async fn expire_sessions(&self, on_expired: &OnExpired) -> Result<()> {
         let due_ms = self.blocks.clock.steady_unix_ms();
-        while self.sessions.group.led().is_some_and(|sessions| sessions.any_due(due_ms)) {
+        while self.group.led().is_some_and(|sessions| sessions.any_due(due_ms)) {
             let SessionOutcome::Expired(names) =
-                self.sessions.group.change(&SessionCommand::Expire { due_ms, most: EXPIRE_MOST }).await?
+                self.group.change(&SessionCommand::Expire { due_ms, most: EXPIRE_MOST }).await?
             else {
                 return Err(super::unexpected_outcome());
             };
@@ -80,11 +86,11 @@ impl Node {
             }
             self.counters.sessions_expired.add(names.len() as u64);
             for name in &names {
-                self.settle_pins(name).await;
+                self.pins.settle_pins(name).await;
             }
             let deletions = names.iter().filter(|name| name.id.as_internal().is_none()).filter_map(|name| {
                 let namespace = self.blocks.views.any(name.namespace)?;
-                Some(async move { self.delete_copies(&namespace, &name.id, true).await })
+                Some(on_expired(namespace, name.id.clone()))
             });
             futures_util::future::try_join_all(deletions).await?;
         }

@@ -3,26 +3,27 @@
 use bytes::Bytes;
 use kvkeep_cluster::sessions::LocalBlocks as _;
 use kvkeep_core::session::{Session, SessionName};
-use kvkeep_core::{Digest, Handle, Key, MissReason, PartStatus, Tier};
+use kvkeep_core::{Digest, Key, MissReason, PartStatus, Tier};
 use kvkeep_proto::v1;
+use kvkeep_store::BlockStore;
 use kvkeep_wire::convert;
 
-use crate::node::Node;
+use super::Sessions;
 
-impl Node {
+impl Sessions {
     /// Describes a block of a session. `is_current`: the session has the current weights version of its namespace.
     pub(crate) fn manifest_block(
         &self,
         digest: &Digest,
-        handle: Handle,
         key: Option<Key>,
         is_current: bool,
+        is_archived: impl FnOnce() -> bool,
     ) -> v1::ManifestBlock {
         let parts = self.blocks.located(digest);
         let is_complete = self.blocks.directory().durability(digest).is_some();
         let reason = match is_current {
             false => Some(MissReason::Weights),
-            true => (!is_complete).then(|| self.why_missing(digest)),
+            true => (!is_complete).then(|| why_missing(&self.blocks, digest)),
         };
         let block = v1::ManifestBlock {
             digest: Bytes::copy_from_slice(digest.as_bytes()),
@@ -31,8 +32,7 @@ impl Node {
             ..Default::default()
         };
         if let Some(reason) = reason {
-            let is_archived = self.archive.as_ref().is_some_and(|tier| tier.has_block(handle, digest));
-            let why = if is_archived { "only the archive has it: a restore loads it" } else { sentence(reason) };
+            let why = if is_archived() { "only the archive has it: a restore loads it" } else { sentence(reason) };
             let (status, why) = (convert::status_to_proto(PartStatus::Miss), why.to_owned());
             return v1::ManifestBlock { status, reason: convert::reason_to_proto(reason), why, ..block };
         }
@@ -51,21 +51,21 @@ impl Node {
     /// Explains the missing blocks of a durable session that other nodes store.
     pub(crate) fn name_holders(&self, name: &SessionName, session: &Session, blocks: &mut [v1::ManifestBlock]) {
         let holders: Vec<_> = session.complete_replicas().collect();
-        if self.needs_blocks(name, session) && !holders.is_empty() && !holders.contains(&self.sessions.group.member()) {
+        if self.replicas.needs_blocks(name, session) && !holders.is_empty() && !holders.contains(&self.group.member()) {
             let nodes = holders.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
             let why = format!("it is not on this node, but on the nodes {nodes}: a restore loads it");
             blocks.iter_mut().filter(|block| !block.why.is_empty()).for_each(|block| block.why.clone_from(&why));
         }
     }
+}
 
-    /// Why a block of a session is not completely cached. Every block of a session was cached once.
-    pub(crate) fn why_missing(&self, digest: &Digest) -> MissReason {
-        if !self.blocks.located(digest).is_empty() {
-            return MissReason::Incomplete;
-        }
-        let removed = self.blocks.directory().view(digest).and_then(|v| v.gone);
-        removed.or_else(|| self.blocks.journal.why_absent(digest)).unwrap_or(MissReason::Evicted)
+/// Why a block of a session is not completely cached. Every block of a session was cached once.
+pub(crate) fn why_missing(blocks: &BlockStore, digest: &Digest) -> MissReason {
+    if !blocks.located(digest).is_empty() {
+        return MissReason::Incomplete;
     }
+    let removed = blocks.directory().view(digest).and_then(|v| v.gone);
+    removed.or_else(|| blocks.journal.why_absent(digest)).unwrap_or(MissReason::Evicted)
 }
 
 /// A reason as a sentence.

@@ -6,15 +6,23 @@
 //! restore             look up the blocks -> load them from NVMe, many at a time -> report missing blocks
 //! garbage collection  mark the blocks of all sessions -> release blocks without a mark that only sessions needed
 //! ```
-//! Read in this order: `machine` (the state machine) -> `group` (requests to it) -> `lifecycle` (open, change, delete) ->
-//! `append` -> `token_blocks` -> `replicate` -> `manifest` -> `api/restore.rs` -> `pins` -> `priority` -> `due` ->
-//! `gc` -> `health` -> `fsck` -> `orphans` (sessions of removed namespaces) -> `private` -> `branches` ->
-//! `maintenance` (the background work).
-//! `notes` and `dropped_blocks` keep facts about namespaces in the same group.
+//! Read `machine` (the state machine) and `group` (requests to it) first. [`Sessions`] opens, changes and drops sessions (`lifecycle`,
+//! `append`, `manifest`), also in the background (`maintenance`, `orphans`). It has these parts:
+//!
+//! | part | files | job |
+//! |---|---|---|
+//! | `TokenStore` | `token_blocks` | the token ids |
+//! | `Replicas` | `replicate`, `gc` | the durable blocks on this node and on others |
+//! | `Pins` | `pins` | keeps blocks in a tier |
+//! | `SessionHints` | `priority`, `due`, `prompts` | tells the eviction policy what to expect |
+//! | `SessionChecks` | `health`, `fsck`, `repair_rate` | finds promises that are not kept |
+//!
+//! `private` and `branches` define special sessions. `notes` and `dropped_blocks` keep facts about namespaces in the same group. A
+//! deletion also concerns the archive, so it is in [`crate::archive::Removals`].
 //!
 //! `kvkeep_cluster::sessions` has the steps of an append, a garbage collection and a repair, which involve several nodes.
 //!
-//! Put, get and lookup never use this module.
+//! Put, get and lookup never wait for this module.
 
 mod append;
 pub(crate) mod branches;
@@ -32,38 +40,88 @@ pub(crate) mod notes;
 mod orphans;
 mod pins;
 mod priority;
-mod private;
+pub(crate) mod private;
+mod prompts;
+mod repair_rate;
 mod replicate;
 mod token_blocks;
 
-use std::sync::atomic::AtomicU64;
+use std::sync::Arc;
+use std::time::Duration;
 
-use kvkeep_cluster::sessions::GcState;
-use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_core::{Error, ErrorKind};
+use kvkeep_store::BlockStore;
 
-use crate::consensus::Consensus;
+use crate::catalogue::Registry;
+use crate::catalogue::namespaces::Namespaces;
+use crate::cluster::RemoteBlocks;
+use crate::config::Config;
+use crate::telemetry::counters::NodeCounters;
+use group::SessionGroup;
+use health::SessionChecks;
+
+use pins::Pins;
+use priority::SessionHints;
+use token_blocks::TokenStore;
 
 pub use append::AppendRequest;
+pub(crate) use maintenance::OnExpired;
 pub(crate) use private::is_private;
+pub use replicate::Replicas;
 
 /// The sessions of a node.
-pub(crate) struct SessionStore {
-    pub(crate) group: group::SessionGroup,
-    pins: pins::Pins,
-    due: due::Due,
-    gc: GcState,
-    archived_branches: branches::ArchivedBranches,
-    slow_count: health::SlowCount,
-    /// Number of calls that have removed durable blocks.
-    removals: AtomicU64,
+pub struct Sessions {
+    pub(crate) group: SessionGroup,
+    pub(crate) tokens: Arc<TokenStore>,
+    /// The durable blocks.
+    pub replicas: Arc<Replicas>,
+    pub(crate) hints: SessionHints,
+    pub(crate) checks: Arc<SessionChecks>,
+    pins: Pins,
+    blocks: Arc<BlockStore>,
+    catalogue: Arc<Registry>,
+    namespaces: Arc<Namespaces>,
+    counters: Arc<NodeCounters>,
+    max_pinned_blocks: u64,
+    gc_interval: Duration,
 }
 
-impl SessionStore {
-    /// Opens the raft group. Blocks.
-    pub(crate) fn open(consensus: &Consensus) -> Result<Self> {
-        let group = group::SessionGroup::open(consensus)?;
-        let (pins, due, gc, archived_branches, slow_count, removals) = Default::default();
-        Ok(Self { group, pins, due, gc, archived_branches, slow_count, removals })
+impl Sessions {
+    /// `remote`: `None` without a cluster.
+    pub(crate) fn new(
+        config: &Config,
+        group: SessionGroup,
+        blocks: &Arc<BlockStore>,
+        catalogue: &Arc<Registry>,
+        namespaces: &Arc<Namespaces>,
+        remote: Option<&Arc<RemoteBlocks>>,
+        counters: &Arc<NodeCounters>,
+    ) -> Arc<Self> {
+        let tokens = TokenStore::new(blocks, catalogue, namespaces, remote);
+        let replicas = Replicas::new(&config.cluster, &group, blocks, catalogue, &tokens, remote, counters);
+        let (cluster, has_archive) = (remote.map(|remote| &remote.cluster), config.archive.url.is_some());
+        Arc::new(Self {
+            hints: SessionHints::new(&group, blocks, config.policy_clock),
+            checks: SessionChecks::new(&group, blocks, catalogue, &replicas, cluster, counters, has_archive),
+            pins: Pins::new(&group, blocks),
+            group,
+            tokens,
+            replicas,
+            blocks: Arc::clone(blocks),
+            catalogue: Arc::clone(catalogue),
+            namespaces: Arc::clone(namespaces),
+            counters: Arc::clone(counters),
+            max_pinned_blocks: config.limits.max_pinned_blocks.into(),
+            gc_interval: Duration::from_millis(config.sessions.gc_interval_ms),
+        })
+    }
+
+    /// Starts the background work. `on_expired` deletes what else belongs to a session that has expired.
+    pub(crate) fn start(self: &Arc<Self>, on_expired: OnExpired) {
+        self.blocks.spawn(Arc::clone(self).delete_orphaned_sessions());
+        self.blocks.spawn(Arc::clone(self).maintain_sessions(on_expired));
+        self.replicas.start();
+        self.checks.start();
     }
 }
 

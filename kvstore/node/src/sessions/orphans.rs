@@ -1,6 +1,7 @@
 //! Sessions of namespaces that are to be removed, or were removed.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use kvkeep_core::catalogue::WeightsAge;
@@ -8,20 +9,22 @@ use kvkeep_core::session::{SessionName, SessionTable};
 use kvkeep_core::{Durability, NamespaceId, Result};
 use kvkeep_store::SLICE_KEYS;
 
-use crate::node::Node;
+use super::Sessions;
 
-/// Maximum number of namespaces that one call of [`Node::delete_orphans`] looks at.
+/// Maximum number of namespaces that one call of [`Sessions::delete_orphans`] looks at.
 const MAX_LOOKS: usize = 32;
 /// Maximum number of sessions that are deleted at the same time.
 const MAX_DELETES: usize = 32;
+/// Time between two searches for sessions of removed namespaces.
+const SEARCH_EVERY: Duration = Duration::from_millis(50);
 
-impl Node {
+impl Sessions {
     /// Returns the number of durable sessions of a namespace, and that of its other sessions that have token ids.
     pub(crate) async fn durable_sessions(&self, namespace: NamespaceId) -> Result<(u64, u64)> {
         let mut from = SessionTable::first_name(namespace, "");
         let (mut durable, mut with_tokens) = (0, 0);
         loop {
-            let page = self.sessions.group.next_page(&mut from).await?;
+            let page = self.group.next_page(&mut from).await?;
             let here: Vec<_> = page.iter().take_while(|(name, _)| name.namespace == namespace).collect();
             if here.is_empty() {
                 return Ok((durable, with_tokens));
@@ -36,15 +39,15 @@ impl Node {
     /// Looks at the next namespaces that have sessions. If one of them was removed, this deletes some of its sessions.
     /// `cursor` moves to the next namespaces, and after the last one back to the start. Only the leader of the group does
     /// this.
-    pub(crate) async fn delete_orphans(self: &Arc<Self>, cursor: &mut NamespaceId) {
+    async fn delete_orphans(self: &Arc<Self>, cursor: &mut NamespaceId) {
         // `status` has a warning in this case.
-        if self.sessions.group.failure().is_some() {
+        if self.group.failure().is_some() {
             return;
         }
         let deletions = stream::iter(self.next_orphans(cursor)).map(|name| {
-            let node = Arc::clone(self);
+            let sessions = Arc::clone(self);
             async move {
-                if let Err(error) = node.drop_session(&name).await {
+                if let Err(error) = sessions.drop_session(&name).await {
                     // The next round tries it again.
                     tracing::debug!(session = %name.id, %error, "cannot delete a session of a removed namespace");
                 }
@@ -54,7 +57,7 @@ impl Node {
     }
 
     fn next_orphans(&self, cursor: &mut NamespaceId) -> Vec<SessionName> {
-        let Some(state) = self.sessions.group.led() else { return Vec::new() };
+        let Some(state) = self.group.led() else { return Vec::new() };
         for _ in 0..MAX_LOOKS {
             let mut next = state.from(SessionTable::first_name(*cursor, "")).peekable();
             let Some((namespace, session)) = next.peek().map(|(name, session)| (name.namespace, *session)) else {
@@ -71,5 +74,16 @@ impl Node {
             *cursor = NamespaceId(namespace.0 + 1);
         }
         Vec::new()
+    }
+
+    /// Deletes the sessions of removed namespaces. This waits for the raft log, so it has a task of its own.
+    pub(super) async fn delete_orphaned_sessions(self: Arc<Self>) {
+        let mut cursor = NamespaceId(0);
+        loop {
+            tokio::select! {
+                () = self.blocks.stopping().cancelled() => return,
+                () = tokio::time::sleep(SEARCH_EVERY) => self.delete_orphans(&mut cursor).await,
+            }
+        }
     }
 }

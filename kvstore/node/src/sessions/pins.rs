@@ -6,13 +6,17 @@ use std::sync::Arc;
 use kvkeep_core::directory::{Level, Located};
 use kvkeep_core::session::{Manifest, SessionName};
 use kvkeep_core::{Digest, TenantId, Tier};
-use kvkeep_store::{Caller, SLICE_KEYS};
+use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
 
-use crate::node::Node;
+use super::group::SessionGroup;
 
-/// The pins of all sessions in the directory. The lock admits one change at a time.
-#[derive(Default)]
-pub(super) struct Pins(tokio::sync::Mutex<HashMap<SessionName, SessionPins>>);
+/// The pins of all sessions in the directory.
+pub(super) struct Pins {
+    group: SessionGroup,
+    blocks: Arc<BlockStore>,
+    /// The lock admits one change at a time.
+    pinned: tokio::sync::Mutex<HashMap<SessionName, SessionPins>>,
+}
 
 struct SessionPins {
     tenant: TenantId,
@@ -29,12 +33,16 @@ fn level_of(tier: Tier) -> Level {
     if tier == Tier::Nvme { Level::Lower } else { Level::Upper }
 }
 
-impl Node {
+impl Pins {
+    pub(super) fn new(group: &SessionGroup, blocks: &Arc<BlockStore>) -> Self {
+        Self { group: group.clone(), blocks: Arc::clone(blocks), pinned: Default::default() }
+    }
+
     /// Changes the pins in the directory to match the current state of a session, which may also be unpinned or deleted.
     /// Must be called after each change of the pin or the blocks.
-    pub(crate) async fn settle_pins(self: &Arc<Self>, name: &SessionName) {
-        let mut pins = self.sessions.pins.0.lock().await;
-        let now = match self.sessions.group.get(name).await {
+    pub(super) async fn settle_pins(&self, name: &SessionName) {
+        let mut pins = self.pinned.lock().await;
+        let now = match self.group.get(name).await {
             Ok(now) => now,
             Err(error) => {
                 tracing::warn!(session = %name.id, %error, "cannot read a session: its pins stay unchanged until it changes");
@@ -62,7 +70,8 @@ impl Node {
         }
         // Others need the rest of the tier: a pinned block cannot be evicted. A block that several sessions pin counts for
         // each of them.
-        let capacity = if tier == Tier::Nvme { self.config.nvme.bytes.0 } else { self.config.dram.bytes.0 };
+        let capacity =
+            if tier == Tier::Nvme { self.blocks.config.nvme.bytes.0 } else { self.blocks.config.dram.bytes.0 };
         let pinned = |of: Option<TenantId>| -> u64 {
             let pins = pins.values().filter(|pins| pins.tier == tier && of.is_none_or(|of| of == pins.tenant));
             pins.map(|pins| pins.bytes).sum()
@@ -114,22 +123,22 @@ impl Node {
     /// Removes the pins of a session from its block `first` on.
     async fn unpin(&self, pins: &SessionPins, first: u64) {
         let digests = pins.manifest.from(first).take(pins.blocks.saturating_sub(first) as usize);
-        self.each_slice(digests, |directory, digest| directory.unpin(digest, level_of(pins.tier))).await;
+        each_slice(&self.blocks, digests, |directory, digest| directory.unpin(digest, level_of(pins.tier))).await;
     }
+}
 
-    /// Calls `each` for these blocks. The directory is locked for one slice at a time.
-    pub(super) async fn each_slice(
-        &self,
-        digests: impl Iterator<Item = kvkeep_core::Digest>,
-        mut each: impl FnMut(&mut kvkeep_core::Directory, &kvkeep_core::Digest),
-    ) {
-        let digests: Vec<_> = digests.collect();
-        for slice in digests.chunks(SLICE_KEYS) {
-            {
-                let mut directory = self.blocks.directory();
-                slice.iter().for_each(|digest| each(&mut directory, digest));
-            }
-            tokio::task::yield_now().await;
+/// Calls `each` for these blocks. The directory is locked for one slice at a time.
+pub(super) async fn each_slice(
+    blocks: &BlockStore,
+    digests: impl Iterator<Item = kvkeep_core::Digest>,
+    mut each: impl FnMut(&mut kvkeep_core::Directory, &kvkeep_core::Digest),
+) {
+    let digests: Vec<_> = digests.collect();
+    for slice in digests.chunks(SLICE_KEYS) {
+        {
+            let mut directory = blocks.directory();
+            slice.iter().for_each(|digest| each(&mut directory, digest));
         }
+        tokio::task::yield_now().await;
     }
 }

@@ -1,15 +1,23 @@
 //! Hints and priorities for the eviction policy. They are stored in the entries of the blocks and lost with them. So the
 //! priority is applied again when the session is appended to or restored, and after a start.
 
-use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::types::Priority;
-use kvkeep_core::{Digest, ErrorKind, RequestInfo, Result};
-use kvkeep_store::Caller;
+use kvkeep_core::{Digest, RequestInfo};
+use kvkeep_store::{BlockStore, Caller};
 use kvkeep_wire::convert::session_number;
 
-use crate::node::Node;
+use super::due::Due;
+use super::group::SessionGroup;
+use super::pins::each_slice;
+use super::prompts::SessionPrompts;
+use crate::config::PolicyClock;
+
+/// Time between the start of the loading and the time when the session is due.
+const LEAD: Duration = Duration::from_secs(2);
 
 /// The blocks of a session for a hint.
 pub(crate) struct NamedSession {
@@ -20,22 +28,19 @@ pub(crate) struct NamedSession {
     pub(crate) is_stored: bool,
 }
 
-impl Node {
-    /// Returns the blocks of a session that is stored, or that a request has named.
-    ///
-    /// # Errors
-    /// `UnknownNamespace`; `UnknownSession` if neither is the case.
-    pub(crate) async fn named_session(&self, caller: Caller, name: &SessionName) -> Result<NamedSession> {
-        let prompt = self.session_prompts.get(name.namespace, session_number(name.id.as_str()));
-        let stored = match self.session(caller, name).await {
-            Err(e) if e.kind() == ErrorKind::UnknownSession && prompt.is_some() => None,
-            found => Some(found?.1),
-        };
-        let mut blocks: Vec<_> = stored.iter().flat_map(|session| session.manifest.iter()).collect();
-        let known: HashSet<_> = blocks.iter().copied().collect();
-        let client = prompt.as_ref().map(|prompt| prompt.client);
-        blocks.extend(prompt.iter().flat_map(|p| p.blocks.iter()).filter(|block| !known.contains(*block)));
-        Ok(NamedSession { blocks, client, is_stored: stored.is_some() })
+/// Tells the eviction policy what sessions expect, and loads those that are due.
+pub(crate) struct SessionHints {
+    pub(crate) prompts: SessionPrompts,
+    due: Due,
+    group: SessionGroup,
+    blocks: Arc<BlockStore>,
+    policy_clock: PolicyClock,
+}
+
+impl SessionHints {
+    pub(super) fn new(group: &SessionGroup, blocks: &Arc<BlockStore>, policy_clock: PolicyClock) -> Self {
+        let (prompts, due) = Default::default();
+        Self { prompts, due, group: group.clone(), blocks: Arc::clone(blocks), policy_clock }
     }
 
     /// Applies the priority of a session to its blocks from `first` on. Returns how many of them are cached.
@@ -55,7 +60,29 @@ impl Node {
         let info = RequestInfo { session: session_number(name.id.as_str()), ..info };
         let now = self.blocks.clock.policy();
         let mut cached = 0;
-        self.each_slice(digests, |directory, digest| cached += u64::from(directory.hint(digest, &info, now))).await;
+        each_slice(&self.blocks, digests, |directory, digest| cached += u64::from(directory.hint(digest, &info, now)))
+            .await;
         cached
+    }
+
+    /// Expects a session after this time. `None`: it is not expected. This is ignored if the clock of the eviction policy
+    /// comes from requests, because the times of a replayed trace do not pass.
+    pub(crate) fn expect_session(&self, name: &SessionName, due: Option<Duration>) {
+        if self.policy_clock != PolicyClock::Monotonic {
+            return;
+        }
+        let at = due.map(|due| self.blocks.clock.monotonic().after(due.saturating_sub(LEAD)));
+        self.due.set(name.clone(), at);
+    }
+
+    /// Starts to load the blocks of the sessions that are due.
+    pub(super) async fn prefetch_due(&self) {
+        for name in self.due.take(self.blocks.clock.monotonic()) {
+            let Ok(Some(session)) = self.group.get(&name).await else { continue };
+            let caller = Caller::node(session.tenant);
+            let digests: Vec<_> = session.manifest.iter().collect();
+            let (started, _, refused) = self.blocks.prefetch(caller, &digests);
+            tracing::debug!(session = %name.id, started, refused, "a session is due: started to load its blocks");
+        }
     }
 }

@@ -5,40 +5,112 @@
 //!                    <── their acknowledgements ──  read those that they do not have, and write them to NVMe
 //! ```
 
+use std::future::Future;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvkeep_cluster::NodeStatus;
+use kvkeep_cluster::sessions::repair::{complete_replicas, place_replicas};
 use kvkeep_cluster::sessions::replica::{complete_replica, push_replica, sources, store_replica};
 use kvkeep_cluster::sessions::{
     BlockParts, GcState, LocalBlocks, Members, NamedSessions, NotStored, OtherNodes, PartList, ReplicaNode, SessionLog,
 };
 use kvkeep_core::directory::PartDurability;
 use kvkeep_core::session::{Session, SessionCommand, SessionName, SessionOutcome};
-use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Promise, Result, TenantId, Tier};
+use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Promise, Result, TenantId};
 use kvkeep_proto::v1;
-use kvkeep_store::{Caller, SLICE_KEYS};
-use tokio::time::Instant;
+use kvkeep_rate::RateBudget;
+use kvkeep_store::get::Fetched;
+use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
 
-use super::token_blocks::part_of;
+use super::group::SessionGroup;
+use super::token_blocks::{TokenStore, part_of};
 use super::unexpected_outcome;
-use crate::cluster::{Cluster, parts_from_proto, session_from_proto};
-use crate::node::Node;
+use crate::catalogue::Registry;
+use crate::cluster::{Cluster, RemoteBlocks, parts_from_proto, room_for_sessions, session_from_proto};
+use crate::config::ClusterSection;
+use crate::tasks::spawn_walk;
+use crate::telemetry::counters::NodeCounters;
 
-impl Node {
-    /// Number of nodes that must have the durable blocks of a session.
-    pub(crate) fn copies(&self) -> usize {
-        self.cluster.as_ref().map_or(1, |_| self.config.cluster.copies as usize)
+/// The durable blocks of sessions: on this node, and their copies on others.
+pub struct Replicas {
+    pub(super) blocks: Arc<BlockStore>,
+    pub(super) counters: Arc<NodeCounters>,
+    pub(super) gc: GcState,
+    group: SessionGroup,
+    catalogue: Arc<Registry>,
+    tokens: Arc<TokenStore>,
+    /// `None`: this node has no cluster.
+    remote: Option<Arc<RemoteBlocks>>,
+    config: ClusterSection,
+    /// Limits the speed at which this node copies blocks that it has missed.
+    repair_budget: RateBudget,
+    /// Number of calls that have removed durable blocks.
+    removals: AtomicU64,
+}
+
+impl Replicas {
+    pub(super) fn new(
+        config: &ClusterSection,
+        group: &SessionGroup,
+        blocks: &Arc<BlockStore>,
+        catalogue: &Arc<Registry>,
+        tokens: &Arc<TokenStore>,
+        remote: Option<&Arc<RemoteBlocks>>,
+        counters: &Arc<NodeCounters>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            blocks: Arc::clone(blocks),
+            counters: Arc::clone(counters),
+            gc: GcState::default(),
+            group: group.clone(),
+            catalogue: Arc::clone(catalogue),
+            tokens: Arc::clone(tokens),
+            remote: remote.cloned(),
+            config: config.clone(),
+            repair_budget: RateBudget::new(config.repair_bytes_per_s.0),
+            removals: AtomicU64::new(0),
+        })
     }
 
-    /// Free bytes on NVMe for sessions. 0 if the tier has refused a part, or takes no more writes.
-    pub(crate) fn room_for_sessions(&self) -> u64 {
-        let usage = self.blocks.usage();
-        let nvme = usage.tiers().find(|tier| tier.tier == Tier::Nvme && !tier.full && !tier.read_only);
-        // A tier without free bytes that is not full evicts cached blocks.
-        nvme.map_or(0, |tier| tier.free_bytes.max(1))
+    /// Starts to complete the replicas of this node, and in a cluster to replace lost ones.
+    pub(super) fn start(self: &Arc<Self>) {
+        self.blocks.spawn(complete_replicas(Arc::clone(self)));
+        if self.remote.is_some() {
+            self.blocks.spawn(place_replicas(Arc::clone(self)));
+        }
+    }
+
+    /// As [`RemoteBlocks::copy_for_replica`].
+    pub(crate) async fn copy_for_replica(
+        &self,
+        tenant: TenantId,
+        handle: Handle,
+        id: PartId,
+        source: MemberId,
+    ) -> Option<Fetched> {
+        self.remote.as_ref()?.copy_for_replica(tenant, handle, id, source).await
+    }
+
+    /// As [`RemoteBlocks::is_part_lost`].
+    pub(crate) async fn is_part_lost(
+        &self,
+        tenant: TenantId,
+        handle: Handle,
+        id: PartId,
+        members: &[MemberId],
+    ) -> Result<bool> {
+        match &self.remote {
+            Some(remote) => remote.is_part_lost(tenant, handle, id, members).await,
+            None => Ok(!self.blocks.has_part(&id)),
+        }
+    }
+
+    /// Number of nodes that must have the durable blocks of a session.
+    pub(crate) fn copies(&self) -> usize {
+        self.remote.as_ref().map_or(1, |_| self.config.copies as usize)
     }
 
     /// Whether this node, or another member of its cluster, has an NVMe tier for sessions.
@@ -48,11 +120,11 @@ impl Node {
 
     /// Removes blocks from this node, although sessions may need them. Returns how many were stored, and how many were not.
     pub(crate) async fn remove_blocks(self: &Arc<Self>, digests: &[Digest]) -> (u32, u32) {
-        let (node, digests) = (Arc::clone(self), digests.to_vec());
+        let (replicas, digests) = (Arc::clone(self), digests.to_vec());
         let removing = tokio::spawn(async move {
-            let is_durable = digests.iter().any(|digest| node.keeps(digest));
-            let counts = node.blocks.remove(&digests).await;
-            node.sessions.removals.fetch_add(is_durable.into(), Ordering::Release);
+            let is_durable = digests.iter().any(|digest| replicas.keeps(digest));
+            let counts = replicas.blocks.remove(&digests).await;
+            replicas.removals.fetch_add(is_durable.into(), Ordering::Release);
             counts
         });
         // Only the end of the process can interrupt it.
@@ -60,7 +132,7 @@ impl Node {
     }
 
     fn others(&self) -> Result<&Arc<Cluster>, NotStored> {
-        self.cluster.as_ref().ok_or(NotStored::Silent)
+        self.remote.as_ref().map(|remote| &remote.cluster).ok_or(NotStored::Silent)
     }
 
     /// Stores parts, or a whole session, for an append on another node, and acknowledges them.
@@ -99,22 +171,22 @@ impl Node {
     }
 }
 
-impl SessionLog for Node {
+impl SessionLog for Replicas {
     fn member(&self) -> MemberId {
-        self.sessions.group.member()
+        self.group.member()
     }
 
     async fn change(&self, command: &SessionCommand) -> Result<SessionOutcome> {
         if let SessionCommand::Report { complete, .. } = command {
             self.counters.completed_replicas.add(complete.len() as u64);
         }
-        self.sessions.group.change(command).await
+        self.group.change(command).await
     }
 
     async fn next_gc_epoch(&self) -> Result<u64> {
         let begin = SessionCommand::BeginGc { node: self.member() };
         // Without a majority, this could delay the stop of the node for seconds.
-        let begun = self.blocks.stopping().run_until_cancelled(self.sessions.group.change(&begin)).await;
+        let begun = self.blocks.stopping().run_until_cancelled(self.group.change(&begin)).await;
         let stopping = || Error::new(ErrorKind::Unavailable, "this node is stopping");
         match begun.ok_or_else(stopping)?? {
             SessionOutcome::GcEpoch(epoch) => Ok(epoch),
@@ -123,33 +195,33 @@ impl SessionLog for Node {
     }
 
     fn gc_epoch(&self) -> u64 {
-        self.sessions.group.gc_epoch()
+        self.group.gc_epoch()
     }
 
     async fn current(&self, name: &SessionName) -> Result<Option<Arc<Session>>> {
-        self.sessions.group.get(name).await
+        self.group.get(name).await
     }
 
     async fn own_sessions(&self) -> Result<NamedSessions> {
-        self.sessions.group.of_replica(self.member()).await
+        self.group.of_replica(self.member()).await
     }
 
     fn incomplete(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions> {
-        self.sessions.group.incomplete(from)
+        self.group.incomplete(from)
     }
 
     fn led_page(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions> {
-        self.sessions.group.led_page(from)
+        self.group.led_page(from)
     }
 }
 
-impl LocalBlocks for Node {
+impl LocalBlocks for Replicas {
     fn gc_state(&self) -> &GcState {
-        &self.sessions.gc
+        &self.gc
     }
 
     fn losses(&self) -> u64 {
-        self.blocks.counters.corrupt_copies.get() + self.sessions.removals.load(Ordering::Acquire)
+        self.blocks.counters.corrupt_copies.get() + self.removals.load(Ordering::Acquire)
     }
 
     fn begin_gc(&self) {
@@ -195,9 +267,9 @@ impl LocalBlocks for Node {
         handle: Handle,
         id: PartId,
         source: MemberId,
-    ) -> Result<()> {
+    ) -> Result<u64> {
         if self.keeps_part(&id) {
-            return Ok(());
+            return Ok(0);
         }
         // The copy stays in memory until it is durable.
         let copied = self.copy_for_replica(tenant, handle, id, source).await;
@@ -205,7 +277,8 @@ impl LocalBlocks for Node {
             return Err(Error::new(ErrorKind::Unavailable, "the other node does not have the part any more")
                 .with("node", source));
         }
-        self.blocks.make_durable(handle, id, Promise::SESSION).await
+        self.blocks.make_durable(handle, id, Promise::SESSION).await?;
+        Ok(if let Some(Fetched::Hit { range, .. }) = copied { range.len() as u64 } else { 0 })
     }
 
     fn needs_blocks(&self, name: &SessionName, session: &Session) -> bool {
@@ -217,7 +290,7 @@ impl LocalBlocks for Node {
         name: &SessionName,
         session: &Session,
     ) -> Result<Vec<(Handle, Vec<BlockParts>)>> {
-        let text = self.text_handle(Caller::node(session.tenant)).await?;
+        let text = self.tokens.text_handle(Caller::node(session.tenant)).await?;
         let mut needed =
             vec![(text, session.token_blocks.iter().map(|t| (t.digest, vec![part_of(t.digest)])).collect())];
         if self.needs_blocks(name, session) {
@@ -234,28 +307,28 @@ impl LocalBlocks for Node {
         self: &Arc<Self>,
         search: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
-        self.spawn_walk(search).await
+        spawn_walk(self, search).await
     }
 }
 
-impl OtherNodes for Node {
+impl OtherNodes for Replicas {
     fn wanted_copies(&self) -> usize {
         self.copies()
     }
 
     fn accepts_fewer_copies(&self) -> bool {
-        self.config.cluster.accept_fewer_copies
+        self.config.accept_fewer_copies
     }
 
     fn replace_after(&self) -> Duration {
-        Duration::from_millis(self.config.cluster.replace_after_ms)
+        Duration::from_millis(self.config.replace_after_ms)
     }
 
     fn members(&self) -> Members {
-        match &self.cluster {
-            Some(cluster) => cluster.members(&self.catalogue.members().borrow()),
-            None => {
-                let (free_bytes, no_disk) = (self.room_for_sessions(), !self.blocks.has_nvme());
+        match self.others() {
+            Ok(cluster) => cluster.members(&self.catalogue.members().borrow()),
+            Err(_) => {
+                let (free_bytes, no_disk) = (room_for_sessions(&self.blocks), !self.blocks.has_nvme());
                 let status = NodeStatus { free_bytes, no_disk, checked: true, ..NodeStatus::default() };
                 Members(vec![ReplicaNode::own(self.member(), false, status)])
             }
@@ -263,7 +336,7 @@ impl OtherNodes for Node {
     }
 
     fn set_verified(&self) {
-        if let Some(cluster) = &self.cluster {
+        if let Ok(cluster) = self.others() {
             cluster.set_checked();
         }
     }
@@ -285,13 +358,13 @@ impl OtherNodes for Node {
         }
     }
 
-    async fn repair(&self, copy: impl Future<Output = Result<()>> + Send) -> Result<()> {
-        let (began, before) = (Instant::now(), self.blocks.counters.received_bytes.get());
-        let result = copy.await;
-        let copied = self.blocks.counters.received_bytes.get() - before;
-        self.counters.repaired_bytes.add(copied);
-        let time = Duration::from_secs_f64(copied as f64 / self.config.cluster.repair_bytes_per_s.0 as f64);
-        tokio::time::sleep_until(began + time).await;
+    async fn repair(&self, copy: impl Future<Output = (u64, Result<()>)> + Send) -> Result<()> {
+        let began = tokio::time::Instant::now();
+        let (copied, result) = copy.await;
+        if copied > 0 {
+            self.counters.repaired_bytes.add(copied);
+            self.repair_budget.spend_since(began, copied).await;
+        }
         result
     }
 

@@ -14,12 +14,14 @@ use kvkeep_core::{
     PartMeta, RankId, RequestId, RequestInfo, Result, RetainedBy,
 };
 use kvkeep_proto::v1;
-use kvkeep_store::get::Fetched;
+use kvkeep_store::get::{Compare, Fetched};
 use kvkeep_store::put::{NewBlock, NewPart, PartAnswer, PutRequest};
 use kvkeep_store::transfer::TransferReason;
 use kvkeep_store::{BlockStore, Caller};
 
-use crate::node::Node;
+use crate::catalogue::Registry;
+use crate::catalogue::namespaces::Namespaces;
+use crate::cluster::{RemoteBlocks, whole};
 
 const NAMESPACE: &str = "system/sessions";
 
@@ -97,10 +99,32 @@ fn layout() -> KvLayout {
     }
 }
 
-impl Node {
+/// Writes and reads the token ids of sessions.
+pub(crate) struct TokenStore {
+    blocks: Arc<BlockStore>,
+    catalogue: Arc<Registry>,
+    namespaces: Arc<Namespaces>,
+    remote: Option<Arc<RemoteBlocks>>,
+}
+
+impl TokenStore {
+    pub(super) fn new(
+        blocks: &Arc<BlockStore>,
+        catalogue: &Arc<Registry>,
+        namespaces: &Arc<Namespaces>,
+        remote: Option<&Arc<RemoteBlocks>>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            blocks: Arc::clone(blocks),
+            catalogue: Arc::clone(catalogue),
+            namespaces: Arc::clone(namespaces),
+            remote: remote.cloned(),
+        })
+    }
+
     /// Returns the tenant's namespace for token ids.
     pub(super) async fn text_handle(&self, caller: Caller) -> Result<Handle> {
-        let registered = self.register_namespace(caller, NAMESPACE.into(), layout(), "1".into()).await?;
+        let registered = self.namespaces.register_namespace(caller, NAMESPACE.into(), layout(), "1".into()).await?;
         Ok(registered.namespace.handle())
     }
 
@@ -112,12 +136,6 @@ impl Node {
         uid: u64,
         tokens: &AppendedTokens,
     ) -> Result<TextBlock> {
-        if !self.has_disks() {
-            return Err(Error::new(
-                ErrorKind::InvalidArgument,
-                "token ids need an NVMe tier, and this node has none: append without token ids",
-            ));
-        }
         let handle = self.text_handle(caller).await?;
         let (first, count) = (tokens.first, tokens.ids.len() as u32);
         let bytes = tokens.encode();
@@ -125,7 +143,7 @@ impl Node {
         let mut key = uid.to_le_bytes().to_vec();
         key.extend(self.catalogue.digest_key().digest(KeyDomain(uid), handle, &bytes).as_bytes());
         // The data key of this namespace encrypts the block.
-        if self.keys.is_some() {
+        if self.namespaces.keys.is_some() {
             key.extend(owner.0.to_le_bytes());
         }
         let key = Key::new(&key)?;
@@ -135,7 +153,7 @@ impl Node {
 
     /// Stores the block. It is durable and kept for sessions. The caller must protect its digest from the garbage
     /// collection, because the block may exist already.
-    pub(super) async fn put_text(self: &Arc<Self>, caller: Caller, block: &TextBlock) -> Result<()> {
+    pub(super) async fn put_text(&self, caller: Caller, block: &TextBlock) -> Result<()> {
         let TextBlock { handle, key, bytes, .. } = block;
         let until = tokio::time::Instant::now() + PUT_TIMEOUT;
         let put = PutRequest {
@@ -191,7 +209,7 @@ impl Node {
 
     /// Returns `count` token ids of a session from `first` on; 0: as many as fit into one reply.
     pub(crate) async fn session_tokens(
-        self: &Arc<Self>,
+        &self,
         caller: Caller,
         session: &Session,
         first: u64,
@@ -228,7 +246,7 @@ impl Node {
     ///
     /// # Errors
     /// `Unavailable` if some cannot be read.
-    pub(crate) async fn all_tokens(self: &Arc<Self>, session: &Session) -> Result<Vec<AppendedTokens>> {
+    pub(crate) async fn all_tokens(&self, session: &Session) -> Result<Vec<AppendedTokens>> {
         let (caller, mut all) = (Caller::node(session.tenant), Vec::<AppendedTokens>::new());
         if session.token_blocks.is_empty() {
             return Ok(all);
@@ -261,13 +279,17 @@ impl Node {
     }
 
     /// Reads a block of token ids. `None`: it is lost, or has other token ids than the session expects.
-    async fn read_text(
-        self: &Arc<Self>,
-        caller: Caller,
-        handle: Handle,
-        text: &TokenBlock,
-    ) -> Result<Option<AppendedTokens>> {
-        match self.fetch_part(caller, handle, part_of(text.digest), None).await {
+    async fn read_text(&self, caller: Caller, handle: Handle, text: &TokenBlock) -> Result<Option<AppendedTokens>> {
+        let id = part_of(text.digest);
+        let copied = match &self.remote {
+            Some(remote) => remote.copy_part(caller, handle, id, None).await,
+            None => None,
+        };
+        let fetched = match copied {
+            Some(copied) => copied,
+            None => self.blocks.fetch(caller, handle, whole(id), Compare::All).await,
+        };
+        match fetched {
             Fetched::Hit { part, range, .. } => {
                 let tokens = AppendedTokens::decode(&part[range]).ok();
                 Ok(tokens.filter(|t| t.first == text.first && t.ids.len() == text.in_block as usize))
@@ -275,12 +297,6 @@ impl Node {
             Fetched::No(..) => Ok(None),
             Fetched::Bad(error) => Err(error),
         }
-    }
-
-    /// Whether a block of token ids is stored.
-    pub(super) fn has_text(&self, text: &TokenBlock) -> bool {
-        let id = part_of(text.digest);
-        self.blocks.directory().locate(&id.digest, id.group, id.rank).is_some()
     }
 }
 

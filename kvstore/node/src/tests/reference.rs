@@ -11,8 +11,8 @@ use kvkeep_core::{MissReason, TenantId, TenantQuota};
 use kvkeep_proto::v1;
 use syn::{Expr, ExprLit, Fields, GenericArgument, Item, Lit, Meta, PathArguments, Type};
 
+use crate::clients::connection::Instances;
 use crate::config::Config;
-use crate::connection::Instances;
 use crate::node::Node;
 use crate::sessions::manifest::sentence;
 use crate::size::ByteSize;
@@ -78,13 +78,10 @@ fn structs() -> HashMap<String, Vec<Setting>> {
     for file in [
         "archive/src/config.rs",
         "crypto/src/master_keys.rs",
-        "node/src/config.rs",
-        "node/src/limits.rs",
-        "node/src/plan_check.rs",
-        "node/src/recorder.rs",
-        "node/src/shutdown.rs",
-        "node/src/slow_log.rs",
-        "node/src/traces.rs",
+        "node/src/config/mod.rs",
+        "node/src/config/limits.rs",
+        "node/src/config/shutdown.rs",
+        "node/src/config/telemetry.rs",
         "store/src/config.rs",
     ] {
         let code = syn::parse_file(&fs::read_to_string(repository().join("kvstore").join(file)).unwrap()).unwrap();
@@ -265,18 +262,19 @@ fn the_sample_configuration_has_all_settings_with_their_defaults() {
 /// Opens a node, and returns its metrics in the format of Prometheus.
 async fn scraped() -> String {
     let open = || {
-        let recorder = crate::durations::recorder().unwrap().build_recorder();
+        let recorder = crate::telemetry::durations::recorder().unwrap().build_recorder();
         metrics::with_local_recorder(&recorder, || {
             let folder = tempfile::tempdir().unwrap();
             let mut config = Config { data_dir: folder.path().to_owned(), ..Config::default() };
             (config.dram.bytes, config.nvme.off) = (ByteSize::mib(64), true);
             let instances = Instances::new(1, Duration::ZERO);
             let (node, _) = Node::open(config.resolve().unwrap(), instances).unwrap();
-            node.describe_metrics();
-            node.gpu_tiers
+            node.telemetry.describe_metrics();
+            node.telemetry
+                .gpu_tiers
                 .report(kvkeep_core::TenantId(0), v1::ReportGpuRequest { gpu: "0".into(), ..Default::default() })
                 .unwrap();
-            node.traffic.of(&crate::traffic::tests::namespace(0, "m"));
+            node.telemetry.traffic.of(&crate::telemetry::traffic::tests::namespace(0, "m"));
             let quota = TenantQuota { tenant: TenantId(0), bytes: [Some(1), Some(1)] };
             assert!(node.blocks.directory().set_quotas(&[quota]));
             node.publish_metrics();

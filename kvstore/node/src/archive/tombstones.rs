@@ -1,0 +1,72 @@
+//! Tombstones: the records that a folder of the archive must be deleted. [`super::deletions`] explains them.
+
+use kvkeep_archive::{CopyId, Scope};
+use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::reserved_names::RETIRED_WEIGHTS;
+use kvkeep_core::session::{Declared, SessionCommand, SessionId, SessionName, SessionTable};
+use kvkeep_core::{Error, ErrorKind, NamespaceId, Result, TenantId, WeightsVersion};
+
+use super::view::ArchiveView;
+use crate::sessions::dropped_blocks::DroppedBlocks;
+
+/// Tombstones are sessions of this namespace, which does not exist.
+const TOMBSTONES: NamespaceId = NamespaceId(0);
+
+pub(super) struct Tombstone {
+    pub name: SessionName,
+    pub scope: Scope,
+    pub created_ms: u64,
+}
+
+impl ArchiveView {
+    /// Records that a folder must be deleted.
+    pub(crate) async fn add_tombstone(&self, scope: Scope) -> Result<()> {
+        let uid = rand::random::<u64>().max(1);
+        let name = SessionName { namespace: TOMBSTONES, id: SessionId::internal(&format!("{scope} {uid:016x}")) };
+        let (tenant, weights_version, declared) = (TenantId(0), WeightsVersion(0), Declared::default());
+        self.group.change(&SessionCommand::Open { name, tenant, weights_version, uid, declared, from: None }).await?;
+        self.archive.add_deleted(scope);
+        Ok(())
+    }
+
+    /// Returns the tombstones in the state of this self.
+    pub(super) fn tombstones(&self) -> Vec<Tombstone> {
+        let (mut from, mut all) = (SessionTable::first_name(TOMBSTONES, ""), Vec::new());
+        while let Some(page) = self.group.stored_page(&mut from).filter(|page| page[0].0.namespace == TOMBSTONES) {
+            all.extend(page.into_iter().filter_map(|(name, session)| {
+                let scope = Scope::parse(name.id.as_internal()?.split_once(' ')?.0)?;
+                Some(Tombstone { name, scope, created_ms: session.created_ms })
+            }));
+        }
+        all
+    }
+
+    /// Returns whether a folder or its namespace has a tombstone, in the state of this self.
+    pub(super) fn has_tombstone(&self, scope: Scope) -> bool {
+        [scope, scope.of_namespace()].iter().any(|scope| {
+            let start = SessionId::internal(&format!("{scope} "));
+            let sessions = self.group.stored();
+            let next = sessions.from(SessionTable::first_name(TOMBSTONES, start.as_str())).next();
+            next.is_some_and(|(name, _)| name.id.as_str().starts_with(start.as_str()))
+        })
+    }
+
+    /// Fails if the session or the namespace of an upload was deleted. It needs a majority, so a node that is cut off uploads nothing.
+    pub(super) async fn check_not_deleted(&self, id: CopyId, namespace: &NamespaceRecord) -> Result<()> {
+        self.group.consensus().barrier().await?;
+        // A drop retires the weights first, and writes its record afterwards.
+        let is_retired =
+            self.blocks.views.any(namespace.id).is_some_and(|now| {
+                now.weights_id == RETIRED_WEIGHTS && now.weights_version != namespace.weights_version
+            });
+        if is_retired || namespace.weights_version < DroppedBlocks::of(&self.group.stored(), namespace.id).before {
+            return Err(Error::new(ErrorKind::Conflict, "the blocks of the namespace were dropped during the upload"));
+        }
+        let exists =
+            self.blocks.views.any(namespace.id).is_some() && (id.is_prefixes() || self.group.stored().has_uid(id.uid));
+        if exists && !self.has_tombstone(id.scope()) {
+            return Ok(());
+        }
+        Err(Error::new(ErrorKind::Conflict, "the session or its namespace was deleted during the upload"))
+    }
+}

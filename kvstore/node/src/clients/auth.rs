@@ -1,0 +1,150 @@
+//! Decides who can use this node: the access tokens, and the tenant and role of each client.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use kvkeep_core::access::{TokenHash, TokenLine, parse_tokens};
+use kvkeep_core::{Error, ErrorKind, Result, Role};
+use kvkeep_crypto::read_secret_file;
+use parking_lot::RwLock;
+use subtle::ConstantTimeEq as _;
+use tokio_util::sync::CancellationToken;
+
+use crate::clients::audit::RefusalLog;
+use crate::clients::connection::{TokenUse, Via, is_own_user};
+
+/// Number of lines with plain tokens that a warning names.
+const NAMED_LINES: usize = 10;
+
+/// Tenant and role of an authenticated client.
+#[derive(Clone, Debug)]
+pub struct Identity {
+    /// Name of the tenant.
+    pub tenant: String,
+    /// The rights of the client.
+    pub role: Role,
+    /// Its token. `None`: it needs none.
+    pub token: Option<TokenUse>,
+}
+
+/// A valid token, without its hash.
+struct AccessToken {
+    tenant: String,
+    role: Role,
+    revoked: CancellationToken,
+}
+
+type AccessTokens = BTreeMap<TokenHash, AccessToken>;
+
+/// Authenticates the clients of a node. If it has no tokens, every client on loopback is an administrator of the tenant
+/// `default`.
+pub struct Authenticator {
+    tokens_file: Option<PathBuf>,
+    tokens: RwLock<AccessTokens>,
+    /// Writes refused clients to the audit log.
+    pub(crate) refusals: RefusalLog,
+}
+
+impl Authenticator {
+    /// Reads the tokens file, if there is one.
+    ///
+    /// # Errors
+    /// `Config` if it is wrong, or other users can access it.
+    pub fn open(tokens_file: Option<&Path>) -> Result<Self> {
+        let lines = tokens_file.map(read_tokens).transpose()?.unwrap_or_default();
+        if let Some(path) = tokens_file {
+            warn_of_plain_tokens(path, &lines);
+        }
+        let tokens = RwLock::new(index(lines));
+        Ok(Self { tokens_file: tokens_file.map(Path::to_owned), tokens, refusals: RefusalLog::default() })
+    }
+
+    /// `auth.tokens_file`.
+    pub fn tokens_file(&self) -> Option<&Path> {
+        self.tokens_file.as_deref()
+    }
+
+    /// Reads the tokens file again. Returns whether the tokens have changed. After an error, the old ones stay.
+    ///
+    /// # Errors
+    /// As [`Self::open`].
+    pub fn reload(&self) -> Result<bool> {
+        let Some(path) = &self.tokens_file else { return Ok(false) };
+        let lines = read_tokens(path)?;
+        let mut new = index(lines.clone());
+        let mut tokens = self.tokens.write();
+        let (before, mut kept) = (tokens.len(), 0);
+        for (hash, old) in std::mem::take(&mut *tokens) {
+            match new.get_mut(&hash) {
+                Some(same) if (&same.tenant, same.role) == (&old.tenant, old.role) => {
+                    // The connections of this token continue.
+                    same.revoked = old.revoked;
+                    kept += 1;
+                }
+                _ => old.revoked.cancel(),
+            }
+        }
+        *tokens = new;
+        let has_changed = (before, tokens.len()) != (kept, kept);
+        if has_changed {
+            warn_of_plain_tokens(path, &lines);
+        }
+        Ok(has_changed)
+    }
+
+    /// Returns the identity of a client.
+    ///
+    /// # Errors
+    /// `Denied` if the client needs a valid token and has none.
+    pub fn identify(&self, via: Via, token: &str) -> Result<Identity> {
+        let tokens = self.tokens.read();
+        let operator = Identity { tenant: "default".into(), role: Role::Admin, token: None };
+        match via {
+            Via::Tcp(_) if tokens.is_empty() => return Ok(operator),
+            // On the Unix socket, the kernel reports the user of the client, so a token is optional.
+            Via::Unix { uid, .. } if token.is_empty() => {
+                return Ok(if is_own_user(uid) { operator } else { Identity { role: Role::Write, ..operator } });
+            }
+            _ => {}
+        }
+        let hash = TokenHash::of(token.as_bytes());
+        let mut found = None;
+        // All hashes are compared, so that the time shows nothing.
+        for (known, token) in &*tokens {
+            if bool::from(known.as_bytes().ct_eq(hash.as_bytes())) {
+                found = Some(token);
+            }
+        }
+        let AccessToken { tenant, role, revoked } = found.ok_or_else(|| {
+            Error::new(ErrorKind::Denied, "the client has no valid token for this server: set KVKEEP_TOKEN")
+        })?;
+        let token = TokenUse { hash, revoked: revoked.child_token() };
+        Ok(Identity { tenant: tenant.clone(), role: *role, token: Some(token) })
+    }
+}
+
+fn read_tokens(path: &Path) -> Result<Vec<(usize, TokenLine)>> {
+    let bad = |message| Error::new(ErrorKind::Config, message).with("path", path.display());
+    let text = String::from_utf8(read_secret_file(path, "auth.tokens_file")?)
+        .map_err(|_| bad("the tokens file is no UTF-8 text"))?;
+    parse_tokens(&text).map_err(|e| e.with("path", path.display()))
+}
+
+/// Warns of lines that have a token instead of its hash.
+fn warn_of_plain_tokens(path: &Path, lines: &[(usize, TokenLine)]) {
+    let plain: Vec<_> = lines.iter().filter(|(_, token)| token.is_plain).map(|(number, _)| *number).collect();
+    if !plain.is_empty() {
+        tracing::warn!(
+            lines = ?&plain[..plain.len().min(NAMED_LINES)],
+            count = plain.len(),
+            "lines of the tokens file have a token instead of its hash. Replace them, and clients keep their tokens: \
+             kvkeepctl token hash --file {}",
+            path.display()
+        );
+    }
+}
+
+fn index(lines: Vec<(usize, TokenLine)>) -> AccessTokens {
+    let token = |TokenLine { tenant, role, .. }| AccessToken { tenant, role, revoked: CancellationToken::new() };
+    lines.into_iter().map(|(_, line)| (line.hash, token(line))).collect()
+}

@@ -1,0 +1,82 @@
+//! Who is connected, and what each client may use.
+//!
+//! `connection` has the connections and engine instances, `auth` their identities, and `regions` their memory. `read_budget` and
+//! `unsent_replies` limit the memory for clients that do not read, and `admission` refuses work while the node is overloaded. `audit`
+//! logs what operators do, `reload` reads changed tokens and certificates (`tls`) again, and `idle` notices when all clients have left.
+
+pub(crate) mod admission;
+pub(crate) mod audit;
+pub(crate) mod auth;
+pub mod connection;
+pub(crate) mod idle;
+pub(crate) mod old_clients;
+pub(crate) mod read_budget;
+pub(crate) mod regions;
+pub(crate) mod reload;
+pub(crate) mod tls;
+pub(crate) mod unsent_replies;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use kvkeep_core::{Error, ErrorKind, InstanceId, TenantId};
+use parking_lot::Mutex;
+
+use crate::config::Config;
+use admission::Admission;
+use auth::Authenticator;
+use connection::Instances;
+use read_budget::ReadBudgets;
+use regions::Regions;
+use reload::ReloadFailures;
+use tls::ServerCertificate;
+use unsent_replies::UnsentReplies;
+
+/// Clients that connect before the node is open are asked to retry after this time.
+const STARTING_RETRY: Duration = Duration::from_millis(100);
+
+/// The reply to every request until the node is open.
+pub(crate) fn starting() -> Error {
+    Error::new(ErrorKind::Unavailable, "this server is starting; try again").retry_after(STARTING_RETRY)
+}
+
+/// The clients of a node.
+pub(crate) struct Clients {
+    /// Connections and engine instances.
+    pub instances: Arc<Instances>,
+    pub auth: Arc<Authenticator>,
+    /// The TLS certificate. Set after the start, if there is one.
+    pub certificate: OnceLock<Arc<ServerCertificate>>,
+    /// Changed files that cannot be used.
+    pub reload_failures: Arc<ReloadFailures>,
+    pub admission: Arc<Admission>,
+    pub regions: Arc<Regions>,
+    pub read_budgets: ReadBudgets,
+    pub unsent_replies: Arc<UnsentReplies>,
+    /// The number of connected event watchers of each tenant.
+    pub watchers: Mutex<BTreeMap<TenantId, u32>>,
+}
+
+impl Clients {
+    pub fn new(config: &Config, instances: Arc<Instances>, auth: Authenticator) -> Arc<Self> {
+        Arc::new(Self {
+            instances,
+            auth: Arc::new(auth),
+            certificate: OnceLock::new(),
+            reload_failures: Arc::default(),
+            admission: Admission::new(config.limits.max_transfers),
+            regions: Arc::default(),
+            read_budgets: ReadBudgets::new(config.dram.bytes.0, config.limits.get_read_ahead_bytes.0),
+            unsent_replies: Arc::default(),
+            watchers: Mutex::default(),
+        })
+    }
+
+    /// Frees what an instance that has ended has used. It can connect again afterwards.
+    pub fn end_instance(&self, instance: InstanceId) {
+        self.regions.end_instance(instance);
+        self.read_budgets.end_instance(instance);
+        self.instances.ended(instance);
+    }
+}

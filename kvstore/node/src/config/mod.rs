@@ -1,0 +1,727 @@
+//! The configuration of a node. Later sources override earlier ones: defaults, TOML file, environment, flags. A number has its
+//! unit in its name. The node checks all settings once, at its start.
+
+pub(crate) mod address;
+pub(crate) mod data_folder;
+pub(crate) mod file;
+pub mod limits;
+pub(crate) mod machine;
+pub(crate) mod shutdown;
+pub(crate) mod telemetry;
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use kvkeep_archive::ArchiveSection;
+use kvkeep_codec::Lossless;
+use kvkeep_core::layout::MAX_PART_BYTES;
+use kvkeep_core::{DirectoryLimits, Error, ErrorKind, LeaseLimits, PolicyKind, Result};
+use kvkeep_crypto::EncryptionSection;
+use kvkeep_store::config::{DramSection, NvmeSection, StoreConfig, StoreLimits};
+use serde::{Deserialize, Serialize};
+
+use crate::size::ByteSize;
+use address::{BlockListen, TcpListen};
+use limits::LimitsSection;
+use shutdown::ShutdownSection;
+use telemetry::{LogSection, PlanSection, RecordSection, TracesSection};
+
+/// The clock of the eviction policy.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum PolicyClock {
+    /// The monotonic clock of this host.
+    #[default]
+    Monotonic,
+    /// The field `policy_clock_ms` of each request. Tests and benchmarks use it to replay a trace faster than it happened.
+    Request,
+}
+
+/// All settings of a node.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Config {
+    /// Name of this node in replies, logs and metrics, 1 to 64 bytes.
+    pub node_name: String,
+    /// Folder for everything that must survive a restart of the machine: blocks on NVMe, sessions, namespaces. A new folder
+    /// gets mode 0700. An existing one keeps its mode, and other users cannot read the server's files in it.
+    pub data_dir: PathBuf,
+    /// Eviction policy: `sage` learns which blocks are used again, `lru` evicts the least recently used block.
+    pub policy: PolicyKind,
+    /// Clock of the eviction policy. `monotonic` is right for every real use, `request` is for tests and benchmarks.
+    pub policy_clock: PolicyClock,
+    /// Addresses, TLS and connections.
+    pub listen: Listen,
+    /// Tokens and users.
+    pub auth: AuthSection,
+    /// The DRAM tier.
+    pub dram: DramSection,
+    /// The NVMe tier.
+    pub nvme: NvmeSection,
+    /// Sessions.
+    pub sessions: SessionsSection,
+    /// The other nodes of the cluster.
+    pub cluster: ClusterSection,
+    /// The archive in object storage. All nodes of a cluster need the same settings. See docs/archive.md.
+    pub archive: ArchiveSection,
+    /// Encryption at rest. It is on if one of these settings is set. See docs/encryption.md.
+    pub encryption: EncryptionSection,
+    /// How the server stops.
+    pub shutdown: ShutdownSection,
+    /// Limits of requests and clients.
+    pub limits: LimitsSection,
+    /// The log of the server. The environment variable `KVKEEP_LOG` sets its level.
+    pub log: LogSection,
+    /// Traces for an OpenTelemetry collector. See docs/monitoring.md.
+    pub traces: TracesSection,
+    /// A trace of this node's prompts, for capacity planning. See docs/planning.md.
+    pub record: RecordSection,
+    /// The capacity plan that this node compares with its traffic. See docs/planning.md.
+    pub plan: PlanSection,
+}
+
+/// Addresses, TLS and connections.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Listen {
+    /// Address and port for gRPC over TCP. Port 0 uses a free port, `off` serves no gRPC over TCP. Addresses other than
+    /// loopback need TLS and tokens.
+    pub grpc: TcpListen,
+    /// Address and port for the block protocol over TCP. `auto` uses the address of `grpc` and the next port: a free one if
+    /// that port is 0, none if `grpc` is `off`. `off` serves no block protocol over TCP. It uses the same TLS certificate
+    /// as `grpc`.
+    pub block: BlockListen,
+    /// Path of the Unix socket, for gRPC and the block protocol. `auto` is `kvkeepd.sock` in `data_dir`, which only the
+    /// user of the server and root can open. `off` or an empty path: no socket. A path has at most 107 bytes.
+    pub unix: PathBuf,
+    /// Address and port for the other nodes of the cluster. It uses the same TLS certificate as `grpc`. Not set: this node has
+    /// no cluster. All nodes of a cluster need it, and `cluster.secret_file`.
+    #[serde(deserialize_with = "address::nodes_listen")]
+    pub nodes: Option<SocketAddr>,
+    /// Address and port for Prometheus metrics over HTTP. On addresses other than loopback, clients need a token with the role
+    /// `metrics` or `admin`, and TLS if `tls_cert` is set. Not set: no metrics over HTTP.
+    pub metrics: Option<SocketAddr>,
+    /// File with the TLS certificate chain (PEM). Needs `tls_key`. Not set: no TLS.
+    pub tls_cert: Option<PathBuf>,
+    /// File with the private key of the TLS certificate (PEM, mode 0600).
+    pub tls_key: Option<PathBuf>,
+    /// Allow addresses other than loopback without TLS or without tokens. Without tokens, everyone who reaches the port can
+    /// read and delete all data. The node logs a warning at each start.
+    pub insecure_off_loopback: bool,
+    /// Maximum number of open connections. The server closes further ones. TCP can use 15/16 of them, the rest is kept for
+    /// the Unix socket.
+    pub max_connections: u32,
+    /// Stop the server after this time without an open connection, in milliseconds, 100 ms to 30 days. 0: never.
+    pub exit_when_idle_ms: u32,
+}
+
+/// Tokens and users.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct AuthSection {
+    /// File with a line `tenant sha256:HEX [role]` for each token, mode 0600. `kvkeepctl token create` adds one. Not set: every
+    /// client on loopback is an administrator of the tenant `default`.
+    pub tokens_file: Option<PathBuf>,
+    /// Ids of further users that can open the Unix socket, as the tenant `default`. The user of the server and root always
+    /// can.
+    pub unix_uids: BTreeSet<u32>,
+    /// Ids of the users in `unix_uids` that can also read blocks in the memory of the server. Such a user can read all
+    /// blocks of its tenant. The user of the server and root always can.
+    pub map_uids: BTreeSet<u32>,
+}
+
+/// Sessions.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct SessionsSection {
+    /// Time between two garbage collections, in milliseconds, from 1 second to 1 day. A garbage collection looks for
+    /// durable blocks that no session refers to, and releases them.
+    pub gc_interval_ms: u64,
+}
+
+/// Maximum length of the name of a zone or host, which each heartbeat has.
+const MAX_LOCATION_BYTES: usize = 255;
+
+/// The other nodes of the cluster. See docs/cluster.md.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct ClusterSection {
+    /// File with the secret that all nodes of the cluster share, at least 16 bytes, mode 0600. `openssl rand -hex 32` makes
+    /// one.
+    pub secret_file: Option<PathBuf>,
+    /// Host and port at which the other nodes reach this one. Not set: the address of `listen.nodes`.
+    pub address: Option<String>,
+    /// File with the certificate authority (PEM) that has signed the certificates of the nodes. Needed with `listen.tls_cert`.
+    pub ca_file: Option<PathBuf>,
+    /// Longest time that a lookup waits for another node, in milliseconds. Then it returns the blocks of this node. A long prompt
+    /// gets this time for every 8192 blocks.
+    pub lookup_timeout_ms: u32,
+    /// Maximum number of prefixes that this node advertises to the others. Each takes 12 bytes on every other node.
+    pub max_advertisements: u32,
+    /// Number of nodes that store the durable blocks of a session, 1 to 3. All nodes need the same value.
+    pub copies: u32,
+    /// Acknowledge an append with a single copy if no further node stores one. Such a session is lost with one disk until the cluster
+    /// has made the other copies.
+    pub accept_fewer_copies: bool,
+    /// The zone of this node, such as a rack or an availability zone. The copies of a session go to different zones.
+    pub zone: Option<String>,
+    /// The machine of this node. The copies of a session go to different machines. Not set: the boot id of the kernel, which all
+    /// containers of a machine share. Set it if virtual machines share a physical one.
+    pub host: Option<String>,
+    /// Time in milliseconds without any sign of a node after which its durable blocks are copied to another node.
+    pub replace_after_ms: u64,
+    /// Maximum speed at which this node copies durable blocks that it has missed, in bytes per second.
+    pub repair_bytes_per_s: ByteSize,
+    /// Maximum speed at which this node copies blocks that full nodes would evict, in bytes per second. 0: it copies none, and
+    /// gives none to others.
+    pub spill_bytes_per_s: ByteSize,
+    /// Compression of the parts that this node sends to others, with the values of `nvme.codec`. It costs processor time on both nodes,
+    /// and pays if the network is the limit.
+    pub codec: Lossless,
+    /// Nodes of the cluster to join. This is only a flag and not a setting of the file, because it has an effect only until the
+    /// node has joined.
+    #[serde(skip)]
+    pub join: Vec<String>,
+    /// A node of the recovered cluster to which this one returns. A flag, as `join`.
+    #[serde(skip)]
+    pub rejoin: Option<String>,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            node_name: "node-0".into(),
+            data_dir: PathBuf::from("kvkeep-data"),
+            policy: PolicyKind::Sage,
+            policy_clock: PolicyClock::Monotonic,
+            listen: Listen::default(),
+            auth: AuthSection::default(),
+            dram: DramSection::default(),
+            nvme: NvmeSection::default(),
+            sessions: SessionsSection::default(),
+            cluster: ClusterSection::default(),
+            archive: ArchiveSection::default(),
+            encryption: EncryptionSection::default(),
+            shutdown: ShutdownSection::default(),
+            limits: LimitsSection::default(),
+            log: LogSection::default(),
+            traces: TracesSection::default(),
+            record: RecordSection::default(),
+            plan: PlanSection::default(),
+        }
+    }
+}
+
+impl Default for Listen {
+    fn default() -> Self {
+        Self {
+            grpc: TcpListen::At(SocketAddr::from(([127, 0, 0, 1], 7070))),
+            block: BlockListen::default(),
+            unix: PathBuf::from(address::AUTO),
+            nodes: None,
+            metrics: None,
+            tls_cert: None,
+            tls_key: None,
+            insecure_off_loopback: false,
+            max_connections: 1024,
+            exit_when_idle_ms: 0,
+        }
+    }
+}
+
+#[expect(clippy::derivable_impls, reason = "the defaults of all sections are written out in one place")]
+impl Default for AuthSection {
+    fn default() -> Self {
+        Self { tokens_file: None, unix_uids: BTreeSet::new(), map_uids: BTreeSet::new() }
+    }
+}
+
+impl Default for SessionsSection {
+    fn default() -> Self {
+        Self { gc_interval_ms: 600_000 }
+    }
+}
+
+impl Default for ClusterSection {
+    fn default() -> Self {
+        Self {
+            secret_file: None,
+            address: None,
+            ca_file: None,
+            lookup_timeout_ms: 10,
+            max_advertisements: 1 << 20,
+            copies: 2,
+            accept_fewer_copies: false,
+            zone: None,
+            host: None,
+            replace_after_ms: 600_000,
+            repair_bytes_per_s: ByteSize::mib(256),
+            spill_bytes_per_s: ByteSize::mib(256),
+            codec: Lossless::Raw,
+            join: Vec::new(),
+            rejoin: None,
+        }
+    }
+}
+
+fn default_dram_bytes(available_bytes: u64) -> ByteSize {
+    ByteSize(available_bytes / 4 / (1 << 20) * (1 << 20))
+}
+
+/// Smallest DRAM tier: one arena file with its tables, and space to evict in advance.
+const MIN_ARENA_BYTES: u64 = 64 << 20;
+/// Smallest NVMe tier.
+const MIN_NVME_BYTES: u64 = 64 << 20;
+/// Smallest [`Listen::exit_when_idle_ms`]: a client that has just started the server needs time to connect.
+const MIN_EXIT_WHEN_IDLE_MS: u32 = 100;
+/// Largest [`Listen::exit_when_idle_ms`]: 30 days.
+const MAX_EXIT_WHEN_IDLE_MS: u32 = 30 * 24 * 3_600_000;
+/// Default of `limits.max_transfers` for each processor. With more transfers at the same time, each only takes longer.
+const TRANSFERS_PER_CORE: u32 = 4;
+/// Largest default of `nvme.bytes`.
+const MAX_NVME_BYTES_DEFAULT: u64 = 64 << 30;
+
+impl Config {
+    /// Reads a TOML file. An unknown field is an error, so that no misspelt limit is ignored.
+    pub fn from_file(path: &Path) -> Result<Self> {
+        let text = std::fs::read_to_string(path).map_err(|e| {
+            Error::new(ErrorKind::Config, "cannot read the configuration file")
+                .with("path", path.display())
+                .with("cause", e)
+        })?;
+        Self::from_toml(&text).map_err(|e| e.with("path", path.display()))
+    }
+
+    /// Parses TOML text.
+    pub fn from_toml(text: &str) -> Result<Self> {
+        file::parse(text)
+    }
+
+    /// Returns the configuration as TOML, with all fields.
+    pub fn to_toml(&self) -> String {
+        toml::to_string_pretty(self).expect("TOML can represent all fields")
+    }
+
+    /// Returns the default of `dram.bytes` for this much available memory, raised to what the stored durable parts need. Otherwise a
+    /// start with unchanged settings could be refused. It can open the data folder, so only a server that starts may call it.
+    pub fn dram_for_stored_parts(&self, available_bytes: u64) -> ByteSize {
+        let default = default_dram_bytes(available_bytes);
+        // The start itself reports a folder that is in use or cannot be read.
+        if default.0 / 8 < self.limits.max_part_bytes.0
+            && !self.nvme.off
+            && self.data_dir.join("nvme").is_dir()
+            && let Ok(_lock) = data_folder::lock(&self.data_dir)
+            && let Ok(needed) = kvkeep_store::stored_data::needed_dram_bytes(&self.data_dir)
+            && needed > default
+        {
+            tracing::warn!(%default, raised_to = %needed, "little memory is available, but stored durable blocks need a larger dram.bytes");
+            return needed;
+        }
+        default
+    }
+
+    /// Replaces each 0 that means "default" by the value for this machine, and `auto` by a path. Then checks all settings.
+    pub fn resolve(mut self) -> Result<Self> {
+        self.listen.unix = address::unix_socket(&self.listen.unix, &self.data_dir);
+        if self.dram.bytes.0 == 0 {
+            self.dram.bytes = default_dram_bytes(machine::memory()?.available);
+        }
+        if self.dram.max_dirty_bytes.0 == 0 {
+            self.dram.max_dirty_bytes = ByteSize(self.dram.bytes.0 / 4);
+        }
+        if self.dram.nvme_read_reserve_bytes.0 == 0 {
+            self.dram.nvme_read_reserve_bytes = ByteSize(self.dram.bytes.0 / 64);
+        }
+        if self.limits.max_region_bytes.0 == 0 {
+            // The memory belongs to the engines, so neither the free memory nor the cgroup of this process matters.
+            self.limits.max_region_bytes = ByteSize(machine::memory()?.total / (1 << 20) * (1 << 20));
+        }
+        if self.limits.max_mapped_bytes.0 == 0 {
+            self.limits.max_mapped_bytes = ByteSize(self.dram.bytes.0 / 4);
+        }
+        if self.limits.max_reserved_bytes.0 == 0 {
+            self.limits.max_reserved_bytes = ByteSize(self.dram.bytes.0 / 4);
+        }
+        if self.limits.max_transfers == 0 {
+            self.limits.max_transfers = machine::cores() as u32 * TRANSFERS_PER_CORE;
+        }
+        if !self.nvme.off && self.nvme.bytes.0 == 0 {
+            let segments = self.data_dir.join("nvme").join("segments");
+            let free = machine::disk_free(&segments)?.0.saturating_sub(self.nvme.keep_free_bytes.0);
+            // Segment files of an earlier run are used again, and only a size that the operator has set makes them shrink.
+            let ours = machine::folder_bytes(&segments);
+            let least = if ours == 0 { 0 } else { ours.max(MIN_NVME_BYTES) };
+            let half = ((free + ours) / 2).min(MAX_NVME_BYTES_DEFAULT) / (1 << 20) * (1 << 20);
+            self.nvme.bytes = ByteSize(half.max(least));
+        }
+        // All gets together can use 1/8 of the memory. So four instances that do not read their parts leave half of it.
+        self.limits.get_read_ahead_bytes = ByteSize(self.limits.get_read_ahead_bytes.0.min(self.dram.bytes.0 / 32));
+        // The largest part must fit into one arena file, and every tenant needs a file of its own.
+        self.limits.max_part_bytes = ByteSize(self.limits.max_part_bytes.0.min((self.dram.bytes.0 / 8).max(1 << 20)));
+        self.limits.max_reserve_bytes = ByteSize(self.limits.max_reserve_bytes.0.min(self.limits.max_reserved_bytes.0));
+        // Space is freed by whole segments. A small tier has smaller ones, so that one segment is never most of it.
+        self.nvme.segment_bytes =
+            ByteSize(self.nvme.segment_bytes.0.min((self.nvme.bytes.0 / 4).next_multiple_of(1 << 20)).max(16 << 20));
+        self.check()?;
+        Ok(self)
+    }
+
+    /// Checks the values of a resolved configuration. The error names the settings that are wrong or contradict each other.
+    pub fn check(&self) -> Result<()> {
+        /// Fails if the condition is false. The error has the values of the settings after the message.
+        macro_rules! require {
+            ($condition:expr, $message:expr $(, $section:ident.$field:ident)*) => {
+                if !$condition {
+                    return Err(Error::new(ErrorKind::Config, $message)
+                        $(.with(concat!(stringify!($section), ".", stringify!($field)), &self.$section.$field))*);
+                }
+            };
+        }
+        let Self { listen, dram, nvme, sessions, limits, .. } = self;
+        let arena = dram.bytes.0;
+        require!((1..=64).contains(&self.node_name.len()), "node_name must have 1 to 64 bytes");
+        require!(arena >= MIN_ARENA_BYTES, "dram.bytes must be at least 64MiB", dram.bytes);
+        require!(
+            0 < dram.low_watermark_percent
+                && dram.low_watermark_percent < dram.high_watermark_percent
+                && dram.high_watermark_percent <= 75,
+            "the watermarks must be 0 < dram.low_watermark_percent < dram.high_watermark_percent <= 75",
+            dram.low_watermark_percent,
+            dram.high_watermark_percent
+        );
+        require!(
+            dram.ready_bytes <= dram.bytes,
+            "dram.ready_bytes must be at most dram.bytes",
+            dram.ready_bytes,
+            dram.bytes
+        );
+        require!(
+            dram.max_dirty_bytes <= dram.bytes,
+            "dram.max_dirty_bytes must be at most dram.bytes",
+            dram.max_dirty_bytes,
+            dram.bytes
+        );
+        require!(
+            dram.nvme_read_reserve_bytes.0 <= arena / 4,
+            "dram.nvme_read_reserve_bytes must be at most 1/4 of dram.bytes",
+            dram.nvme_read_reserve_bytes,
+            dram.bytes
+        );
+        require!(
+            nvme.off || nvme.bytes.0 >= MIN_NVME_BYTES,
+            "nvme.bytes must be at least 64MiB: free disk space, lower nvme.keep_free_bytes, or set nvme.off = true",
+            nvme.bytes,
+            nvme.keep_free_bytes
+        );
+        require!(
+            nvme.off || (1..=4096).contains(&nvme.max_queue_depth) && nvme.write_behind_depth > 0,
+            "nvme.max_queue_depth must be 1 to 4096, and nvme.write_behind_depth at least 1",
+            nvme.max_queue_depth,
+            nvme.write_behind_depth
+        );
+        require!(
+            (1024..=MAX_PART_BYTES).contains(&limits.max_part_bytes.0),
+            "limits.max_part_bytes must be 1KiB to 128MiB",
+            limits.max_part_bytes
+        );
+        require!(
+            limits.max_reserve_bytes.0 >= limits.max_part_bytes.0.min(arena / 4),
+            "limits.max_reserve_bytes must be at least limits.max_part_bytes, or 1/4 of dram.bytes if that is less",
+            limits.max_reserve_bytes,
+            limits.max_part_bytes
+        );
+        require!(
+            limits.max_reserved_bytes.0 <= arena / 2,
+            "limits.max_reserved_bytes must be at most half of dram.bytes",
+            limits.max_reserved_bytes,
+            dram.bytes
+        );
+        require!(
+            limits.max_mapped_bytes.0 <= arena / 2,
+            "limits.max_mapped_bytes must be at most half of dram.bytes",
+            limits.max_mapped_bytes,
+            dram.bytes
+        );
+        for (name, value, min, max) in self.bounded() {
+            if !(min..=max).contains(&value) {
+                let error = Error::new(ErrorKind::Config, "a limit must be at least `min` and at most `max`");
+                return Err(error.with(name, value).with("min", min).with("max", max));
+            }
+        }
+        require!(
+            0 < limits.default_lease_ttl_ms
+                && limits.default_lease_ttl_ms <= limits.max_lease_ttl_ms
+                && limits.max_lease_ttl_ms <= limits.max_lease_life_ms,
+            "lease times must be 0 < default_lease_ttl_ms <= max_lease_ttl_ms <= max_lease_life_ms",
+            limits.default_lease_ttl_ms,
+            limits.max_lease_ttl_ms,
+            limits.max_lease_life_ms
+        );
+        require!(
+            0 < limits.default_deadline_ms && limits.default_deadline_ms <= limits.max_deadline_ms,
+            "deadlines must be 0 < default_deadline_ms <= max_deadline_ms",
+            limits.default_deadline_ms,
+            limits.max_deadline_ms
+        );
+        require!(
+            (1_000..=86_400_000).contains(&sessions.gc_interval_ms),
+            "sessions.gc_interval_ms must be 1000 (1 second) to 86400000 (1 day)",
+            sessions.gc_interval_ms
+        );
+        require!(
+            listen.exit_when_idle_ms == 0
+                || (MIN_EXIT_WHEN_IDLE_MS..=MAX_EXIT_WHEN_IDLE_MS).contains(&listen.exit_when_idle_ms),
+            "listen.exit_when_idle_ms must be 0 (never), or 100 ms to 30 days",
+            listen.exit_when_idle_ms
+        );
+        require!(
+            self.archive.write_bytes_per_s.0 >= 64 << 10,
+            "archive.write_bytes_per_s must be at least 64KiB",
+            archive.write_bytes_per_s
+        );
+        self.traces.check()?;
+        self.record.check()?;
+        self.check_listeners()
+    }
+
+    /// Returns name, value, minimum and maximum of each number that has both.
+    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 29] {
+        let Self { listen, cluster, limits, .. } = self;
+        [
+            ("limits.max_chunk_bytes", limits.max_chunk_bytes, 4 << 10, 4 << 20),
+            ("limits.max_envelope_bytes", limits.max_envelope_bytes, 64 << 10, 64 << 20),
+            ("limits.max_batch_keys", limits.max_batch_keys, 1, 65_536),
+            ("limits.max_prompt_keys", limits.max_prompt_keys, 1, 1 << 20),
+            ("limits.max_lookup_queries", limits.max_lookup_queries, 1, 4_096),
+            ("limits.max_leases_per_instance", limits.max_leases_per_instance, 1, 1 << 20),
+            ("limits.max_leased_blocks_per_instance", limits.max_leased_blocks_per_instance, 1, 1 << 26),
+            ("limits.max_blocks", limits.max_blocks, 1, 1 << 30),
+            ("limits.max_cold_blocks", limits.max_cold_blocks, 0, 1 << 30),
+            ("limits.max_ghosts", limits.max_ghosts, 1, 1 << 30),
+            ("limits.max_pinned_blocks", limits.max_pinned_blocks, 1, 1 << 24),
+            ("limits.max_events", limits.max_events, 1, 1 << 24),
+            ("limits.max_watchers", limits.max_watchers, 1, 4_096),
+            ("limits.max_history", limits.max_history, 1, 1 << 24),
+            ("limits.max_prefetch_queue", limits.max_prefetch_queue, 1, 1 << 20),
+            ("limits.max_runs", limits.max_runs, 1, u32::MAX),
+            ("limits.max_calls_per_connection", limits.max_calls_per_connection, 1, u32::MAX),
+            ("limits.max_transfers", limits.max_transfers, 1, 1 << 20),
+            ("limits.reservation_ms", limits.reservation_ms, 1, 600_000),
+            ("shutdown.timeout_ms", self.shutdown.timeout_ms, 1_000, 3_600_000),
+            ("listen.max_connections", listen.max_connections, 1, 65_536),
+            ("cluster.lookup_timeout_ms", cluster.lookup_timeout_ms, 1, 10_000),
+            ("cluster.max_advertisements", cluster.max_advertisements, 1, 1 << 26),
+            ("cluster.copies", cluster.copies, 1, 3),
+            ("archive.requests_per_s", self.archive.requests_per_s, 10, 1_000_000),
+            ("archive.list_interval_ms", self.archive.list_interval_ms, 100, 3_600_000),
+            ("archive.get_timeout_ms", self.archive.get_timeout_ms, 10, 120_000),
+            ("archive.max_reads", self.archive.max_reads, 1, 256),
+            ("archive.max_objects", self.archive.max_objects, 1, 1 << 26),
+        ]
+    }
+
+    fn check_listeners(&self) -> Result<()> {
+        let bad = |what: &'static str| Error::new(ErrorKind::Config, what);
+        let l = &self.listen;
+        if l.tls_cert.is_some() != l.tls_key.is_some() {
+            return Err(bad("TLS needs both listen.tls_cert and listen.tls_key, and only one of them is set"));
+        }
+        let has_tokens = self.auth.tokens_file.is_some() || l.insecure_off_loopback;
+        if let Some(metrics) = l.metrics.filter(|m| !m.ip().is_loopback() && !has_tokens) {
+            let message = "listen.metrics (--metrics-listen) is not loopback: tokens (auth.tokens_file) are required";
+            return Err(bad(message).with("listen.metrics", metrics));
+        }
+        if let Some(uid) = self.auth.map_uids.difference(&self.auth.unix_uids).next() {
+            return Err(bad("a user in auth.map_uids is not in auth.unix_uids: add it there").with("uid", uid));
+        }
+        if l.nodes.is_some() != self.cluster.secret_file.is_some() {
+            return Err(bad("a node of a cluster needs both listen.nodes (--nodes-listen) and cluster.secret_file \
+                 (--node-secret), and only one of them is set"));
+        }
+        if l.nodes.is_none() && (!self.cluster.join.is_empty() || self.cluster.rejoin.is_some()) {
+            return Err(bad("to join a cluster, a node needs listen.nodes (--nodes-listen) and cluster.secret_file \
+                 (--node-secret)"));
+        }
+        if l.nodes.is_some() && l.tls_cert.is_some() != self.cluster.ca_file.is_some() {
+            return Err(bad(
+                "nodes use TLS with each other if both listen.tls_cert and cluster.ca_file are set, and only one of \
+                 them is set",
+            ));
+        }
+        let is_bad = |name: &&String| name.len() > MAX_LOCATION_BYTES || name.chars().any(char::is_control);
+        if let Some(name) = self.cluster.zone.iter().chain(&self.cluster.host).find(is_bad) {
+            let message = "cluster.zone and cluster.host must have at most 255 bytes and no control characters";
+            return Err(bad(message).with("bytes", name.len()));
+        }
+        let has_address = self.cluster.address.is_some();
+        if let Some(nodes) = l.nodes.filter(|nodes| !has_address && (nodes.ip().is_unspecified() || nodes.port() == 0))
+        {
+            return Err(bad(
+                "other nodes cannot connect to the address of listen.nodes: set cluster.address to the host and port \
+                 at which they reach this node",
+            )
+            .with("listen.nodes", nodes));
+        }
+        let grpc = l.grpc.address();
+        if grpc.is_none() && l.unix.as_os_str().is_empty() {
+            return Err(bad(
+                "the node listens nowhere: set listen.grpc (--listen) to an address, or listen.unix (--unix-socket) to a path",
+            ));
+        }
+        address::fits(&l.unix)?;
+        let block = match l.block {
+            BlockListen::At(block) => Some(block),
+            _ => None,
+        };
+        let is_guarded = l.tls_cert.is_some() && self.auth.tokens_file.is_some() || l.insecure_off_loopback;
+        let nodes_are_guarded = l.tls_cert.is_some() || l.insecure_off_loopback;
+        if let Some(nodes) = l.nodes.filter(|a| !a.ip().is_loopback() && !nodes_are_guarded) {
+            return Err(bad("listen.nodes is not loopback: TLS (listen.tls_cert, listen.tls_key, cluster.ca_file) is required, \
+                 because the secret of the nodes would travel in clear text; listen.insecure_off_loopback = true overrides this")
+            .with("listen.nodes", nodes));
+        }
+        for (name, address) in [("listen.grpc", grpc), ("listen.block", block)] {
+            if let Some(address) = address.filter(|a| !a.ip().is_loopback() && !is_guarded) {
+                return Err(bad("the address is not loopback: TLS (listen.tls_cert, listen.tls_key) and tokens \
+                     (auth.tokens_file) are required; listen.insecure_off_loopback = true overrides this")
+                .with(name, address));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the settings of the block store. The configuration must be resolved.
+    pub fn store(&self) -> StoreConfig {
+        let l = &self.limits;
+        let ms = |ms: u32| Duration::from_millis(u64::from(ms));
+        StoreConfig {
+            data_dir: self.data_dir.clone(),
+            policy: self.policy,
+            dram: self.dram.clone(),
+            nvme: self.nvme.clone(),
+            limits: StoreLimits {
+                max_part_bytes: l.max_part_bytes,
+                max_reserve_bytes: l.max_reserve_bytes,
+                max_reserved_bytes: l.max_reserved_bytes,
+                max_mapped_bytes: l.max_mapped_bytes,
+                reservation_ms: l.reservation_ms,
+                max_events: l.max_events,
+                max_history: l.max_history,
+                max_prefetch_queue: l.max_prefetch_queue,
+                directory: DirectoryLimits {
+                    max_blocks: l.max_blocks,
+                    max_cold_blocks: match l.max_cold_blocks {
+                        0 => (self.nvme.bytes.0 / 4096).min(1 << 30) as u32,
+                        blocks => blocks,
+                    },
+                    max_ghosts: l.max_ghosts,
+                    leases: LeaseLimits {
+                        leases_per_instance: l.max_leases_per_instance,
+                        blocks_per_instance: l.max_leased_blocks_per_instance,
+                        instances: self.listen.max_connections,
+                        max_ttl: ms(l.max_lease_ttl_ms),
+                        max_life: ms(l.max_lease_life_ms),
+                    },
+                },
+            },
+        }
+    }
+
+    /// Returns [`Listen::exit_when_idle_ms`] as a duration. `None`: never.
+    pub fn exit_when_idle(&self) -> Option<Duration> {
+        Some(self.listen.exit_when_idle_ms).filter(|ms| *ms != 0).map(|ms| Duration::from_millis(u64::from(ms)))
+    }
+
+    /// Returns [`LimitsSection::max_lease_ttl_ms`] as a duration.
+    pub(crate) fn longest_lease(&self) -> Duration {
+        Duration::from_millis(u64::from(self.limits.max_lease_ttl_ms))
+    }
+
+    /// Returns [`LimitsSection::instance_grace_ms`] as a duration.
+    pub fn instance_grace(&self) -> Duration {
+        Duration::from_millis(u64::from(self.limits.instance_grace_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn resolved() -> Config {
+        let mut c = Config { data_dir: std::env::temp_dir(), ..Config::default() };
+        c.dram.bytes = ByteSize::mib(256);
+        c.nvme.bytes = ByteSize::gib(1);
+        c.resolve().unwrap()
+    }
+
+    #[test]
+    fn what_is_shown_can_be_read_back() {
+        let c = resolved();
+        assert!(c.listen.unix.is_absolute(), "{:?}", c.listen.unix);
+        assert_eq!(Config::from_toml(&c.to_toml()).unwrap(), c);
+        let mut c = resolved();
+        c.listen.grpc = TcpListen::Off;
+        c.listen.exit_when_idle_ms = 30_000;
+        assert_eq!(Config::from_toml(&c.to_toml()).unwrap().resolve().unwrap(), c);
+        c.listen.grpc = Listen::default().grpc;
+        c.listen.unix = PathBuf::new();
+        assert_eq!(Config::from_toml(&c.to_toml()).unwrap().resolve().unwrap(), c, "a socket that is off stays off");
+    }
+
+    #[test]
+    fn a_misspelt_field_is_refused() {
+        let e = Config::from_toml("[limits]\nmax_batch_key = 3\n").unwrap_err();
+        assert!(e.to_string().contains("line=2") && e.to_string().contains("max_batch_key"), "{e}");
+    }
+
+    #[test]
+    fn beyond_loopback_without_tls_or_tokens_is_refused_unless_told_so() {
+        let mut c = resolved();
+        c.listen.grpc = "0.0.0.0:7070".parse().unwrap();
+        assert!(c.check().unwrap_err().to_string().contains("TLS"));
+        c.listen.insecure_off_loopback = true;
+        c.check().unwrap();
+    }
+
+    /// Sets one wrong value at a time. The error must name the setting.
+    #[test]
+    fn broken_relations_name_their_fields() {
+        type Change = fn(&mut Config);
+        let cases: [(&str, Change); 13] = [
+            ("low_watermark_percent", |c| c.dram.low_watermark_percent = 40),
+            ("max_lease_ttl_ms", |c| c.limits.max_lease_ttl_ms = 1),
+            ("default_deadline_ms", |c| c.limits.default_deadline_ms = u32::MAX),
+            ("max_batch_keys", |c| c.limits.max_batch_keys = 0),
+            ("max_reserved_bytes", |c| c.limits.max_reserved_bytes = ByteSize::gib(9)),
+            ("dram.bytes", |c| c.dram.bytes = ByteSize(1)),
+            ("tls_key", |c| c.listen.tls_cert = Some("x".into())),
+            ("listen.unix", |c| {
+                c.listen.grpc = TcpListen::Off;
+                c.listen.unix = PathBuf::new();
+            }),
+            ("listen.unix", |c| c.listen.unix = PathBuf::from(format!("/{}", "s".repeat(107)))),
+            ("traces.otlp_endpoint", |c| c.traces.otlp_endpoint = Some("collector:4317".into())),
+            ("traces.ca_file", |c| c.traces.otlp_endpoint = Some("https://collector:4317".into())),
+            ("exit_when_idle_ms", |c| c.listen.exit_when_idle_ms = 99),
+            ("exit_when_idle_ms", |c| c.listen.exit_when_idle_ms = u32::MAX),
+        ];
+        for (field, change) in cases {
+            let mut c = resolved();
+            change(&mut c);
+            let e = c.check().unwrap_err();
+            assert_eq!(e.kind(), ErrorKind::Config);
+            assert!(e.to_string().contains(field), "{field}: {e}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_text_never_panics(text in "\\PC{0,200}") {
+            let _ = Config::from_toml(&text);
+        }
+    }
+}

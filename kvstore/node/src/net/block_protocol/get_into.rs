@@ -1,0 +1,196 @@
+//! Get into registered memory: the server copies from the slot into the memory of the client, or the NVMe device writes there.
+//!
+//! Lower bound for a part of 1 MiB: one pass of non-temporal copies (1 MiB read, 1 MiB written), a share of a checksum pass
+//! as `dram.verify_dram` sets it, and no system call except for the two messages. From NVMe: a DMA transfer into the region,
+//! and one pass for the checksums.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use kvkeep_core::cancel_flag::{begin_copy, end_copy};
+use kvkeep_core::{Error, ErrorKind, MissReason, PartMeta, Result, Tier};
+use kvkeep_proto::v1;
+use kvkeep_store::config::VerifyDram;
+use kvkeep_store::failpoint;
+use kvkeep_store::get::{Compare, Fetched, PartRead};
+use kvkeep_tiers::client_memory::CancelFlag;
+use tokio_util::sync::CancellationToken;
+
+use super::scatter::{Copied, Scatter, cancel_flag, side_by_side};
+use crate::api::Api;
+use crate::api::get::{Get, MAX_PARTS_AHEAD, hit_reply, miss, no_hit};
+use crate::clients::connection::ClientHello;
+use crate::clients::read_budget::ReadBudget;
+use crate::config::machine::cores;
+use crate::read::ReadPlan;
+
+/// One call. Several tasks can serve it.
+pub struct GetInto {
+    api: Arc<Api>,
+    /// The parts, with caller and context.
+    pub get: Get,
+    into: Vec<Scatter>,
+    cancel_flag: Option<CancelFlag>,
+    compare: Compare,
+    want_sums: bool,
+    /// If all parts are in DRAM, they need no budget: each task holds one part only while it copies it.
+    plan: ReadPlan,
+    budget: ReadBudget,
+    next: AtomicUsize,
+}
+
+impl GetInto {
+    /// Checks a call.
+    pub fn open(api: &Arc<Api>, hello: &ClientHello, request: v1::GetIntoRequest) -> Result<Self> {
+        let mut get = request.get.unwrap_or_default();
+        let get = api.get(api.call(hello, get.ctx.take())?, get)?;
+        if request.into.len() != get.reads.len() {
+            return Err(Error::new(ErrorKind::InvalidArgument, "get_into needs one entry in `into` for each item")
+                .with("items", get.reads.len())
+                .with("into", request.into.len()));
+        }
+        let compare = match api.config.dram.verify_dram {
+            VerifyDram::Never => Compare::None,
+            VerifyDram::Sampled => Compare::One,
+            VerifyDram::Always => Compare::All,
+        };
+        let plan = get.plan(&api.reads);
+        Ok(Self {
+            into: Scatter::open_all(api, hello.instance, request.into)?,
+            cancel_flag: cancel_flag(api, hello.instance, request.cancel_flag)?,
+            compare,
+            want_sums: request.want_sums,
+            plan,
+            budget: api.clients.read_budgets.of(hello.instance, hello.tenant),
+            next: AtomicUsize::new(0),
+            api: Arc::clone(api),
+            get,
+        })
+    }
+
+    /// Serves the call.
+    pub async fn run(self, stop: CancellationToken) -> Result<v1::GetIntoReply> {
+        let mut meter = self.get.meter(&self.api.telemetry);
+        let _transfer = self.api.clients.admission.begin(self.get.call.caller.tenant);
+        if self.get.current {
+            self.get.count(&self.api.blocks);
+        }
+        // Copies need processors. Reads from the device only wait, so more of them can run at the same time.
+        let tasks = if self.plan.all_in_dram { cores() } else { MAX_PARTS_AHEAD.max(cores()) };
+        let (tasks, this) = (tasks.min(self.get.reads.len()), Arc::new(self));
+        let mut items = Vec::with_capacity(this.get.reads.len());
+        // All tasks have ended here, so nothing is copied after the reply.
+        for replies in side_by_side(tasks, || Arc::clone(&this).work(stop.clone())).await {
+            items.extend(replies??);
+        }
+        items.sort_unstable_by_key(|reply: &v1::GetReply| reply.item);
+        items.iter().for_each(|reply| meter.reply(reply));
+        Ok(v1::GetIntoReply { items })
+    }
+
+    async fn work(self: Arc<Self>, stop: CancellationToken) -> Result<Vec<v1::GetReply>> {
+        let mut replies = Vec::new();
+        let mut copied = 0;
+        loop {
+            let item = self.next.fetch_add(1, Ordering::Relaxed);
+            let Some(read) = self.get.reads.get(item) else { return Ok(replies) };
+            replies.push(if stop.is_cancelled() {
+                self.missed(item, MissReason::Cancelled)
+            } else if tokio::time::Instant::now() >= self.get.call.deadline {
+                self.missed(item, MissReason::Late)
+            } else {
+                self.item(item, read).await?
+            });
+            copied += self.into[item].bytes();
+            if copied >= 1 << 20 && self.next.load(Ordering::Relaxed) < self.get.reads.len() {
+                copied = 0;
+                // A copy of 1 MiB takes about 70 us. Other tasks of this thread can run between two copies.
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    async fn item(self: &Arc<Self>, item: usize, read: &PartRead) -> Result<v1::GetReply> {
+        if !self.get.current {
+            return Ok(self.missed(item, MissReason::Weights));
+        }
+        failpoint::at("get_into.begun");
+        let mut _charge = None;
+        if !self.plan.all_in_dram {
+            if let Some(reply) = self.read_direct(item, read).await {
+                return Ok(reply);
+            }
+            let charge = self.budget.charge(u64::from(self.plan.sizes[item]));
+            let Ok(charge) = tokio::time::timeout_at(self.get.call.deadline, charge).await else {
+                return Ok(self.missed(item, MissReason::Late));
+            };
+            _charge = Some(charge);
+        }
+        let fetched = self.api.reads.fetch(&self.plan, read.clone(), self.compare).await;
+        self.copy(item, fetched).await
+    }
+
+    /// Lets the device write a part into the region. `None`: the part must be read in another way.
+    async fn read_direct(&self, item: usize, read: &PartRead) -> Option<v1::GetReply> {
+        let blocks = &self.api.blocks;
+        let found = blocks.find_direct(self.get.handle, read)?;
+        let into = self.into[item].io_buf(u64::from(found.len))?;
+        let charge = self.budget.charge_direct(u64::from(found.len));
+        let Ok(_charge) = tokio::time::timeout_at(self.get.call.deadline, charge).await else {
+            return Some(self.missed(item, MissReason::Late));
+        };
+        // The cancel flag is held from before the read until its end.
+        if self.cancel_flag.as_ref().is_some_and(|cancel_flag| !begin_copy(cancel_flag)) {
+            return Some(self.revoked(item));
+        }
+        let meta = blocks.read_direct(&found, read.key.clone(), into).await;
+        if self.cancel_flag.as_ref().is_some_and(|cancel_flag| !end_copy(cancel_flag)) {
+            return Some(self.revoked(item));
+        }
+        let meta = meta?;
+        Some(self.hit(item, &meta, Tier::Nvme, 0))
+    }
+
+    async fn copy(self: &Arc<Self>, item: usize, fetched: Fetched) -> Result<v1::GetReply> {
+        let (part, meta, range, tier) = match fetched {
+            Fetched::No(status, reason) => return Ok(no_hit(item, status, reason)),
+            Fetched::Bad(error) => return Err(error),
+            Fetched::Hit { part, meta, range, tier, .. } => (part, meta, range, tier),
+        };
+        if range.len() as u64 > self.into[item].bytes() {
+            return Ok(miss(item, MissReason::Layout));
+        }
+        let (this, start) = (Arc::clone(self), range.start);
+        let write = move || this.into[item].write(&part[range], this.cancel_flag.as_ref());
+        let copied = self.into[item].copy(write).await;
+        failpoint::at("get_into.copied");
+        Ok(match copied {
+            Ok(Copied::Yes) => self.hit(item, &meta, tier, start),
+            Ok(Copied::Revoked) => self.revoked(item),
+            // The memory of the client has failed. Only this part is a miss.
+            Err(error) => {
+                tracing::debug!(%error, "cannot write to registered memory");
+                miss(item, MissReason::Io)
+            }
+        })
+    }
+
+    fn missed(&self, item: usize, reason: MissReason) -> v1::GetReply {
+        self.api.blocks.counters.missed(reason);
+        miss(item, reason)
+    }
+
+    fn revoked(&self, item: usize) -> v1::GetReply {
+        self.api.telemetry.counters.revoked_copies.one();
+        miss(item, MissReason::Cancelled)
+    }
+
+    fn hit(&self, item: usize, meta: &PartMeta, tier: Tier, offset: usize) -> v1::GetReply {
+        let mut reply = hit_reply(item, meta, tier, offset);
+        reply.last = true;
+        if !self.want_sums {
+            reply.crc32.clear();
+        }
+        reply
+    }
+}

@@ -1,0 +1,229 @@
+//! The gRPC services. [`crate::api`] serves each request; this module finds the connection of a call and encodes errors.
+
+mod events;
+mod streams;
+
+use std::sync::Arc;
+
+use kvkeep_core::{Result, Role, TenantId};
+use kvkeep_proto::v1;
+use kvkeep_store::reservations::ReservationId;
+use kvkeep_wire::convert::{self, status_from_error};
+use prost::Message;
+use tonic::{Extensions, Request, Response, Status, Streaming};
+
+use crate::api::call_meter::CallMeter;
+use crate::api::put::write_reply;
+use crate::api::roles::ClientRequest;
+use crate::api::{Api, ApiCall, within};
+use crate::clients::audit::AuditedCall;
+use crate::clients::connection::Connection;
+
+type GrpcResult<T> = Result<Response<T>, Status>;
+
+/// The implementation of all gRPC services.
+#[derive(Clone)]
+pub struct GrpcApi(pub Arc<Api>);
+
+impl GrpcApi {
+    /// Checks the role of the client and the context of a request. Returns the call, the message without its context, and an
+    /// entry for the audit log if it has this request.
+    fn open<T: ClientRequest + 'static>(
+        &self,
+        request: Request<T>,
+        ctx: impl FnOnce(&mut T) -> Option<v1::CallContext>,
+    ) -> Result<(ApiCall, T, Option<AuditedCall>), Status> {
+        let (metadata, extensions, mut message) = request.into_parts();
+        let connection = connection(&extensions)?;
+        let Some(hello) = connection.hello() else {
+            self.0.telemetry.counters.denied_calls.one();
+            return Err(convert::status_from_detail(&convert::hello_required()));
+        };
+        crate::clients::old_clients::check_request(&message, &metadata).map_err(|e| status_from_error(&e))?;
+        let checked = self.0.check_role(&connection, hello, T::NAME, T::ROLE);
+        let mut context = ctx(&mut message);
+        if let Some(traceparent) = metadata.get("traceparent").and_then(|value| value.to_str().ok()) {
+            context.get_or_insert_default().traceparent = traceparent.to_owned();
+        }
+        let call = checked.and_then(|()| self.0.call(hello, context)).map_err(|e| status_from_error(&e))?;
+        let audited = message.audited(&self.0).map(|object| AuditedCall {
+            tenant: self.0.catalogue.tenant_name(hello.tenant),
+            token: connection.token().map(|token| token.hash),
+            via: connection.via,
+            call: T::NAME,
+            object,
+            result: None,
+        });
+        Ok((call, message, audited))
+    }
+}
+
+impl<T: ClientRequest> ClientRequest for Streaming<T> {
+    const NAME: &'static str = T::NAME;
+    const ROLE: Role = T::ROLE;
+}
+
+fn connection(extensions: &Extensions) -> Result<Arc<Connection>, Status> {
+    extensions.get::<Arc<Connection>>().cloned().ok_or_else(|| Status::internal("the request has no connection"))
+}
+
+fn reply<T>(reply: Result<T>) -> GrpcResult<T> {
+    reply.map(Response::new).map_err(|e| status_from_error(&e))
+}
+
+impl GrpcApi {
+    /// Makes a reply that counts for the memory of unsent replies until the client has received it.
+    fn charged<T: Message>(&self, tenant: TenantId, result: Result<T>) -> GrpcResult<T> {
+        let charge = |reply: T| {
+            let charge = self.0.clients.unsent_replies.charge(tenant, reply.encoded_len())?;
+            let mut response = Response::new(reply);
+            response.extensions_mut().insert(charge);
+            Ok(response)
+        };
+        result.and_then(charge).map_err(|e| status_from_error(&e))
+    }
+}
+
+/// Implements a service. Each method in the list has one request and one reply, and calls the function of [`Api`] after `=`.
+/// The closure takes the message out of its request. Other methods follow in braces: streams, and those that measure themselves
+/// because the block protocol has them, too.
+macro_rules! service {
+    (
+        $service:path, |$api:ident, $request:ident| $open:expr;
+        $($method:ident($message:ident) -> $reply:ident = $function:ident;)+
+        { $($other:tt)* }
+    ) => {
+        #[tonic::async_trait]
+        impl $service for GrpcApi {
+            $(async fn $method(&self, $request: Request<v1::$message>) -> GrpcResult<v1::$reply> {
+                let $api = self;
+                let (call, message, audited) = $open?;
+                let _meter = CallMeter::start(&self.0.telemetry, &call, stringify!($function));
+                let result = self.0.$function(&call, message).await;
+                if let Some(audited) = audited {
+                    audited.finish(&result);
+                }
+                self.charged(call.caller.tenant, result)
+            })+
+            $($other)*
+        }
+    };
+}
+
+service! {
+    v1::blocks_server::Blocks, |api, request| api.open(request, |m| m.ctx.take());
+    register_namespace(RegisterNamespaceRequest) -> RegisterNamespaceReply = register_namespace;
+    update_weights(UpdateWeightsRequest) -> UpdateWeightsReply = update_weights;
+    remove_namespace(RemoveNamespaceRequest) -> RemoveNamespaceReply = remove_namespace;
+    lease(LeaseRequest) -> LeaseReply = lease;
+    touch(TouchRequest) -> TouchReply = touch;
+    prefetch(PrefetchRequest) -> PrefetchReply = prefetch;
+    release(ReleaseRequest) -> ReleaseReply = release;
+    remove(RemoveRequest) -> RemoveReply = remove;
+    list(ListRequest) -> ListReply = list;
+    stats(StatsRequest) -> StatsReply = stats;
+    explain(ExplainRequest) -> ExplainReply = explain;
+    {
+        async fn hello(&self, request: Request<v1::HelloRequest>) -> GrpcResult<v1::HelloReply> {
+            let connection = connection(request.extensions())?;
+            let header = request.metadata().get("authorization").and_then(|v| v.to_str().ok());
+            let bearer = header.and_then(|v| v.strip_prefix("Bearer ")).map(str::to_owned);
+            reply(self.0.hello(&connection, request.into_inner(), bearer).await)
+        }
+
+        async fn lookup(&self, request: Request<v1::LookupRequest>) -> GrpcResult<v1::LookupReply> {
+            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            self.charged(call.caller.tenant, self.0.lookup(call, request.queries, false).await)
+        }
+
+        async fn reserve(&self, request: Request<v1::ReserveRequest>) -> GrpcResult<v1::ReserveReply> {
+            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            self.charged(call.caller.tenant, self.0.reserve(&call, request).await)
+        }
+
+        async fn commit(&self, request: Request<v1::CommitRequest>) -> GrpcResult<v1::CommitReply> {
+            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            self.charged(call.caller.tenant, self.0.commit(&call, request).await)
+        }
+
+        type GetStream = streams::GetReplies;
+
+        async fn get(&self, request: Request<v1::GetRequest>) -> GrpcResult<Self::GetStream> {
+            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            reply(self.0.get(call, request).map(|get| streams::start(get, Arc::clone(&self.0))))
+        }
+
+        async fn write(&self, request: Request<Streaming<v1::WriteRequest>>) -> GrpcResult<v1::WriteReply> {
+            let (call, mut chunks, _) = self.open(request, |_| None)?;
+            let api = &self.0;
+            let mut writer = api.blocks.writer(call.caller);
+            loop {
+                let next = tokio::time::timeout_at(call.deadline, chunks.message()).await;
+                let late = |_| Status::deadline_exceeded("the write did not end before its deadline");
+                let Some(chunk) = next.map_err(late)?? else { break };
+                within("limits.max_chunk_bytes", chunk.data.len(), api.config.limits.max_chunk_bytes)
+                    .and_then(|()| writer.chunk(ReservationId(chunk.reservation_id), chunk.offset, &chunk.data))
+                    .map_err(|e| status_from_error(&e))?;
+            }
+            Ok(Response::new(write_reply(writer.finish())))
+        }
+
+        type WatchEventsStream = events::EventBatches;
+
+        async fn watch_events(&self, request: Request<v1::WatchEventsRequest>) -> GrpcResult<Self::WatchEventsStream> {
+            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            reply(events::watch(&self.0, &call, &request))
+        }
+    }
+}
+
+service! {
+    v1::sessions_server::Sessions, |api, request| api.open(request, |m| m.ctx.take());
+    open(OpenSessionRequest) -> OpenSessionReply = open_session;
+    append(AppendSessionRequest) -> AppendSessionReply = append_session;
+    get(GetSessionRequest) -> GetSessionReply = get_session;
+    list(ListSessionsRequest) -> ListSessionsReply = list_sessions;
+    manifest(ManifestRequest) -> ManifestReply = session_manifest;
+    tokens(TokensRequest) -> TokensReply = session_tokens;
+    fork(ForkSessionRequest) -> ForkSessionReply = fork_session;
+    truncate(TruncateSessionRequest) -> TruncateSessionReply = truncate_session;
+    pin(PinSessionRequest) -> PinSessionReply = pin_session;
+    unpin(UnpinSessionRequest) -> UnpinSessionReply = unpin_session;
+    hint(HintSessionRequest) -> HintSessionReply = hint_session;
+    close(CloseSessionRequest) -> CloseSessionReply = close_session;
+    delete(DeleteSessionRequest) -> DeleteSessionReply = delete_session;
+    note(NoteRequest) -> NoteReply = note;
+    {
+        type RestoreStream = streams::RestoreReplies;
+
+        async fn restore(&self, request: Request<v1::RestoreSessionRequest>) -> GrpcResult<Self::RestoreStream> {
+            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            Ok(Response::new(streams::restore(self.0.clone(), call, request)))
+        }
+    }
+}
+
+service! {
+    v1::admin_server::Admin, |api, request| api.open(request, |_| None);
+    status(StatusRequest) -> StatusReply = status;
+    list_namespaces(ListNamespacesRequest) -> ListNamespacesReply = list_namespaces;
+    list_leases(ListLeasesRequest) -> ListLeasesReply = list_leases;
+    list_tenants(ListTenantsRequest) -> ListTenantsReply = list_tenants;
+    set_tenant_quota(SetTenantQuotaRequest) -> SetTenantQuotaReply = set_tenant_quota;
+    fsck(FsckRequest) -> FsckReply = fsck;
+    list_nodes(ListNodesRequest) -> ListNodesReply = list_nodes;
+    remove_node(RemoveNodeRequest) -> RemoveNodeReply = remove_node;
+    drain_node(DrainNodeRequest) -> DrainNodeReply = drain_node;
+    show_node(ShowNodeRequest) -> ShowNodeReply = show_node;
+    cluster_status(ClusterStatusRequest) -> ClusterStatusReply = cluster_status;
+    scrub(ScrubRequest) -> ScrubReply = scrub;
+    report_gpu(ReportGpuRequest) -> ReportGpuReply = report_gpu;
+    archive_status(ArchiveStatusRequest) -> ArchiveStatusReply = archive_status;
+    list_archive(ListArchiveRequest) -> ListArchiveReply = list_archive;
+    restore_archived(RestoreArchivedRequest) -> RestoreArchivedReply = restore_archived;
+    prune_archive(PruneArchiveRequest) -> PruneArchiveReply = prune_archive;
+    check_archive(CheckArchiveRequest) -> CheckArchiveReply = check_archive;
+    master_keys(MasterKeysRequest) -> MasterKeysReply = master_keys;
+    delete_keys(DeleteKeysRequest) -> DeleteKeysReply = delete_keys;
+    {}
+}

@@ -1,0 +1,92 @@
+//! Connections for the gRPC server: streams that have their [`Connection`] with them.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tonic::transport::server::Connected;
+
+use crate::clients::connection::Connection;
+
+/// Maximum number of bytes that a client can send before its hello. Later, the server has buffers for whole messages.
+const MAX_BYTES_BEFORE_HELLO: usize = 256 << 10;
+
+/// A stream and its connection.
+pub struct Accepted<S> {
+    stream: S,
+    /// Received bytes, counted up to the hello.
+    received: usize,
+    connection: Arc<Connection>,
+    /// [`Connection::expired`].
+    expired: Pin<Box<dyn Future<Output = &'static str> + Send>>,
+}
+
+impl<S> Accepted<S> {
+    /// Wraps a stream that was just accepted.
+    pub fn new(stream: S, connection: Arc<Connection>) -> Self {
+        let watched = Arc::clone(&connection);
+        Self { stream, received: 0, connection, expired: Box::pin(async move { watched.expired().await }) }
+    }
+
+    /// Fails if the client has not called `Hello` in time, or its token is no longer valid. The gRPC server then closes the
+    /// connection. Reads and writes both check this, because a connection may only read or only write.
+    fn check_valid(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let Poll::Ready(reason) = self.expired.as_mut().poll(cx) else { return Ok(()) };
+        // The next read or write must fail, too.
+        self.expired = Box::pin(std::future::ready(reason));
+        Err(io::Error::new(io::ErrorKind::TimedOut, reason))
+    }
+}
+
+impl<S> Connected for Accepted<S> {
+    type ConnectInfo = Arc<Connection>;
+
+    fn connect_info(&self) -> Self::ConnectInfo {
+        Arc::clone(&self.connection)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Accepted<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.check_valid(cx)?;
+        let before = buf.filled().len();
+        let read = Pin::new(&mut self.stream).poll_read(cx, buf);
+        if self.received <= MAX_BYTES_BEFORE_HELLO && self.connection.hello().is_none() {
+            self.received += buf.filled().len() - before;
+            if self.received > MAX_BYTES_BEFORE_HELLO {
+                return Poll::Ready(Err(io::Error::other("the client has sent too much before its hello")));
+            }
+        }
+        read
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Accepted<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.check_valid(cx)?;
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.check_valid(cx)?;
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,60 @@
+//! The tier `archive`, for reading. Its index is in memory, so a lookup never waits.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use kvkeep_core::{Digest, MissReason, Result, Tier};
+use kvkeep_store::get::{Fetched, PartRead};
+use kvkeep_store::lookup::{Lookup, LookupResult};
+use kvkeep_store::{BlockStore, Caller};
+
+use super::tier::{FurtherBlocks, PartSource, ReadCall, SlowTier, TierAnswer, WantedParts, WantedSession};
+use crate::archive::{ArchiveReads, Loads};
+
+/// The blocks in the archive.
+pub(super) struct ArchivedBlocks {
+    blocks: Arc<BlockStore>,
+    loads: Arc<Loads>,
+}
+
+impl ArchivedBlocks {
+    pub fn boxed(blocks: &Arc<BlockStore>, loads: &Arc<Loads>) -> Box<dyn SlowTier> {
+        Box::new(Self { blocks: Arc::clone(blocks), loads: Arc::clone(loads) })
+    }
+}
+
+impl SlowTier for ArchivedBlocks {
+    fn tier(&self) -> Tier {
+        Tier::Archive
+    }
+
+    fn lookup(&self, lookup: &Lookup, found: &LookupResult) -> TierAnswer {
+        let Some((blocks, bytes, load_us)) = self.loads.lookup(lookup, found) else { return TierAnswer::Nothing };
+        let next = lookup.digests.get((found.outcome.prefix_blocks + blocks) as usize);
+        let reason = next.map(|next| self.blocks.journal.why_absent(next).unwrap_or(MissReason::NeverStored));
+        TierAnswer::Blocks(FurtherBlocks { blocks, bytes, load_us, reason })
+    }
+
+    fn plan(&self, call: ReadCall<'_>, wanted: WantedParts<'_>, missing: &[Digest]) -> Option<Box<dyn PartSource>> {
+        let reads = self.loads.plan_reads(wanted.handle, missing.iter().copied())?;
+        Some(Box::new(ArchivedParts { loads: Arc::clone(&self.loads), caller: call.caller, reads }))
+    }
+
+    fn restore<'a>(&'a self, call: ReadCall<'a>, wanted: WantedSession<'a>) -> BoxFuture<'a, Result<bool>> {
+        let loading = self.loads.load_missing(call.caller.tenant, wanted.lookup.handle, &wanted.lookup.digests);
+        Box::pin(async move { Ok(tokio::time::timeout_at(call.deadline, loading).await.is_err()) })
+    }
+}
+
+/// The parts of one get that only the archive had when the get began.
+struct ArchivedParts {
+    loads: Arc<Loads>,
+    caller: Caller,
+    reads: ArchiveReads,
+}
+
+impl PartSource for ArchivedParts {
+    fn fetch<'a>(&'a self, read: &'a PartRead) -> Option<BoxFuture<'a, Fetched>> {
+        self.reads.has(&read.id.digest).then(|| Box::pin(self.loads.fetch(&self.reads, self.caller, read.clone())) as _)
+    }
+}

@@ -1,0 +1,185 @@
+//! The tier `remote`: the other nodes of the cluster.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::BoxFuture;
+use futures_util::{StreamExt as _, stream};
+use kvkeep_core::{Digest, Durability, Handle, MemberId, PartId, Result, TenantId, Tier};
+use kvkeep_store::BlockStore;
+use kvkeep_store::get::{Fetched, PartRead};
+use kvkeep_store::lookup::{Lookup, LookupResult};
+use kvkeep_wire::convert;
+
+use super::tier::{FurtherBlocks, PartSource, ReadCall, SlowTier, TierAnswer, WantedParts, WantedSession};
+use crate::cluster::{RemoteBlocks, RemoteNode, RemotePrefix};
+use crate::sessions::Replicas;
+use crate::tasks::{cut_short, spawn_walk};
+use crate::telemetry::counters::NodeCounters;
+use crate::telemetry::traces::CallSpan;
+
+/// Maximum number of parts that a restore copies at the same time.
+const MAX_COPIES: usize = 64;
+
+/// The blocks of the other nodes.
+pub(super) struct RemoteTier {
+    blocks: Arc<BlockStore>,
+    remote: Arc<RemoteBlocks>,
+    replicas: Arc<Replicas>,
+    counters: Arc<NodeCounters>,
+    /// The time to live of the lease that a restore takes on another node.
+    restore_lease: Duration,
+}
+
+impl RemoteTier {
+    pub fn boxed(
+        blocks: &Arc<BlockStore>,
+        remote: &Arc<RemoteBlocks>,
+        replicas: &Arc<Replicas>,
+        counters: &Arc<NodeCounters>,
+        restore_lease: Duration,
+    ) -> Box<dyn SlowTier> {
+        Box::new(Self {
+            blocks: Arc::clone(blocks),
+            remote: Arc::clone(remote),
+            replicas: Arc::clone(replicas),
+            counters: Arc::clone(counters),
+            restore_lease,
+        })
+    }
+
+    /// Copies the blocks of a durable session that this node does not have from the nodes that store them. Returns `false` if no
+    /// other node is known to store the session.
+    async fn load_from_replicas(&self, call: ReadCall<'_>, wanted: WantedSession<'_>) -> bool {
+        if wanted.session.durability != Durability::Durable {
+            return false;
+        }
+        if wanted.session.complete_replicas().any(|node| node == self.remote.cluster.member()) {
+            return true;
+        }
+        let sources = self.replicas.sources(wanted.session);
+        if sources.is_empty() {
+            return false;
+        }
+        let digests = wanted.lookup.digests.clone();
+        let find = move |blocks: &BlockStore| {
+            let is_missing = |(_, digest): &(u32, Digest)| blocks.directory().durability(digest).is_none();
+            (0..).zip(digests).filter(is_missing).map(|(index, _)| index).collect()
+        };
+        self.copy_blocks(call, wanted, spawn_walk(&self.blocks, find).await, &sources).await;
+        true
+    }
+
+    /// Copies the blocks of a prefix that only another node has.
+    async fn load_from_holder(&self, call: ReadCall<'_>, wanted: WantedSession<'_>) -> Result<()> {
+        let (blocks, caller, info, lookup) = (Arc::clone(&self.blocks), call.caller, call.context.info, wanted.lookup);
+        let own = Lookup { lease: None, statuses: false, promote: false, ..lookup.clone() };
+        let looking = tokio::task::spawn_blocking(move || blocks.lookup(caller, &info, &own));
+        let found = looking.await.map_err(|_| cut_short())??;
+        let Some(holder) = self.remote.holder(lookup, &found) else { return Ok(()) };
+        let leased = Lookup { lease: Some(self.restore_lease), ..lookup.clone() };
+        let prefix = found.outcome.prefix_blocks;
+        let asking = self.remote.lookup(holder, caller, call.context, &leased, prefix);
+        let Some(RemotePrefix { result, lease }) = asking.await else { return Ok(()) };
+        self.copy_blocks(call, wanted, (prefix..result.prefix_blocks).collect(), &[lease.member]).await;
+        self.remote.release(vec![lease]);
+        Ok(())
+    }
+
+    /// Copies each part of the blocks with these indexes from the first source that has it, until the deadline of the call.
+    async fn copy_blocks(
+        &self,
+        call: ReadCall<'_>,
+        wanted: WantedSession<'_>,
+        indexes: Vec<u32>,
+        sources: &[MemberId],
+    ) {
+        let parts = indexes.into_iter().flat_map(|index| {
+            let digest = wanted.lookup.digests[index as usize];
+            wanted.layout.parts_at(index).map(move |(group, rank)| PartId { digest, group, rank })
+        });
+        let copies = stream::iter(parts.collect::<Vec<_>>()).for_each_concurrent(MAX_COPIES, |id| async move {
+            for source in sources {
+                if self.remote.copy_part(call.caller, wanted.lookup.handle, id, Some(*source)).await.is_some() {
+                    return;
+                }
+            }
+        });
+        // Parts that have not arrived by then are missing in the reply.
+        let _ = tokio::time::timeout_at(call.deadline, copies).await;
+    }
+}
+
+impl SlowTier for RemoteTier {
+    fn tier(&self) -> Tier {
+        Tier::Remote
+    }
+
+    fn lookup(&self, lookup: &Lookup, found: &LookupResult) -> TierAnswer {
+        self.remote.holder(lookup, found).map_or(TierAnswer::Nothing, |_| TierAnswer::MustAsk)
+    }
+
+    fn ask<'a>(
+        &'a self,
+        call: ReadCall<'a>,
+        lookup: &'a Lookup,
+        found: &'a mut LookupResult,
+    ) -> BoxFuture<'a, Option<FurtherBlocks>> {
+        Box::pin(async move {
+            let (holder, own) = (self.remote.holder(lookup, found)?, found.outcome.prefix_blocks);
+            self.counters.remote_lookups.one();
+            let RemotePrefix { result, lease } =
+                self.remote.lookup(holder, call.caller, call.context, lookup, own).await?;
+            let ttl = lease.ends.saturating_duration_since(Instant::now());
+            if lookup.lease.is_some() {
+                let id = self.remote.add_lease(found.lease.map(|(id, _)| id), lease)?;
+                found.lease = Some((id, found.lease.map_or(ttl, |(_, left)| left.min(ttl))));
+                found.outcome.leased_blocks = result.prefix_blocks;
+            }
+            self.counters.remote_lookup_hits.one();
+            let total = result.estimate.as_ref().map_or(0, |estimate| estimate.bytes);
+            let bytes = total.saturating_sub(found.outcome.upper_bytes + found.outcome.lower_bytes);
+            let (blocks, reason) = (result.prefix_blocks - own, convert::reason_opt_from_proto(result.reason));
+            Some(FurtherBlocks { blocks, bytes, load_us: self.blocks.rates.remote_us(bytes), reason })
+        })
+    }
+
+    fn plan(&self, call: ReadCall<'_>, wanted: WantedParts<'_>, _: &[Digest]) -> Option<Box<dyn PartSource>> {
+        let holder = self.remote.holder_of(call.caller, wanted.lease, wanted.reads)?;
+        let (blocks, remote) = (Arc::clone(&self.blocks), Arc::clone(&self.remote));
+        Some(Box::new(RemoteParts {
+            blocks,
+            remote,
+            holder,
+            tenant: call.caller.tenant,
+            handle: wanted.handle,
+            span: call.span,
+        }))
+    }
+
+    fn restore<'a>(&'a self, call: ReadCall<'a>, wanted: WantedSession<'a>) -> BoxFuture<'a, Result<bool>> {
+        Box::pin(async move {
+            if !self.load_from_replicas(call, wanted).await {
+                self.load_from_holder(call, wanted).await?;
+            }
+            Ok(false)
+        })
+    }
+}
+
+/// The parts of one get that another node has.
+struct RemoteParts {
+    blocks: Arc<BlockStore>,
+    remote: Arc<RemoteBlocks>,
+    holder: Arc<RemoteNode>,
+    tenant: TenantId,
+    handle: Handle,
+    span: Option<CallSpan>,
+}
+
+impl PartSource for RemoteParts {
+    fn fetch<'a>(&'a self, read: &'a PartRead) -> Option<BoxFuture<'a, Fetched>> {
+        let fetch = || Box::pin(self.remote.fetch(&self.holder, self.tenant, self.handle, read, self.span)) as _;
+        (!self.blocks.has_part(&read.id)).then(fetch)
+    }
+}

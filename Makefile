@@ -79,7 +79,7 @@ fmt: ## Check the format of the Rust code (`cargo fmt` corrects it)
 	@cargo fmt --all --check
 
 .PHONY: structure
-structure: ## Check type names and imports, and count the lines of each crate
+structure: ## Check type names, imports and the size of types, and count the lines of each crate
 	@printf 'kvkeep: structure\n' >&2
 	@tests/structure
 

@@ -18,7 +18,7 @@
 //! | `SessionChecks` | `health`, `fsck`, `repair_rate` | finds promises that are not kept |
 //!
 //! `private` and `branches` define special sessions. `notes` and `dropped_blocks` keep facts about namespaces in the same group. A
-//! deletion also concerns the archive, so it is in [`crate::archive::Removals`].
+//! deletion also concerns the archive, so it is in `archive::Removals`.
 //!
 //! `kvkeep_cluster::sessions` has the steps of an append, a garbage collection and a repair, which involve several nodes.
 //!

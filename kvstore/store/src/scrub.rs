@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use kvkeep_core::{Error, ErrorKind, MissReason, Result, SlotRef, Tier};
+use kvkeep_rate::RateBudget;
 use kvkeep_tiers::dram::Slots;
 use kvkeep_tiers::nvme::{ScrubFault, ScrubReport};
 use parking_lot::Mutex;
@@ -16,6 +17,8 @@ use super::tasks::Tasks;
 
 /// Slots that a scrub checks between two pauses.
 const SCRUB_BLOCKS: usize = 16;
+/// Limits the steps of a background scrub, because those with small parts cost more than their bytes.
+const MAX_STEPS_PER_S: u64 = 50;
 /// Nice value of the scrub thread, so that requests come first.
 const SCRUB_NICE: i32 = 19;
 /// Copies on NVMe that a requested scrub checks at a time.
@@ -171,22 +174,18 @@ impl Scrubber {
         Ok(Scrubbed { is_done: true, ..scrubbed })
     }
 
-    async fn pause_for(&self, bytes: u64, bytes_per_s: u64) -> bool {
-        let pause = Duration::from_secs_f64(bytes as f64 / bytes_per_s.max(1) as f64);
-        self.tasks.pause(pause.max(Duration::from_millis(20))).await
-    }
-
     /// Verifies DRAM copies slowly, until the node stops.
     async fn scrub_dram(self: Arc<Self>) {
         let rate = self.dram_bytes_per_s;
         if rate == 0 {
             return;
         }
-        while self.pause_for(rate, rate).await {
+        let budget = RateBudget::new(rate);
+        while self.tasks.pace(&budget, rate).await {
             let mut slots = self.storage.arena.slots();
             while let Some(slice) = next_slots(&mut slots) {
                 let bytes = self.scrub_aside(slice).await;
-                if !self.pause_for(bytes, rate).await {
+                if !self.tasks.pace(&budget, bytes.max(rate / MAX_STEPS_PER_S)).await {
                     return;
                 }
             }
@@ -231,7 +230,7 @@ impl Scrubber {
     async fn scrub_nvme(self: Arc<Self>) {
         let rate = self.nvme_bytes_per_s;
         let Some(nvme) = self.storage.nvme.clone().filter(|_| rate != 0) else { return };
-        let mut cursor = None;
+        let (budget, mut cursor) = (RateBudget::new(rate), None);
         loop {
             let bytes = match nvme.scrub(cursor, SCRUB_BLOCKS).await {
                 Ok(report) => {
@@ -245,7 +244,7 @@ impl Scrubber {
                     rate.saturating_mul(60)
                 }
             };
-            if !self.pause_for(bytes, rate).await {
+            if !self.tasks.pace(&budget, bytes.max(rate / MAX_STEPS_PER_S)).await {
                 return;
             }
         }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kvkeep_rate::RateBudget;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -26,6 +27,11 @@ impl Tasks {
     /// Waits this long. `false`: the node is stopping.
     pub(super) async fn pause(&self, time: Duration) -> bool {
         self.stopping.run_until_cancelled(tokio::time::sleep(time)).await.is_some()
+    }
+
+    /// Waits until this amount is within the budget. `false`: the node is stopping.
+    pub(super) async fn pace(&self, budget: &RateBudget, amount: u64) -> bool {
+        self.stopping.run_until_cancelled(budget.spend(amount)).await.is_some()
     }
 
     /// Tells all tasks to end, and waits for them.

@@ -141,7 +141,7 @@ impl WarmSet {
                 moved += u64::from(found.len);
                 parts_back += 1;
                 self.promoter.read_up(caller, &found, None).await;
-                budget.spend(u64::from(found.len)).await;
+                tasks.pace(&budget, u64::from(found.len)).await;
             }
         }
         tracing::info!(

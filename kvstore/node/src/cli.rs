@@ -1,6 +1,7 @@
 //! The command line of `kvkeepd`.
 
 use std::ffi::OsString;
+use std::fs::File;
 use std::io::IsTerminal as _;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -381,9 +382,11 @@ fn start(mut config: Config) -> anyhow::Result<()> {
     {
         tracing::warn!(%listen, "serving other hosts without TLS or tokens (listen.insecure_off_loopback)");
     }
+    // Tasks keep the files of the tiers open until the runtime is dropped, so the data folder stays locked for longer than that.
+    let mut folder_lock = None;
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().context("cannot start the runtime")?;
-    runtime.block_on(serve(config))
+    runtime.block_on(serve(config, &mut folder_lock))
 }
 
 /// Raises the soft limit of open files to the hard limit: the default is often lower than `listen.max_connections`.
@@ -394,7 +397,7 @@ fn allow_open_files() {
     }
 }
 
-async fn serve(config: Config) -> anyhow::Result<()> {
+async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::Result<()> {
     let stop = CancellationToken::new();
     let reload_now = Arc::default();
     handle_signals(stop.clone(), Arc::clone(&reload_now))?;
@@ -443,6 +446,7 @@ async fn serve(config: Config) -> anyhow::Result<()> {
     // This reads the index and verifies the arena files of an earlier run. Until it is done, clients get `unavailable`.
     let (node, background) =
         tokio::task::spawn_blocking(move || Node::open_member(config, instances, cluster)).await??;
+    *folder_lock = Some(Arc::clone(&node.lock));
     node.start(background);
     let bound = match starting.open(Arc::clone(&node)).await {
         Ok(bound) => bound,

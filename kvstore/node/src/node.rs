@@ -62,7 +62,7 @@ pub struct Node {
     /// The raft groups. They stop last.
     consensus: Arc<Consensus>,
     /// Locked while the node is open, so that a second node cannot use the same data folder.
-    _lock: File,
+    pub(crate) lock: Arc<File>,
 }
 
 impl Node {
@@ -172,7 +172,7 @@ impl Node {
             archive,
             stopping_since: OnceLock::new(),
             consensus,
-            _lock: lock,
+            lock: Arc::new(lock),
         });
         Ok((node, background))
     }

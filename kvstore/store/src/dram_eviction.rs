@@ -186,7 +186,7 @@ impl DramEvictor {
     }
 
     /// Whether a part may be dropped from DRAM. If NVMe has it, it may, even if it is leased, unless a client reads it in
-    /// place under the lease. (After the lease it may, because its memory is then kept: see `mapped`.) If NVMe does not have
+    /// place under the lease. (After the lease it may, because its memory is then kept: see `mapped_slots`.) If NVMe does not have
     /// it, it may be dropped only if it is not leased, not read, and not to be written. `reads`: consider reads.
     fn may_drop(&self, part: &Located, reads: bool) -> bool {
         let read = || reads && part.slot.is_some_and(|slot| self.storage.arena.is_pinned(slot));

@@ -173,6 +173,17 @@ impl BlockStore {
         fetched
     }
 
+    /// Reads a part that [`Self::receive`] has just stored, and reports it as a hit in the tier `from`. Its bytes were verified on
+    /// their way into DRAM.
+    pub async fn fetch_received(&self, caller: Caller, handle: Handle, read: PartRead, from: Tier) -> Fetched {
+        let mut fetched = self.obtain(caller, handle, read, Compare::None).await.unwrap_or_else(|no| no);
+        if let Fetched::Hit { tier, .. } = &mut fetched {
+            *tier = from;
+        }
+        self.count(&fetched);
+        fetched
+    }
+
     /// Reads a part for background work: it is not promoted, and no get is counted. `None`: it is not stored.
     ///
     /// # Errors
@@ -231,12 +242,13 @@ impl BlockStore {
     }
 
     fn served(&self, tier: Tier, bytes: u64) {
-        let parts = match tier {
-            Tier::Dram => &self.counters.get_dram_parts,
-            Tier::Remote => &self.counters.get_remote_parts,
-            Tier::Gpu | Tier::Nvme | Tier::Archive => &self.counters.get_nvme_parts,
-        };
-        parts.one();
+        match tier {
+            Tier::Gpu | Tier::Dram => self.counters.get_dram_parts.one(),
+            Tier::Nvme => self.counters.get_nvme_parts.one(),
+            Tier::Remote => self.counters.get_remote_parts.one(),
+            // The node counts the tokens that come from the archive.
+            Tier::Archive => {}
+        }
         self.counters.get_bytes.add(bytes);
         self.first_hit();
     }

@@ -2,7 +2,7 @@
 //!
 //! A tenant that stores more than its quota evicts its own blocks first. If it cannot evict any, because they are leased, pinned,
 //! durable, or not on NVMe yet, the put waits and is then refused. Reads are never refused: they can exceed the quota in DRAM.
-//! [`QuotaAccounts`] only keeps the accounts; the evictors of the two tiers enforce them.
+//! [`QuotaAccounts`] keeps the accounts and refuses durable writes beyond them. The evictors of the two tiers do the rest.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -7,7 +7,7 @@ use kvkeep_core::{Digest, Handle, Key, MissReason, NvmePlace, PartId, PartMeta, 
 use kvkeep_tiers::dram::Arena;
 use kvkeep_tiers::io::IoBuf;
 use kvkeep_tiers::nvme::{IndexEntry, NvmeStore, PartCopy};
-use kvkeep_tiers::source::{BlockSource as _, Corruption, ExpectedPart, ReadResult};
+use kvkeep_tiers::source::{Corruption, ExpectedPart, ReadResult};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -23,6 +23,7 @@ pub(super) struct Storage {
     /// Wakes puts and reads that wait for a slot: memory was freed, or may have been.
     pub(super) slot_freed: Notify,
     pub(super) journal: Arc<BlockJournal>,
+    /// Dropped after both tiers, so its end tells a test that their files are closed.
     pub(super) counters: Arc<StoreCounters>,
 }
 

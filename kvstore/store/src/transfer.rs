@@ -63,9 +63,9 @@ impl BlockStore {
         self.dram_evictor.slot_for_read(tenant, len).await
     }
 
-    /// Stores a part from another node. `slot` has its bytes, and `meta.sums` their checksums, which the caller has compared with
-    /// those of the other node, or of the archive.
-    pub async fn receive(&self, slot: Reserved, meta: PartMeta, why: TransferReason) -> ReadOutcome {
+    /// Stores a part from the tier `from`. `slot` has its bytes, and `meta.sums` their checksums, which the caller has compared with
+    /// those of the source.
+    pub async fn receive(&self, slot: Reserved, meta: PartMeta, from: Tier, why: TransferReason) -> ReadOutcome {
         let miss = |reason| ReadOutcome::No(PartStatus::Miss, reason);
         // The other node may have a different block under the same digest, because its catalogue is older or it is damaged.
         let digests = self.digests(Caller::node(meta.tenant), meta.handle, [meta.key.as_bytes()]);
@@ -105,8 +105,10 @@ impl BlockStore {
             (Ok(Inserted::Stored), Some(pending)) => {
                 pending.publish(&meta);
                 self.dram_evictor.part_added();
-                self.counters.received_parts.one();
-                self.counters.received_bytes.add(u64::from(meta.len));
+                if from == Tier::Remote {
+                    self.counters.received_parts.one();
+                    self.counters.received_bytes.add(u64::from(meta.len));
+                }
                 if let Some(dirty) = dirty {
                     self.write_behind.push(&meta, at, why == TransferReason::Restore, dirty).await;
                 }

@@ -1,7 +1,7 @@
 //! Tiers: where the bytes of parts are stored, and how they are moved.
 //!
 //! Read in this order: [`io`] (buffers, and the disk interface with its engines) -> [`dram`] (L2: the arena) -> [`nvme`]
-//! (L3: segments and their index) -> [`source`] (the interface for reading a part that is not in DRAM) -> [`client_memory`]
+//! (L3: segments and their index) -> [`source`] (the request and the result of a read from NVMe) -> [`client_memory`]
 //! (memory of clients). [`copy`] copies memory without filling the processor cache.
 //!
 //! `kvkeep-core` decides what to keep and what to evict, and passes the decisions as plain values. Only [`copy`],

@@ -1,7 +1,6 @@
-//! The interface for reading a part that is not in DRAM: from a copy on NVMe today, from another node later.
+//! The request and the result of reading a part from NVMe.
 
 use std::fmt;
-use std::future::Future;
 
 use kvkeep_codec::FrameError;
 use kvkeep_core::error::Error;
@@ -10,12 +9,6 @@ use kvkeep_core::part::PartMeta;
 
 use crate::io::IoBuf;
 use crate::nvme::header::HeaderError;
-
-/// A copy of a part.
-pub trait BlockSource: Send + Sync {
-    /// Reads the whole part into `into`, whose size is that of the part, rounded up to whole pages. Every byte is verified.
-    fn read(&self, expected: &ExpectedPart, into: IoBuf) -> impl Future<Output = ReadResult> + Send;
-}
 
 /// The part to read. All fields are compared with the stored part.
 #[derive(Clone, Debug, PartialEq, Eq)]

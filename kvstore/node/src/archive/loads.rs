@@ -18,7 +18,7 @@ use kvkeep_core::{
     Digest, Durability, Error, ErrorKind, GroupId, Handle, Key, Lifetime, MissReason, PartId, PartMeta, PartStatus,
     RankId, Result, RetainedBy, Rule, TenantId, Tier,
 };
-use kvkeep_store::get::{Compare, Fetched, PartRead};
+use kvkeep_store::get::{Fetched, PartRead};
 use kvkeep_store::lookup::{Lookup, LookupResult};
 use kvkeep_store::transfer::TransferReason;
 use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
@@ -232,12 +232,7 @@ impl Loads {
             self.blocks.counters.missed(reason);
             return Fetched::No(PartStatus::Miss, reason);
         }
-        // The part was missing when the get began, so it has just been verified on its way into DRAM.
-        let mut fetched = self.blocks.fetch(caller, reads.handle, read, Compare::None).await;
-        if let Fetched::Hit { tier, .. } = &mut fetched {
-            *tier = Tier::Archive;
-        }
-        fetched
+        self.blocks.fetch_received(caller, reads.handle, read, Tier::Archive).await
     }
 
     async fn wait_for_block(
@@ -396,7 +391,7 @@ impl Loads {
                     sums,
                 };
                 // If this fails, the caller finds that the part is missing.
-                self.blocks.receive(slot, meta, why).await;
+                self.blocks.receive(slot, meta, Tier::Archive, why).await;
             }
             state.send_modify(|state| state.blocks = state.blocks.max(blocks));
             // The bytes of several parts can have arrived. Gets of other clients run between them.

@@ -20,7 +20,7 @@ use kvkeep_codec::{Frames, Isa};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{
     ChunkSums, Digest, Durability, Error, ErrorKind, Handle, Key, LeaseId, Lifetime, MemberId, MissReason, PartId,
-    PartMeta, PartStatus, Result, RetainedBy, TenantId,
+    PartMeta, PartStatus, Result, RetainedBy, TenantId, Tier,
 };
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -468,7 +468,7 @@ async fn read_part(
             return Ok(ReadOutcome::No(PartStatus::Miss, MissReason::Quarantined));
         }
         let why = idle.map_or(TransferReason::Get, |idle| TransferReason::Spill { idle });
-        return Ok(blocks.receive(slot, meta, why).await);
+        return Ok(blocks.receive(slot, meta, Tier::Remote, why).await);
     }
 }
 

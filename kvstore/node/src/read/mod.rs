@@ -6,8 +6,8 @@
 //! A lookup continues its prefix in each tier in turn. A get asks the slower tiers for the parts that this node lacks, until one has
 //! them. A restore lets each of them copy what is still missing, and then loads the blocks from NVMe into DRAM (`local`).
 //!
-//! A new tier implements [`SlowTier`], and gets a line in [`ReadPath::new`]. For replies and metrics it needs a name in
-//! [`kvkeep_core::Tier`].
+//! A new tier implements [`SlowTier`], and gets a line in [`ReadPath::new`]. To appear under its own name, it also needs a variant
+//! of [`kvkeep_core::Tier`], a field in the protocol's `LoadEstimate`, and a counter of loaded tokens in `api::load_meter`.
 
 mod archived;
 pub(crate) mod local;

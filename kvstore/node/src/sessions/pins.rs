@@ -81,7 +81,7 @@ impl Pins {
         let fresh = self.pin_more(name, &mut now, left).await;
         if now.blocks < now.manifest.len() && !was_limited {
             let (pinned, blocks) = (now.blocks, now.manifest.len());
-            tracing::warn!(session = %name.id, %tier, pinned, blocks, "half of the tier, or of the quota of the tenant, is pinned: the other blocks of the session can be evicted");
+            tracing::warn!(session = %name.id, %tier, pinned, blocks, "half of the tier, or the whole quota of the tenant, is pinned: the other blocks of the session can be evicted");
         }
         if tier == Tier::Dram {
             self.blocks.prefetch(Caller::node(tenant), &fresh);

@@ -11,7 +11,7 @@ use kvkeep_core::session::text::{AppendedTokens, MAX_CONTENT, MAX_TEXT_BYTES, MA
 use kvkeep_core::session::{Session, TokenBlock};
 use kvkeep_core::{
     Digest, Durability, Error, ErrorKind, GroupId, Handle, Key, KeyDomain, KvLayout, Lifetime, NamespaceId, PartId,
-    PartMeta, RankId, RequestId, RequestInfo, Result, RetainedBy,
+    PartMeta, RankId, RequestId, RequestInfo, Result, RetainedBy, Tier,
 };
 use kvkeep_proto::v1;
 use kvkeep_store::get::{Compare, Fetched};
@@ -72,7 +72,7 @@ impl TextBlock {
             len,
             sums: sums.finish(),
         };
-        blocks.receive(slot, meta, TransferReason::Get).await;
+        blocks.receive(slot, meta, Tier::Dram, TransferReason::Get).await;
         Ok(())
     }
 }

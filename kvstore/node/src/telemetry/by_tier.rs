@@ -26,7 +26,12 @@ impl ByTier {
 }
 
 fn position(tier: Tier) -> usize {
-    TIERS.iter().position(|known| *known == tier).unwrap_or(0)
+    match tier {
+        Tier::Gpu | Tier::Dram => 0,
+        Tier::Nvme => 1,
+        Tier::Remote => 2,
+        Tier::Archive => 3,
+    }
 }
 
 impl<T> Index<Tier> for ByTier<T> {

@@ -20,7 +20,7 @@ use super::store::{NvmeStore, padded};
 use super::write::compute;
 use super::writer::IndexOp;
 use crate::io::{DiskFileId, IoBuf};
-use crate::source::{BlockSource, Corruption, ExpectedPart, ReadResult};
+use crate::source::{Corruption, ExpectedPart, ReadResult};
 
 /// If a read returns wrong bytes, it is repeated once before the part is given up for good. The second read can be right if
 /// a cable or a controller caused the error.
@@ -45,15 +45,14 @@ pub struct NvmeCopy<'a> {
     place: NvmePlace,
 }
 
-impl BlockSource for NvmeCopy<'_> {
-    async fn read(&self, expected: &ExpectedPart, into: IoBuf) -> ReadResult {
+impl NvmeCopy<'_> {
+    /// Reads the whole part into `into`, whose size is that of the part, rounded up to whole pages. Every byte is verified.
+    pub async fn read(&self, expected: &ExpectedPart, into: IoBuf) -> ReadResult {
         self.store.get(expected, self.place, into).await
     }
-}
 
-impl NvmeCopy<'_> {
     /// Reads the whole part into memory that a client can change at any time. `None`: the memory does not have the right bytes.
-    /// This does not prove that the copy is damaged, so nothing happens to it. [`BlockSource::read`] finds the reason.
+    /// This does not prove that the copy is damaged, so nothing happens to it. [`Self::read`] finds the reason.
     pub async fn read_into_client(&self, expected: &ExpectedPart, into: IoBuf) -> Option<Box<PartMeta>> {
         match self.store.read_place(expected, self.place, into, 1).await {
             Ok((ReadAttempt::Right(meta), _)) => Some(meta),

@@ -11,7 +11,7 @@ use super::place::Extent;
 use super::store::{NvmeStore, padded};
 use super::writer::IndexOp;
 use crate::io::IoBuf;
-use crate::source::{BlockSource as _, Corruption, ExpectedPart, ReadResult};
+use crate::source::{Corruption, ExpectedPart, ReadResult};
 
 /// Most parts of one scrub call.
 pub const MAX_SCRUB_BLOCKS: usize = 1024;

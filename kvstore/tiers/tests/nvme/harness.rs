@@ -19,7 +19,7 @@ use kvkeep_tiers::nvme::config::{SyncReason, parse_segment_name};
 use kvkeep_tiers::nvme::{
     EntryDecision, IndexEntry, MemIndex, NvmeConfig, NvmeStore, OpenReport, PartCopy, SegmentNo, padded,
 };
-use kvkeep_tiers::source::{BlockSource as _, ExpectedPart, ReadResult};
+use kvkeep_tiers::source::{ExpectedPart, ReadResult};
 
 /// Size of a segment in these tests, in bytes.
 pub const SEGMENT_BYTES: u64 = 256 * 1024;

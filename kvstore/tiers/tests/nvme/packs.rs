@@ -9,7 +9,7 @@ use kvkeep_tiers::io::sim::{DiskFault, SimOp};
 use kvkeep_tiers::io::{Disk as _, IoBuf};
 use kvkeep_tiers::nvme::header::PartHeader;
 use kvkeep_tiers::nvme::{IndexChange, IndexFamily, NvmeStore, Sequence, entry::index_key};
-use kvkeep_tiers::source::{BlockSource as _, ReadResult};
+use kvkeep_tiers::source::ReadResult;
 
 use crate::harness::{Block, Rig, SEGMENT_BYTES, check, part};
 

@@ -58,6 +58,26 @@ async fn a_lookup_reports_the_archive_with_a_verdict_and_a_get_loads_from_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn parts_from_the_archive_count_neither_for_dram_nor_for_other_nodes() {
+    let vault = Vault::new();
+    let old = Node::start(vault.options());
+    session(&engine(&old).await, "a", 1, 5).await;
+    archived(&old).await;
+    drop(old);
+
+    let new = Node::start(vault.options());
+    let (ns, client, call) = (engine(&new).await, new.client().await, Call::default());
+    eventually(&new, "the blocks are found", async || prefix_blocks(&ns, 1, 5).await == 5).await;
+    let items: Vec<_> = keys(1, 0..5).into_iter().map(GetItem::of).collect();
+    for (tier, dram_parts) in [(Tier::Archive, 0), (Tier::Dram, 5)] {
+        assert!(ns.get(&items, None, &call).await.unwrap().iter().all(|part| part.tier == Some(tier)));
+        let counters = client.stats(&call).await.unwrap().counters;
+        let names = ["get_dram_parts", "get_nvme_parts", "get_remote_parts", "received_parts", "received_bytes"];
+        assert_eq!(names.map(|name| counters[&format!("kvkeep_{name}_total")]), [dram_parts, 0, 0, 0, 0]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn another_tenant_finds_nothing_of_an_archived_session() {
     let vault = Vault::new();
     let node = Node::start(vault.options());

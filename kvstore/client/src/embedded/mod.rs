@@ -190,7 +190,7 @@ impl LocalEndpoint {
             (runs, asked) => Some(format!(
                 "{flag}: requested {}, running with {}",
                 asked.as_deref().unwrap_or("it"),
-                runs.flatten().as_deref().unwrap_or("nothing of it")
+                runs.flatten().as_deref().unwrap_or("the default")
             )),
         };
         self.settings().into_iter().filter_map(differs).collect()
@@ -351,6 +351,6 @@ mod tests {
         assert_eq!(differences("local:/kv?dram=2GiB").len(), 1);
         let all = differences("local:/kv?dram=2GiB&nvme=1GiB&idle=1");
         assert_eq!(all.len(), 3, "{all:?}");
-        assert!(all.iter().any(|d| d.contains("--nvme-bytes") && d.contains("nothing of it")), "{all:?}");
+        assert!(all.iter().any(|d| d.contains("--nvme-bytes") && d.contains("running with the default")), "{all:?}");
     }
 }

@@ -1,7 +1,7 @@
 # One KVKeep server beside vLLM on a host with a GPU. docs/install.md has the commands.
 services:
   kvkeepd:
-    image: kvkeep:0.2.0
+    image: kvkeep:0.3.0
     command: [--dram-bytes, 16GiB, --nvme-bytes, 200GiB]
     shm_size: 17gb              # must be larger than --dram-bytes
     ulimits:

@@ -23,8 +23,8 @@ TYPES = {
     dict: "object",
     type(None): "any",
 }
-# Fields that programs compare with a constant.
-CONSTANTS = (".schema", ".version")
+# Fields that programs compare with a constant. A `version` that is text names the release, which changes.
+CONSTANTS = {".schema": str, ".version": int}
 RECORDINGS = 3
 
 Facts = set[tuple[str, str]]
@@ -33,7 +33,7 @@ Facts = set[tuple[str, str]]
 def fields(value: object, path: str = "") -> Iterator[str]:
     if path:
         yield f"{path} {TYPES[type(value)]}"
-    if path in CONSTANTS:
+    if CONSTANTS.get(path) is type(value):
         yield f"{path} ={value}"
     if isinstance(value, dict):
         for name, inner in value.items():

@@ -130,6 +130,7 @@ impl Api {
         let refused = refusals.iter().map(|r| format!("cluster: no connection to node {}: {}", r.node, r.reason));
         warnings.extend(refused);
         Ok(v1::StatusReply {
+            durations: Vec::new(),
             node: self.config.node_name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             state: if self.blocks.stopping().is_cancelled() { "draining" } else { "serving" }.into(),

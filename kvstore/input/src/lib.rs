@@ -1,0 +1,10 @@
+//! Reads what people write, so that all programs accept the same forms and refuse the others with the same words.
+//!
+//! [`text`] decodes files, [`units`] parses rates and durations, and [`printable`] makes any text safe for a terminal. Sizes are
+//! [`kvkeep_core::size::ByteSize`].
+
+mod terminal;
+pub mod text;
+pub mod units;
+
+pub use self::terminal::{printable, printable_lines};

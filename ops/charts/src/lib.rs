@@ -1,0 +1,1 @@
+//! The charts of the console and of the report of the planner.

@@ -1,0 +1,1 @@
+//! Shell completion and man pages for all programs.

@@ -56,7 +56,7 @@ fn every_package_gives_the_server_the_time_to_stop() {
 
 #[test]
 fn packages_set_only_variables_that_the_server_has() {
-    let help = kvkeepd(&["--help"]);
+    let help = kvkeepd(&["--help"]).split_whitespace().collect::<Vec<_>>().join(" ");
     for path in [UNIT, COMPOSE, POD, "ops/dist/image/Containerfile"] {
         let text = read(path);
         let names =

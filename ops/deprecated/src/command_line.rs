@@ -7,6 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command, Parser};
+use kvkeep_help::exit;
 
 use crate::{FLAGS, Flag, Replacement, SUBCOMMANDS, VARIABLES, conflict, warning};
 
@@ -15,13 +16,13 @@ pub fn parse<P: Parser>(program: &str) -> P {
     let (mut command, mut warnings) = (P::command(), BTreeSet::new());
     use_old_variables(&mut command, &mut warnings);
     let translated = translate(program, &command, std::env::args_os().collect(), &mut warnings);
-    let arguments = translated.unwrap_or_else(|message| command.error(ErrorKind::ArgumentConflict, message).exit());
+    let arguments = translated.unwrap_or_else(|message| exit(&command.error(ErrorKind::ArgumentConflict, message)));
     for warning in warnings {
         // A closed standard error is no reason to fail.
         let _ = writeln!(std::io::stderr(), "{program}: warning: {warning}");
     }
-    let mut matches = command.try_get_matches_from_mut(arguments).unwrap_or_else(|error| error.exit());
-    P::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| error.format(&mut command).exit())
+    let mut matches = command.try_get_matches_from_mut(arguments).unwrap_or_else(|error| exit(&error));
+    P::from_arg_matches_mut(&mut matches).unwrap_or_else(|error| exit(&error.format(&mut command)))
 }
 
 /// Returns whether `name` is an old environment variable, which [`parse`] reads.

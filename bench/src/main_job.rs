@@ -2,6 +2,7 @@
 //! the rest. At the end, everything that was acknowledged as durable is read and compared. A quarter of the conversations are
 //! durable sessions. They are restored and compared after the kill, while the workload continues, and again at the end.
 
+use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -19,7 +20,7 @@ use crate::replay::sessions::SessionCheck;
 use crate::replay::{open, run};
 
 /// Maximum number of requests of a trace without `--limit`: a minute or two on a small machine.
-const TRACE_LIMIT: u64 = 2_000;
+const TRACE_LIMIT: usize = 2_000;
 /// Time between two checks of the progress.
 const LOOK_PERIOD: Duration = Duration::from_millis(10);
 
@@ -56,13 +57,11 @@ struct Killed {
 /// Runs `kvkeep-bench main`. Returns whether all bytes were correct and nothing durable was lost.
 pub async fn command(mut command: MainCommand) -> anyhow::Result<bool> {
     let args = &mut command.replay;
-    let mut workload = args.workload()?;
-    if args.trace.is_some() {
-        let limit = *args.limit.get_or_insert(TRACE_LIMIT);
-        // The middle must be known before it is reached, so a trace is read twice.
-        workload.total = Some(args.workload()?.requests.take(limit as usize).count() as u64);
+    if args.traces.is_named() {
+        args.traces.limit = args.traces.limit.or(NonZeroUsize::new(TRACE_LIMIT));
     }
-    let total = workload.total.unwrap_or(u64::MAX).min(args.limit.unwrap_or(u64::MAX));
+    let workload = args.workload().await?;
+    let total = workload.total;
     ensure!(total >= 2, "the workload must have at least 2 requests, and it has {total}");
     let options = args.options(workload.source.tokens_per_part)?;
 

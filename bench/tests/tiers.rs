@@ -1,7 +1,8 @@
 //! Two tiers: a simulation of the traces that have targets, and a small replay through a real node, which needs
-//! `kvkeepd`.
+//! `kvkeepd`. The module `traces` checks how all commands read their traces.
 
 mod public_traces;
+mod traces;
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};

@@ -34,7 +34,7 @@ use crate::replay::engine::Replay;
 use crate::replay::options::{PolicyClockArg, ReplayArgs};
 use crate::replay::tally::TIERS;
 use crate::trace::Request;
-use crate::trace::merge::{MergedTrace, WorkloadArgs};
+use crate::trace::merge::WorkloadArgs;
 use crate::{cluster, parallel, replay};
 
 /// Maximum number of requests that run at the same time. If there are more, the nodes are too slow for the speed.
@@ -165,9 +165,7 @@ pub async fn measure(command: &ValidateCommand) -> anyhow::Result<Validation> {
     given.set(GpuTier, 0.0, "validate");
     let (workload, SetupArgs { policy, hints, .. }) = (command.workload.clone(), command.setup.clone());
     let (simulator, planned) = parallel::detached(move || {
-        let MergedTrace { trace, warnings, .. } = workload.load()?;
-        warnings.iter().for_each(|warning| eprintln!("{warning}"));
-        let simulator = Simulator::new(trace, policy, hints, Journal::default());
+        let simulator = Simulator::new(workload.load()?.announced(), policy, hints, Journal::default());
         simulator.complete(&given).map(|planned| (simulator, planned))
     })
     .await?;

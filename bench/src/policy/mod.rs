@@ -14,11 +14,10 @@ pub mod prepared;
 pub mod sampling;
 pub mod simulate;
 
-use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::Instant;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use clap::Args;
 use kvkeep_core::PolicyKind;
 use serde::Serialize;
@@ -33,20 +32,18 @@ use crate::measure::{Sample, share};
 use crate::parallel;
 use crate::progress::Progress;
 use crate::trace::merge::WorkloadArgs;
-use crate::trace::reader;
 
 /// Capacities that count for M, in percent of the different blocks.
 const SCORED: [f64; 5] = [1.0, 2.0, 5.0, 10.0, 20.0];
+/// Maximum number of blocks in all requests, 8 bytes each. A larger trace gets larger blocks.
+const MAX_REFERENCES: u64 = 1 << 28;
 
 /// The trace and the hints in its requests.
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct TraceArgs {
-    /// Trace to replay: JSONL of Mooncake or Qwen-Bailian, plain or zstd
-    #[arg(long, required_unless_present = "workload")]
-    trace: Option<PathBuf>,
-    /// Generate the trace from this description of a workload: a TOML file, or the built-in chat, documents or agents
-    #[arg(long, value_name = "FILE|NAME", conflicts_with = "trace")]
-    workload: Option<PathBuf>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    workload: WorkloadArgs,
     /// Hints in the requests, separated by commas. end: the last request of a session says so; due:FACTOR: the time of the next
     /// request, with an error of up to this factor; always:SECONDS: the same time in all other requests; half: only half of the
     /// sessions have hints; false-ends:N%: share of wrong ends; unnamed: no session ids
@@ -55,9 +52,6 @@ pub struct TraceArgs {
     /// Seed for the errors in the hints
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Number of requests to replay [default: all]
-    #[arg(long)]
-    limit: Option<usize>,
     /// Write the report to this file as JSON. `-` is standard output
     #[arg(long)]
     pub json: Option<PathBuf>,
@@ -92,20 +86,9 @@ fn policy(name: &str) -> anyhow::Result<Option<(PolicyKind, bool)>> {
 }
 
 impl TraceArgs {
-    fn read(&self) -> anyhow::Result<Prepared> {
-        let Some(path) = &self.trace else {
-            let (workload, limit) = (Vec::from_iter(self.workload.clone()), self.limit.and_then(NonZeroUsize::new));
-            return Ok(WorkloadArgs { workload, limit, ..WorkloadArgs::default() }.load()?.trace);
-        };
-        let workload = reader::open(path)?;
-        let requests = workload.requests.take(self.limit.unwrap_or(usize::MAX));
-        let requests = requests.collect::<anyhow::Result<Vec<_>>>().context("the trace is read into memory")?;
-        Ok(Prepared::new(workload.source.tokens_per_part, requests))
-    }
-
     /// Reads the trace into memory, adds the hints, and describes it in the report.
     pub fn prepare(&self, report: &mut Report) -> anyhow::Result<Prepared> {
-        let mut trace = self.read()?;
+        let mut trace = self.workload.load_within(MAX_REFERENCES)?.announced();
         if self.hints != Hints::default() {
             hints::give(&mut trace, self.hints, self.seed);
         }

@@ -11,7 +11,7 @@ use crate::trace::{Request, SessionId};
 /// Number of requests that are considered, so that a busy session does not stop all engines.
 pub const WINDOW_REQUESTS: usize = 256;
 
-type Requests = Box<dyn Iterator<Item = anyhow::Result<Request>> + Send>;
+type Requests = Box<dyn Iterator<Item = Request> + Send>;
 
 /// The queue of all engines.
 pub struct Dispatcher {
@@ -33,29 +33,29 @@ pub struct Work {
 }
 
 impl Dispatcher {
-    /// Makes a queue of at most `limit` requests.
-    pub fn new(requests: Requests, limit: u64) -> Arc<Self> {
-        let requests = Box::new(requests.take(usize::try_from(limit).unwrap_or(usize::MAX)).fuse());
+    /// Makes the queue.
+    pub fn new(requests: Requests) -> Arc<Self> {
+        let requests = Box::new(requests.fuse());
         let state = State { requests, window: VecDeque::new(), busy: HashSet::new() };
         Arc::new(Self { state: Mutex::new(state), freed: Notify::new() })
     }
 
     /// Returns the next request whose session is free. `None`: the workload has ended.
-    pub async fn next(self: &Arc<Self>) -> anyhow::Result<Option<Work>> {
+    pub async fn next(self: &Arc<Self>) -> Option<Work> {
         loop {
             // Must be registered before the search, so that no notification is missed.
             let mut freed = std::pin::pin!(self.freed.notified());
             freed.as_mut().enable();
             {
                 let mut state = self.state.lock();
-                state.look_ahead()?;
+                state.look_ahead();
                 if state.window.is_empty() {
-                    return Ok(None);
+                    return None;
                 }
                 let free = state.window.iter().position(|request| !state.busy.contains(&request.session));
                 if let Some(request) = free.and_then(|i| state.window.remove(i)) {
                     state.busy.insert(request.session);
-                    return Ok(Some(Work { request, dispatcher: Arc::clone(self) }));
+                    return Some(Work { request, dispatcher: Arc::clone(self) });
                 }
             }
             freed.await;
@@ -76,14 +76,12 @@ impl State {
     }
 
     /// Fills the window.
-    fn look_ahead(&mut self) -> anyhow::Result<()> {
+    fn look_ahead(&mut self) {
         while self.window.len() < WINDOW_REQUESTS
             && let Some(request) = self.requests.next()
         {
-            let request = request.inspect_err(|_| self.end())?;
             self.window.push_back(request);
         }
-        Ok(())
     }
 }
 
@@ -99,45 +97,33 @@ mod tests {
     use super::*;
     use kvkeep_core::RequestInfo;
 
-    fn request(number: u64, session: u64) -> anyhow::Result<Request> {
-        Ok(Request {
-            number,
-            at_ms: number,
-            session: SessionId(session),
-            info: RequestInfo::default(),
-            blocks: Vec::new(),
-        })
+    fn request(number: u64, session: u64) -> Request {
+        Request { number, at_ms: number, session: SessionId(session), info: RequestInfo::default(), blocks: Vec::new() }
     }
 
     #[tokio::test]
     async fn a_busy_session_waits_and_others_pass() {
         let all = vec![request(0, 1), request(1, 1), request(2, 2)];
-        let d = Dispatcher::new(Box::new(all.into_iter()), 10);
-        let first = d.next().await.unwrap().unwrap();
-        let second = d.next().await.unwrap().unwrap();
+        let d = Dispatcher::new(Box::new(all.into_iter()));
+        let first = d.next().await.unwrap();
+        let second = d.next().await.unwrap();
         assert_eq!((first.request.number, second.request.number), (0, 2));
         let waiting = tokio::spawn({
             let d = Arc::clone(&d);
-            async move { d.next().await.unwrap().unwrap().request.number }
+            async move { d.next().await.unwrap().request.number }
         });
         tokio::task::yield_now().await;
         drop(first);
         assert_eq!(waiting.await.unwrap(), 1);
         drop(second);
-        assert!(d.next().await.unwrap().is_none());
+        assert!(d.next().await.is_none());
     }
 
     #[tokio::test]
-    async fn the_limit_and_a_stop_end_the_workload() {
-        let d = Dispatcher::new(Box::new((0..).map(|n| request(n, n))), 3);
-        let mut served = 0;
-        while d.next().await.unwrap().is_some() {
-            served += 1;
-        }
-        assert_eq!(served, 3);
-        let d = Dispatcher::new(Box::new((0..).map(|n| request(n, n))), u64::MAX);
-        assert!(d.next().await.unwrap().is_some());
+    async fn a_stop_ends_the_workload() {
+        let d = Dispatcher::new(Box::new((0..).map(|n| request(n, n))));
+        assert!(d.next().await.is_some());
         d.stop();
-        assert!(d.next().await.unwrap().is_none());
+        assert!(d.next().await.is_none());
     }
 }

@@ -47,7 +47,7 @@ pub struct ReplayCommand {
 
 /// Runs `kvkeep-bench replay`. Returns whether all bytes were correct and nothing durable was lost.
 pub async fn command(command: ReplayCommand) -> anyhow::Result<bool> {
-    let workload = command.replay.workload()?;
+    let workload = command.replay.workload().await?;
     let options = command.replay.options(workload.source.tokens_per_part)?;
     let replay = open(options, command.server.client_config()).await?;
     let report = run(&replay, workload).await?;
@@ -75,10 +75,8 @@ pub async fn open(options: ReplayOptions, config: ClientConfig) -> anyhow::Resul
 
 /// Replays a workload, and then checks everything that was acknowledged as durable.
 pub async fn run(replay: &Arc<Replay>, workload: Workload) -> anyhow::Result<ReplayReport> {
-    let limit = replay.options.args.limit.unwrap_or(u64::MAX);
-    let total = workload.total.map(|t| t.min(limit)).or(replay.options.args.limit);
     let (cpu, began) = (own_cpu_seconds(), Instant::now());
-    let dispatcher = Dispatcher::new(workload.requests, limit);
+    let dispatcher = Dispatcher::new(workload.requests);
     let mut engines = tokio::task::JoinSet::new();
     for _ in 0..replay.options.args.engines {
         let (replay, dispatcher) = (Arc::clone(replay), Arc::clone(&dispatcher));
@@ -93,7 +91,7 @@ pub async fn run(replay: &Arc<Replay>, workload: Workload) -> anyhow::Result<Rep
     };
     tokio::select! {
         served = serving => served?,
-        never = show(replay, total) => match never {},
+        never = show(replay, workload.total) => match never {},
     }
     let took = began.elapsed();
 
@@ -105,15 +103,15 @@ pub async fn run(replay: &Arc<Replay>, workload: Workload) -> anyhow::Result<Rep
 }
 
 async fn serve_all(replay: &Replay, dispatcher: &Arc<Dispatcher>) -> anyhow::Result<()> {
-    while let Some(work) = dispatcher.next().await? {
+    while let Some(work) = dispatcher.next().await {
         replay.serve(&work.request).await.with_context(|| format!("request {}", work.request.number))?;
     }
     Ok(())
 }
 
 /// Updates the progress until it is dropped.
-async fn show(replay: &Replay, total: Option<u64>) -> std::convert::Infallible {
-    let mut progress = Progress::new("requests", total);
+async fn show(replay: &Replay, total: u64) -> std::convert::Infallible {
+    let mut progress = Progress::new("requests", Some(total));
     let (mut before, mut bytes_before) = (Instant::now(), 0);
     loop {
         tokio::time::sleep(LOOK_PERIOD).await;

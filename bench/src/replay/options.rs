@@ -15,8 +15,10 @@ use serde::{Serialize, Serializer};
 use siphasher::sip::SipHasher13;
 
 use crate::blocks::layout;
+use crate::parallel;
+use crate::trace::merge::WorkloadArgs;
 use crate::trace::synthetic::Shape;
-use crate::trace::{SessionId, Workload, reader, synthetic};
+use crate::trace::{SessionId, Workload, synthetic};
 
 /// Blocks in the window of a group.
 const WINDOW_BLOCKS: u32 = 4;
@@ -135,12 +137,10 @@ pub enum PaceArg {
 /// The workload and the way it is replayed.
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct ReplayArgs {
-    /// Trace to replay: JSONL of Mooncake or Qwen-Bailian, plain or zstd [default: a generated workload of conversations]
-    #[arg(long)]
-    pub trace: Option<PathBuf>,
-    /// Maximum number of requests
-    #[arg(long)]
-    pub limit: Option<u64>,
+    /// The traces. Without any, conversations are generated.
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub traces: WorkloadArgs,
     /// Size of a part, in bytes. Each group and rank of a block has one part
     #[arg(long, default_value = "256KiB")]
     #[serde(serialize_with = "number")]
@@ -172,7 +172,7 @@ pub struct ReplayArgs {
     /// Start times of the requests
     #[arg(long, value_enum, default_value = "asap")]
     pub pace: PaceArg,
-    /// Seed of the generated workload
+    /// Seed of the conversations that are generated without --trace and --workload
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
     /// Number of sessions in the generated workload
@@ -221,16 +221,14 @@ impl Default for ReplayArgs {
 
 impl ReplayArgs {
     /// Opens the workload.
-    pub fn workload(&self) -> anyhow::Result<Workload> {
-        match &self.trace {
-            Some(path) => reader::open(path),
-            None => Ok(synthetic::workload(Shape {
-                sessions: self.sessions,
-                turns_mean: self.turns,
-                tokens_per_part: 512,
-                seed: self.seed,
-            })),
+    pub async fn workload(&self) -> anyhow::Result<Workload> {
+        let traces = self.traces.clone();
+        if traces.is_named() {
+            return parallel::detached(move || traces.open()).await;
         }
+        let shape = Shape { sessions: self.sessions, turns_mean: self.turns, tokens_per_part: 512, seed: self.seed };
+        let (all, limit) = (synthetic::workload(shape), traces.limit.map_or(usize::MAX, usize::from));
+        Ok(Workload { requests: Box::new(all.requests.take(limit)), total: all.total.min(limit as u64), ..all })
     }
 
     /// Checks the flags. The workload defines `tokens_per_part`.
@@ -281,7 +279,8 @@ impl ReplayOptions {
 
     /// Returns the id of a conversation's session on the server. It depends on the workload, so a second replay finds it again.
     pub fn session_id(&self, session: SessionId) -> String {
-        let Some(trace) = self.args.trace.as_ref().and_then(|path| path.file_name()) else {
+        let WorkloadArgs { trace, workload, .. } = &self.args.traces;
+        let Some(trace) = trace.first().or(workload.first()).and_then(|path| path.file_name()) else {
             return format!("seed-{}-{}x{}-{}", self.args.seed, self.args.sessions, self.args.turns, session.0);
         };
         let trace = trace.to_string_lossy();

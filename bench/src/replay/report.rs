@@ -139,7 +139,7 @@ mod tests {
         let mut tally = Tally { input_tokens: 100, ..Tally::default() };
         tally.hit(25, Some(Tier::Nvme));
         let report = |whole| {
-            let source = Source { format: "synthetic", name: "seed 1".to_owned(), tokens_per_part: 512 };
+            let source = Source { format: "synthetic", name: "seed 1".to_owned(), ..Source::default() };
             let sessions = Some(SessionCheck { sessions: 3, whole, ..SessionCheck::default() });
             let (took, durable) = (Duration::from_secs(1), Checked::default());
             ReplayReport::new(ReplayArgs::default(), tally.clone(), source, took, 0.5, durable, sessions)

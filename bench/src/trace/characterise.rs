@@ -8,7 +8,8 @@ use clap::Args;
 use kvkeep_core::PolicyKind;
 
 use super::description::{Description, Distribution, SharedPrompts};
-use super::merge::{self, MergedTrace, WorkloadArgs};
+use super::files::shown;
+use super::merge::{self, WorkloadArgs};
 use super::{Request, SessionId};
 use crate::blocks::PrefixId;
 use crate::measure::share;
@@ -35,12 +36,15 @@ pub struct CharacteriseCommand {
 /// Runs `kvkeep-bench characterise`.
 pub async fn command(command: CharacteriseCommand) -> anyhow::Result<bool> {
     parallel::detached(move || {
-        let MergedTrace { trace, warnings, .. } = command.workload.load()?;
-        warnings.iter().for_each(|warning| eprintln!("{warning}"));
+        let merged = command.workload.load()?;
+        // The description is passed on without the trace, so it must say what was only assumed.
+        let assumed: String =
+            merge::assumptions(&merged.sources).iter().map(|sentence| format!("# {sentence}\n")).collect();
+        let trace = merged.announced();
         let description = fit(&trace)?;
-        let text = format!("{}\n{description}", comparison(&trace, &description)?);
+        let text = format!("{assumed}{}\n{description}", comparison(&trace, &description)?);
         match &command.output {
-            Some(path) => std::fs::write(path, &text).with_context(|| format!("cannot write {}", path.display()))?,
+            Some(path) => std::fs::write(path, &text).with_context(|| format!("cannot write {}", shown(path)))?,
             None => print!("{text}"),
         }
         Ok(true)
@@ -70,7 +74,8 @@ struct Observations {
 pub fn fit(trace: &Prepared) -> anyhow::Result<Description> {
     ensure!(
         trace.span_ms() >= 1000,
-        "the requests of a trace must span at least a second, and span {} ms",
+        "the requests of a trace must span at least a second, and span {} ms: check that no rows are missing, and the unit of the \
+         timestamps (--time-unit)",
         trace.span_ms()
     );
     let (mut seen, mut is_known) = (Observations::default(), vec![false; trace.unique]);

@@ -2,19 +2,22 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io::ErrorKind;
 use std::path::Path;
+use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{anyhow, bail, ensure};
 use kvkeep_core::{RequestInfo, RequestKind};
+use kvkeep_input::{printable_lines, text, units};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
-use serde::Deserialize;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
 
-use super::line::{Dialect, Line, MAX_BLOCK_TOKENS, Owner, id_of};
-use super::merge::MAX_REQUESTS;
+use super::cell;
+use super::line::{DESCRIPTION, Line, MAX_BLOCK_TOKENS, MAX_REQUESTS, Owner, id_of};
 use crate::blocks::PrefixId;
 
-const DESCRIPTION: &Dialect = &Dialect { name: "description", tokens_per_part: 128, is_log: false };
 /// The descriptions that the program includes, by name.
 const BUILT_IN: [(&str, &str); 3] = [
     ("chat", include_str!("../../workloads/chat.toml")),
@@ -39,6 +42,37 @@ const MAX_TURNS: f64 = 10_000.0;
 /// Largest `max_tokens`.
 const MAX_TOKENS: u32 = 1 << 24;
 
+/// Returns a number, with or without quotes. `unit`: that of a time, which can also be written with a unit of its own.
+fn number(value: &toml::Value, unit: Option<Duration>) -> Option<f64> {
+    match (value.as_str(), unit) {
+        (Some(text), Some(unit)) => units::duration(text, Some(unit)).ok().map(|time| time.div_duration_f64(unit)),
+        (Some(text), None) => cell::number(&text.into(), None).ok(),
+        (None, _) => value.as_float().or(value.as_integer().map(|n| n as f64)),
+    }
+}
+
+fn hours<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
+    let hours = number(&toml::Value::deserialize(from)?, Some(Duration::from_secs(3600)));
+    hours.ok_or_else(|| D::Error::custom("write a number of hours, or a time such as \"90min\" or \"7d\""))
+}
+
+fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
+    number(&toml::Value::deserialize(from)?, None).ok_or_else(|| D::Error::custom("write a number, such as 2000"))
+}
+
+fn count<'de, D: Deserializer<'de>, T: From<u32>>(from: D) -> Result<T, D::Error> {
+    let count = number(&toml::Value::deserialize(from)?, None).and_then(|count| cell::count(&count.into(), None).ok());
+    count.map(T::from).ok_or_else(|| D::Error::custom("write a whole number, such as 512"))
+}
+
+fn share<'de, D: Deserializer<'de>>(from: D) -> Result<f64, D::Error> {
+    cell::share(toml::Value::deserialize(from)?.to_string().trim_matches(['"', '\''])).map_err(D::Error::custom)
+}
+
+fn seconds<'de, D: Deserializer<'de>>(from: D) -> Result<Distribution, D::Error> {
+    Distribution::parse(toml::Value::deserialize(from)?, Some(Duration::from_secs(1))).map_err(D::Error::custom)
+}
+
 /// A distribution of positive numbers, given by some percentiles. Between and beyond them it is log-normal.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(try_from = "toml::Value")]
@@ -48,15 +82,21 @@ impl TryFrom<toml::Value> for Distribution {
     type Error = &'static str;
 
     fn try_from(value: toml::Value) -> Result<Self, Self::Error> {
+        Self::parse(value, None)
+    }
+}
+
+impl Distribution {
+    fn parse(value: toml::Value, unit: Option<Duration>) -> Result<Self, &'static str> {
         const WRONG: &str = "write a number above 0, or rising percentiles such as { p50 = 800, p90 = 4000 }. These can be p1, p10, p25, \
                              p50, p75, p90, p95 and p99";
         let table = match value {
             toml::Value::Table(table) => table,
-            number => toml::Table::from_iter([("p50".to_owned(), number)]),
+            median => toml::Table::from_iter([("p50".to_owned(), median)]),
         };
         let point = |(name, value): (String, toml::Value)| {
-            let value = value.as_float().or(value.as_integer().map(|n| n as f64)).filter(|n| *n > 0.0 && *n < 1e12)?;
-            Some((PERCENTILES.iter().position(|(own, ..)| *own == name)?, value))
+            let value = number(&value, unit).filter(|n| *n > 0.0 && *n < 1e12)?;
+            Some((PERCENTILES.iter().position(|(own, ..)| own.eq_ignore_ascii_case(&name))?, value))
         };
         let points: BTreeMap<_, _> = table.into_iter().map(point).collect::<Option<_>>().ok_or(WRONG)?;
         if points.is_empty() || !points.values().is_sorted() { Err(WRONG) } else { Ok(Self(points)) }
@@ -96,8 +136,10 @@ impl Distribution {
 #[serde(deny_unknown_fields)]
 pub struct SharedPrompts {
     /// Share of the conversations that begin with one of them.
+    #[serde(deserialize_with = "share")]
     pub share: f64,
     /// Number of different prompts. All are equally likely.
+    #[serde(deserialize_with = "count")]
     pub count: u32,
     /// Tokens of a prompt.
     pub tokens: Distribution,
@@ -108,13 +150,18 @@ pub struct SharedPrompts {
 #[serde(deny_unknown_fields)]
 #[expect(missing_docs, reason = "the comments in the file explain the fields")]
 pub struct Description {
+    #[serde(deserialize_with = "hours")]
     pub hours: f64,
+    #[serde(deserialize_with = "rate")]
     pub conversations_per_hour: f64,
     pub turns: Distribution,
     pub first_tokens: Distribution,
     pub added_tokens: Distribution,
+    #[serde(deserialize_with = "seconds")]
     pub pause_seconds: Distribution,
+    #[serde(default, deserialize_with = "count")]
     pub max_tokens: Option<u32>,
+    #[serde(default, deserialize_with = "count")]
     pub block_tokens: Option<u32>,
     #[serde(default)]
     pub shared: Vec<SharedPrompts>,
@@ -163,12 +210,19 @@ impl Description {
     /// # Errors
     /// The file cannot be read, or has a wrong value.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let own: Self = match BUILT_IN.iter().find(|(name, _)| path.as_os_str() == *name && !path.is_file()) {
-            Some((_, text)) => toml::from_str(text)?,
-            None => toml::from_str(&std::fs::read_to_string(path).with_context(|| {
-                format!("name a TOML file or a built-in workload ({})", BUILT_IN.map(|(name, _)| name).join(", "))
-            })?)?,
+        let text = match BUILT_IN.iter().find(|(name, _)| path.as_os_str() == *name && !path.is_file()) {
+            Some((_, text)) => (*text).to_owned(),
+            None => match text::read(path, text::MAX_SMALL_FILE) {
+                Err(e) if matches!(e.kind(), ErrorKind::NotFound | ErrorKind::IsADirectory) => {
+                    bail!(
+                        "name a TOML file or a built-in workload ({}): {e}",
+                        BUILT_IN.map(|(name, _)| name).join(", ")
+                    )
+                }
+                text => text?,
+            },
         };
+        let own: Self = toml::from_str(&text).map_err(|e| anyhow!(printable_lines(e.to_string().trim_end())))?;
         ensure!(own.hours > 0.0 && own.hours <= 8760.0, "hours must be above 0 and at most 8760, and is {}", own.hours);
         let conversations = own.hours * own.conversations_per_hour;
         ensure!(
@@ -245,7 +299,7 @@ impl Description {
         };
         Line {
             dialect: DESCRIPTION,
-            at_ms,
+            time: Some(at_ms as f64),
             tokens_per_part,
             model: None,
             request: None,

@@ -3,54 +3,66 @@
 //! The files of a folder, and all logs of one format, are parts of one workload, such as the days of a node or the nodes of a cluster:
 //! they keep their times and share their blocks. Any other file is a workload of its own, which starts at time 0 and shares no block.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, ensure};
-use clap::Args;
-use kvkeep_core::RequestInfo;
-use serde::Serialize;
+use anyhow::{Context as _, anyhow, ensure};
+use clap::{Args, FromArgMatches as _};
+use serde::{Serialize, Serializer};
 
 use super::description::Description;
-use super::line::{KVKEEP, Line, MAX_BLOCK_TOKENS, MAX_INPUT_TOKENS, Owner, VLLM};
-use super::reader::{Lines, NO_REQUESTS, Sessions};
-use super::{Request, SessionId, Source};
+use super::dialect::EachLine;
+use super::files::{files_of, shown};
+use super::line::{Line, MAX_BLOCK_TOKENS, MAX_REQUESTS, Owner};
+use super::options::TraceOptions;
+use super::reader::{self, FileFacts, NoRequests};
+use super::timeline::{MAX_REQUEST_MS, Timeline};
+use super::tree::{PrefixTree, TreeRequest};
+use super::{Request, SessionId, Source, Workload};
 use crate::blocks::PrefixId;
 use crate::measure::share;
 use crate::policy::prepared::Prepared;
 use crate::progress::Progress;
 
-/// Maximum number of blocks in all requests, 8 bytes each. A larger trace gets larger blocks.
+/// Maximum number of blocks in all requests of a plan, 8 bytes each. A larger trace gets larger blocks.
 pub const MAX_REFERENCES: u64 = 1 << 24;
-/// Maximum number of requests, about 200 bytes each.
-pub const MAX_REQUESTS: usize = 1 << 23;
-/// Maximum number of different blocks in the files, about 50 bytes each.
-const MAX_BLOCKS: usize = 1 << 26;
-/// Lines with the same request id belong to one request if they are at most this far apart, in milliseconds.
-const MAX_REQUEST_MS: u64 = 3_600_000;
-/// Size of a zstd stream without contents, at most.
-const MAX_EMPTY_FILE_BYTES: u64 = 16;
-/// A year in the log of vLLM, in milliseconds.
-const YEAR_MS: u64 = 365 * 86_400_000;
 /// Number of different models from which further ones are not counted.
 const MAX_MODELS: usize = 100;
+/// Number of files that a warning names.
+const MAX_NAMED_FILES: usize = 5;
 
 /// The workload.
-#[derive(Args, Clone, Debug, Default, Serialize)]
+#[derive(Args, Clone, Debug, Serialize)]
 pub struct WorkloadArgs {
-    /// Read requests from these files or folders: Mooncake, Qwen-Bailian, logs of vLLM or LMCache, or a trace of `kvkeepd
-    /// --record-dir`. The files of a folder are one workload, and several workloads run at the same time
+    /// Read requests from these files or folders, as JSON or CSV with hashes, text or only lengths, or as a log of vLLM. `-` is standard
+    /// input. The files of a folder are one workload, and several workloads run at the same time
     #[arg(long, value_name = "FILE", num_args = 1..)]
+    #[serde(serialize_with = "one_or_several")]
     pub trace: Vec<PathBuf>,
     /// Generate requests from these descriptions of workloads: TOML files, or the built-in chat, documents and agents
     #[arg(long, value_name = "FILE|NAME", num_args = 1..)]
+    #[serde(serialize_with = "one_or_several")]
     pub workload: Vec<PathBuf>,
-    /// Set the tokens per hash for traces whose lines do not have this number [default: that of the format]
-    #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_BLOCK_TOKENS)))]
-    pub block_tokens: Option<u32>,
     /// Use only the first requests [default: all]
     #[arg(long, value_name = "REQUESTS")]
     pub limit: Option<std::num::NonZeroUsize>,
+    #[command(flatten)]
+    #[serde(flatten)]
+    pub(super) options: TraceOptions,
+}
+
+/// Writes no path as null and a single one as text, as scripts expect them.
+fn one_or_several<S: Serializer>(paths: &[PathBuf], serializer: S) -> Result<S::Ok, S::Error> {
+    let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+    if paths.len() > 1 { paths.serialize(serializer) } else { paths.first().serialize(serializer) }
+}
+
+impl Default for WorkloadArgs {
+    /// Returns the defaults of the flags.
+    fn default() -> Self {
+        let flags = Self::augment_args(clap::Command::new("workload")).get_matches_from(["workload"]);
+        Self::from_arg_matches(&flags).expect("every flag has a default or may be absent")
+    }
 }
 
 /// A trace in memory, and where it comes from.
@@ -63,209 +75,180 @@ pub struct MergedTrace {
     pub warnings: Vec<String>,
 }
 
-/// Number of a block in the tree.
-type BlockNumber = u32;
-/// The parent of the first block of a prompt.
-const ROOT: BlockNumber = 0;
-
-/// All different prefixes. A prompt is the way from one of its blocks to the root.
-struct PrefixTree {
-    /// Parent and depth of each block.
-    blocks: Vec<(BlockNumber, u32)>,
-    /// The blocks by their parent and their id. The first blocks of each workload have a parent of their own, with depth 0.
-    children: HashMap<(BlockNumber, PrefixId), BlockNumber>,
-    /// The blocks of recorded traces by their id.
-    recorded: HashMap<PrefixId, BlockNumber>,
-}
-
-impl PrefixTree {
-    fn new_root(&mut self) -> BlockNumber {
-        self.blocks.push((ROOT, 0));
-        self.blocks.len() as BlockNumber - 1
-    }
-
-    /// Adds the blocks of a line. Returns the last one, and the number of earlier blocks that the line has left out.
-    fn add(&mut self, root: BlockNumber, line: &Line) -> (BlockNumber, u32) {
-        // Some connectors look up only the end of a prompt. Its start is known if the first block has appeared before.
-        let known = line.blocks.first().filter(|_| line.dialect == KVKEEP).and_then(|first| self.recorded.get(first));
-        let mut last = known.map_or(root, |block| self.blocks[*block as usize].0);
-        let left_out = self.depth(last);
-        for id in &line.blocks {
-            last = *self.children.entry((last, *id)).or_insert_with(|| {
-                self.blocks.push((last, self.blocks[last as usize].1 + 1));
-                let block = self.blocks.len() as BlockNumber - 1;
-                if line.dialect == KVKEEP {
-                    self.recorded.insert(*id, block);
-                }
-                block
-            });
-        }
-        (last, left_out)
-    }
-
-    fn depth(&self, block: BlockNumber) -> u32 {
-        self.blocks[block as usize].1
-    }
-
-    /// Returns a block and all blocks before it, the last one first.
-    fn upwards(&self, last: BlockNumber) -> impl Iterator<Item = BlockNumber> {
-        let parents = std::iter::successors(Some(last), |block| Some(self.blocks[*block as usize].0));
-        parents.take_while(|block| self.depth(*block) > 0)
-    }
-
-    /// Returns the prompt that ends with a block, in blocks that are `factor` times as large.
-    fn prompt(&self, last: BlockNumber, factor: u32) -> Vec<PrefixId> {
-        let ends = self.upwards(last).filter(|block| *block == last || self.depth(*block).is_multiple_of(factor));
-        let mut prompt: Vec<_> = ends.map(|block| PrefixId(u64::from(block))).collect();
-        prompt.reverse();
-        prompt
+impl MergedTrace {
+    /// Prints what was recognized and assumed, and the warnings, to standard error. Returns the requests.
+    pub fn announced(self) -> Prepared {
+        announce(&self.sources, &self.warnings);
+        self.trace
     }
 }
 
-/// A request whose blocks are in the tree.
-struct TreeRequest {
-    /// Number of its workload.
-    workload: usize,
-    at_ms: u64,
-    session: SessionId,
-    info: RequestInfo,
-    last: BlockNumber,
-    tokens_per_part: u32,
+/// Returns the assumptions of some sources, each one once.
+pub fn assumptions(sources: &[Source]) -> Vec<&String> {
+    let mut seen = HashSet::new();
+    sources.iter().flat_map(|source| &source.assumptions).filter(|sentence| seen.insert(*sentence)).collect()
 }
 
-/// The state of all files that share their blocks and their clock.
-#[derive(Default)]
-struct WorkloadState {
-    /// The format of its logs, or the file or folder that the user has named.
-    name: PathBuf,
-    root: BlockNumber,
-    sessions: Sessions,
-    /// The earliest and the latest time.
-    times_ms: Option<(u64, u64)>,
-    /// For each request id, the index of its request and the id of its last block.
-    by_id: HashMap<u64, (usize, PrefixId)>,
+fn name_of(sources: &[Source]) -> String {
+    match sources {
+        [first, _, _, _, ..] => format!("{} and {} further files", first.name, sources.len() - 1),
+        few => few.iter().map(|source| source.name.as_str()).collect::<Vec<_>>().join(", "),
+    }
 }
 
-struct Merger {
+fn announce(sources: &[Source], warnings: &[String]) {
+    for alike in sources.chunk_by(|a, b| a.recognized == b.recognized) {
+        eprintln!("{}: {}", name_of(alike), alike[0].recognized);
+    }
+    assumptions(sources).into_iter().chain(warnings).for_each(|sentence| eprintln!("{sentence}"));
+}
+
+/// Collects the lines of all files.
+struct Merger<'a> {
+    args: &'a WorkloadArgs,
     tree: PrefixTree,
-    workloads: Vec<WorkloadState>,
-    requests: Vec<TreeRequest>,
-    sources: Vec<Source>,
-    models: HashSet<PrefixId>,
+    /// Each workload with what its files have in common: the format of its logs or the path that the user has named, and whether they
+    /// have times.
+    timelines: Vec<((PathBuf, bool), Timeline)>,
+    models: HashSet<u64>,
+    /// The files of folders that are no traces, each with the reason.
+    left_out: Vec<(String, anyhow::Error)>,
     progress: Progress,
+    /// Lines that were read, and requests that were stored.
+    lines: u64,
+    stored: usize,
 }
 
-impl Merger {
-    fn new() -> Self {
+impl<'a> Merger<'a> {
+    fn new(args: &'a WorkloadArgs) -> Self {
         Self {
-            tree: PrefixTree { blocks: vec![(ROOT, 0)], children: HashMap::new(), recorded: HashMap::new() },
-            workloads: Vec::new(),
-            requests: Vec::new(),
-            sources: Vec::new(),
+            args,
+            tree: PrefixTree::default(),
+            timelines: Vec::new(),
             models: HashSet::new(),
+            left_out: Vec::new(),
             progress: Progress::new("requests", None),
+            lines: 0,
+            stored: 0,
         }
     }
 
-    /// Adds the lines of a file. `named`: the file or its folder, as the user has named it. Returns whether there were any.
+    /// Adds a file or a folder of `--trace`.
+    fn add_trace(&mut self, named: &Path) -> anyhow::Result<()> {
+        let options = &self.args.options;
+        let files = files_of(named).with_context(|| format!("trace {}", shown(named)))?;
+        ensure!(!files.is_empty(), "trace {}: no request was found. The folder has no files with data", shown(named));
+        for path in files {
+            // A file of a recording is empty if the server had no lookup.
+            let is_recorded = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("trace-"));
+            match self.add_file(named, &path, |each| reader::read(&path, options, each)) {
+                Ok(has_lines) if has_lines || is_recorded => {}
+                Ok(_) => self.left_out.push((shown(&path), anyhow!("no request was found. The file is empty"))),
+                Err(e) if e.is::<NoRequests>() && path != named => self.left_out.push((shown(&path), e)),
+                Err(e) => return Err(e.context(format!("trace {}", shown(&path)))),
+            }
+        }
+        Ok(())
+    }
+
+    fn add_description(&mut self, path: &Path, description: &Description, seed: u64) -> anyhow::Result<()> {
+        let generate =
+            |each: EachLine<'_>| description.lines(seed).try_for_each(each).map(|()| Some(FileFacts::default()));
+        self.add_file(path, path, generate).map(drop)
+    }
+
+    /// Adds the lines that `read` passes on. `named`: the file or its folder, as the user has named it. Returns whether there were any.
     fn add_file(
         &mut self,
         named: &Path,
         path: &Path,
-        lines: impl Iterator<Item = anyhow::Result<Line>>,
+        read: impl FnOnce(EachLine<'_>) -> anyhow::Result<Option<FileFacts>>,
     ) -> anyhow::Result<bool> {
-        let mut workload = None;
-        for line in lines {
-            let line = line?;
-            let workload = *workload.get_or_insert_with(|| self.begin_file(named, path, &line));
-            self.add_line(workload, &line);
-            ensure!(
-                self.requests.len() <= MAX_REQUESTS && self.tree.blocks.len() <= MAX_BLOCKS,
-                "a plan can have at most {MAX_REQUESTS} requests and {MAX_BLOCKS} different blocks: use a shorter workload"
-            );
-            self.progress.show(self.requests.len() as u64, || format!("read from {}", path.display()));
-        }
-        Ok(workload.is_some())
+        let mut number = None;
+        let facts = read(&mut |line| {
+            let number = *number.get_or_insert_with(|| self.begin_file(named, path, &line));
+            let timeline = &mut self.timelines[number].1;
+            let before = timeline.requests.len();
+            timeline.add(&mut self.tree, &line)?;
+            self.stored += timeline.requests.len() - before;
+            if self.models.len() < MAX_MODELS {
+                self.models.extend(line.model);
+            }
+            ensure!(self.stored <= MAX_REQUESTS, "a workload can have at most {MAX_REQUESTS} requests: use --limit");
+            self.lines += 1;
+            self.progress.show(self.lines, || format!("read from {}", shown(path)));
+            Ok(())
+        })?;
+        let Some((number, facts)) = number.zip(facts) else { return Ok(false) };
+        self.timelines[number].1.end_file(&self.tree, facts);
+        Ok(true)
     }
 
     /// Returns the number of the workload to which a file with this first line belongs.
     fn begin_file(&mut self, named: &Path, path: &Path, first: &Line) -> usize {
-        let (format, tokens_per_part) = (first.dialect.name, first.tokens_per_part);
-        self.sources.push(Source { format, name: path.display().to_string(), tokens_per_part });
-        let name = if first.dialect.is_log { format.into() } else { named.to_owned() };
+        let common =
+            (if first.dialect.is_log { first.dialect.name.into() } else { named.to_owned() }, first.time.is_some());
         let is_part = first.dialect.is_log || named != path;
-        self.workloads.iter().position(|workload| is_part && workload.name == name).unwrap_or_else(|| {
-            self.workloads.push(WorkloadState { name, root: self.tree.new_root(), ..WorkloadState::default() });
-            self.workloads.len() - 1
-        })
-    }
-
-    fn add_line(&mut self, workload: usize, line: &Line) {
-        let state = &mut self.workloads[workload];
-        let (earliest, latest) = state.times_ms.unwrap_or((line.at_ms, line.at_ms));
-        // The log of vLLM has no year. A time that is much earlier than those before it is in the next one.
-        let at_ms = line.at_ms + if line.dialect == VLLM && line.at_ms + YEAR_MS / 2 < latest { YEAR_MS } else { 0 };
-        state.times_ms = Some((earliest.min(at_ms), latest.max(at_ms)));
-        if self.models.len() < MAX_MODELS {
-            self.models.extend(line.model);
-        }
-        let (last, left_out) = self.tree.add(state.root, line);
-        let (mut info, tokens_per_part) = (line.info, line.tokens_per_part);
-        info.input_tokens =
-            left_out.saturating_mul(tokens_per_part).saturating_add(info.input_tokens).min(MAX_INPUT_TOKENS);
-        if let (true, Owner::Session(id)) = (line.dialect == KVKEEP, line.owner) {
-            // The node has received the id of the session, so its policy has used it.
-            info.session = id.max(1);
-        }
-        let request = TreeRequest { workload, at_ms, session: state.sessions.of(line), info, last, tokens_per_part };
-        let Some((id, last_id)) = line.request.zip(line.blocks.last()) else { return self.requests.push(request) };
-        // The lines of a request are one prompt: the longest one, at the time of the first one. Clients can use an id again, so one line
-        // must also have the end of the other.
-        if let Some((index, earlier_id)) = state.by_id.get_mut(&id)
-            && let earlier = &mut self.requests[*index]
-            && earlier.at_ms.abs_diff(at_ms) <= MAX_REQUEST_MS
-        {
-            if self.tree.upwards(earlier.last).any(|block| block == last) {
-                return;
-            }
-            if line.blocks.contains(earlier_id) || self.tree.upwards(last).any(|block| block == earlier.last) {
-                (*earlier, *earlier_id) = (TreeRequest { at_ms: earlier.at_ms, ..request }, *last_id);
-                return;
-            }
-        }
-        state.by_id.insert(id, (self.requests.len(), *last_id));
-        self.requests.push(request);
-    }
-
-    fn finish(mut self, limit: usize) -> anyhow::Result<MergedTrace> {
-        ensure!(!self.requests.is_empty(), NO_REQUESTS);
-        for request in &mut self.requests {
-            request.at_ms -= self.workloads[request.workload].times_ms.map_or(0, |(earliest, _)| earliest);
-        }
-        self.requests.sort_by_key(|request| request.at_ms);
-        self.requests.truncate(limit);
-        let tokens = self.block_tokens()?;
-        // Sessions of different workloads can have the same id.
-        let mut sessions = HashMap::new();
-        let requests = self.requests.iter().zip(0..).map(|(request, number)| {
-            let next = SessionId(sessions.len() as u64);
-            let session = *sessions.entry((request.workload, request.session)).or_insert(next);
-            let blocks = self.tree.prompt(request.last, tokens / request.tokens_per_part);
-            Request { number, at_ms: request.at_ms, session, info: request.info, blocks }
+        let number = self.timelines.iter().position(|(own, _)| is_part && *own == common).unwrap_or_else(|| {
+            self.timelines.push((common, Timeline::new(self.tree.new_root(), self.args.limit.map(usize::from))));
+            self.timelines.len() - 1
         });
-        let trace = Prepared::new(tokens, requests.collect());
-        Ok(MergedTrace { warnings: self.warnings(&trace), trace, sources: self.sources })
+        self.timelines[number].1.begin_file(shown(path), first);
+        number
     }
 
-    fn warnings(&self, trace: &Prepared) -> Vec<String> {
-        let (workloads, models, tokens) = (self.workloads.len(), self.models.len(), trace.tokens_per_part);
-        let gap_ms = trace.requests.windows(2).map(|pair| pair[1].at_ms - pair[0].at_ms).max().unwrap_or(0);
-        let hashed = trace.requests.iter().map(|request| trace.tokens(request, request.blocks.len())).sum();
-        let unhashed = 100.0 - 100.0 * share(hashed, trace.input_tokens);
-        let gap = humantime::format_duration(std::time::Duration::from_secs(gap_ms / 1000));
+    fn finish(mut self) -> anyhow::Result<MergedTree> {
+        if self.timelines.is_empty() {
+            let first = self.left_out.into_iter().next().map(|(name, why)| why.context(format!("trace {name}")));
+            return Err(first.unwrap_or_else(|| anyhow!("no request was found. The recording is empty")));
+        }
+        self.tree.seal();
+        let (mut requests, mut sources, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
+        let (workloads, models) = (self.timelines.len(), self.models.len());
+        for (number, (_, mut timeline)) in (0_u64..).zip(self.timelines) {
+            sources.extend(timeline.finish(&mut self.tree, &self.args.options, &mut warnings)?);
+            // Different workloads can have the same ids.
+            let salt = number.wrapping_mul(0x9E37_79B9_7F4A_7C15);
+            requests.extend(timeline.requests.into_iter().map(|request| (salt, request)));
+        }
+        requests.sort_by(|(_, a), (_, b)| a.time.total_cmp(&b.time));
+        requests.truncate(self.args.limit.map_or(usize::MAX, usize::from));
+        let mut merged = MergedTree { tree: self.tree, requests, sources, warnings };
+        merged.warn(workloads, models, &Vec::from_iter(self.left_out.into_iter().map(|(name, _)| name)));
+        Ok(merged)
+    }
+}
+
+/// All requests in the order of time, with their blocks still in the tree.
+struct MergedTree {
+    tree: PrefixTree,
+    /// Each request with the number that sets the ids of its workload apart. That of the first workload is 0.
+    requests: Vec<(u64, TreeRequest)>,
+    sources: Vec<Source>,
+    warnings: Vec<String>,
+}
+
+impl MergedTree {
+    fn warn(&mut self, workloads: usize, models: usize, left_out: &[String]) {
+        let gap_ms = self.requests.windows(2).map(|pair| pair[1].1.time - pair[0].1.time).fold(0.0, f64::max);
+        let span_ms = self.requests.last().map_or(0.0, |(_, last)| last.time);
+        let (mut tokens, mut hashed) = (0, 0);
+        for (_, request) in &self.requests {
+            let in_blocks = u64::from(self.tree.depth(request.last)) * u64::from(request.tokens_per_part);
+            tokens += u64::from(request.info.input_tokens);
+            hashed += in_blocks.min(u64::from(request.info.input_tokens));
+        }
+        let unhashed = 100.0 - 100.0 * share(hashed, tokens);
+        let gap = humantime::format_duration(std::time::Duration::from_secs(gap_ms as u64 / 1000));
+        let (named, others) = left_out.split_at(left_out.len().min(MAX_NAMED_FILES));
+        let others = if others.is_empty() { String::new() } else { format!(" and {} further ones", others.len()) };
         let warnings = [
             (
-                gap_ms > MAX_REQUEST_MS.max(trace.span_ms() / 2),
+                !named.is_empty(),
+                format!("These files have no requests and were left out: {}{others}.", named.join(", ")),
+            ),
+            (
+                gap_ms > MAX_REQUEST_MS.max(span_ms / 2.0),
                 format!(
                     "Most of the time of the workload is one pause of {gap}, which lowers all numbers per day. Check its times."
                 ),
@@ -288,64 +271,101 @@ impl Merger {
                     "The {workloads} workloads run at the same time, and share no blocks. If files are parts of one, name their folder."
                 ),
             ),
-            (
-                self.requests.iter().any(|request| request.tokens_per_part < tokens),
-                format!(
-                    "The workload is simulated with larger blocks, of {tokens} tokens. So each request can miss that many more tokens."
-                ),
-            ),
         ];
-        warnings.into_iter().filter(|(applies, _)| *applies).map(|(_, warning)| warning).collect()
+        self.warnings.extend(warnings.into_iter().filter(|(applies, _)| *applies).map(|(_, warning)| warning));
     }
 
-    /// Returns the smallest size of a block that is a multiple of all others, and with which the trace fits into memory.
-    fn block_tokens(&self) -> anyhow::Result<u32> {
-        let mut tokens = 1;
-        for own in self.requests.iter().map(|request| request.tokens_per_part) {
+    /// Returns the smallest size of a block that is a multiple of all others, and with which all requests have at most
+    /// `max_references` blocks. Warns if that is larger than some of them.
+    fn block_tokens(&mut self, max_references: u64) -> anyhow::Result<u32> {
+        let (requests, mut tokens) = (self.requests.iter().map(|(_, request)| request), 1);
+        for own in requests.clone().map(|request| request.tokens_per_part) {
             let common = (tokens..=MAX_BLOCK_TOKENS).step_by(tokens as usize).find(|common| common.is_multiple_of(own));
             tokens = common.with_context(|| format!("blocks of {tokens} and of {own} tokens cannot be in one plan"))?;
         }
         let blocks = |request: &TreeRequest, tokens: u32| {
             self.tree.depth(request.last).div_ceil(tokens / request.tokens_per_part)
         };
-        while self.requests.iter().map(|request| u64::from(blocks(request, tokens))).sum::<u64>() > MAX_REFERENCES {
+        while requests.clone().map(|request| u64::from(blocks(request, tokens))).sum::<u64>() > max_references {
             tokens *= 2;
             ensure!(tokens <= MAX_BLOCK_TOKENS, "the workload has too many tokens for one plan: use --limit");
         }
+        if requests.clone().any(|request| request.tokens_per_part < tokens) {
+            self.warnings.push(format!(
+                "The workload is simulated with larger blocks, of {tokens} tokens. So each request can miss that many more tokens."
+            ));
+        }
         Ok(tokens)
+    }
+
+    /// Returns a request in blocks of `tokens`. `keeps_ids`: its blocks have the ids of the trace, and not their numbers in the tree.
+    fn request(&self, index: usize, tokens: u32, keeps_ids: bool) -> Request {
+        let (salt, request) = &self.requests[index];
+        let Owner::Session(session) = request.owner else { unreachable!("a timeline gives each request a session") };
+        let id = |block| PrefixId(if keeps_ids { self.tree.id(block).0 ^ salt } else { u64::from(block) });
+        Request {
+            number: index as u64,
+            at_ms: request.time as u64,
+            session: SessionId(session ^ salt),
+            info: request.info,
+            blocks: self.tree.prompt(request.last, tokens / request.tokens_per_part, id),
+        }
+    }
+
+    fn prepare(mut self, max_references: u64) -> anyhow::Result<MergedTrace> {
+        let tokens = self.block_tokens(max_references)?;
+        let requests = (0..self.requests.len()).map(|index| self.request(index, tokens, false)).collect();
+        drop((self.tree, self.requests));
+        Ok(MergedTrace { trace: Prepared::new(tokens, requests), sources: self.sources, warnings: self.warnings })
     }
 }
 
 impl WorkloadArgs {
-    /// Reads the traces and generates the described workloads.
+    /// Whether a trace or a description is named.
+    pub fn is_named(&self) -> bool {
+        !self.trace.is_empty() || !self.workload.is_empty()
+    }
+
+    fn merge(&self) -> anyhow::Result<MergedTree> {
+        ensure!(
+            self.is_named(),
+            "name a trace with --trace, or a description of the workload with --workload, such as `--workload chat`"
+        );
+        let mut merger = Merger::new(self);
+        self.trace.iter().try_for_each(|named| merger.add_trace(named))?;
+        for (seed, path) in (1..).zip(&self.workload) {
+            let added =
+                Description::read(path).and_then(|description| merger.add_description(path, &description, seed));
+            added.with_context(|| format!("workload {}", shown(path)))?;
+        }
+        merger.finish()
+    }
+
+    /// Reads the traces and generates the described workloads, for a plan.
     ///
     /// # Errors
     /// A file cannot be read or has a wrong line, or the result would be too large.
     pub fn load(&self) -> anyhow::Result<MergedTrace> {
-        ensure!(
-            !self.trace.is_empty() || !self.workload.is_empty(),
-            "name a trace with --trace, or a description of the workload with --workload, such as `--workload chat`"
-        );
-        let mut merger = Merger::new();
-        for named in &self.trace {
-            for path in files_of(named).with_context(|| format!("trace {}", named.display()))? {
-                let lines = Lines::open(&path, self.block_tokens)?;
-                let has_lines =
-                    merger.add_file(named, &path, lines).with_context(|| format!("trace {}", path.display()))?;
-                // A file of a recording has no lines if the server had no lookup.
-                ensure!(
-                    has_lines || path.metadata()?.len() <= MAX_EMPTY_FILE_BYTES,
-                    "trace {}: {NO_REQUESTS}",
-                    path.display()
-                );
-            }
-        }
-        for (seed, path) in (1..).zip(&self.workload) {
-            let added = Description::read(path)
-                .and_then(|description| merger.add_file(path, path, description.lines(seed).map(Ok)));
-            added.with_context(|| format!("workload {}", path.display()))?;
-        }
-        merger.finish(self.limit.map_or(usize::MAX, usize::from))
+        self.load_within(MAX_REFERENCES)
+    }
+
+    /// Does what [`Self::load`] does, but enlarges the blocks only if all requests have more than `max_references` of them.
+    pub fn load_within(&self, max_references: u64) -> anyhow::Result<MergedTrace> {
+        self.merge()?.prepare(max_references)
+    }
+
+    /// Reads the workload for a replay, and prints what was recognized. The blocks of a request are listed only when it is due. They
+    /// keep their ids, so that a server finds those that the replay of another part of the trace has stored.
+    pub fn open(&self) -> anyhow::Result<Workload> {
+        let mut merged = self.merge()?;
+        merged.requests.retain(|(_, request)| merged.tree.depth(request.last) > 0);
+        let (tokens_per_part, total) = (merged.block_tokens(u64::MAX)?, merged.requests.len());
+        announce(&merged.sources, &merged.warnings);
+        let (name, assumptions) =
+            (name_of(&merged.sources), assumptions(&merged.sources).into_iter().cloned().collect());
+        let source = Source { name, tokens_per_part, assumptions, ..merged.sources[0].clone() };
+        let requests = (0..total).map(move |index| merged.request(index, tokens_per_part, true));
+        Ok(Workload { source, requests: Box::new(requests), total: total as u64 })
     }
 }
 
@@ -354,20 +374,10 @@ impl WorkloadArgs {
 /// # Errors
 /// The trace would be empty or too large.
 pub fn generate(description: &Description) -> anyhow::Result<Prepared> {
-    let (mut merger, name) = (Merger::new(), Path::new("the description"));
-    merger.add_file(name, name, description.lines(1).map(Ok))?;
-    Ok(merger.finish(usize::MAX)?.trace)
-}
-
-/// Returns the files of a folder in the order of their names, or the file itself.
-fn files_of(path: &Path) -> std::io::Result<Vec<PathBuf>> {
-    if !path.is_dir() {
-        return Ok(vec![path.to_owned()]);
-    }
-    let mut files = std::fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<std::io::Result<Vec<_>>>()?;
-    files.retain(|file| file.is_file());
-    files.sort();
-    Ok(files)
+    let args = WorkloadArgs::default();
+    let mut merger = Merger::new(&args);
+    merger.add_description(Path::new("the description"), description, 1)?;
+    Ok(merger.finish()?.prepare(MAX_REFERENCES)?.trace)
 }
 
 #[cfg(test)]

@@ -1,16 +1,34 @@
-//! Workloads: requests in the order of time, each with the blocks of its input.
+//! Workloads: requests in the order of time, each with the blocks of its input. docs/traces.md is the page for users.
 //!
-//! [`reader`] reads a trace file (plain or zstd), and [`mod@line`] and [`vllm_log`] parse its lines. [`merge`] reads several files into
-//! one trace in memory. [`description`] generates requests from distributions that a user gives or that [`characterise`] has fitted to
-//! a trace. [`synthetic`] generates the fixed workload of `make run`.
+//! ```text
+//! files ─> reader: json_rows, table_rows ─> row ─> dialect: cell, time, prompt ─┐
+//!                  vllm_log ────────────────────────────────────────────────────┼─> line ─> timeline: tree, sessions, assumed ─> merge
+//! description ──────────────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! Every command reads its traces through [`merge::WorkloadArgs`]. [`description`] generates requests from distributions that a user
+//! gives or that [`characterise`] has fitted to a trace. [`synthetic`] generates the fixed workload of `make run`.
 
+mod assumed;
+mod cell;
 pub mod characterise;
 pub mod description;
+mod dialect;
+mod files;
+mod json_rows;
 pub mod line;
 pub mod merge;
-pub mod reader;
+mod options;
+mod prompt;
+mod reader;
+mod row;
+mod sessions;
 pub mod synthetic;
-pub mod vllm_log;
+mod table_rows;
+mod time;
+mod timeline;
+mod tree;
+mod vllm_log;
 
 use kvkeep_core::RequestInfo;
 
@@ -36,22 +54,26 @@ pub struct Request {
 }
 
 /// Description of a workload, for the report.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Source {
-    /// The name of a [`line::Dialect`], `description` or `synthetic`.
+    /// The name of a [`line::Dialect`], or `synthetic`.
     pub format: &'static str,
-    /// Path of the file, or the seed.
+    /// Path of the file, or the seed. It is safe to print.
     pub name: String,
     /// Tokens per id.
     pub tokens_per_part: u32,
+    /// Its format and units in words, such as "Mooncake as CSV, time in Unix seconds, blocks of 512 tokens".
+    pub recognized: String,
+    /// Sentences about what the file lacks, and what was assumed instead. Files of one workload can have the same ones.
+    pub assumptions: Vec<String>,
 }
 
-/// An open workload.
+/// A workload for a replay.
 pub struct Workload {
     /// Its description.
     pub source: Source,
-    /// Its requests. A wrong line ends them with an error that has its number.
-    pub requests: Box<dyn Iterator<Item = anyhow::Result<Request>> + Send>,
-    /// Number of requests, if it is known.
-    pub total: Option<u64>,
+    /// Its requests.
+    pub requests: Box<dyn Iterator<Item = Request> + Send>,
+    /// Number of requests.
+    pub total: u64,
 }

@@ -93,14 +93,16 @@ pub fn workload(shape: Shape) -> Workload {
         if session.turns_left > 0 {
             due.push(Reverse((at_ms + exponential(&mut rng, PAUSE_MS_MEAN) as u64, id)));
         }
-        Some(Ok(request))
+        Some(request)
     });
     let source = Source {
         format: "synthetic",
         name: format!("seed {} sessions {sessions_wanted} turns {}", shape.seed, shape.turns_mean),
         tokens_per_part: shape.tokens_per_part,
+        recognized: format!("Generated conversations, blocks of {} tokens", shape.tokens_per_part),
+        assumptions: Vec::new(),
     };
-    Workload { source, requests: Box::new(requests), total: Some(total) }
+    Workload { source, requests: Box::new(requests), total }
 }
 
 fn system_tokens(system: u32) -> u32 {
@@ -123,7 +125,8 @@ fn blocks(session: &Session, id: u32, number: u64, tokens_per_part: u32) -> Vec<
     blocks
 }
 
-fn exponential(rng: &mut StdRng, mean: f64) -> f64 {
+/// Draws a number from the exponential distribution with this mean.
+pub(super) fn exponential(rng: &mut StdRng, mean: f64) -> f64 {
     -mean * (1.0 - rng.random::<f64>()).ln()
 }
 
@@ -135,8 +138,8 @@ mod tests {
     fn requests(seed: u64) -> Vec<Request> {
         let shape = Shape { sessions: 50, turns_mean: 4.0, tokens_per_part: 512, seed };
         let workload = workload(shape);
-        let total = workload.total.unwrap();
-        let requests: Vec<_> = workload.requests.map(Result::unwrap).collect();
+        let total = workload.total;
+        let requests: Vec<_> = workload.requests.collect();
         assert_eq!(requests.len() as u64, total);
         requests
     }

@@ -6,7 +6,7 @@
 
 use kvkeep_core::RequestInfo;
 
-use super::line::{Line, Owner, VLLM, id_of};
+use super::line::{Line, Owner, VLLM, full_blocks};
 
 /// The text before the token ids. The prompt comes earlier in the line and can have the same text.
 const TOKEN_IDS: &str = "prompt_token_ids: [";
@@ -22,23 +22,16 @@ pub fn parse(line: &[u8], block_tokens: Option<u32>) -> Result<Option<Line>, Str
     let tokens: Result<Vec<u32>, _> = ids.split(',').map(|id| id.trim().parse()).collect();
     let tokens = tokens.map_err(|e| format!("a token id is not a number: {e}"))?;
     let tokens_per_part = block_tokens.unwrap_or(VLLM.tokens_per_part);
-    let mut name = Vec::new();
-    let blocks = tokens.chunks_exact(tokens_per_part as usize).map(|tokens| {
-        // The id of a block depends on its tokens and on the id of the block before.
-        name.extend(tokens.iter().flat_map(|token| token.to_le_bytes()));
-        let id = id_of(&name);
-        name = id.0.to_le_bytes().to_vec();
-        id
-    });
+    let bytes: Vec<_> = tokens.iter().flat_map(|token| token.to_le_bytes()).collect();
     Ok(Some(Line {
         dialect: VLLM,
-        at_ms: seconds(head).ok_or("the line has no time such as 12-25 18:04:05")? * 1000,
+        time: Some(seconds(head).ok_or("the line has no time such as 12-25 18:04:05")? as f64 * 1000.0),
         tokens_per_part,
         model: None,
         request: None,
         owner: Owner::Unsaid,
         info: RequestInfo { input_tokens: tokens.len() as u32, ..RequestInfo::default() },
-        blocks: blocks.collect(),
+        blocks: full_blocks(&bytes, tokens_per_part as usize * size_of::<u32>()),
     }))
 }
 
@@ -72,7 +65,7 @@ mod tests {
         let a = line("01-31 23:59:59", "[1, 2, 3, 4, 5]").unwrap();
         let b = line("02-01 00:00:01", "[1, 2, 3, 9]").unwrap();
         let c = line("02-01 00:00:01", "[7, 2, 3, 4]").unwrap();
-        assert_eq!((a.info.input_tokens, a.blocks.len(), b.at_ms - a.at_ms), (5, 2, 2000));
+        assert_eq!((a.info.input_tokens, a.blocks.len(), b.time.unwrap() - a.time.unwrap()), (5, 2, 2000.0));
         assert!(a.blocks[0] == b.blocks[0] && a.blocks[1] != b.blocks[1] && a.blocks[1] != c.blocks[1]);
         assert_eq!(parse(b"INFO 12-25 18:04:05 Application startup complete", None), Ok(None));
     }

@@ -1,0 +1,88 @@
+//! Reads the rows of CSV with any usual separator.
+
+use std::io::Read;
+
+use anyhow::{Context as _, ensure};
+use csv::{ByteRecord, ReaderBuilder};
+use serde_json::Value;
+
+use super::line::MAX_LINE;
+use super::row::{FieldNames, OwnName, TraceRow};
+
+/// Follows the file. With its line end, the position after any row gives that row's line. It is in a cell only if a quote is open.
+const END: &[u8] = b"\n\0";
+
+/// The first row of a table.
+pub struct TableHeader {
+    /// The byte between two cells.
+    pub separator: u8,
+    names: Vec<String>,
+}
+
+fn records<R: Read>(input: R, separator: u8) -> csv::Reader<R> {
+    ReaderBuilder::new().has_headers(false).flexible(true).delimiter(separator).from_reader(input)
+}
+
+impl TableHeader {
+    /// Returns the header, if this line is one: it names a field of a prompt, or two other fields.
+    pub fn of(line: &[u8], own: &[OwnName]) -> Option<Self> {
+        let mut known = FieldNames::new(own);
+        let headers = b"|\t;,".iter().filter_map(|&separator| {
+            let record = records(line, separator).into_byte_records().next()?.ok()?;
+            let names: Vec<_> = record.iter().map(|name| String::from_utf8_lossy(name).trim().to_owned()).collect();
+            let columns = names.iter().map(|name| known.column(name));
+            let points: usize =
+                columns.map(|column| usize::from(column.is_read()) + usize::from(column.is_of_prompt())).sum();
+            (points >= 2).then_some((points, Self { separator, names }))
+        });
+        headers.max_by_key(|(points, _)| *points).map(|(_, header)| header)
+    }
+
+    /// Passes each row below the header to `each`. `line`: the number of the header's line.
+    pub fn read<'a>(
+        &self,
+        input: impl Read,
+        line: u64,
+        names: &mut FieldNames<'a>,
+        each: &mut impl FnMut(TraceRow, &FieldNames<'a>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let columns: Vec<_> = self.names.iter().map(|name| names.column(name)).collect();
+        let width = self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
+        let (mut reader, mut record) = (records(input.chain(END), self.separator), ByteRecord::new());
+        while reader
+            .read_byte_record(&mut record)
+            .with_context(|| format!("line {}", line + reader.position().line()))?
+        {
+            let text = record.as_slice();
+            let line = line + reader.position().line() - 1 - text.iter().filter(|byte| **byte == b'\n').count() as u64;
+            ensure!(!text.ends_with(END), "line {}: a quote is not closed", line + 1);
+            ensure!(
+                text.len() as u64 <= MAX_LINE.0,
+                "line {line}: a request can have at most {MAX_LINE}. Is a quote not closed?"
+            );
+            if self.is_no_request(&record) {
+                continue;
+            }
+            let is_full = record.len() >= width && record.iter().skip(width).all(|cell| cell.trim_ascii().is_empty());
+            ensure!(
+                is_full || record.len() < width && !text.contains(&b'\n'),
+                "line {line} has {} cells, and the header {width}: put quotes around a cell that contains the separator",
+                record.len()
+            );
+            let mut row = TraceRow::new(line, text.len());
+            for (column, cell) in columns.iter().zip(&record).filter(|(column, _)| column.is_read()) {
+                names.add(&mut row, column.clone(), Value::from(String::from_utf8_lossy(cell.trim_ascii())));
+            }
+            each(row, names)?;
+        }
+        Ok(())
+    }
+
+    /// Whether a row is empty, a rule, a comment, or the header of another file that was appended.
+    fn is_no_request(&self, record: &ByteRecord) -> bool {
+        let is_header = record.iter().zip(&self.names).all(|(cell, name)| cell.trim_ascii().ends_with(name.as_bytes()));
+        // A prompt in the first column can begin with #, too.
+        let is_comment = record.as_slice().starts_with(b"#") && record.len() != self.names.len();
+        is_header || is_comment || record.as_slice().iter().all(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric())
+    }
+}

@@ -7,4 +7,4 @@ mod terminal;
 pub mod text;
 pub mod units;
 
-pub use self::terminal::{printable, printable_lines};
+pub use self::terminal::{printable, printable_json, printable_lines};

@@ -18,6 +18,19 @@ pub fn printable_lines(text: &str) -> String {
     text.split('\n').map(printable).collect::<Vec<_>>().join("\n")
 }
 
+/// Does for JSON what [`printable_lines`] does for text, without changing its value. `serde_json` escapes only the characters below a space.
+pub fn printable_json(json: &str) -> String {
+    let mut shown = String::with_capacity(json.len());
+    for c in json.chars() {
+        if (c > ' ' && c.is_control()) || is_hidden(c) {
+            shown += &format!("\\u{:04x}", u32::from(c));
+        } else {
+            shown.push(c);
+        }
+    }
+    shown
+}
+
 /// Whether a character is an empty space, a byte order mark, a separator of lines or a change of direction. The joiners are not,
 /// because Persian words and emoji need them.
 fn is_hidden(c: char) -> bool {
@@ -33,5 +46,6 @@ mod tests {
         assert_eq!(printable("\x1b[31m\u{9b}\n\u{202e}\u{feff}"), r"\u{1b}[31m\u{9b}\n\u{202e}\u{feff}");
         assert_eq!(printable("Zoë's 会话 \"a\\b\" 👩\u{200d}🔬"), "Zoë's 会话 \"a\\b\" 👩\u{200d}🔬");
         assert_eq!(printable_lines("a\r\nb\x07\n"), "a\\r\nb\\u{7}\n");
+        assert_eq!(printable_json("[\n\"é\x7f\u{9b}\u{202e}\"]"), "[\n\"é\\u007f\\u009b\\u202e\"]");
     }
 }

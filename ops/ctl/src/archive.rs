@@ -7,13 +7,14 @@ use futures_util::{StreamExt as _, stream};
 use indicatif::{BinaryBytes, ProgressBar, ProgressStyle};
 use kvkeep_client::convert;
 use kvkeep_client::proto::{ArchivedSessionInfo, CheckArchiveReply, RestoreArchivedReply};
+use kvkeep_help::examples;
 use serde_json::{Value, json};
 
 use crate::confirm::confirm;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::Server;
-use crate::show;
+use crate::{show, units};
 
 /// Number of sessions that are restored at the same time.
 const RESTORES: usize = 8;
@@ -25,6 +26,10 @@ pub enum ArchiveCommand {
     /// Show the size of the archive, and what waits to be archived
     Status,
     /// List the archived sessions
+    #[command(after_help = examples(&[
+        "kvkeepctl archive list --namespace acme/llama",
+        "kvkeepctl archive list bob --json",
+    ]))]
     List {
         /// List only the sessions with this id
         id: Option<String>,
@@ -36,6 +41,10 @@ pub enum ArchiveCommand {
     },
     /// Restore sessions that only the archive has, and repair those that are damaged or behind their copy. Their tenants and namespaces are created, too
     #[command(group = ArgGroup::new("sessions").args(["id", "all"]).required(true))]
+    #[command(after_help = examples(&[
+        "kvkeepctl archive restore --all",
+        "kvkeepctl archive restore bob --as bob-archived",
+    ]))]
     Restore {
         /// Id of the session
         id: Option<String>,
@@ -52,11 +61,15 @@ pub enum ArchiveCommand {
         filter: ArchiveFilter,
     },
     /// Delete objects that no session needs. With an id or --older-than, also delete archived sessions that the cluster does not have
+    #[command(after_help = examples(&[
+        "kvkeepctl archive prune --older-than 90days",
+        "kvkeepctl archive prune bob --namespace llama --yes",
+    ]))]
     Prune {
         /// Id of an archived session to delete
         id: Option<String>,
         /// Delete the archived sessions whose last change is older than this, such as 90days
-        #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
+        #[arg(long, value_name = "TIME", value_parser = units::age)]
         older_than: Option<Duration>,
         #[command(flatten)]
         filter: ArchiveFilter,

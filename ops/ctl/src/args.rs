@@ -2,11 +2,12 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
-use clap::{Args as ClapArgs, CommandFactory as _, Parser, Subcommand};
+use clap::{Args as ClapArgs, CommandFactory as _, Parser, Subcommand, ValueHint};
 use kvkeep_core::Tier;
-use kvkeep_core::size::ByteSize;
+use kvkeep_help::{HelpCommand, WIDTH, examples};
 
 use crate::archive::ArchiveCommand;
 use crate::encryption::EncryptionCommand;
@@ -14,18 +15,26 @@ use crate::failure::{Failure, Outcome};
 use crate::key::KeyArg;
 use crate::sessions::args::SessionSubcommand;
 use crate::tokens::TokenCommand;
+use crate::units::{DAY, FOREVER, HOUR, MILLISECOND, SECOND, duration, quota};
 
-const EXIT_CODES: &str = "\
-Keys are written in hexadecimal (0x is optional), or as text:ANY TEXT.
+const EXAMPLES: &[&str] = &[
+    "kvkeepctl status",
+    "kvkeepctl --endpoint local:/var/lib/kvkeep top",
+    "kvkeepctl --endpoint https://kv1:7070 --ca ca.pem --json session list",
+];
+
+const NOTES: &str = "\
+Values:
+  keys       hexadecimal (0x is optional), or text:ANY TEXT
+  sizes      512MiB, 16G, 7.68TB
+  durations  500ms, 30s, 1.5h, 7d
 
 Exit codes:
   0  success
   1  failure: the server refused, a check found a problem, or the object does not exist
   2  usage: the command line is wrong
   3  unreachable: the server did not reply
-  4  damaged: fsck or scrub found missing or corrupt data
-
-Environment: KVKEEP_ENDPOINT, KVKEEP_TOKEN, KVKEEP_TENANT, KVKEEP_CA";
+  4  damaged: a command found missing or corrupt data";
 
 /// Start of the name of every environment variable of KVKeep.
 const VARIABLE_PREFIX: &str = "KVKEEP_";
@@ -34,12 +43,13 @@ const MISSPELT: f64 = 0.8;
 
 /// Inspect and administer a KVKeep server
 #[derive(Debug, Parser)]
-#[command(name = "kvkeepctl", version, after_help = EXIT_CODES, propagate_version = true, max_term_width = 120)]
+#[command(name = "kvkeepctl", version, propagate_version = true, max_term_width = WIDTH)]
+#[command(after_help = format!("{}\n\n{NOTES}", examples(EXAMPLES).ansi()))]
 pub struct Args {
     #[command(flatten)]
     pub connection: Connection,
     /// Print JSON instead of tables. Each object has the name and version of its schema
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = "Output")]
     pub json: bool,
     #[command(subcommand)]
     pub command: Command,
@@ -47,6 +57,7 @@ pub struct Args {
 
 /// The server and the credentials for it
 #[derive(Clone, Debug, ClapArgs)]
+#[command(next_help_heading = "Connection")]
 pub struct Connection {
     /// Server: unix:/path/of/socket, HOST:PORT, http://HOST:PORT, https://HOST:PORT, or local:FOLDER for the private server of an
     /// engine [default: the server of this host]
@@ -59,12 +70,11 @@ pub struct Connection {
     #[arg(long, global = true, env = "KVKEEP_TENANT", default_value = "", hide_default_value = true)]
     pub tenant: String,
     /// File with the certificate of the authority (PEM) that signed the certificate of an https endpoint
-    #[arg(long, global = true, env = "KVKEEP_CA", value_name = "FILE")]
+    #[arg(long, global = true, env = "KVKEEP_CA", value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub ca: Option<String>,
-    /// Time to wait for a reply, in milliseconds
-    #[arg(long, global = true, default_value_t = 10_000, value_name = "MS",
-          value_parser = clap::value_parser!(u64).range(1..=3_600_000))]
-    pub timeout_ms: u64,
+    /// Time to wait for a reply: milliseconds, or a duration
+    #[arg(long, global = true, default_value = "10s", value_name = "TIME", value_parser = duration(MILLISECOND, MILLISECOND..=HOUR))]
+    pub timeout_ms: Duration,
 }
 
 /// A text that is never printed
@@ -86,14 +96,24 @@ impl From<String> for Secret {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Show how much the cache helps, and health and capacity of the server
+    #[command(after_help = examples(&[
+        "kvkeepctl status",
+        "kvkeepctl status --json",
+    ]))]
     Status,
     /// Show the live state of the server in the terminal: how much the cache helps, how full it is, and what is wrong. q ends it
+    #[command(after_help = examples(&[
+        "kvkeepctl top --interval-ms 5s",
+        "# One line of JSON for each refresh",
+        "kvkeepctl top --json > state.jsonl",
+    ]))]
     Top {
-        /// Time between two refreshes, in milliseconds
-        #[arg(long, default_value_t = 1000, value_name = "MS", value_parser = clap::value_parser!(u64).range(100..=3_600_000))]
-        interval_ms: u64,
+        /// Time between two refreshes: milliseconds, or a duration
+        #[arg(long, default_value = "1s", value_name = "TIME", value_parser = duration(MILLISECOND, SECOND / 10..=HOUR))]
+        interval_ms: Duration,
     },
     /// Show the live state of the server on a web page for this host
+    #[command(after_help = examples(&["kvkeepctl console --listen 127.0.0.1:8080"]))]
     Console {
         /// Address of the page, on loopback. Port 0 is any free port
         #[arg(long, default_value = "127.0.0.1:7074", value_name = "ADDRESS")]
@@ -101,24 +121,51 @@ pub enum Command {
     },
     /// List, show or remove namespaces: one for each model and layout
     #[command(subcommand)]
+    #[command(after_help = examples(&[
+        "kvkeepctl namespace list",
+        "kvkeepctl namespace show acme/llama",
+    ]))]
     Namespace(NamespaceCommand),
     /// List or show cached blocks
     #[command(subcommand)]
+    #[command(after_help = examples(&[
+        "kvkeepctl block list --namespace llama",
+        "kvkeepctl block show --namespace llama 7f3a9c0e51d2b846",
+    ]))]
     Block(BlockCommand),
     /// Manage sessions: stored conversations, documents and agents
     #[command(subcommand)]
+    #[command(after_help = examples(&[
+        "kvkeepctl session list",
+        "kvkeepctl session show bob",
+        "kvkeepctl session export bob bob.tar",
+    ]))]
     Session(SessionSubcommand),
     /// Show usage and throughput of DRAM and NVMe
     #[command(subcommand)]
+    #[command(after_help = examples(&[
+        "kvkeepctl tier list",
+        "kvkeepctl tier show nvme",
+    ]))]
     Tier(TierCommand),
     /// Show how much the blocks on NVMe are compressed, or try the codecs on a file or a block
     #[command(subcommand)]
     Codec(CodecCommand),
     /// Show, restore, prune or check the sessions in object storage
     #[command(subcommand)]
+    #[command(after_help = examples(&[
+        "kvkeepctl archive status",
+        "kvkeepctl archive restore --all",
+    ]))]
     Archive(ArchiveCommand),
     /// Show or rotate the master keys, or destroy the data keys of a tenant
     #[command(subcommand)]
+    #[command(after_help = examples(&[
+        "# After a new master key was put first in the key file of the server",
+        "kvkeepctl encryption rotate",
+        "kvkeepctl encryption rotate-file bob.tar --key-file master-keys",
+        "kvkeepctl encryption delete-keys acme",
+    ]))]
     Encryption(EncryptionCommand),
     /// List tenants, and set their quotas
     #[command(subcommand)]
@@ -131,8 +178,17 @@ pub enum Command {
     Cluster(ClusterCommand),
     /// List, show, drain or remove the nodes of a cluster
     #[command(subcommand)]
+    #[command(after_help = examples(&[
+        "# Retire node 3",
+        "kvkeepctl node drain 3",
+        "kvkeepctl node remove 3",
+    ]))]
     Node(NodeCommand),
     /// Explain why a block is cached or not, or what a request missed
+    #[command(after_help = examples(&[
+        "kvkeepctl explain --request chatcmpl-7f3a9c",
+        "kvkeepctl explain --namespace llama 7f3a9c",
+    ]))]
     Explain {
         #[command(flatten)]
         namespace: NamespaceArg,
@@ -144,32 +200,51 @@ pub enum Command {
         request: Option<String>,
     },
     /// List cached blocks, or with --follow print changes as they happen
+    #[command(after_help = examples(&[
+        "kvkeepctl events --follow --namespace llama",
+        "kvkeepctl events --follow --snapshot --json",
+    ]))]
     Events(EventsArgs),
     /// Verify the checksums of cached blocks. Corrupt copies are dropped
+    #[command(after_help = examples(&["kvkeepctl scrub --tier nvme --wait-s 2h"]))]
     Scrub {
         /// Tier to verify [default: both]
         #[arg(long, value_parser = tier())]
         tier: Option<Tier>,
-        /// Time to wait for the end, in seconds. After it, the check continues in the background, and the exit code is 1
-        #[arg(long, default_value_t = 600, value_name = "S")]
-        wait_s: u32,
+        /// Time to wait for the end: seconds, or a duration. After it, the check continues in the background, and the exit code is 1
+        #[arg(long, default_value = "10min", value_name = "TIME", value_parser = duration(SECOND, Duration::ZERO..=FOREVER))]
+        wait_s: Duration,
     },
     /// Check that all blocks of durable sessions are stored, and that the NVMe index is complete
+    #[command(after_help = examples(&[
+        "kvkeepctl fsck",
+        "kvkeepctl fsck --collect-garbage --wait-s 30min",
+    ]))]
     Fsck {
         /// First release durable blocks that no session refers to. A block is released by the second run that finds it
         #[arg(long)]
         collect_garbage: bool,
-        /// Time to wait for the result, in seconds
-        #[arg(long, default_value_t = 600, value_name = "S", value_parser = clap::value_parser!(u32).range(1..=86_400))]
-        wait_s: u32,
+        /// Time to wait for the result: seconds, or a duration
+        #[arg(long, default_value = "10min", value_name = "TIME", value_parser = duration(SECOND, SECOND..=DAY))]
+        wait_s: Duration,
     },
     /// Create, list or remove the access tokens of a server
     #[command(subcommand)]
+    #[command(after_help = examples(&[
+        "kvkeepctl token create acme --role write --file tokens > acme-token",
+        "kvkeepctl token list --file tokens",
+    ]))]
     Token(TokenCommand),
     /// Start a private server, store blocks, kill the server with SIGKILL, and read the blocks back
     Demo(DemoArgs),
     /// Check whether this machine is ready for a server, and whether the server replies
+    #[command(after_help = examples(&[
+        "kvkeepctl doctor --offline --data-dir /var/lib/kvkeep",
+        "kvkeepctl doctor unix:/run/kvkeep/kvkeepd.sock",
+    ]))]
     Doctor(DoctorArgs),
+    #[command(flatten)]
+    Help(HelpCommand),
 }
 
 #[derive(Debug, Subcommand)]
@@ -182,6 +257,7 @@ pub enum NamespaceCommand {
         name: String,
     },
     /// Remove a namespace with its blocks and sessions. An engine that still uses it creates it again, empty
+    #[command(after_help = examples(&["kvkeepctl namespace remove acme/llama --force"]))]
     Remove {
         /// Namespace: its name, TENANT/NAME, or its id
         name: String,
@@ -194,6 +270,10 @@ pub enum NamespaceCommand {
     },
     /// Delete all blocks of a namespace, also durable and archived ones, and keep its sessions with their token ids. Running engines
     /// miss until they start again
+    #[command(after_help = examples(&[
+        "kvkeepctl namespace drop-blocks llama",
+        "kvkeepctl namespace drop-blocks --all --tenant acme --yes",
+    ]))]
     DropBlocks {
         /// Namespace: its name, TENANT/NAME, or its id. Its private sessions are included
         #[arg(required_unless_present = "all", conflicts_with = "all")]
@@ -210,6 +290,7 @@ pub enum NamespaceCommand {
 #[derive(Debug, Subcommand)]
 pub enum BlockCommand {
     /// List blocks of a namespace
+    #[command(after_help = examples(&["kvkeepctl block list --namespace llama --prefix 7f3a --limit 10"]))]
     List {
         #[command(flatten)]
         namespace: NamespaceArg,
@@ -246,11 +327,15 @@ pub enum CodecCommand {
     /// Show the parts on NVMe by their codec, and the space that compression saves
     Stats,
     /// Show what each codec would gain for a file with KV cache, or for a cached block
+    #[command(after_help = examples(&[
+        "kvkeepctl codec probe kv-cache.bin",
+        "kvkeepctl codec probe --namespace llama 7f3a9c0e51d2b846",
+    ]))]
     Probe {
         #[command(flatten)]
         namespace: NamespaceArg,
         /// Path of a file with bf16 values, of which the first 256 MiB are used, or else the key of a block
-        #[arg(value_name = "FILE|KEY")]
+        #[arg(value_name = "FILE|KEY", value_hint = ValueHint::FilePath)]
         input: String,
         /// Also try the lossy int8g, for rows of this many bf16 values of one token [default: near_row_values of the namespace]
         #[arg(long, value_name = "VALUES", value_parser = clap::value_parser!(u16).range(1..))]
@@ -268,6 +353,10 @@ pub enum TenantCommand {
         name: String,
     },
     /// Limit the bytes that a tenant can use on each server of the cluster
+    #[command(after_help = examples(&[
+        "kvkeepctl tenant set-quota acme --dram 16GiB --nvme 1.5TB",
+        "kvkeepctl tenant set-quota acme --dram none",
+    ]))]
     SetQuota {
         /// Name of the tenant. If no client has used it yet, it is created
         name: String,
@@ -278,17 +367,6 @@ pub enum TenantCommand {
         #[arg(long, value_name = "SIZE", value_parser = quota)]
         nvme: Option<u64>,
     },
-}
-
-/// Reads the size of a quota. 0: none.
-fn quota(text: &str) -> Result<u64, String> {
-    match text {
-        "none" => Ok(0),
-        _ => text.parse::<ByteSize>().map(|size| size.0).and_then(|bytes| match bytes {
-            0 => Err("a quota is more than 0. `none` removes it".to_owned()),
-            _ => Ok(bytes),
-        }),
-    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -318,6 +396,10 @@ pub enum NodeCommand {
         node: u64,
     },
     /// Let other nodes take over the durable sessions of a node, and wait until it can be removed
+    #[command(after_help = examples(&[
+        "kvkeepctl node drain 3",
+        "kvkeepctl node drain 3 --cancel",
+    ]))]
     Drain {
         /// Number of the node
         node: u64,
@@ -432,8 +514,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
-        Args::command().debug_assert();
+    fn the_command_line_is_consistent_and_accepts_its_examples() {
+        kvkeep_help::assert_help(Args::command());
     }
 
     #[test]

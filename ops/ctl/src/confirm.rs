@@ -2,6 +2,8 @@
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
+use kvkeep_input::printable;
+
 use crate::failure::{Failure, Outcome};
 
 /// Asks the user on the terminal. Fails if the answer is not yes, or if there is no terminal.
@@ -13,7 +15,7 @@ pub fn confirm(question: &str) -> Outcome {
         )
         .advise("add --yes to delete without the question"));
     }
-    write!(stderr, "{question} [y/N] ")?;
+    write!(stderr, "{} [y/N] ", printable(question))?;
     stderr.flush()?;
     let mut line = String::new();
     stdin.lock().read_line(&mut line)?;

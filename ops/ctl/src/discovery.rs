@@ -36,7 +36,12 @@ pub async fn private_server(local: &LocalEndpoint) -> Outcome<String> {
 
 /// Returns the endpoint of the only server on this host. `default`: the endpoint that did not answer.
 pub fn only_server(default: &str) -> Outcome<String> {
-    choose(&sockets_of_host(), default, std::env::args().skip(1))
+    choose(&sockets_of_host(), default, own_arguments())
+}
+
+/// `std::env::args` would panic at a file name that is not UTF-8.
+fn own_arguments() -> impl Iterator<Item = String> {
+    std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned())
 }
 
 fn sockets_of_host() -> Vec<PathBuf> {
@@ -56,7 +61,7 @@ fn sockets(list: &str) -> Vec<PathBuf> {
 
 /// Returns this command for each server on this host, with its Unix socket. There, administrators need no certificate and no token.
 pub fn socket_commands() -> String {
-    commands(&sockets_of_host(), std::env::args().skip(1))
+    commands(&sockets_of_host(), own_arguments())
 }
 
 /// Returns a command with these arguments for each socket, one in a line.

@@ -1,6 +1,7 @@
 //! `kvkeepctl`: the command line tool for operators of KVKeep.
 //!
-//! `args` defines the command line. `server` connects to the server, and `discovery` finds it if the command line names none.
+//! `args` defines the command line, and `units` reads its sizes and durations.
+//! `server` connects to the server, and `discovery` finds it if the command line names none.
 //! The commands are in `status`, `node`, `cluster`, `namespaces`, `tenants`, `codecs`, `archive`,
 //! `encryption`, `blocks` and `sessions`; `demo`, `doctor` (with
 //! `checks`) and `tokens` need no running server. `live` has the live views `top` and `console`. `show` converts messages of the server to
@@ -32,9 +33,11 @@ mod show;
 mod status;
 mod tenants;
 mod tokens;
+mod units;
 
 use std::process::ExitCode;
-use std::time::Duration;
+
+use clap::CommandFactory as _;
 
 use crate::args::{
     Args, BlockCommand, ClusterCommand, CodecCommand, Command, LeaseCommand, NamespaceCommand, NodeCommand,
@@ -59,6 +62,7 @@ async fn run(args: &Args, out: Output) -> Outcome {
     args::check_environment(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()))?;
     // These connect to a server by themselves, if they need one.
     match &args.command {
+        Command::Help(help) => return Ok(help.run(Args::command())?),
         Command::Demo(demo) => return demo::run(demo, out).await,
         Command::Doctor(doctor) => return doctor::run(doctor, &args.connection, out).await,
         Command::Token(token) => return tokens::run(token, out),
@@ -72,9 +76,9 @@ async fn run(args: &Args, out: Output) -> Outcome {
     }
     let server = &Server::connect(&args.connection, out).await?;
     match &args.command {
-        Command::Demo(_) | Command::Doctor(_) | Command::Token(_) => Ok(()), // handled above
+        Command::Demo(_) | Command::Doctor(_) | Command::Token(_) | Command::Help(_) => Ok(()), // handled above
         Command::Status => status::run(server).await,
-        Command::Top { interval_ms } => live::top::run(server, Duration::from_millis(*interval_ms)).await,
+        Command::Top { interval_ms } => live::top::run(server, *interval_ms).await,
         Command::Console { listen } => live::console::run(server, *listen).await,
         Command::Namespace(NamespaceCommand::List) => namespaces::list(server).await,
         Command::Namespace(NamespaceCommand::Show { name }) => namespaces::show(server, name).await,

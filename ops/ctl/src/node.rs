@@ -51,8 +51,8 @@ pub async fn leases(server: &Server, limit: u32) -> Outcome {
 }
 
 /// `scrub`
-pub async fn scrub(server: &Server, only: Option<Tier>, wait_s: u32) -> Outcome {
-    let until = Instant::now() + Duration::from_secs(u64::from(wait_s));
+pub async fn scrub(server: &Server, only: Option<Tier>, wait: Duration) -> Outcome {
+    let until = Instant::now() + wait;
     let (mut tiers, mut bad, mut checked, mut done) = (Vec::new(), 0, 0, true);
     for tier in only.map_or(vec![Tier::Dram, Tier::Nvme], |tier| vec![tier]) {
         let reply = loop {
@@ -77,7 +77,8 @@ pub async fn scrub(server: &Server, only: Option<Tier>, wait_s: u32) -> Outcome 
         ));
     }
     if !done {
-        let message = format!("UNKNOWN: the check is not finished after {wait_s} s, and continues in the background");
+        let wait = humantime::format_duration(wait);
+        let message = format!("UNKNOWN: the check is not finished after {wait}, and continues in the background");
         return Err(Failure::failed(message).advise("repeat the command with a longer --wait-s"));
     }
     server.out.line(&format!("OK: {checked} copies of parts were checked, and none is corrupt"))
@@ -85,8 +86,8 @@ pub async fn scrub(server: &Server, only: Option<Tier>, wait_s: u32) -> Outcome 
 
 /// `fsck`: checks that the blocks of durable sessions are stored, that no durable block is left without a session, and that the
 /// NVMe index is complete.
-pub async fn fsck(server: &Server, collect_garbage: bool, wait_s: u32) -> Outcome {
-    let call = server.call.clone().within(Duration::from_secs(u64::from(wait_s)));
+pub async fn fsck(server: &Server, collect_garbage: bool, wait: Duration) -> Outcome {
+    let call = server.call.clone().within(wait);
     let reply = server.client.admin().fsck(collect_garbage, &call).await?;
     let namespaces = server.namespaces().await?;
     let missing = |m: &proto::MissingBlock| {

@@ -1,4 +1,7 @@
 //! Printing of results. Text and JSON have the same fields: each result is made once, as JSON, and converted to text here.
+//!
+//! Everything leaves through [`Output`], which escapes what could command a terminal. Only a line break in a user's text must be
+//! escaped earlier, as [`cell`] does.
 
 use std::io::{self, Write as _};
 use std::process::ExitCode;
@@ -6,6 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use comfy_table::{CellAlignment, ContentArrangement, Table, presets};
 use indicatif::BinaryBytes;
+use kvkeep_input::{printable, printable_json, printable_lines};
 use serde_json::{Value, json};
 
 use crate::failure::{Failure, Outcome};
@@ -42,17 +46,23 @@ impl Output {
     /// Prints a result with its own text.
     pub fn print_as(self, name: &str, fields: Value, text: impl FnOnce(&Value) -> String) -> Outcome {
         let printed = if self.json { with_schema(name, fields).to_string() } else { text(&fields) };
+        self.write(printed.trim_matches('\n'))
+    }
+
+    /// Prints what is formatted already: JSON with `--json`, else lines of text.
+    pub fn write(self, printed: &str) -> Outcome {
         let mut stdout = io::stdout().lock();
-        writeln!(stdout, "{}", printed.trim_matches('\n'))?;
+        writeln!(stdout, "{}", self.escaped(printed))?;
         Ok(stdout.flush()?)
+    }
+
+    fn escaped(self, printed: &str) -> String {
+        if self.json { printable_json(printed) } else { printable_lines(printed) }
     }
 
     /// Prints a line for readers. With `--json`, prints nothing.
     pub fn line(self, line: &str) -> Outcome {
-        if !self.json {
-            writeln!(io::stdout(), "{line}")?;
-        }
-        Ok(())
+        if self.json { Ok(()) } else { self.write(line) }
     }
 
     /// Prints a failure on standard error, with `--json` as JSON. Returns the exit code.
@@ -63,16 +73,17 @@ impl Output {
                 let fields = json!({ "kind": kind, "message": message, "advice": advice, "exit_code": code });
                 with_schema("error", fields).to_string()
             } else {
-                format!("kvkeepctl: {message}\n{}", advice.as_deref().unwrap_or_default())
+                format!("kvkeepctl: {}\n{}", printable(message), advice.as_deref().unwrap_or_default())
             };
             // If standard error is closed, the failure cannot be reported.
-            let _ = writeln!(io::stderr(), "{}", printed.trim_end());
+            let _ = writeln!(io::stderr(), "{}", self.escaped(printed.trim_end()));
         }
         ExitCode::from(*code)
     }
 }
 
-fn with_schema(name: &str, fields: Value) -> Value {
+/// Returns the fields as an object of the schema `kvkeepctl/NAME`.
+pub fn with_schema(name: &str, fields: Value) -> Value {
     let mut object = json!({ "schema": format!("kvkeepctl/{name}"), "version": SCHEMA_VERSION });
     if let (Value::Object(object), Value::Object(fields)) = (&mut object, fields) {
         object.extend(fields);
@@ -97,12 +108,17 @@ pub fn text(result: &Value) -> String {
                 below += &format!("\n{}", text(value));
             }
             Value::Object(inner) => {
-                lines.extend(inner.iter().map(|(key, value)| vec![singular(), format!("{key}={}", cell(key, value))]));
+                lines.extend(inner.iter().map(|(key, value)| vec![singular(), entry(key, value)]));
             }
             _ => lines.push(vec![title(name), cell(name, value)]),
         }
     }
     rows(lines) + &below
+}
+
+/// Formats an entry of a map. Users can choose its name, so that says nothing about the meaning of a text.
+fn entry(name: &str, value: &Value) -> String {
+    printable(&format!("{name}={}", value.as_str().map_or_else(|| cell(name, value), str::to_owned)))
 }
 
 /// Formats lines with a name and a value.
@@ -173,17 +189,11 @@ pub fn cell(name: &str, value: &Value) -> String {
         (_, Some(ms)) if name.ends_with("ms") => millis(ms),
         (Value::Number(n), _) if name == "index_value" => format!("{:.2e} hits/s", n.as_f64().unwrap_or_default()),
         (Value::String(hex), _) if ["key", "request_id"].contains(&name) => {
-            hex.parse().map_or(hex.clone(), |key: KeyArg| key.into())
+            hex.parse().map_or(printable(hex), |key: KeyArg| key.into())
         }
         (Value::String(text), _) => printable(text),
         (other, _) => other.to_string(),
     }
-}
-
-/// Escapes control characters. Names of clients could otherwise change the output or the terminal.
-pub fn printable(text: &str) -> String {
-    let escape = |c: char| if c.is_control() { c.escape_default().collect() } else { c.to_string() };
-    text.chars().map(escape).collect()
 }
 
 /// Formats a time in milliseconds. From a minute on, without fractions of a second.
@@ -221,6 +231,12 @@ mod tests {
                         nvme     10\n\
                         there are more: use --limit to list them\n";
         assert_eq!(text(&result), expected);
+    }
+
+    #[test]
+    fn an_attribute_is_shown_as_it_was_written_in_one_line() {
+        let attributes = json!({ "attributes": { "key": "cafe", "a\nb": "\x1b" } });
+        assert_eq!(text(&attributes), "attribute  key=cafe\nattribute  a\\nb=\\u{1b}\n");
     }
 
     #[test]

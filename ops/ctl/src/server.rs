@@ -13,7 +13,7 @@ use kvkeep_core::reserved_names::{PRIVATE_PREFIX, SYSTEM_PREFIX};
 use crate::args::Connection;
 use crate::discovery;
 use crate::failure::{Failure, Outcome};
-use crate::output::{Output, printable};
+use crate::output::Output;
 
 /// Time without a sign of life after which a server counts as unreachable.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -88,7 +88,7 @@ impl Server {
 
 /// Returns the configuration of a client for this endpoint.
 fn config(connection: &Connection, endpoint: &str) -> ClientConfig {
-    let deadline = Duration::from_millis(connection.timeout_ms);
+    let deadline = connection.timeout_ms;
     ClientConfig {
         on_unreachable: OnUnreachable::Errors,
         endpoint: endpoint.to_owned(),
@@ -105,7 +105,7 @@ fn config(connection: &Connection, endpoint: &str) -> ClientConfig {
 
 /// Returns `TENANT/NAME` of a namespace.
 pub fn label(namespace: &proto::NamespaceInfo) -> String {
-    printable(&format!("{}/{}", namespace.tenant, namespace.name))
+    format!("{}/{}", namespace.tenant, namespace.name)
 }
 
 /// Returns the namespace with a name, `TENANT/NAME` or id. Those of `tenant` are preferred.

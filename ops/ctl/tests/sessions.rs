@@ -270,6 +270,8 @@ async fn an_import_repairs_lost_token_ids() {
     let bad: Value = serde_json::from_slice(&output.stdout).expect("the answer");
     assert_eq!((output.status.code(), &bad["missing"][0]["session_id"]), (Some(4), &"a".into()), "{bad}");
     assert_eq!(bad["missing"][0]["lost"], "token ids");
+    let (code, error) = fails(&node, &["session", "tokens", "a"]);
+    assert_eq!((code, &error["message"]), (4, &"token ids are lost: only the first 0 of 663 were printed".into()));
 
     assert_eq!(ask(&node, "session_import", &["session", "import", &file])["created"], false);
     let tokens = namespace(&node).await.sessions().tokens_all("a", &Call::default()).await.unwrap();
@@ -512,6 +514,40 @@ async fn save(ns: &Namespace, token_ids: std::ops::Range<u32>, keys: &[Bytes]) -
     let mut options = SaveOptions::default();
     options.open.durability = Some(Durability::Durable);
     ns.sessions().save("bob", &conversation, &options, &Call::default()).await.expect("a save")
+}
+
+fn printed_tokens(node: &Node, id: &str) -> Vec<u32> {
+    let ids: Vec<u32> =
+        read(node, &["session", "tokens", id]).lines().map(|id| id.parse().expect("a number")).collect();
+    let json = ask(node, "session_tokens", &["session", "tokens", id]);
+    assert!(json["token_ids"] == Value::from(&ids[..]) && json["tokens"] == ids.len() && json["tokens_lost"] == 0);
+    ids
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn token_ids_are_printed_for_long_and_private_sessions_and_their_branches() {
+    let (node, call) = (encrypted_node(), Call::default());
+    let shared = namespace(&node).await;
+    shared.sessions().open("long", &OpenSession::default(), &call).await.unwrap();
+    assert!(printed_tokens(&node, "long").is_empty());
+    // More than the server returns in one reply.
+    for first in [0, 150_000] {
+        let token_ids = (first..first + 150_000).collect();
+        let append = Append { from_token: first.into(), token_ids, ..Append::default() };
+        shared.sessions().append("long", &append, &call).await.unwrap();
+    }
+    assert!(printed_tokens(&node, "long").into_iter().eq(0..300_000));
+
+    let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
+    let (private, ..) = shared.sessions().open_private("bob", &open, &call).await.unwrap();
+    // The session of the shared namespace comes second, because it then hides the private one.
+    for (ns, first) in [(&private, 0), (&shared, 100)] {
+        save(ns, first..first + 40, &[]).await;
+        let branch = save(ns, first + 50..first + 53, &[]).await.branch.unwrap();
+        assert_eq!(printed_tokens(&node, "bob"), [first + 50, first + 51, first + 52]);
+        assert_eq!(printed_tokens(&node, &branch), Vec::from_iter(first..first + 40));
+    }
+    assert_eq!(fails(&node, &["session", "tokens", "nobody"]).1["kind"], "unknown_session");
 }
 
 #[tokio::test(flavor = "multi_thread")]

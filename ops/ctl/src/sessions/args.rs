@@ -7,19 +7,35 @@ use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, Subcommand};
 use kvkeep_client::{SessionHint, SessionState};
 use kvkeep_core::{Durability, Tier};
+use kvkeep_help::examples;
 
 use crate::args::{NamespaceArg, one_of, tier};
 use crate::encryption::MasterKeyArgs;
+use crate::units::{DAY, FOREVER, SECOND, duration};
 
 #[derive(Debug, Subcommand)]
 pub enum SessionSubcommand {
     /// List sessions, by default of all namespaces
+    #[command(after_help = examples(&[
+        "kvkeepctl session list --durability durable --attribute user=u1",
+        "# The branches of a session",
+        "kvkeepctl session list --prefix 'bob~branch-'",
+    ]))]
     List(ListArgs),
     /// Show a session and the tiers that have its blocks
+    #[command(after_help = examples(&["kvkeepctl session show bob --namespace llama"]))]
     Show(SessionArg),
+    /// Print the token ids of a session, one in each line. If some are lost, print those before them, and exit with 4
+    #[command(after_help = examples(&[
+        "kvkeepctl session tokens bob | tail -n 20",
+        "kvkeepctl session tokens bob --namespace llama --json > bob.json",
+    ]))]
+    Tokens(SessionArg),
     /// Load the blocks of a session into a tier. Report missing blocks, and from which token on an engine must compute
+    #[command(after_help = examples(&["kvkeepctl session restore bob --wait-s 30s"]))]
     Restore(RestoreArgs),
     /// Protect the blocks of a session, and all that are appended later, from eviction out of a tier
+    #[command(after_help = examples(&["kvkeepctl session pin handbook --tier dram"]))]
     Pin {
         #[command(flatten)]
         session: SessionArg,
@@ -30,6 +46,10 @@ pub enum SessionSubcommand {
     /// End the protection of `session pin`
     Unpin(SessionArg),
     /// Create a session that begins with the blocks and token ids of another one
+    #[command(after_help = examples(&[
+        "# A new session with the first 8 blocks of bob",
+        "kvkeepctl session fork bob bob-retry --at 8",
+    ]))]
     Fork {
         #[command(flatten)]
         session: SessionArg,
@@ -41,6 +61,11 @@ pub enum SessionSubcommand {
         at: Option<u64>,
     },
     /// Keep only the first blocks of a session
+    #[command(after_help = examples(&[
+        "kvkeepctl session truncate bob 8",
+        "# After a change of weights: drop the blocks, keep the conversation",
+        "kvkeepctl session truncate bob 0 --keep-tokens",
+    ]))]
     Truncate {
         #[command(flatten)]
         session: SessionArg,
@@ -51,10 +76,15 @@ pub enum SessionSubcommand {
         keep_tokens: bool,
     },
     /// Set when a session will be used again. Eviction prefers blocks that are not needed soon
+    #[command(after_help = examples(&[
+        "kvkeepctl session hint bob --due-in-s 15min",
+        "kvkeepctl session hint bob --finished",
+    ]))]
     Hint(HintArgs),
     /// Close a session: appends fail until a client opens it again
     Close(SessionArg),
     /// Delete a session, and the blocks that were stored only for it
+    #[command(after_help = examples(&["kvkeepctl session delete bob --yes --ignore-not-found"]))]
     Delete {
         #[command(flatten)]
         session: SessionArg,
@@ -66,8 +96,17 @@ pub enum SessionSubcommand {
         ignore_not_found: bool,
     },
     /// Write a session to a file: its attributes, token ids, and all blocks that are cached
+    #[command(after_help = examples(&[
+        "kvkeepctl session export bob bob.tar",
+        "kvkeepctl session export bob bob.tar --key-file master-keys --overwrite",
+    ]))]
     Export(ExportArgs),
     /// Read a session from a file, or repair the session that it was exported from. Nothing is changed if the file is damaged
+    #[command(after_help = examples(&[
+        "kvkeepctl session import bob.tar --register",
+        "# Move the conversation to another model",
+        "kvkeepctl session import bob.tar --namespace qwen --tokens-only",
+    ]))]
     Import(ImportArgs),
     /// Show the tier of each block of a session, or why it is missing
     Explain(SessionArg),
@@ -88,16 +127,16 @@ pub struct ListArgs {
     #[command(flatten)]
     pub namespace: NamespaceArg,
     /// List only sessions whose id begins with this text
-    #[arg(long)]
+    #[arg(long, help_heading = "Filters")]
     pub prefix: Option<String>,
     /// List only sessions with this durability. Blocks of durable sessions stay on disk until the session is deleted
-    #[arg(long, value_parser = one_of(&[Durability::Cached, Durability::Durable], Durability::word))]
+    #[arg(long, help_heading = "Filters", value_parser = one_of(&[Durability::Cached, Durability::Durable], Durability::word))]
     pub durability: Option<Durability>,
     /// List only sessions in this state. Appends to closed sessions fail until a client opens them again
-    #[arg(long, value_parser = one_of(&[SessionState::Open, SessionState::Closed], SessionState::word))]
+    #[arg(long, help_heading = "Filters", value_parser = one_of(&[SessionState::Open, SessionState::Closed], SessionState::word))]
     pub state: Option<SessionState>,
     /// List only sessions with this attribute. Can be repeated: then all must match
-    #[arg(long, value_name = "NAME=VALUE", value_parser = attribute)]
+    #[arg(long, help_heading = "Filters", value_name = "NAME=VALUE", value_parser = attribute)]
     pub attribute: Vec<(String, String)>,
     /// Maximum number of sessions to list
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
@@ -111,9 +150,9 @@ pub struct RestoreArgs {
     /// Tier to load the blocks into
     #[arg(long, default_value = "dram", value_parser = tier())]
     pub tier: Tier,
-    /// Time to wait for the end, in seconds
-    #[arg(long, default_value_t = 600, value_name = "S", value_parser = clap::value_parser!(u32).range(1..=86_400))]
-    pub wait_s: u32,
+    /// Time to wait for the end: seconds, or a duration
+    #[arg(long, default_value = "10min", value_name = "TIME", value_parser = duration(SECOND, SECOND..=DAY))]
+    pub wait_s: Duration,
 }
 
 #[derive(Debug, Args)]
@@ -127,11 +166,11 @@ pub struct HintArgs {
     /// The session waits for something of unknown length, such as a user or a tool
     #[arg(long, group = "what", conflicts_with = "due_in_s")]
     pub paused: bool,
-    /// The session will be used again in this time, in seconds
-    #[arg(long, group = "what", value_name = "S")]
-    pub due_in_s: Option<u32>,
+    /// The session will be used again in this time: seconds, or a duration
+    #[arg(long, group = "what", value_name = "TIME", value_parser = duration(SECOND, Duration::ZERO..=FOREVER))]
+    pub due_in_s: Option<Duration>,
     /// Priority of the session: blocks with a higher one are kept longer
-    #[arg(long, group = "what", allow_negative_numbers = true)]
+    #[arg(long, group = "what", value_name = "N", allow_negative_numbers = true)]
     pub priority: Option<i32>,
 }
 
@@ -140,7 +179,7 @@ impl HintArgs {
     pub fn hints(&self) -> Vec<SessionHint> {
         let finished = self.finished.then_some(SessionHint::Finished);
         let paused = self.paused.then_some(SessionHint::Paused);
-        let due = self.due_in_s.map(|s| SessionHint::DueIn(Duration::from_secs(u64::from(s))));
+        let due = self.due_in_s.map(SessionHint::DueIn);
         [finished, paused, due, self.priority.map(SessionHint::Priority)].into_iter().flatten().collect()
     }
 }
@@ -157,7 +196,7 @@ pub struct ExportArgs {
     /// Replace an existing file
     #[arg(long)]
     pub overwrite: bool,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Encryption")]
     pub keys: MasterKeyArgs,
     /// Write a file that is not encrypted, although the server encrypts its data
     #[arg(long, conflicts_with = "MasterKeyArgs")]
@@ -180,7 +219,7 @@ pub struct ImportArgs {
     /// Import only the token ids, for a namespace with another layout or other model weights
     #[arg(long, conflicts_with = "register")]
     pub tokens_only: bool,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Encryption")]
     pub keys: MasterKeyArgs,
 }
 
@@ -211,6 +250,7 @@ mod tests {
         assert_eq!(hint(&["--finished", "--due-in-s", "3"]), None);
         assert_eq!(hint(&["--priority", "-3"]), Some(vec![SessionHint::Priority(-3)]));
         let due = SessionHint::DueIn(Duration::from_secs(3));
+        assert_eq!(hint(&["--due-in-s", "1.5min"]), Some(vec![SessionHint::DueIn(Duration::from_secs(90))]));
         assert_eq!(hint(&["--due-in-s", "3", "--priority", "1"]), Some(vec![due, SessionHint::Priority(1)]));
     }
 

@@ -1,12 +1,14 @@
 //! `session`: the commands for sessions.
 //!
-//! `args` defines their command line. `restore` loads blocks, `file` exports and imports, and `bar` shows the progress. The
-//! other commands are in this file.
+//! `args` defines their command line. `restore` loads blocks, `token_ids` prints token ids, `file` exports and imports,
+//! `private` finds private sessions, and `bar` shows the progress. The other commands are in this file.
 
 pub mod args;
 mod bar;
 mod file;
+mod private;
 mod restore;
+mod token_ids;
 
 use std::collections::BTreeMap;
 
@@ -34,13 +36,14 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
     let session = match command {
         Sub::List(args) => return list(server, args).await,
         Sub::Import(args) => return file::import(server, args).await,
-        Sub::Show(session) | Sub::Unpin(session) | Sub::Close(session) | Sub::Explain(session) => session,
+        Sub::Show(session) | Sub::Tokens(session) | Sub::Explain(session) => session,
+        Sub::Unpin(session) | Sub::Close(session) => session,
         Sub::Restore(RestoreArgs { session, .. }) | Sub::Hint(HintArgs { session, .. }) => session,
         Sub::Pin { session, .. } | Sub::Fork { session, .. } | Sub::Truncate { session, .. } => session,
         Sub::Delete { session, .. } | Sub::Export(ExportArgs { session, .. }) => session,
     };
     let name = session.namespace.name();
-    let (namespace, ns) = match server.namespace(name).await {
+    let (mut namespace, mut ns) = match server.namespace(name).await {
         // A new cluster does not have the namespace of an archived session yet.
         Err(_)
             if matches!(command, Sub::Restore(_))
@@ -51,6 +54,12 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
         }
         found => found?,
     };
+    // A command that changes a private session must name its own namespace.
+    if matches!(command, Sub::Show(_) | Sub::Tokens(_) | Sub::Explain(_))
+        && let Some(own) = private::holder(server, &namespace.name, &ns, &session.id).await?
+    {
+        (namespace, ns) = server.namespace(Some(&own.name)).await?;
+    }
     let (sessions, id, call, out) = (ns.sessions(), session.id.as_str(), &server.call, server.out);
     let info = match command {
         Sub::Pin { tier, .. } => sessions.pin(id, *tier, call).await?,
@@ -87,6 +96,7 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
             let fields = json!({ "session_id": id, "blocks": blocks.len(), "left_out_blocks": left_out, "runs": runs });
             return out.print("session_explain", fields);
         }
+        Sub::Tokens(_) => return token_ids::print(server, &sessions, id).await,
         Sub::Restore(args) => return restore::run(server, &sessions, args).await,
         Sub::Export(args) => return file::export(server, namespace, &sessions, args).await,
         Sub::Show(_) | Sub::List(_) | Sub::Import(_) => {

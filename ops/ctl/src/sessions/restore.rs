@@ -20,7 +20,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 pub async fn run(server: &Server, sessions: &Sessions, args: &RestoreArgs) -> Outcome {
     let (id, tier) = (&args.session.id, args.tier);
     let began = Instant::now();
-    let until = began + Duration::from_secs(u64::from(args.wait_s));
+    let until = began + args.wait_s;
     let bar = Bar::new(server.out);
     let restored = loop {
         // The server limits the time of a call. Another call loads the blocks that are left.

@@ -6,6 +6,7 @@ mod backups;
 mod bad_storage;
 mod dropped_blocks;
 mod encryption;
+mod hostile_names;
 mod lookups;
 mod lost_cluster;
 mod repairs;

@@ -2,7 +2,6 @@
 
 mod export;
 mod import;
-mod private;
 mod release_0_1;
 mod tar_file;
 #[cfg(test)]
@@ -24,6 +23,7 @@ use crate::output::Output;
 use crate::server::Server;
 use crate::sessions::args::{ExportArgs, ImportArgs};
 use crate::sessions::bar::Bar;
+use crate::sessions::private;
 use crate::show;
 use import::Destination;
 use tar_file::{Manifest, Reader};

@@ -55,11 +55,11 @@ pub struct ArchiveCommand {
     /// Number of sessions
     #[arg(long, default_value_t = 4)]
     sessions: u64,
-    /// MiB of each session
-    #[arg(long, default_value_t = 256)]
+    /// Size of each session: MiB, or a size such as 1GiB
+    #[arg(long, default_value_t = 256, value_name = "SIZE", value_parser = crate::flags::mib)]
     session_mib: u64,
     /// Value of `archive.write_bytes_per_s` for the node whose puts and gets are measured
-    #[arg(long, default_value = "10MiB")]
+    #[arg(long, default_value = "10MiB/s", value_name = "RATE", value_parser = crate::flags::bandwidth)]
     budget: ByteSize,
 }
 

@@ -39,17 +39,17 @@ pub struct BackgroundCommand {
     rounds: RoundArgs,
     #[command(flatten)]
     node: NodeArgs,
-    /// Size of a part, in bytes
-    #[arg(long, default_value = "1MiB")]
+    /// Size of a part
+    #[arg(long, default_value = "1MiB", value_name = "SIZE")]
     part_bytes: ByteSize,
-    /// Speed of the other client's puts, in bytes per second
-    #[arg(long, default_value = "384MiB")]
+    /// Speed of the other client's puts
+    #[arg(long, default_value = "384MiB/s", value_name = "RATE", value_parser = crate::flags::bandwidth)]
     put_bytes_per_s: ByteSize,
     /// Memory for blocks
-    #[arg(long, default_value = "512MiB")]
+    #[arg(long, default_value = "512MiB", value_name = "SIZE", help_heading = "Nodes")]
     dram_bytes: ByteSize,
     /// Disk space for blocks
-    #[arg(long, default_value = "1GiB")]
+    #[arg(long, default_value = "1GiB", value_name = "SIZE", help_heading = "Nodes")]
     nvme_bytes: ByteSize,
 }
 

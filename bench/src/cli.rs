@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
+use kvkeep_help::{HelpCommand, WIDTH, examples};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
@@ -12,7 +13,12 @@ use crate::{
 
 /// Plan and measure KVKeep: capacity, load, replay of traces, and comparisons.
 #[derive(Parser)]
-#[command(version, about)]
+#[command(version, max_term_width = WIDTH, after_help = examples(&[
+    "# What would KVKeep do for this workload?",
+    "kvkeep-bench plan --workload chat --model llama-3.3-70b --report plan.html",
+    "# How fast is a running server?",
+    "kvkeep-bench load --endpoint unix:/run/kvkeep/kvkeepd.sock",
+]))]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -34,20 +40,34 @@ enum Command {
     /// Start three nodes, kill one of them during a workload, and compare everything at the end
     Cluster(cluster::ClusterCommand),
     /// Measure gets and puts of different sizes
+    #[command(after_help = examples(&[
+        "kvkeep-bench load --endpoint unix:/run/kvkeep/kvkeepd.sock --seconds 1min",
+        "kvkeep-bench load --rate 500/s --mix 256KiB:0.9,4MiB:0.1 --json load.json",
+    ]))]
     Load(load::LoadCommand),
     /// Compare gRPC gets and puts with a minimal service
+    #[command(after_help = examples(&["kvkeep-bench grpc --part-bytes 256KiB --in-flight 8"]))]
     Grpc(grpc::GrpcCommand),
     /// Measure lookups of long prefixes, and their effect on other calls
+    #[command(after_help = examples(&["kvkeep-bench lookup --rounds 3 --window-ms 5s"]))]
     Lookup(lookup::LookupCommand),
     /// Measure ratio, speed and error of the codecs, compared with a plain copy
+    #[command(after_help = examples(&["kvkeep-bench codec --data kv-cache.bin --json codec.json"]))]
     Codec(codec::CodecCommand),
     /// Measure gets from NVMe into registered memory, compared with fio
+    #[command(after_help = examples(&["kvkeep-bench device --data-dir /mnt/nvme/bench --mib 8GiB"]))]
     Device(device::DeviceCommand),
     /// Measure gets from NVMe and puts to it, with and without encryption
+    #[command(after_help = examples(&["kvkeep-bench encryption --data-dir /mnt/nvme/bench --codec raw"]))]
     Encryption(encryption::EncryptionCommand),
     /// Measure reads from the archive, its requests, and the effect of its uploads on puts and gets
+    #[command(after_help = examples(&["kvkeep-bench archive --bucket kvkeep-bench --budget 100MB/s"]))]
     Archive(archive::ArchiveCommand),
     /// Compare the transports of KVKeep with other stores
+    #[command(after_help = examples(&[
+        "kvkeep-bench peers --quick",
+        "kvkeep-bench peers --only peer --python venv/bin/python",
+    ]))]
     Peers(peers::PeersCommand),
     /// Measure the token hits of eviction policies for a trace, without a node
     Policy(policy::PolicyCommand),
@@ -56,13 +76,22 @@ enum Command {
     /// Measure the effect of a tenant that writes several times its quota on another tenant
     Tenants(tenants::TenantsCommand),
     /// Measure a node with 10 times more clients than it can serve
+    #[command(after_help = examples(&["kvkeep-bench overload --seconds 10min --times 20"]))]
     Overload(overload::OverloadCommand),
     /// Measure appends to sessions, and restores compared with fio
+    #[command(after_help = examples(&[
+        "kvkeep-bench sessions --only appends --nodes 3",
+        "kvkeep-bench sessions --only restore --blocks 2048",
+    ]))]
     Sessions(sessions::SessionsCommand),
     /// Measure gets during scrubs and write-behind
+    #[command(after_help = examples(&["kvkeep-bench background --put-bytes-per-s 1GB/s"]))]
     Background(background::BackgroundCommand),
     /// Measure the longest wait of a lookup during other work
+    #[command(after_help = examples(&["kvkeep-bench stalls --only fsck,scrub --blocks 100000"]))]
     Stalls(stalls::StallsCommand),
+    #[command(flatten)]
+    Help(HelpCommand),
     /// Run the minimal service for `grpc`
     #[command(hide = true)]
     BareServer(grpc::bare::BareCommand),
@@ -94,6 +123,7 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Sessions(c) => sessions::command(c).await,
         Command::Background(c) => background::command(c).await,
         Command::Stalls(c) => stalls::command(c).await,
+        Command::Help(c) => Ok(c.run(Cli::command()).map(|()| true)?),
         Command::PeersReference(c) => peers::references::server::command(c).await,
         Command::BareServer(c) => grpc::bare::command(c).await,
     }
@@ -119,5 +149,15 @@ pub async fn main() -> ExitCode {
             eprintln!("kvkeep-bench: {e:#}");
             ExitCode::FAILURE
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_accepts_its_examples() {
+        kvkeep_help::assert_help(Cli::command());
     }
 }

@@ -13,12 +13,14 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
+use kvkeep_input::printable_json;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 use serde::Serialize;
 use tokio::task::JoinSet;
 
+use crate::flags;
 use crate::measure::{Latencies, Sample, Stopwatch, load_averages, machine, median};
 use crate::progress::Progress;
 
@@ -31,19 +33,19 @@ const MAX_WINDOW_MS: u64 = 600_000;
 #[derive(Args, Clone, Debug, Serialize)]
 pub struct RoundArgs {
     /// Number of rounds. Each measures every case once, in random order
-    #[arg(long, visible_alias = "pairs", default_value_t = 9)]
+    #[arg(long, visible_alias = "pairs", default_value_t = 9, help_heading = "Rounds")]
     pub rounds: u32,
-    /// Duration of one measurement, in milliseconds
-    #[arg(long, default_value_t = 1000)]
+    /// Duration of one measurement: milliseconds, or a duration such as 2s
+    #[arg(long, default_value_t = 1000, value_name = "TIME", value_parser = flags::millis, help_heading = "Rounds")]
     pub window_ms: u64,
-    /// Start no further round after this time, in seconds
-    #[arg(long)]
+    /// Start no further round after this time: seconds, or a duration such as 5min
+    #[arg(long, value_name = "TIME", value_parser = flags::seconds, help_heading = "Rounds")]
     pub max_seconds: Option<u64>,
     /// Seed of the random order [default: random, and reported]
-    #[arg(long)]
+    #[arg(long, help_heading = "Rounds")]
     pub seed: Option<u64>,
     /// Write the report to this file as JSON. `-` is standard output
-    #[arg(long)]
+    #[arg(long, value_name = "FILE", help_heading = "Output")]
     pub json: Option<PathBuf>,
 }
 
@@ -369,7 +371,7 @@ fn table(rows: &[Vec<String>]) -> String {
 /// Writes a report as JSON to a file, or to standard output for `-`.
 pub fn write_json(report: &impl Serialize, path: Option<&Path>) -> anyhow::Result<()> {
     let Some(path) = path else { return Ok(()) };
-    let text = serde_json::to_string_pretty(report)? + "\n";
+    let text = printable_json(&serde_json::to_string_pretty(report)?) + "\n";
     if path == Path::new("-") {
         print!("{text}");
         return Ok(());

@@ -62,11 +62,11 @@ pub struct DeviceCommand {
 pub struct PartsOnNvme {
     #[command(flatten)]
     node: NodeArgs,
-    /// MiB to read from NVMe. The node stores more, so that these parts are not in DRAM
-    #[arg(long, default_value_t = 2048)]
+    /// How much to read from NVMe: MiB, or a size such as 8GiB. The node stores more, so that these parts are not in DRAM
+    #[arg(long, default_value_t = 2048, value_name = "SIZE", value_parser = crate::flags::mib)]
     mib: u64,
     /// Size of a part: whole pages, at most 8MiB
-    #[arg(long, default_value = "1MiB")]
+    #[arg(long, default_value = "1MiB", value_name = "SIZE")]
     pub part_bytes: ByteSize,
 }
 

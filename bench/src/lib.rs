@@ -12,9 +12,13 @@
 //!
 //! [`cli`] is the command line. Common parts: [`compare`] (rounds, medians, ratios and reports), [`measure`] (latencies, CPU
 //! time, the machine), [`node`] (starts and kills `kvkeepd`), [`trace`] (workloads), [`blocks`] and [`part_bytes`] (keys and
-//! bytes made from ids), [`progress`], [`parallel`], `fio`.
+//! bytes made from ids), [`progress`], [`parallel`], `fio`, `flags` (values with units), `printing` (the guard of all output).
 //!
 //! Each JSON report has the name and version of its schema. Measured times are reported, and no test depends on them.
+
+// Its macros apply to the modules below it.
+#[macro_use]
+mod printing;
 
 pub mod archive;
 pub mod background;
@@ -26,6 +30,7 @@ pub mod compare;
 pub mod device;
 pub mod encryption;
 mod fio;
+mod flags;
 pub mod grpc;
 pub mod load;
 pub mod lookup;

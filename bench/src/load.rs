@@ -22,6 +22,7 @@ use serde::Serialize;
 
 use crate::blocks::{PUT_BYTES, block, key, namespace, store, wrong_bytes};
 use crate::compare::Report;
+use crate::flags;
 use crate::measure::{Latencies, Stopwatch};
 use crate::replay::options::{ServerArgs, durabilities, parse_share};
 
@@ -43,10 +44,10 @@ pub struct LoadCommand {
     #[arg(long, default_value_t = 8)]
     clients: u32,
     /// Calls per second, with fixed start times [default: each client sends its next call after the reply]
-    #[arg(long)]
+    #[arg(long, value_parser = flags::per_second)]
     rate: Option<f64>,
-    /// Duration, in seconds
-    #[arg(long, default_value_t = 10)]
+    /// Length of the run: seconds, or a duration such as 5min
+    #[arg(long, default_value_t = 10, value_name = "TIME", value_parser = flags::seconds)]
     seconds: u64,
     /// Sizes of parts and their shares
     #[arg(long, default_value = "64KiB:0.5,1MiB:0.5")]
@@ -64,7 +65,7 @@ pub struct LoadCommand {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Write the report to this file as JSON. `-` is standard output
-    #[arg(long)]
+    #[arg(long, value_name = "FILE", help_heading = "Output")]
     json: Option<PathBuf>,
 }
 
@@ -147,7 +148,7 @@ impl Sizes {
         for item in mix.split(',') {
             let (size, weight) = item.split_once(':').unwrap_or((item, "1"));
             let size: ByteSize = size.parse().map_err(anyhow::Error::msg)?;
-            let weight: f64 = weight.parse().with_context(|| format!("--mix: {weight:?} is not a number"))?;
+            let weight: f64 = weight.trim().parse().with_context(|| format!("--mix: {weight:?} is not a number"))?;
             ensure!((1..=MAX_PART_BYTES).contains(&size.0), "--mix: sizes must be 1 to {MAX_PART_BYTES} bytes");
             ensure!(weight.is_finite() && weight > 0.0, "--mix: the share in {item:?} must be more than 0");
             weights.push((size, weight));

@@ -48,7 +48,7 @@ pub struct LookupCommand {
     #[command(flatten)]
     node: NodeArgs,
     /// Lookups in the background, per second
-    #[arg(long, default_value_t = 20.0)]
+    #[arg(long, default_value_t = 20.0, value_name = "RATE", value_parser = crate::flags::per_second)]
     background_rate: f64,
 }
 

@@ -37,10 +37,10 @@ const SHARED_MEMORY: &str = "/dev/shm";
 #[derive(Args, Clone, Debug, Default, Serialize)]
 pub struct NodeArgs {
     /// Server program [default: kvkeepd in the folder of this program]
-    #[arg(long)]
+    #[arg(long, value_name = "FILE", help_heading = "Nodes")]
     pub kvkeepd: Option<PathBuf>,
     /// Folder for the data of the nodes, which is kept [default: temporary folders next to this program]
-    #[arg(long)]
+    #[arg(long, value_name = "DIR", help_heading = "Nodes")]
     pub data_dir: Option<PathBuf>,
 }
 

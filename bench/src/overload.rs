@@ -62,29 +62,29 @@ const MAX_RELEASE: Duration = Duration::from_secs(30);
 pub struct OverloadCommand {
     #[command(flatten)]
     node: NodeArgs,
-    /// Duration of the overload, in seconds. The target applies to 600
-    #[arg(long, default_value_t = 30)]
+    /// Length of the overload: seconds, or a duration such as 10min
+    #[arg(long, default_value_t = 30, value_name = "TIME", value_parser = crate::flags::seconds)]
     seconds: u64,
     /// Number of clients, as a multiple of the capacity
     #[arg(long, default_value_t = 10)]
     times: usize,
-    /// Size of a block, in bytes
-    #[arg(long, default_value = "64KiB")]
+    /// Size of a block
+    #[arg(long, default_value = "64KiB", value_name = "SIZE")]
     part_bytes: ByteSize,
     /// Number of prompts, with 16 blocks each
     #[arg(long, default_value_t = 64)]
     prompts: u64,
     /// Memory for blocks
-    #[arg(long, default_value = "512MiB")]
+    #[arg(long, default_value = "512MiB", value_name = "SIZE", help_heading = "Nodes")]
     dram_bytes: ByteSize,
     /// Memory that the node can use for everything else
-    #[arg(long, default_value = "512MiB")]
+    #[arg(long, default_value = "512MiB", value_name = "SIZE", help_heading = "Nodes")]
     other_bytes: ByteSize,
     /// Disk space for blocks
-    #[arg(long, default_value = "4GiB")]
+    #[arg(long, default_value = "4GiB", value_name = "SIZE", help_heading = "Nodes")]
     nvme_bytes: ByteSize,
     /// Write the report to this file as JSON. `-` is standard output
-    #[arg(long)]
+    #[arg(long, value_name = "FILE", help_heading = "Output")]
     json: Option<PathBuf>,
 }
 

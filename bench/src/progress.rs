@@ -4,6 +4,7 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use kvkeep_input::printable;
 
 /// Time between two updates of the bar.
 const BAR_PERIOD: Duration = Duration::from_millis(200);
@@ -40,7 +41,7 @@ impl Progress {
         match &self.bar {
             Some(bar) => {
                 bar.set_position(done);
-                bar.set_message(message());
+                bar.set_message(printable(&message()));
             }
             None => {
                 let total = self.total.map_or(String::new(), |total| format!("/{total}"));

@@ -2,14 +2,17 @@
 
 use std::process::Command;
 
+/// A file name that would command a terminal.
+const HOSTILE: &str = "\x1b[31m\u{9b}\u{202e}";
+
 fn run(args: &[&str]) -> std::process::Output {
     Command::new(env!("CARGO_BIN_EXE_kvkeep-bench")).arg("peers").args(args).output().expect("the program starts")
 }
 
 #[test]
 fn the_references_are_measured_and_reported() {
-    let out =
-        run(&["--quick", "--only", "reference", "--rounds", "2", "--window-ms", "20", "--seed", "7", "--json", "-"]);
+    let flags = ["--quick", "--only", "reference", "--rounds", "2", "--window-ms", "20", "--seed", "7", "--json", "-"];
+    let out = run(&[&flags[..], &["--python", HOSTILE]].concat());
     let stderr = String::from_utf8_lossy(&out.stderr);
     assert!(out.status.success(), "{stderr}");
     assert!(
@@ -19,6 +22,10 @@ fn the_references_are_measured_and_reported() {
     let report: serde_json::Value = serde_json::from_slice(&out.stdout).unwrap();
     assert_eq!(report["schema"], "kvkeep.bench.peers");
     assert_eq!((&report["version"], &report["seed"]), (&2.into(), &7.into()));
+    assert!(
+        report["settings"]["python"][0] == HOSTILE && !String::from_utf8_lossy(&out.stdout).contains('\u{9b}'),
+        "{report}"
+    );
     let cases = report["cases"].as_array().unwrap();
     for name in [
         "memcpy",
@@ -38,6 +45,13 @@ fn the_references_are_measured_and_reported() {
     }
     assert_eq!(report["rounds"].as_array().unwrap().len(), 2);
     assert_eq!(report["rounds"][0]["order"].as_array().unwrap().len(), cases.len());
+}
+
+#[test]
+fn a_file_name_stays_text_in_an_error() {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_kvkeep-bench"));
+    let stderr = String::from_utf8(command.args(["codec", "--data", HOSTILE]).output().unwrap().stderr).unwrap();
+    assert!(stderr.contains(r"cannot read \u{1b}[31m\u{9b}\u{202e}: "), "{stderr:?}");
 }
 
 #[test]

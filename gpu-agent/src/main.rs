@@ -3,18 +3,22 @@
 use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory as _, Parser, Subcommand};
 use kvkeep_agent::probe::probe;
 use kvkeep_agent::selftest::{SelftestArgs, selftest};
 use kvkeep_agent::serve::{ServeArgs, serve};
+use kvkeep_help::{HelpCommand, WIDTH, examples};
+use kvkeep_input::{printable, printable_json, printable_lines};
+use serde::Serialize;
 use tracing::Level;
 
 /// Keep blocks in the memory of GPUs, and examine and test the GPUs of this host
 #[derive(Debug, Parser)]
-#[command(name = "kvkeep-agent", version, propagate_version = true, max_term_width = 120)]
+#[command(name = "kvkeep-agent", version, propagate_version = true, max_term_width = WIDTH)]
+#[command(after_help = examples(&["kvkeep-agent probe", "kvkeep-agent serve --gpu-bytes 8GiB"]))]
 struct Args {
     /// Print JSON
-    #[arg(long, global = true)]
+    #[arg(long, global = true, help_heading = "Output")]
     json: bool,
     #[command(subcommand)]
     command: Command,
@@ -25,14 +29,21 @@ enum Command {
     /// Show the driver, the GPUs, and how reads from NVMe reach them. A host without a GPU is no failure
     Probe,
     /// Keep blocks in the memory of GPUs. All engines of this host share them, also after a restart
+    #[command(after_help = examples(&[
+        "kvkeep-agent serve --gpu-bytes 8GiB",
+        "kvkeep-agent serve --gpu-bytes 20G --gpu 0,1 --endpoint local:/var/lib/kvkeep",
+    ]))]
     Serve(ServeArgs),
     /// Copy random bytes between host memory and a GPU, and compare them. The exit code is 1 after a wrong byte or a leak
+    #[command(after_help = examples(&["kvkeep-agent selftest --gpu 1 --operations 1000"]))]
     Selftest(SelftestArgs),
+    #[command(flatten)]
+    Help(HelpCommand),
 }
 
 fn main() -> ExitCode {
     let is_terminal = std::io::stderr().is_terminal();
-    let args = Args::parse();
+    let args = Args::try_parse().unwrap_or_else(|error| kvkeep_help::exit(&error));
     // The self-test makes the driver fail, so its warnings say nothing.
     let level = if matches!(args.command, Command::Serve(_)) { Level::WARN } else { Level::ERROR };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(is_terminal).with_max_level(level).init();
@@ -40,7 +51,7 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("kvkeep-agent: {error}");
+            eprintln!("kvkeep-agent: {}", printable(&error.to_string()));
             ExitCode::FAILURE
         }
     }
@@ -50,7 +61,7 @@ fn run(args: &Args) -> Result<bool, Box<dyn std::error::Error>> {
     match &args.command {
         Command::Probe => {
             let host = probe();
-            println!("{}", if args.json { serde_json::to_string_pretty(&host)? } else { host.to_string() });
+            print(args.json, &host, &host.to_string())?;
             Ok(true)
         }
         Command::Serve(args) => {
@@ -68,8 +79,30 @@ fn run(args: &Args) -> Result<bool, Box<dyn std::error::Error>> {
                 report.leaked_objects,
                 report.idle_wakeups,
             );
-            println!("{}", if args.json { serde_json::to_string_pretty(&report)? } else { text });
+            print(args.json, &report, &text)?;
             Ok(report.is_ok())
         }
+        Command::Help(help) => {
+            help.run(Args::command())?;
+            Ok(true)
+        }
+    }
+}
+
+fn print(as_json: bool, result: &impl Serialize, text: &str) -> serde_json::Result<()> {
+    println!(
+        "{}",
+        if as_json { printable_json(&serde_json::to_string_pretty(result)?) } else { printable_lines(text) }
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_accepts_its_examples() {
+        kvkeep_help::assert_help(Args::command());
     }
 }

@@ -21,6 +21,7 @@ use kvkeep_core::ids::{GroupId, Key, RankId};
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::types::{PolicyKind, Tier};
 use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_input::printable;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::gpu_slot::State;
 use kvkeep_proto::{PROTOCOL_MAJOR, PROTOCOL_MINOR, v1};
@@ -135,9 +136,9 @@ async fn run(args: &ServeArgs) -> Result<()> {
         println!(
             "GPU {} ({}): {} for the tier gpu, socket {}. vLLM can use at most --gpu-memory-utilization 0.{share:02}",
             gpu.number,
-            gpu.name,
+            printable(&gpu.name),
             ByteSize(bytes),
-            path.display()
+            printable(&path.to_string_lossy())
         );
         let agent = Arc::new(GpuAgent {
             gpu,
@@ -179,7 +180,7 @@ async fn connect(endpoint: &str) -> Result<(Client, PathBuf)> {
             }
             Err(error) if error.is_unreachable() => {
                 if !std::mem::replace(&mut was_reported, true) {
-                    println!("waiting for the server at {endpoint}: {error}");
+                    println!("waiting for the server at {}", printable(&format!("{endpoint}: {error}")));
                 }
                 tokio::time::sleep(RETRY).await;
             }

@@ -45,6 +45,12 @@ fn a_host_without_a_gpu_is_no_failure_and_gets_the_reason() {
 }
 
 #[test]
+fn an_argument_stays_text_in_an_error() {
+    let (output, text) = agent(&fake_driver(), &["man", "/dev/null/\x1b[31m\u{9b}"], &[]);
+    assert!(!output.status.success() && text.contains(r"/dev/null/\u{1b}[31m\u{9b}"), "{text:?}");
+}
+
+#[test]
 fn an_old_driver_without_all_functions_is_an_error_and_no_panic() {
     let folder = tempfile::tempdir().unwrap();
     let (source, library) = (folder.path().join("old.c"), folder.path().join("libcuda.so.1"));

@@ -4,7 +4,11 @@ use std::path::Path;
 
 use anyhow::{Context as _, ensure};
 use kvkeep_codec::synthetic::{HEAD_VALUES, ROW_VALUES, TensorRole, tensor};
+use kvkeep_core::size::ByteSize;
 use serde::Deserialize;
+
+/// The largest file with tensors, which are all held in memory.
+const MAX_FILE: ByteSize = ByteSize::gib(4);
 
 /// The first line of a file that `tests/engines/dump_kv.py` writes. Queries, keys and values of each layer follow.
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -44,6 +48,8 @@ impl Activations {
 
     /// Reads a file of `tests/engines/dump_kv.py`.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
+        let file = std::fs::metadata(path)?;
+        ensure!(file.is_file() && file.len() <= MAX_FILE.0, "it must be a regular file of at most {MAX_FILE}");
         let bytes = std::fs::read(path)?;
         let line = bytes.iter().position(|byte| *byte == b'\n').context("it has no first line")?;
         let shape: TensorShape = serde_json::from_slice(&bytes[..line]).context("its first line has no shape")?;

@@ -30,16 +30,16 @@ pub struct CodecCommand {
     #[arg(long, value_name = "FILE")]
     data: Vec<PathBuf>,
     /// Size of a part
-    #[arg(long, default_value = "256KiB")]
+    #[arg(long, default_value = "256KiB", value_name = "SIZE")]
     part_bytes: ByteSize,
     /// Bytes that each round encodes
-    #[arg(long, default_value = "256MiB")]
+    #[arg(long, default_value = "256MiB", value_name = "SIZE")]
     bytes: ByteSize,
     /// Number of rounds. The results are their medians
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
     /// Write the results to this file as JSON
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = "Output")]
     json: Option<PathBuf>,
 }
 

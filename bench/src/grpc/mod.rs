@@ -45,8 +45,8 @@ pub struct GrpcCommand {
     rounds: RoundArgs,
     #[command(flatten)]
     node: NodeArgs,
-    /// Size of a part, in bytes
-    #[arg(long, default_value = "1MiB")]
+    /// Size of a part
+    #[arg(long, default_value = "1MiB", value_name = "SIZE")]
     part_bytes: ByteSize,
     /// Parts per call
     #[arg(long, default_value_t = 4)]
@@ -55,7 +55,7 @@ pub struct GrpcCommand {
     #[arg(long, default_value_t = 4)]
     in_flight: usize,
     /// Memory for blocks
-    #[arg(long, default_value = "1GiB")]
+    #[arg(long, default_value = "1GiB", value_name = "SIZE", help_heading = "Nodes")]
     dram_bytes: ByteSize,
     /// Also write puts to NVMe. The minimal service has no disk
     #[arg(long)]

@@ -22,29 +22,29 @@ pub struct SessionsCommand {
     /// Measure only this part
     #[arg(long, value_parser = ["appends", "restore"])]
     only: Option<String>,
-    /// Appends: number of nodes. Several nodes form a cluster, and the clients use the first one
-    #[arg(long, default_value_t = 1)]
+    /// Number of nodes. Several nodes form a cluster, and the clients use the first one
+    #[arg(long, default_value_t = 1, help_heading = "Appends")]
     nodes: usize,
-    /// Appends: number of sessions. Each has one append at a time
-    #[arg(long, default_value_t = 256)]
+    /// Number of sessions. Each has one append at a time
+    #[arg(long, default_value_t = 256, help_heading = "Appends")]
     sessions: u32,
-    /// Appends: number per session and round
-    #[arg(long, default_value_t = 20)]
+    /// Number of appends per session and round
+    #[arg(long, default_value_t = 20, help_heading = "Appends")]
     appends: u32,
-    /// Appends: size of a block, in bytes
-    #[arg(long, default_value = "16KiB")]
+    /// Size of a block
+    #[arg(long, default_value = "16KiB", help_heading = "Appends", value_name = "SIZE")]
     part_bytes: ByteSize,
-    /// Appends: number of clients that make durable puts of 8 x 1 MiB meanwhile
-    #[arg(long, default_value_t = 4)]
+    /// Number of clients that make durable puts of 8 x 1 MiB meanwhile
+    #[arg(long, default_value_t = 4, help_heading = "Appends")]
     writers: u32,
-    /// Restore: do not prepare the memory of the node before. This is the default of a node (`dram.ready_bytes`)
-    #[arg(long)]
+    /// Do not prepare the memory of the node before. This is the default of a node (`dram.ready_bytes`)
+    #[arg(long, help_heading = "Restore")]
     cold_memory: bool,
-    /// Restore: number of blocks, 16 tokens each. The target applies to 2048 blocks of 2 MiB
-    #[arg(long, default_value_t = 256)]
+    /// Number of blocks, 16 tokens each
+    #[arg(long, default_value_t = 256, help_heading = "Restore")]
     blocks: u32,
-    /// Restore: size of a block, in bytes
-    #[arg(long, default_value = "2MiB")]
+    /// Size of a block
+    #[arg(long, default_value = "2MiB", help_heading = "Restore", value_name = "SIZE")]
     block_bytes: ByteSize,
 }
 

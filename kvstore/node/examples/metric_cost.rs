@@ -44,9 +44,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             miss: Some((miss.clone(), MissReason::Evicted)),
             unix_ms: 0,
         });
-        if let Some(histogram) = durations.of("lookup") {
-            histogram.record(began.elapsed());
-        }
+        durations.record("lookup", began.elapsed());
     }
     println!("{:.0} ns for each lookup", (on_cpu()? - start).as_nanos() as f64 / f64::from(CALLS));
     Ok(())

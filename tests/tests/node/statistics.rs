@@ -53,6 +53,18 @@ async fn a_node_counts_tokens_that_were_looked_up_and_loaded_and_the_time_that_t
     let top: Vec<_> = status.top_labels.iter().map(|l| (l.label.as_str(), l.tokens, l.bytes)).collect();
     assert_eq!(top, [("conversation", 8 * BLOCK_TOKENS, 8 * BLOCK_BYTES as u64)]);
 
+    // This node serves no metrics. A get is timed until just after its tokens are counted.
+    let expected = [("lookup", 1), ("get", 1), ("reserve", 1), ("commit", 1)].map(|(name, n)| (name.to_owned(), n));
+    loop {
+        let durations = client.admin().status(&Call::default()).await.unwrap().durations;
+        let timed: Vec<(_, u64)> = durations.into_iter().map(|d| (d.request, d.counts.iter().sum())).collect();
+        if timed == expected {
+            break;
+        }
+        assert!(Instant::now() < until, "{timed:?}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+
     let of =
         async |id: &[u8]| client.explain_request(&RequestId::new(id).unwrap(), &Call::default()).await.unwrap().calls;
     let calls = of(b"chatcmpl-7f3a").await;

@@ -124,9 +124,7 @@ impl Drop for CallMeter<'_> {
             // The node of the client measures the whole call.
             return;
         }
-        if let Some(histogram) = telemetry.durations.of(self.method) {
-            histogram.record(took);
-        }
+        telemetry.durations.record(self.method, took);
         if telemetry.slow_calls.is_slow(took) && !WAITING_CALLS.contains(&self.method) {
             telemetry.counters.slow_calls.one();
             if telemetry.slow_calls.admit() {

@@ -130,7 +130,6 @@ impl Api {
         let refused = refusals.iter().map(|r| format!("cluster: no connection to node {}: {}", r.node, r.reason));
         warnings.extend(refused);
         Ok(v1::StatusReply {
-            durations: Vec::new(),
             node: self.config.node_name.clone(),
             version: env!("CARGO_PKG_VERSION").into(),
             state: if self.blocks.stopping().is_cancelled() { "draining" } else { "serving" }.into(),
@@ -156,6 +155,7 @@ impl Api {
             plan: self.telemetry.plan_comparison(),
             compression: self.compression(),
             session_problems: health.own,
+            durations: self.telemetry.durations.to_proto(),
         })
     }
 

@@ -64,7 +64,8 @@ pub fn tier(stats: &v1::StatsReply, tier: Tier) -> &v1::TierStats {
 /// # Panics
 /// If there are others.
 pub fn no_stray_files(node: &Node) {
-    const KNOWN: [&str; 8] = ["lock", "dram", "raft", "nvme", "nvme-device", "warm-set", "policy", "kvkeepd.sock"];
+    const KNOWN: [&str; 9] =
+        ["lock", "dram", "raft", "nvme", "nvme-device", "warm-set", "policy", "compute-times", "kvkeepd.sock"];
     for name in names(&node.data_dir()) {
         assert!(KNOWN.contains(&name.as_str()), "a stray file in the data folder: {name}");
     }

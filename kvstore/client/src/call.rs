@@ -23,7 +23,7 @@ pub struct Call {
     /// labels that load most.
     pub label: String,
     /// Time that the engine needs to compute a token of a prompt, in microseconds; 0: unknown. With it, the server can
-    /// estimate how much time the cache saves.
+    /// estimate how much time the cache saves. It remembers the last value for the loads of the namespace that have none.
     pub compute_us_per_token: u32,
     /// Lookups since the last call whose result came too late, so that their prompts were computed. The server counts them.
     pub late_lookups: u32,
@@ -45,6 +45,14 @@ impl Call {
     #[must_use]
     pub fn within(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
+        self
+    }
+
+    /// Leaves the lookup or get out of the tokens that were looked up, found and loaded, and out of a recorded trace. This is for calls that
+    /// save the engine no work, such as the lookup before a put. It replaces the label.
+    #[must_use]
+    pub fn uncounted(mut self) -> Self {
+        convert::UNCOUNTED_LABEL.clone_into(&mut self.label);
         self
     }
 

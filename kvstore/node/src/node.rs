@@ -125,7 +125,7 @@ impl Node {
         let (config, names) = (Arc::new(config), Arc::clone(&catalogue));
         let clients = Clients::new(&config, instances, auth);
         let telemetry =
-            Telemetry::new(&config.log, sinks, &blocks, catalogue.digest_key(), move |id| names.tenant_name(id));
+            Telemetry::new(&config, sinks, &blocks, catalogue.digest_key(), move |id| names.tenant_name(id));
         let (counters, masters) = (&telemetry.counters, keys.as_ref().map(|keys| Arc::clone(&keys.masters)));
         let namespaces = Namespaces::new(&catalogue, &blocks, keys, peers);
         let cluster = cluster.map(|cluster| {

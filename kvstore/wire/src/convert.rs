@@ -312,6 +312,16 @@ pub struct Context {
     pub traceparent: String,
 }
 
+/// The label of a call that serves no prompt, or repeats for another rank what is counted already.
+pub const UNCOUNTED_LABEL: &str = "system/uncounted";
+
+impl Context {
+    /// Whether the tokens of the call count as looked up, found and loaded.
+    pub fn is_counted(&self) -> bool {
+        self.label != UNCOUNTED_LABEL
+    }
+}
+
 /// The message for the context of a call.
 pub fn context_to_proto(context: &Context) -> v1::CallContext {
     let info = &context.info;

@@ -1,9 +1,10 @@
 //! `status`: first how much the cache helps, then health and capacity, then details.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use indicatif::{BinaryBytes, HumanCount};
 use kvkeep_client::proto;
+use kvkeep_input::printable;
 use serde_json::{Value, json};
 
 use crate::failure::Outcome;
@@ -11,12 +12,29 @@ use crate::output::{cell, fields, millis, rows, table};
 use crate::server::Server;
 use crate::show;
 
+/// How each connector learns the time per token, by the beginning of the memory layout that it registers. The first match counts.
+const TIMING_ADVICE: [(&str, &str); 5] = [
+    (
+        "vllm-offload-",
+        "send vLLM a new prompt of 256 tokens or more, or set prefill_us_per_token next to the tier's type",
+    ),
+    ("vllm-", "send vLLM a new prompt of 256 tokens or more, or set prefill_us_per_token in kv_connector_extra_config"),
+    (
+        "sglang-",
+        "send SGLang a new prompt of 256 tokens or more, or set prefill_us_per_token in its options for kvkeep",
+    ),
+    ("lmcache-", "set prefill_us_per_token in LMCache's adapter_params"),
+    ("transformers-", "compute and save 256 new tokens or more, or pass prefill_us_per_token to PrefixStore"),
+];
+/// The same for programs that use an SDK.
+const SDK_TIMING_ADVICE: &str = "set compute_us_per_token in your calls";
+
 /// `status`
 pub async fn run(server: &Server) -> Outcome {
     let s = server.client.admin().status(&server.call).await?;
     let namespaces = server.namespaces().await?;
     let stats = s.stats.clone().unwrap_or_default();
-    let benefit = benefit(&stats.counters, &s.traffic, &s.top_labels);
+    let benefit = benefit(&stats.counters, &s.traffic, &s.top_labels, &namespaces);
     let mut status = fields!(s =>
         endpoint: server.client.config().endpoint,
         benefit: benefit,
@@ -52,13 +70,15 @@ fn benefit(
     counters: &HashMap<String, u64>,
     traffic: &[proto::ModelTraffic],
     top_labels: &[proto::LabelLoads],
+    namespaces: &[proto::NamespaceInfo],
 ) -> Value {
     let count = |name: &str| counters.get(&format!("kvkeep_{name}_total")).copied().unwrap_or_default();
     let looked_up: u64 = traffic.iter().map(|model| model.lookup_tokens).sum();
     let found = by_name(traffic.iter().flat_map(|model| &model.found).map(|f| (show::tier(f.tier), f.tokens)));
     let missed = by_name(traffic.iter().flat_map(|model| &model.missed).map(|m| (show::reason(m.reason), m.tokens)));
     let found_tokens: u64 = found.values().sum();
-    let loaded = ["dram", "nvme", "remote"].map(|tier| (Some(tier), count(&format!("loaded_{tier}_tokens"))));
+    let loaded =
+        ["dram", "nvme", "remote", "archive"].map(|tier| (Some(tier), count(&format!("loaded_{tier}_tokens"))));
     let loaded = by_name(loaded.into_iter());
     let (compute_ms, load_ms) = (count("avoided_compute_us") / 1000, count("load_us") / 1000);
     let timed = count("timed_tokens");
@@ -73,6 +93,7 @@ fn benefit(
         "loaded_tokens": loaded.values().sum::<u64>(),
         "loaded": loaded,
         "saved_ms": (timed > 0).then(|| compute_ms as i64 - load_ms as i64),
+        "timing_advice": (timed == 0 && !loaded.is_empty()).then(|| timing_advice(traffic, namespaces)),
         "avoided_compute_ms": compute_ms,
         "load_ms": load_ms,
         "timed_tokens": timed,
@@ -85,6 +106,19 @@ fn benefit(
         )),
         "top_sessions": show::list(top_labels, |l| fields!(l => tenant, session: l.label, tokens, bytes)),
     })
+}
+
+/// Says how the server can learn the time per token from the connectors whose models had hits.
+fn timing_advice(traffic: &[proto::ModelTraffic], namespaces: &[proto::NamespaceInfo]) -> String {
+    let advice = |namespace: &proto::NamespaceInfo| {
+        let layout = namespace.layout.as_ref()?;
+        traffic.iter().find(|m| m.tenant == namespace.tenant && m.model == layout.model && !m.found.is_empty())?;
+        let of_connector = TIMING_ADVICE.iter().find(|(start, _)| layout.memory_layout.starts_with(start));
+        Some(of_connector.map_or(SDK_TIMING_ADVICE, |(_, advice)| advice))
+    };
+    let all = Vec::from_iter(namespaces.iter().filter_map(advice).collect::<BTreeSet<_>>());
+    let how = if all.is_empty() { SDK_TIMING_ADVICE.to_owned() } else { all.join("; ") };
+    format!("to see the time of later loads, {how}")
 }
 
 /// Returns the sum for each name, without zeros.
@@ -124,14 +158,15 @@ fn text(status: &Value) -> String {
     let count = |name: &str| benefit[name].as_u64().unwrap_or_default();
     let tokens = |name: &str| format!("{} tokens", HumanCount(count(name)));
     let mut line = |name: &str, value: String| lines.push(vec![name.to_owned(), value]);
-    if count("lookups") == 0 {
+    if count("lookups") == 0 && count("loaded_tokens") == 0 {
         line("looked up", "nothing yet".to_owned());
     } else {
         line("looked up", format!("{} in {} lookups", tokens("lookup_tokens"), HumanCount(count("lookups"))));
         let percent = benefit["hit_percent"].as_f64().unwrap_or_default();
         line("found", format!("{} ({percent} %){}", tokens("found_tokens"), parts(&benefit["found"], "in ")));
         line("missed", format!("{}{}", tokens("missed_tokens"), parts(&benefit["missed"], "")));
-        line("loaded", format!("{}{}", tokens("loaded_tokens"), parts(&benefit["loaded"], "from ")));
+        // Without tiers: a lookup starts to move what it finds into DRAM, so they would seem to contradict those above.
+        line("loaded", tokens("loaded_tokens"));
         line("time saved", time_saved(benefit));
         line(
             "too late",
@@ -141,8 +176,8 @@ fn text(status: &Value) -> String {
             },
         );
     }
-    if let Some(next) = status["next_step"].as_str() {
-        line("next step", next.to_owned());
+    if let Some(next) = benefit["timing_advice"].as_str().or(status["next_step"].as_str()) {
+        line("next step", printable(next));
     }
     let mut text = rows(lines);
     if let Some(models) = benefit["models"].as_array().filter(|models| models.len() > 1) {
@@ -210,8 +245,7 @@ fn time_saved(benefit: &Value) -> String {
     let Some(saved) = benefit["saved_ms"].as_i64() else {
         return match number("loaded_tokens") {
             0 => "none".to_owned(),
-            _ => "unknown: the engines did not report how long they compute a token (option prefill_us_per_token)"
-                .to_owned(),
+            tokens => format!("that of computing {} tokens; the time per token is not known yet", HumanCount(tokens)),
         };
     };
     let (timed, all) = (number("timed_tokens"), number("loaded_tokens"));
@@ -233,7 +267,7 @@ mod tests {
 
     fn status(counters: &[(&str, u64)], traffic: &[proto::ModelTraffic], labels: &[proto::LabelLoads]) -> Value {
         let counters = counters.iter().map(|(name, count)| (format!("kvkeep_{name}_total"), *count)).collect();
-        let benefit = benefit(&counters, traffic, labels);
+        let benefit = benefit(&counters, traffic, labels, &[]);
         let next = next_step(&benefit, &[], "unix:/srv/kvkeepd.sock");
         let tier = json!({ "tier": "nvme", "state": "full", "used_bytes": 3_u64 << 30, "free_bytes": 0 });
         json!({
@@ -261,7 +295,8 @@ mod tests {
         let label = proto::LabelLoads { tenant: "default".into(), label: "chat 7".into(), tokens: 900, bytes: 2048 };
         let counters = [
             ("loaded_dram_tokens", 1000),
-            ("loaded_nvme_tokens", 200),
+            ("loaded_nvme_tokens", 150),
+            ("loaded_archive_tokens", 50),
             ("timed_tokens", 1200),
             ("avoided_compute_us", 2_400_000),
             ("load_us", 100_000),
@@ -271,7 +306,7 @@ mod tests {
 looked up   2,000 tokens in 3 lookups
 found       1,500 tokens (75 %): 1,300 in dram, 200 in nvme
 missed      500 tokens: 400 never stored, 100 evicted
-loaded      1,200 tokens: 1,000 from dram, 200 from nvme
+loaded      1,200 tokens
 time saved  2s 300ms of waiting for first tokens: computing takes 2s 400ms (as the engines reported), loading took 100ms
 too late    no lookup, as far as the engines reported
 ";
@@ -288,10 +323,28 @@ too late    no lookup, as far as the engines reported
     }
 
     #[test]
-    fn the_saved_time_is_unknown_if_no_engine_measured_it() {
-        let status = status(&[("loaded_dram_tokens", 16)], &[traffic("llama", [16, 0, 0, 0])], &[]);
-        assert_eq!(status["benefit"]["saved_ms"], Value::Null);
-        assert!(text(&status).contains("\ntime saved  unknown: "), "{}", text(&status));
+    fn the_advice_is_for_the_connectors_that_had_hits() {
+        let namespace = |model: &str, memory_layout: &str| proto::NamespaceInfo {
+            tenant: "default".into(),
+            layout: Some(proto::KvLayout {
+                model: model.into(),
+                memory_layout: memory_layout.into(),
+                ..Default::default()
+            }),
+            ..Default::default()
+        };
+        for (memory_layout, end) in [
+            ("vllm-offload-NHD", "the tier's type"),
+            ("vllm-cpu-BLHNC", "kv_connector_extra_config"),
+            ("sglang-kv-MHATokenToKVPoolHost", "options for kvkeep"),
+            ("lmcache-0-1f", "adapter_params"),
+            ("transformers-LKHTD", "PrefixStore"),
+            ("own", "in your calls"),
+        ] {
+            let namespaces = [namespace("llama", memory_layout), namespace("unused", "lmcache-0-2e")];
+            let advice = timing_advice(&[traffic("llama", [16, 0, 0, 0])], &namespaces);
+            assert!(advice.ends_with(end) && !advice.contains(';'), "{advice}");
+        }
     }
 
     #[test]

@@ -1,11 +1,12 @@
 //! Tests of `kvkeepctl status` and `explain` with a real server.
 
 use std::process::{Command, Output};
+use std::time::{Duration, Instant};
 
-use kvkeep_client::{Call, LookupQuery, Put, PutBlock};
-use kvkeep_core::RequestId;
+use kvkeep_client::{Call, GetItem, LookupQuery, Namespace, Put, PutBlock};
+use kvkeep_core::{Durability, KvLayout, RequestId};
 use kvkeep_tests::node::{Node, Options};
-use kvkeep_tests::{layouts, payload};
+use kvkeep_tests::{blocks, layouts, leaks, payload};
 use serde_json::{Value, json};
 
 const BLOCK_BYTES: usize = 4096;
@@ -62,6 +63,65 @@ async fn a_status_begins_with_the_benefit_and_explain_completes_short_keys_and_i
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(1));
     assert!(error.contains("no record of the request cmpl-ffff") && error.contains("possible reasons"), "{error}");
+}
+
+/// Looks up and loads four blocks of 16 tokens, and returns the benefit as soon as the server has counted `total` loaded tokens.
+async fn load(node: &Node, ns: &Namespace, call: &Call, total: u64) -> Value {
+    let keys = payload::prefix(1, 4);
+    assert_eq!(ns.lookup(&LookupQuery::of(keys.clone()), call).await.expect("a lookup").prefix_blocks, 4);
+    let items: Vec<_> = keys.into_iter().map(GetItem::of).collect();
+    assert!(ns.get(&items, None, call).await.expect("a get").iter().all(|part| part.is_hit()));
+    leaks::eventually(ns.client(), "the load is counted", |stats| {
+        ["dram", "nvme"].map(|tier| stats.counters[&format!("kvkeep_loaded_{tier}_tokens_total")]).iter().sum::<u64>()
+            >= total
+    })
+    .await;
+    json(node, &["status"])["benefit"].clone()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_benefit_is_tokens_until_an_engine_reports_its_time_which_survives_kills_and_stops() {
+    let mut node = Node::start(Options::default());
+    let layout = KvLayout { memory_layout: "lmcache-0-1f".into(), ..layouts::plain(BLOCK_BYTES as u64) };
+    let ns = blocks::namespace(&node.client().await, &layout).await;
+    blocks::store(&ns, &payload::prefix(1, 4), BLOCK_BYTES, Durability::Durable).await;
+    load(&node, &ns, &Call::default().uncounted(), 0).await;
+    let benefit = load(&node, &ns, &Call::default(), 64).await;
+    assert_eq!((&benefit["saved_ms"], &benefit["top_sessions"]), (&Value::Null, &json!([])));
+    let expected = "\
+looked up   64 tokens in 1 lookups
+found       64 tokens (100 %): 64 in dram
+missed      0 tokens
+loaded      64 tokens
+time saved  that of computing 64 tokens; the time per token is not known yet
+too late    no lookup, as far as the engines reported
+next step   to see the time of later loads, set prefill_us_per_token in LMCache's adapter_params
+";
+    let text = String::from_utf8(ctl(&node, &["status"]).stdout).expect("text");
+    assert!(text.starts_with(expected), "{text}");
+
+    let measured = |compute_us_per_token| Call { compute_us_per_token, ..Call::default() };
+    let put = blocks::put_of(&payload::prefix(2, 1), BLOCK_BYTES, Durability::Cached);
+    ns.put(&put, &measured(1000)).await.expect("a put");
+    let until = Instant::now() + Duration::from_secs(30);
+    while !node.data_dir().join("compute-times").exists() {
+        assert!(Instant::now() < until, "the time was not written: {}", node.log());
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    node.kill();
+    node.restart();
+    let ns = blocks::namespace(&node.client().await, &layout).await;
+    let benefit = load(&node, &ns, &Call::default(), 64).await;
+    assert_eq!((&benefit["avoided_compute_ms"], &benefit["timing_advice"]), (&64.into(), &Value::Null));
+
+    // The second report arrives while the server pauses between two writes.
+    for us in [2000, 3000] {
+        ns.touch(&payload::prefix(1, 1), &measured(us)).await.expect("a touch");
+    }
+    node.terminate().await;
+    node.restart();
+    let ns = blocks::namespace(&node.client().await, &layout).await;
+    assert_eq!(load(&node, &ns, &Call::default(), 64).await["avoided_compute_ms"], 192);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -153,23 +153,6 @@ impl Drop for LoadMeter {
             // The node of the client counts the load.
             return;
         }
-        let tokens = self.tokens.sum();
-        let counters = &telemetry.counters;
-        counters.loaded_dram_tokens.add(self.tokens[Tier::Dram]);
-        counters.loaded_nvme_tokens.add(self.tokens[Tier::Nvme]);
-        counters.loaded_remote_tokens.add(self.tokens[Tier::Remote]);
-        counters.loaded_archive_tokens.add(self.tokens[Tier::Archive]);
-        let compute_us = match context.compute_us_per_token {
-            0 => self.namespace.layout.prefill_us(tokens),
-            measured => tokens.saturating_mul(u64::from(measured)),
-        };
-        if compute_us > 0 {
-            let load_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-            counters.timed_tokens.add(tokens);
-            counters.avoided_compute_us.add(compute_us);
-            counters.load_us.add(load_us);
-            telemetry.traffic.of(&self.namespace).saved(compute_us.cast_signed().saturating_sub_unsigned(load_us));
-        }
         telemetry.request_log.log(LoggedCall {
             tenant: self.call.caller.tenant,
             request: context.request_id.clone(),
@@ -180,8 +163,10 @@ impl Drop for LoadMeter {
             miss: self.miss.take(),
             unix_ms: Clock::unix_ms(),
         });
-        if self.bytes > 0 {
-            telemetry.top_labels.add(self.call.caller.tenant, &context.label, Loaded { tokens, bytes: self.bytes });
+        if self.bytes > 0 && context.is_counted() {
+            telemetry.count_load(&self.namespace, context.compute_us_per_token, self.tokens, took);
+            let loaded = Loaded { tokens: self.tokens.sum(), bytes: self.bytes };
+            telemetry.top_labels.add(self.call.caller.tenant, &context.label, loaded);
         }
     }
 }

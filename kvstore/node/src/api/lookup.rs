@@ -139,10 +139,15 @@ impl Api {
         self.result(call, &query, &lookup, prefix).map(Ok)
     }
 
-    /// Remembers a prompt for later hints, and records it for capacity planning. The node of the client does this for other nodes.
+    /// Remembers a prompt for later hints and the engine's speed, and records the prompt for capacity planning. The node of the client
+    /// does this for other nodes.
     fn note_prompt(&self, call: &ApiCall, request: &RequestId, handle: Handle, digests: &[Digest]) {
-        if !call.is_node {
-            self.sessions.hints.prompts.set(handle.namespace, &call.context.info, digests);
+        if call.is_node {
+            return;
+        }
+        self.sessions.hints.prompts.set(handle.namespace, &call.context.info, digests);
+        self.telemetry.compute_times.report(handle.namespace, call.context.compute_us_per_token);
+        if call.context.is_counted() {
             self.telemetry.record_prompt(call.caller, &call.context.info, request, handle, digests);
         }
     }
@@ -158,7 +163,9 @@ impl Api {
             let (namespace, _) = self.blocks.namespace_of(call.caller, handle)?;
             let tokens = blocks as u64 * u64::from(namespace.layout.tokens_per_block);
             let missed = [(MissReason::Throttled, tokens), (MissReason::Throttled, 0)];
-            self.telemetry.traffic.of(&namespace).looked_up(ByTier::default(), missed);
+            if call.context.is_counted() {
+                self.telemetry.traffic.of(&namespace).looked_up(ByTier::default(), missed);
+            }
             self.telemetry.counters.throttled_lookups.one();
         }
         admitted
@@ -183,7 +190,10 @@ impl Api {
                 let parts = self.blocks.map_blocks(call.caller, lease, digests, &query.keys)?;
                 if found.outcome.lower_bytes == 0 {
                     // The client reads all of these blocks in place, without a get.
-                    self.telemetry.counters.loaded_dram_tokens.add(found.prefix_tokens);
+                    if call.context.is_counted() {
+                        let (us, tokens) = (call.context.compute_us_per_token, [(Tier::Dram, found.prefix_tokens)]);
+                        self.telemetry.count_load(&found.namespace, us, ByTier::from_iter(tokens), Duration::ZERO);
+                    }
                     self.log(call, "get", lookup, found.outcome.prefix_blocks, found.outcome.prefix_blocks, None);
                 }
                 Some(mapped_to_proto(parts))
@@ -196,7 +206,10 @@ impl Api {
     /// slower tiers have.
     fn count_tokens(&self, call: &ApiCall, lookup: &Lookup, found: &LookupResult, further: &[(Tier, FurtherBlocks)]) {
         // The node of the client counts the lookups of other nodes.
-        if call.is_node || self.telemetry.traffic.is_repeated(&lookup.request_id, &lookup.digests) {
+        if call.is_node
+            || !call.context.is_counted()
+            || self.telemetry.traffic.is_repeated(&lookup.request_id, &lookup.digests)
+        {
             return;
         }
         let (model, outcome) = (self.telemetry.traffic.of(&found.namespace), &found.outcome);

@@ -29,10 +29,14 @@ impl Api {
             self.telemetry.counters.throttled_puts.one();
             return Err(overloaded);
         }
+        let namespace = request.handle.namespace;
         let reserved = self.blocks.reserve(call.caller, request, call.deadline).await;
         meter.waits.disk = reserved.as_ref().map_or(Duration::ZERO, |reserves| reserves.disk_wait);
         meter.waits.memory = meter.elapsed().saturating_sub(meter.waits.disk);
         let reserves = reserved?;
+        if !call.is_node {
+            self.telemetry.compute_times.report(namespace, call.context.compute_us_per_token);
+        }
         failpoint::at("reserve.granted");
         Ok(v1::ReserveReply {
             answers: reserves.answers.into_iter().map(answer_to_proto).collect(),

@@ -1,10 +1,12 @@
 //! What a node reports about itself.
 //!
 //! `counters`, `gauges`, `durations`, `traffic`, `quota_metrics` and `gpu_tiers` have the numbers, and `metrics` publishes them.
-//! `request_log`, `top_labels` and `slow_log` explain single calls, and `traces` sends their durations to a collector. For capacity
-//! `planning`, `recorder` writes the prompts to files, and `plan_check` compares each day with a plan.
+//! `compute_times` remembers how fast the engines compute. `request_log`, `top_labels` and `slow_log` explain single calls, and
+//! `traces` sends their durations to a collector. For capacity `planning`, `recorder` writes the prompts to files, and
+//! `plan_check` compares each day with a plan.
 
 pub mod by_tier;
+mod compute_times;
 pub(crate) mod counters;
 pub mod durations;
 pub(crate) mod gauges;
@@ -23,11 +25,13 @@ pub mod traffic;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::{DigestKey, Result, TenantId, Tier};
 use kvkeep_store::BlockStore;
 
 use crate::config::Config;
-use crate::config::telemetry::LogSection;
+use by_tier::ByTier;
+use compute_times::ComputeTimes;
 use counters::NodeCounters;
 use durations::RequestDurations;
 use gpu_tiers::GpuTiers;
@@ -65,6 +69,7 @@ pub(crate) struct Telemetry {
     pub top_labels: TopLabels,
     /// The tokens of each model.
     pub traffic: Traffic,
+    pub compute_times: Arc<ComputeTimes>,
     pub slow_calls: SlowCalls,
     /// The tiers `gpu` of this host.
     pub gpu_tiers: GpuTiers,
@@ -84,7 +89,7 @@ pub(crate) struct Telemetry {
 
 impl Telemetry {
     pub fn new(
-        log: &LogSection,
+        config: &Config,
         sinks: TelemetrySinks,
         blocks: &Arc<BlockStore>,
         secret: DigestKey,
@@ -97,7 +102,8 @@ impl Telemetry {
             request_log: RequestLog::default(),
             top_labels: TopLabels::default(),
             traffic: Traffic::default(),
-            slow_calls: SlowCalls::new(log),
+            compute_times: Arc::new(ComputeTimes::open(&config.data_dir)),
+            slow_calls: SlowCalls::new(&config.log),
             gpu_tiers: GpuTiers::default(),
             traces,
             recorder,
@@ -109,13 +115,14 @@ impl Telemetry {
         })
     }
 
-    /// Starts to send spans and to record prompts.
+    /// Starts to send spans, to record prompts and to store the times per token.
     pub fn start(self: &Arc<Self>) {
         if let Some(traces) = &self.traces {
             // A stop does not wait for this task, because the collector can hang.
             tokio::spawn(Arc::clone(traces).run(self.blocks.stopping().clone()));
         }
         self.blocks.spawn(Arc::clone(self).write_trace());
+        self.blocks.spawn(Arc::clone(&self.compute_times).keep(Arc::clone(&self.blocks)));
     }
 
     /// Sends the last spans.
@@ -127,6 +134,29 @@ impl Telemetry {
 
     pub fn tenant_name(&self, tenant: TenantId) -> String {
         (self.tenant_names)(tenant)
+    }
+
+    /// Counts tokens that an engine has loaded instead of computing them, and the time that this saved. `us_per_token`: as in the
+    /// context of the call.
+    pub fn count_load(&self, namespace: &NamespaceRecord, us_per_token: u32, tokens: ByTier, took: Duration) {
+        let counters = &self.counters;
+        counters.loaded_dram_tokens.add(tokens[Tier::Dram]);
+        counters.loaded_nvme_tokens.add(tokens[Tier::Nvme]);
+        counters.loaded_remote_tokens.add(tokens[Tier::Remote]);
+        counters.loaded_archive_tokens.add(tokens[Tier::Archive]);
+        self.compute_times.report(namespace.id, us_per_token);
+        let reported = Some(us_per_token).filter(|us| *us > 0).or_else(|| self.compute_times.get(namespace.id));
+        let compute_us = match reported {
+            Some(us) => tokens.sum().saturating_mul(u64::from(us)),
+            None => namespace.layout.prefill_us(tokens.sum()),
+        };
+        if compute_us > 0 {
+            let load_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+            counters.timed_tokens.add(tokens.sum());
+            counters.avoided_compute_us.add(compute_us);
+            counters.load_us.add(load_us);
+            self.traffic.of(namespace).saved(compute_us.cast_signed().saturating_sub_unsigned(load_us));
+        }
     }
 
     /// Records the speed of a get, from which lookups estimate the time of a load.

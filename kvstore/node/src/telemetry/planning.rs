@@ -91,7 +91,8 @@ impl Telemetry {
             dram_tokens: self.counters.loaded_dram_tokens.get() as f64,
             nvme_tokens: self.counters.loaded_nvme_tokens.get() as f64,
             remote_tokens: self.counters.loaded_remote_tokens.get() as f64,
-            missed_tokens: missed as f64,
+            // A plan has no archive, so it predicts a miss for all tokens that no node has.
+            missed_tokens: (missed + self.counters.loaded_archive_tokens.get()) as f64,
             nvme_written_bytes: self.blocks.counters.nvme_written_bytes.get() as f64,
         }
     }

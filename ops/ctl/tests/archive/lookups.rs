@@ -5,9 +5,11 @@ use std::time::Duration;
 use kvkeep_client::proto::load_estimate::Verdict;
 use kvkeep_client::sessions::Append;
 use kvkeep_client::{Call, GetItem, LookupQuery, Namespace, Put, PutBlock, PutPart};
+use kvkeep_core::forecast::{Forecast, PLAN_SCHEMA};
 use kvkeep_core::{KvLayout, Rule, Tier};
 use kvkeep_tests::blocks::{found, namespace};
 use kvkeep_tests::{Node, Options, layouts, payload};
+use serde_json::json;
 
 use crate::support::*;
 
@@ -75,6 +77,30 @@ async fn parts_from_the_archive_count_neither_for_dram_nor_for_other_nodes() {
         let names = ["get_dram_parts", "get_nvme_parts", "get_remote_parts", "received_parts", "received_bytes"];
         assert_eq!(names.map(|name| counters[&format!("kvkeep_{name}_total")]), [dram_parts, 0, 0, 0, 0]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tokens_from_the_archive_count_as_loaded_and_as_missed_by_the_plan() {
+    let vault = Vault::new();
+    let old = Node::start(vault.options());
+    session(&engine(&old).await, "a", 1, 5).await;
+    archived(&old).await;
+    drop(old);
+
+    let (plan, mut options) = (vault.path("plan.json"), vault.options());
+    std::fs::write(&plan, json!({ "schema": PLAN_SCHEMA, "node": Forecast::default() }).to_string()).unwrap();
+    options.arguments.extend(["--plan".to_owned(), plan.display().to_string()]);
+    let new = Node::start(options);
+    let (ns, query, call) = (engine(&new).await, LookupQuery::of(keys(1, 0..5)), Call::default().uncounted());
+    eventually(&new, "the blocks are found", async || ns.lookup(&query, &call).await.unwrap().prefix_blocks == 5).await;
+    for _ in ["from the archive", "from DRAM"] {
+        assert_eq!(found(&ns, &query.keys, BLOCK_BYTES).await, 5);
+    }
+    let is_counted = async || ask(&new, "status")["benefit"]["loaded"] == json!({ "archive": 80, "dram": 80 });
+    eventually(&new, "both loads are counted", is_counted).await;
+    let status = ask(&new, "status");
+    let missed = status["plan"]["quantities"].as_array().unwrap().iter().find(|q| q["name"] == "missed_percent");
+    assert_eq!(missed.unwrap()["measured"].as_f64().unwrap().round(), 50.0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -101,9 +101,11 @@ def _server(endpoint: str | None, timeout: float) -> tuple[list[tuple[str, str]]
     return lines, True
 
 
-def doctor(endpoint: str | None = None, *, timeout: float = 5.0, file: TextIO | None = None) -> bool:
+def doctor(endpoint: str | None = None, *, timeout: float | str = 5.0, file: TextIO | None = None) -> bool:
     """Prints the state of the installation and the server, and what to do. Returns whether the server replies. `endpoint` None:
     `KVKEEP_ENDPOINT`, else `http://127.0.0.1:7070`."""
+    if isinstance(timeout, str):
+        timeout = _native._duration(timeout, 1.0)
     lines = [
         ("kvkeep", f"{_native.__version__}, Python {platform.python_version()}, {_native.__file__}"),
         ("kvkeepd", _program("kvkeepd")),
@@ -113,8 +115,8 @@ def doctor(endpoint: str | None = None, *, timeout: float = 5.0, file: TextIO | 
     ]
     try:
         more, replies = _server(endpoint, timeout)
-    except _native.Error as e:
+    except (_native.Error, UnicodeError) as e:
         more, replies = [("endpoint", f"wrong: {e}")], False
     for name, what in lines + more:
-        print(f"{name:<10} {what}", file=file or sys.stdout)
+        print(f"{name:<10} {_native._printable(what)}", file=file or sys.stdout)
     return replies

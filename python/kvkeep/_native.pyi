@@ -9,7 +9,8 @@ Rules for all calls:
   ordered by key, and within a key by its parts. Buffers, block ids and status codes have the same order.
 * **Buffers** are the memory of the items in this process. Pass a sequence with one `BufferLike` per item, or a `Geometry` and
   `blocks`: one block id per item (a sequence of ints, or a buffer of int32 or int64).
-* **Times** are seconds (float). **Tickets** and **lease ids** are ints.
+* **Times** are seconds (float). As an argument, a time can also be a text with a unit, such as "500ms" or "7d", and so can the
+  size of new memory ("4GiB"). **Tickets** and **lease ids** are ints.
 * **Ownership of memory.** A call owns the memory that you pass to it until it returns. A submitted call owns it until you
   have polled its completion. During this time, do not read memory that a get fills, and do not write memory that a get fills
   or a put reads. The module keeps buffer objects (bytearray, memoryview, array, ndarray, mmap ...) alive, so they cannot be
@@ -93,11 +94,14 @@ BufferLike: TypeAlias = Buffer | tuple[int, int] | MemorySlice
 """An object with a contiguous buffer (a writable one for a get), a raw `(address, length)`, or a `MemorySlice`."""
 Buffers: TypeAlias = Sequence[BufferLike] | Geometry
 BlockIds: TypeAlias = Sequence[int] | Buffer
+Time: TypeAlias = float | str
 Tier: TypeAlias = Literal["gpu", "dram", "nvme", "remote", "archive"]
 Durability: TypeAlias = Literal["cached", "durable"]
 
 def _after_fork() -> None: ...
 def _close_all() -> None: ...
+def _duration(text: str, bare: float) -> float: ...
+def _printable(text: str) -> str: ...
 
 # Codes in `CachedPrefix.statuses` and `GetResult.statuses`.
 HIT: int
@@ -201,7 +205,7 @@ class RequestInfo:
         output_tokens: int = 0,
         session: str = "",
         client: int = 0,
-        hint: Literal["finished", "paused"] | float | None = None,
+        hint: Literal["finished", "paused"] | Time | None = None,
         priority: int | None = None,
     ) -> Self: ...
 
@@ -214,7 +218,8 @@ class Call:
     status` lists the labels that load most.
 
     `compute_us_per_token`: microseconds that the engine needs to compute a token of a prompt; 0: unknown. With it, the server
-    estimates the time that the cache saves. `late_lookups`: lookups since the last call whose result came too late.
+    estimates the time that the cache saves. It remembers the last value for the loads of the namespace that have none.
+    `late_lookups`: lookups since the last call whose result came too late.
 
     `traceparent`: the trace of the request, as in the HTTP header of this name (W3C Trace Context). Servers add spans to it if they
     send traces to a collector.
@@ -228,7 +233,7 @@ class Call:
         cls,
         request_id: bytes | str = b"",
         *,
-        deadline: float | None = None,
+        deadline: Time | None = None,
         info: RequestInfo | None = None,
         label: str = "",
         compute_us_per_token: int = 0,
@@ -241,6 +246,9 @@ class Call:
     def request_id(self) -> bytes: ...
     @property
     def deadline(self) -> float | None: ...
+    def uncounted(self) -> Call:
+        """Returns a copy without the label, whose tokens do not count as looked up, found or loaded. Use it for a lookup or get
+        that saves the engine no work, such as the lookup before a put."""
 
 @final
 class Region:
@@ -251,7 +259,7 @@ class Region:
     more: the object, its buffers, its slices and its calls.
     """
 
-    def __new__(cls, bytes: int) -> Self: ...
+    def __new__(cls, bytes: int | str) -> Self: ...
     @staticmethod
     def open(
         path: str | PathLike[str], offset: int = 0, bytes: int | None = None, *, also_at: int | None = None
@@ -283,7 +291,9 @@ class Gpu:
     chunks of `chunk_bytes`, and no block can be larger than a chunk.
     """
 
-    def __new__(cls, number: int = 0, *, staging_bytes: int = 268435456, chunk_bytes: int = 16777216) -> Self: ...
+    def __new__(
+        cls, number: int = 0, *, staging_bytes: int | str = 268435456, chunk_bytes: int | str = 16777216
+    ) -> Self: ...
     def region(self, address: int, bytes: int) -> Region:
         """Memory on this GPU, for example a tensor (`tensor.data_ptr()`, `tensor.nbytes`). Keep it allocated as long as the region and its
         slices. The region has no buffer protocol, because the CPU cannot access the memory."""
@@ -407,7 +417,7 @@ class Query:
         keys: Keys,
         *,
         key_len: int | None = None,
-        lease: float | None = None,
+        lease: Time | None = None,
         request_id: bytes | str = b"",
         promote: bool = False,
         statuses: bool = False,
@@ -622,7 +632,7 @@ class Events:
     share the stream, each batch goes to one of them.
     """
 
-    def next_batch(self, timeout: float = 1.0) -> EventBatch | None:
+    def next_batch(self, timeout: Time = 1.0) -> EventBatch | None:
         """The next batch. None: there was none in this time, or the stream has ended (`ended`)."""
     @property
     def ended(self) -> bool:
@@ -657,21 +667,33 @@ class Client:
         ca_file: str | PathLike[str] | None = None,
         name: str | None = None,
         instance: bytes | None = None,
-        deadline: float = 10.0,
-        liveness_timeout: float = 0.1,
-        connect_timeout: float = 2.0,
+        deadline: Time = 10.0,
+        liveness_timeout: Time = 0.1,
+        connect_timeout: Time = 2.0,
         block_connections: int = 16,
         transport: Literal["fastest", "socket", "port"] = "fastest",
     ) -> Self: ...
     @property
     def endpoint(self) -> str: ...
     def namespace(
-        self, name: str, layout: KvLayout, weights_id: str, *, queues: int = 1, max_in_flight: int = 64
+        self,
+        name: str,
+        layout: KvLayout | None = None,
+        weights_id: str | None = None,
+        *,
+        queues: int = 1,
+        max_in_flight: int = 64,
     ) -> Namespace:
         """Opens a namespace. The first call connects. `weights_id`: digest of the model weights and adapters; blocks of other
         weights are misses. `queues`: completion queues, 1 to 16. `max_in_flight`: calls of a queue that are running or wait
-        to be polled, 1 to 512."""
-    def namespaces(self, *, timeout: float = 10.0) -> list[dict[str, Any]]:
+        to be polled, 1 to 512.
+
+        Without `layout` and `weights_id`, it opens an existing namespace with its stored layout and current weights, to read what
+        engines have stored. An engine must pass both, or it would share blocks with other weights. Unless a namespace has exactly
+        this name, `name` can be any run of the parts between "/" and "@", in any letter case. This form waits for the server, and
+        raises `Error`: `unknown_namespace` with the existing names, `invalid_argument` with the candidates if there are several,
+        `unreachable`, or `late` after the client's deadline."""
+    def namespaces(self, *, timeout: Time = 10.0) -> list[dict[str, Any]]:
         """Returns the namespaces of this client's tenant, without those of the server and of private sessions. Each has
         "name", "fingerprint" (as `KvLayout.fingerprint`), "weights_id" and "weights_version". It registers nothing.
         Raises `Error`: `unreachable` if there is no server, or `late` if it does not answer within `timeout` seconds."""
@@ -696,7 +718,7 @@ class Namespace:
         keys: Keys,
         *,
         key_len: int | None = None,
-        lease: float | None = None,
+        lease: Time | None = None,
         promote: bool = False,
         statuses: bool = False,
         release: int | None = None,
@@ -713,10 +735,10 @@ class Namespace:
         processes on the host of the server. The query needs a `lease`. After a miss, or if reading in place is not possible,
         the result has no parts."""
     def lease(
-        self, keys: Keys, *, key_len: int | None = None, ttl: float | None = None, call: Call | None = None
+        self, keys: Keys, *, key_len: int | None = None, ttl: Time | None = None, call: Call | None = None
     ) -> tuple[Lease | None, bytes]:
         """Takes a lease on blocks, or extends the lease of the same request id. Returns it with a status code per key."""
-    def renew(self, lease: int, *, ttl: float | None = None, call: Call | None = None) -> Lease | None:
+    def renew(self, lease: int, *, ttl: Time | None = None, call: Call | None = None) -> Lease | None:
         """Extends a lease. None: it has ended, or the server is unreachable."""
     def release(self, leases: int | Sequence[int] = (), *, requests: Sequence[bytes | str] = ()) -> None:
         """Ends leases, by lease id or by request id. Returns at once and does not fail if the server is unreachable."""
@@ -747,7 +769,7 @@ class Namespace:
         durability: Durability | None = None,
         keep: bool = False,
         unordered: bool = False,
-        ttl: float | None = None,
+        ttl: Time | None = None,
         priority: int = 0,
         token_ids: Sequence[Sequence[int]] | None = None,
         call: Call | None = None,
@@ -785,7 +807,7 @@ class Namespace:
         durability: Durability | None = None,
         keep: bool = False,
         unordered: bool = False,
-        ttl: float | None = None,
+        ttl: Time | None = None,
         priority: int = 0,
         token_ids: Sequence[Sequence[int]] | None = None,
         call: Call | None = None,
@@ -795,7 +817,7 @@ class Namespace:
     ) -> int | None: ...
     def poll(self, queue: int = 0, max: int = 64) -> list[Completion]:
         """Returns the oldest completions of a queue. Never waits."""
-    def wait(self, queue: int = 0, max: int = 64, timeout: float = 1.0) -> list[Completion]:
+    def wait(self, queue: int = 0, max: int = 64, timeout: Time = 1.0) -> list[Completion]:
         """As `poll`, but waits for the first completion. Empty: there was none in this time."""
     def event_fd(self, queue: int = 0) -> int:
         """A file descriptor that is readable while the queue has completions. You do not have to read it: it is not readable
@@ -805,14 +827,14 @@ class Namespace:
     def cancel_request(self, request_id: bytes | str) -> int:
         """Cancels all submitted calls of a request. Returns how many were still running."""
 
-    def register_region(self, region: Region, *, timeout: float = 10.0) -> bool:
+    def register_region(self, region: Region, *, timeout: Time = 10.0) -> bool:
         """Registers a region with the server now, so that the first call does not have to. False: the server is unreachable
         or refuses it, or the transport has no regions. Calls work in all cases; the next call that reaches the server registers the
         region. For memory of a GPU, this registers the host memory through which its blocks pass."""
-    def settle(self, timeout: float = 1.0) -> bool:
+    def settle(self, timeout: Time = 1.0) -> bool:
         """Waits until no memory is in doubt any more. Returns whether this is so."""
 
-    def ready(self, timeout: float = 10.0) -> bool:
+    def ready(self, timeout: Time = 10.0) -> bool:
         """Waits until the server is reachable and the namespace is registered. Raises `Error` if the server rejects this
         engine (`layout_mismatch`, `stale_weights`, `denied`). In that case, all other calls return misses. With
         `stale_weights`, `context["theirs"]` is the weights id of the namespace."""
@@ -995,7 +1017,7 @@ class Sessions:
         id: str,
         *,
         durability: Durability | None = None,
-        ttl: float | None = None,
+        ttl: Time | None = None,
         priority: int = 0,
         attributes: Mapping[str, str] | None = None,
         parent: tuple[str, int] | None = None,
@@ -1008,7 +1030,7 @@ class Sessions:
         id: str,
         *,
         durability: Durability | None = None,
-        ttl: float | None = None,
+        ttl: Time | None = None,
         priority: int = 0,
         attributes: Mapping[str, str] | None = None,
         call: Call | None = None,
@@ -1061,7 +1083,7 @@ class Sessions:
     def keys(self, id: str, *, call: Call | None = None) -> builtins.list[bytes | None]:
         """Keys of its blocks. None for blocks that are not cached on this node."""
     def restore(
-        self, id: str, *, tier: Tier = "dram", lease: float | None = None, call: Call | None = None
+        self, id: str, *, tier: Tier = "dram", lease: Time | None = None, call: Call | None = None
     ) -> Restored:
         """Loads the blocks of a session into a tier. At the deadline of the call, it returns with the blocks that were
         loaded."""
@@ -1083,7 +1105,7 @@ class Sessions:
         *,
         finished: bool = False,
         paused: bool = False,
-        due_in: float | None = None,
+        due_in: Time | None = None,
         priority: int | None = None,
         call: Call | None = None,
     ) -> int:

@@ -13,6 +13,7 @@ use pyo3::types::{PyBytes, PyInt, PyString};
 
 use crate::error::{invalid, invalid_with, raise_core};
 use crate::gpu::GpuOrder;
+use crate::text::{opt_time, time};
 
 /// Converts seconds into a duration.
 pub(crate) fn seconds(value: f64) -> PyResult<Duration> {
@@ -160,7 +161,7 @@ impl RequestInfo {
             Ok("paused") => Ok(Hint::PAUSED),
             Ok("ends") => deprecated(value, "RequestInfo(hint='ends')", "hint='finished'").map(|()| Hint::Ends),
             _ => {
-                let due = seconds(value.extract()?)?;
+                let due = seconds(time(value)?)?;
                 Ok::<_, PyErr>(Hint::DueIn(u32::try_from(due.as_millis()).unwrap_or(u32::MAX)))
             }
         });
@@ -180,7 +181,7 @@ impl Call {
     #[pyo3(signature = (request_id = None, *, deadline = None, info = None, label = String::new(), compute_us_per_token = 0, late_lookups = 0, traceparent = String::new(), order = None, policy_clock = None))]
     fn new(
         request_id: Option<&Bound<'_, PyAny>>,
-        deadline: Option<f64>,
+        #[pyo3(from_py_with = opt_time)] deadline: Option<f64>,
         info: Option<&RequestInfo>,
         label: String,
         compute_us_per_token: u32,
@@ -213,6 +214,10 @@ impl Call {
         self.0.deadline.map(|d| d.as_secs_f64())
     }
 
+    fn uncounted(&self) -> Self {
+        Self(self.0.clone().uncounted())
+    }
+
     fn __repr__(&self) -> String {
         format!("{:?}", self.0)
     }
@@ -234,7 +239,7 @@ impl Query {
     pub(crate) fn new(
         keys: &Bound<'_, PyAny>,
         key_len: Option<usize>,
-        lease: Option<f64>,
+        #[pyo3(from_py_with = opt_time)] lease: Option<f64>,
         request_id: Option<&Bound<'_, PyAny>>,
         promote: bool,
         statuses: bool,

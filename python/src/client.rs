@@ -3,7 +3,7 @@
 use kvkeep_client as sdk;
 use kvkeep_client::Transport;
 use kvkeep_client::engine::EngineConfig;
-use pyo3::exceptions::PyValueError;
+use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
@@ -12,6 +12,7 @@ use crate::error::raise;
 use crate::layout::KvLayout;
 use crate::logging::forward_warnings;
 use crate::namespace::Namespace;
+use crate::text::time;
 
 /// Configuration of a client. Each namespace has its own connections.
 #[pyclass(frozen, subclass, module = "kvkeep")]
@@ -30,9 +31,9 @@ impl Client {
         ca_file: Option<std::path::PathBuf>,
         name: Option<String>,
         instance: Option<&[u8]>,
-        deadline: f64,
-        liveness_timeout: f64,
-        connect_timeout: f64,
+        #[pyo3(from_py_with = time)] deadline: f64,
+        #[pyo3(from_py_with = time)] liveness_timeout: f64,
+        #[pyo3(from_py_with = time)] connect_timeout: f64,
         block_connections: usize,
         transport: &str,
     ) -> PyResult<Self> {
@@ -67,26 +68,43 @@ impl Client {
         &self.0.endpoint
     }
 
-    #[pyo3(signature = (name, layout, weights_id, *, queues = 1, max_in_flight = 64))]
+    #[pyo3(signature = (name, layout = None, weights_id = None, *, queues = 1, max_in_flight = 64))]
     fn namespace(
         &self,
+        py: Python<'_>,
         name: &str,
-        layout: Py<KvLayout>,
-        weights_id: &str,
+        layout: Option<Py<KvLayout>>,
+        weights_id: Option<&str>,
         queues: usize,
         max_in_flight: usize,
     ) -> PyResult<Namespace> {
-        let config = EngineConfig {
-            client: self.0.clone(),
-            queues,
-            max_in_flight,
-            ..EngineConfig::new(name, layout.get().0.clone(), weights_id)
+        let client = self.0.clone();
+        let (config, layout) = match (layout, weights_id) {
+            (Some(layout), Some(weights_id)) => {
+                (EngineConfig { client, ..EngineConfig::new(name, layout.get().0.clone(), weights_id) }, layout)
+            }
+            (None, None) => {
+                let found = py.detach(|| EngineConfig::of_existing(client, name));
+                forward_warnings(py);
+                let config = found.map_err(|e| raise(&e))?;
+                let layout = KvLayout::object(py, &config.layout)?;
+                (config, layout)
+            }
+            _ => {
+                return Err(PyTypeError::new_err(
+                    "pass both layout and weights_id, or neither to open an existing namespace",
+                ));
+            }
         };
-        Namespace::open(config, layout)
+        Namespace::open(EngineConfig { queues, max_in_flight, ..config }, layout)
     }
 
     #[pyo3(signature = (*, timeout = 10.0))]
-    fn namespaces<'py>(&self, py: Python<'py>, timeout: f64) -> PyResult<Vec<Bound<'py, PyDict>>> {
+    fn namespaces<'py>(
+        &self,
+        py: Python<'py>,
+        #[pyo3(from_py_with = time)] timeout: f64,
+    ) -> PyResult<Vec<Bound<'py, PyDict>>> {
         let timeout = seconds(timeout)?;
         let listed = py.detach(|| sdk::engine::namespaces(&self.0, timeout));
         forward_warnings(py);

@@ -12,6 +12,7 @@ use pyo3::types::PyTuple;
 use crate::args::{self, Call, seconds};
 use crate::error::raise;
 use crate::namespace::{Namespace, STEP};
+use crate::text::time;
 
 /// A stream of events. It keeps its namespace alive.
 #[pyclass(frozen, module = "kvkeep")]
@@ -39,7 +40,7 @@ impl Events {
 #[pymethods]
 impl Events {
     #[pyo3(signature = (timeout = 1.0))]
-    fn next_batch(&self, py: Python<'_>, timeout: f64) -> PyResult<Option<EventBatch>> {
+    fn next_batch(&self, py: Python<'_>, #[pyo3(from_py_with = time)] timeout: f64) -> PyResult<Option<EventBatch>> {
         self.wait(py, Some(Instant::now() + seconds(timeout)?.min(MAX_WAIT)))
     }
 

@@ -11,6 +11,7 @@ use pyo3::prelude::*;
 use crate::error::{invalid, raise, raise_core};
 use crate::logging::forward_warnings;
 use crate::region::Region;
+use crate::text::size;
 
 /// A GPU of this process.
 #[pyclass(frozen, module = "kvkeep")]
@@ -23,7 +24,12 @@ pub(crate) struct Gpu {
 impl Gpu {
     #[new]
     #[pyo3(signature = (number = 0, *, staging_bytes = STAGING_BYTES, chunk_bytes = CHUNK_BYTES))]
-    fn new(py: Python<'_>, number: u32, staging_bytes: usize, chunk_bytes: usize) -> PyResult<Self> {
+    fn new(
+        py: Python<'_>,
+        number: u32,
+        #[pyo3(from_py_with = size)] staging_bytes: usize,
+        #[pyo3(from_py_with = size)] chunk_bytes: usize,
+    ) -> PyResult<Self> {
         let device = py.detach(|| CudaDevice::open(number)).map_err(raise_core)?;
         let staged = py.detach(|| StagedDevice::new(Arc::new(device), staging_bytes, chunk_bytes));
         forward_warnings(py);

@@ -3,6 +3,8 @@
 use kvkeep_core::{Rule, SizeRule, Topology};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyMapping};
+use pythonize::pythonize;
 
 use crate::error::raise_core;
 
@@ -54,6 +56,19 @@ impl Group {
 /// The layout of a model's KV cache.
 #[pyclass(frozen, subclass, module = "kvkeep")]
 pub(crate) struct KvLayout(pub(crate) kvkeep_core::KvLayout);
+
+impl KvLayout {
+    /// Returns an instance of `kvkeep.KvLayout`. That is a subclass of this class, so only its constructor can create one.
+    pub(crate) fn object(py: Python<'_>, layout: &kvkeep_core::KvLayout) -> PyResult<Py<Self>> {
+        let kvkeep_core::KvLayout { model, groups, topology, .. } = layout;
+        let keywords = pythonize(py, layout)?.cast_into::<PyDict>()?;
+        keywords.update(pythonize(py, topology)?.cast::<PyMapping>()?)?;
+        ["model", "groups", "topology"].into_iter().try_for_each(|name| keywords.del_item(name))?;
+        let groups: Vec<_> = groups.iter().cloned().map(Group).collect();
+        let object = py.import("kvkeep")?.getattr("KvLayout")?.call((model, groups), Some(&keywords))?;
+        Ok(object.cast_into::<Self>()?.unbind())
+    }
+}
 
 #[pymethods]
 impl KvLayout {

@@ -5,7 +5,7 @@
 //!
 //! 1. `error`: the exception, `logging`: warnings
 //! 2. `held`: buffers of Python objects during a call
-//! 3. `args`, `layout`: conversion of arguments
+//! 3. `args`, `text`, `layout`: conversion of arguments
 //! 4. `region`, `buffer`, `gpu`: memory of blocks
 //! 5. `client`, `namespace` (calls that wait), `submit` (calls that do not wait), `sessions`, `items` (arguments of
 //!    gets and puts)
@@ -37,6 +37,7 @@ mod results;
 mod session_info;
 mod sessions;
 mod submit;
+mod text;
 
 use pyo3::prelude::*;
 
@@ -62,6 +63,7 @@ mod _native {
         results::{CachedPrefix, Completion, GetResult, Lease, PutResult},
         session_info::{Restored, Saved, SessionInfo, Tokens},
         sessions::Sessions,
+        text::{_duration, _printable},
     };
 
     /// Returns the names of codes. The name of code n is at index n. Index 0 is `None`.

@@ -19,6 +19,7 @@ use crate::logging::forward_warnings;
 use crate::region::Region;
 use crate::results::{CachedPrefix, GetResult, Lease, PutResult, codes};
 use crate::sessions::Sessions;
+use crate::text::{opt_time, time};
 
 /// Interval of the checks for signals during a wait.
 pub(crate) const STEP: Duration = Duration::from_millis(200);
@@ -158,7 +159,7 @@ impl Namespace {
         &self,
         keys: &Bound<'_, PyAny>,
         key_len: Option<usize>,
-        lease: Option<f64>,
+        #[pyo3(from_py_with = opt_time)] lease: Option<f64>,
         promote: bool,
         statuses: bool,
         release: Option<u64>,
@@ -182,7 +183,7 @@ impl Namespace {
         py: Python<'py>,
         keys: &Bound<'_, PyAny>,
         key_len: Option<usize>,
-        ttl: Option<f64>,
+        #[pyo3(from_py_with = opt_time)] ttl: Option<f64>,
         call: Option<&Call>,
     ) -> PyResult<(Option<Lease>, Bound<'py, PyBytes>)> {
         let (keys, ttl, call) = (args::keys(keys, key_len)?, opt_seconds(ttl)?, args::call(call));
@@ -191,7 +192,12 @@ impl Namespace {
     }
 
     #[pyo3(signature = (lease, *, ttl = None, call = None))]
-    fn renew(&self, lease: u64, ttl: Option<f64>, call: Option<&Call>) -> PyResult<Option<Lease>> {
+    fn renew(
+        &self,
+        lease: u64,
+        #[pyo3(from_py_with = opt_time)] ttl: Option<f64>,
+        call: Option<&Call>,
+    ) -> PyResult<Option<Lease>> {
         let (ttl, call) = (opt_seconds(ttl)?, args::call(call));
         Ok(self.call(|engine| engine.renew(LeaseId(lease), ttl, &call))?.map(Lease::from))
     }
@@ -234,7 +240,7 @@ impl Namespace {
         durability: Option<&str>,
         keep: bool,
         unordered: bool,
-        ttl: Option<f64>,
+        #[pyo3(from_py_with = opt_time)] ttl: Option<f64>,
         priority: i32,
         token_ids: Option<Vec<Vec<u32>>>,
         call: Option<&Call>,
@@ -246,19 +252,19 @@ impl Namespace {
     }
 
     #[pyo3(signature = (region, *, timeout = 10.0))]
-    fn register_region(&self, region: &Region, timeout: f64) -> PyResult<bool> {
+    fn register_region(&self, region: &Region, #[pyo3(from_py_with = time)] timeout: f64) -> PyResult<bool> {
         let (region, timeout) = (region.region.clone(), seconds(timeout)?);
         self.call(|engine| engine.register(&region, timeout))
     }
 
     #[pyo3(signature = (timeout = 1.0))]
-    fn settle(&self, timeout: f64) -> PyResult<bool> {
+    fn settle(&self, #[pyo3(from_py_with = time)] timeout: f64) -> PyResult<bool> {
         let timeout = seconds(timeout)?;
         self.call(|engine| engine.settle(timeout))
     }
 
     #[pyo3(signature = (timeout = 10.0))]
-    fn ready(&self, timeout: f64) -> PyResult<bool> {
+    fn ready(&self, #[pyo3(from_py_with = time)] timeout: f64) -> PyResult<bool> {
         let step = |engine: &Engine, within| engine.ready(within).map(|ready| ready.then_some(()));
         Ok(self.call_in_steps(timeout, step)?.is_some())
     }

@@ -22,6 +22,7 @@ use crate::buffer::{Memory, MemorySlice};
 use crate::error::{invalid_with, raise};
 use crate::mapped::MappedBytes;
 use crate::namespace::lock;
+use crate::text::size;
 
 /// Regions by their first address. Only threads with the GIL lock it.
 static REGIONS: Mutex<BTreeMap<usize, KnownRegion>> = Mutex::new(BTreeMap::new());
@@ -148,7 +149,7 @@ impl Drop for Region {
 #[pymethods]
 impl Region {
     #[new]
-    fn new(py: Python<'_>, bytes: usize) -> PyResult<Self> {
+    fn new(py: Python<'_>, #[pyo3(from_py_with = size)] bytes: usize) -> PyResult<Self> {
         let region = py.detach(|| sdk::Region::new(bytes)).map_err(|e| raise(&e))?;
         Ok(Self::of(region, None))
     }

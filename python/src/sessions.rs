@@ -14,6 +14,7 @@ use crate::args::{self, Call, opt_seconds, seconds};
 use crate::buffer::ids;
 use crate::namespace::Namespace;
 use crate::session_info::{Restored, Saved, SessionInfo, Tokens, appended};
+use crate::text::opt_time;
 
 /// The sessions of a namespace.
 #[pyclass(frozen, module = "kvkeep")]
@@ -30,7 +31,7 @@ impl Sessions {
         &self,
         id: String,
         durability: Option<&str>,
-        ttl: Option<f64>,
+        #[pyo3(from_py_with = opt_time)] ttl: Option<f64>,
         priority: i32,
         attributes: Option<BTreeMap<String, String>>,
         parent: Option<(String, u64)>,
@@ -52,7 +53,7 @@ impl Sessions {
         &self,
         id: String,
         durability: Option<&str>,
-        ttl: Option<f64>,
+        #[pyo3(from_py_with = opt_time)] ttl: Option<f64>,
         priority: i32,
         attributes: Option<BTreeMap<String, String>>,
         call: Option<&Call>,
@@ -175,7 +176,13 @@ impl Sessions {
     }
 
     #[pyo3(signature = (id, *, tier = "dram", lease = None, call = None))]
-    fn restore(&self, id: String, tier: &str, lease: Option<f64>, call: Option<&Call>) -> PyResult<Restored> {
+    fn restore(
+        &self,
+        id: String,
+        tier: &str,
+        #[pyo3(from_py_with = opt_time)] lease: Option<f64>,
+        call: Option<&Call>,
+    ) -> PyResult<Restored> {
         let restore = Restore { tier: args::tier(tier)?, lease: opt_seconds(lease)? };
         let ended = self
             .0
@@ -231,7 +238,7 @@ impl Sessions {
         id: String,
         finished: bool,
         paused: bool,
-        due_in: Option<f64>,
+        #[pyo3(from_py_with = opt_time)] due_in: Option<f64>,
         priority: Option<i32>,
         call: Option<&Call>,
     ) -> PyResult<u64> {

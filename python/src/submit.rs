@@ -13,6 +13,7 @@ use crate::items::{PutOptions, get_items, put_blocks};
 use crate::logging::forward_warnings;
 use crate::namespace::Namespace;
 use crate::results::Completion;
+use crate::text::{opt_time, time};
 
 fn to_bits(ticket: kvkeep_client::Result<Option<Ticket>>) -> PyResult<Option<u64>> {
     Ok(ticket.map_err(|e| raise(&e))?.map(Ticket::to_bits))
@@ -70,7 +71,7 @@ impl Namespace {
         durability: Option<&str>,
         keep: bool,
         unordered: bool,
-        ttl: Option<f64>,
+        #[pyo3(from_py_with = opt_time)] ttl: Option<f64>,
         priority: i32,
         token_ids: Option<Vec<Vec<u32>>>,
         call: Option<&Call>,
@@ -101,7 +102,13 @@ impl Namespace {
     }
 
     #[pyo3(signature = (queue = 0, max = 64, timeout = 1.0))]
-    fn wait(&self, py: Python<'_>, queue: usize, max: usize, timeout: f64) -> PyResult<Vec<Completion>> {
+    fn wait(
+        &self,
+        py: Python<'_>,
+        queue: usize,
+        max: usize,
+        #[pyo3(from_py_with = time)] timeout: f64,
+    ) -> PyResult<Vec<Completion>> {
         let step = |engine: &Engine, within| engine.wait(queue, max, within).map(|d| (!d.is_empty()).then_some(d));
         let done = self.call_in_steps(timeout, step)?;
         done.unwrap_or_default().into_iter().map(|done| Completion::of(py, done)).collect()

@@ -78,6 +78,10 @@ def test_a_private_session_has_its_own_namespace_and_needs_encryption(ns, monkey
         own.put_from(keys, blocks(2))
         own.sessions.append("a", keys, from_block=0)
         assert (own.lookup(keys).prefix_blocks, shared.lookup(keys).prefix_blocks) == (2, 0)
+        assert server.client().namespace(name).sessions.keys("a") == keys
+        with pytest.raises(kvkeep.Error, match="no such namespace") as unknown:
+            server.client().namespace("private")
+        assert name not in str(unknown.value)
         assert own.sessions.delete("a")
     finally:
         server.end()

@@ -70,7 +70,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "kvkeep-deprecated",
         ],
     ),
-    ("kvkeep-python", &["kvkeep-agent", "kvkeep-client", "kvkeep-core"]),
+    ("kvkeep-python", &["kvkeep-agent", "kvkeep-client", "kvkeep-input", "kvkeep-core"]),
     ("kvkeep-sim", &["kvkeep-cluster", "kvkeep-raft", "kvkeep-core"]),
     // A CUDA driver for tests.
     ("fake-cuda", &[]),

@@ -5,10 +5,11 @@ use std::time::Duration;
 use kvkeep_core::reserved_names::{SYSTEM_PREFIX, is_private};
 use kvkeep_proto::v1::NamespaceInfo;
 
-use super::MAX_WAIT;
+use super::{EngineConfig, MAX_WAIT, naming};
 use crate::call::Call;
 use crate::client::Client;
 use crate::config::ClientConfig;
+use crate::convert;
 use crate::error::{Error, Result};
 use crate::process::fresh_instance;
 use crate::transport::bounded;
@@ -19,6 +20,29 @@ use crate::transport::bounded;
 /// # Errors
 /// `unreachable` if there is no server, `late` if it does not answer `within` this time, and `denied` for wrong credentials.
 pub fn namespaces(config: &ClientConfig, within: Duration) -> Result<Vec<NamespaceInfo>> {
+    let mut all = with_private_sessions(config, within)?;
+    all.retain(|n| !is_private(&n.name));
+    Ok(all)
+}
+
+impl EngineConfig {
+    /// Returns the configuration for a namespace that exists, with the layout and the current weights that the server has for it. This
+    /// is for programs that read what engines have stored. An engine must name its own layout and weights.
+    ///
+    /// Unless a namespace has exactly this name, `name` can be any run of the parts between `/` and `@`, in any letter case: `Qwen3-8B`
+    /// finds `transformers/Qwen/Qwen3-8B/LAYOUT`.
+    ///
+    /// # Errors
+    /// `unknown_namespace` with the existing names, `invalid_argument` with the candidates if there are several, and those of
+    /// [`namespaces`], which gets the deadline of the client.
+    pub fn of_existing(client: ClientConfig, name: &str) -> Result<Self> {
+        let all = with_private_sessions(&client, client.deadline)?;
+        let found = naming::pick(&all, name)?.clone();
+        Ok(Self { client, ..Self::new(found.name, convert::layout_from_proto(found.layout)?, found.weights_id) })
+    }
+}
+
+fn with_private_sessions(config: &ClientConfig, within: Duration) -> Result<Vec<NamespaceInfo>> {
     // With the instance id of an engine, this connection would count as one of that engine.
     let config = ClientConfig { instance: fresh_instance(), ..config.clone() };
     let within = within.min(MAX_WAIT);
@@ -26,7 +50,7 @@ pub fn namespaces(config: &ClientConfig, within: Duration) -> Result<Vec<Namespa
         let client = Client::connect_control(config).await?;
         let mut all = client.admin().namespaces(&Call::default().within(within)).await?;
         let hello = client.hello();
-        all.retain(|n| n.tenant == hello.tenant && !n.name.starts_with(SYSTEM_PREFIX) && !is_private(&n.name));
+        all.retain(|n| n.tenant == hello.tenant && !n.name.starts_with(SYSTEM_PREFIX));
         Ok(all)
     };
     let no_thread = |e| Error::config("this process cannot start a thread, or has no free descriptors").caused_by(e);

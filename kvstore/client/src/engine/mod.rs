@@ -53,7 +53,7 @@
 //! 5. `active_call`: a running call and its result
 //! 6. `submit`, `calls`: the methods for engines
 //! 7. `queue`, `fallback` (errors become misses), `control_calls` (sessions, lists, removals), `events`, `describe`,
-//!    `listing`
+//!    `listing`, `naming`
 
 mod active_call;
 mod calls;
@@ -65,6 +65,7 @@ mod fallback;
 mod io;
 mod lifecycle;
 mod listing;
+mod naming;
 mod queue;
 mod server_health;
 mod submit;

@@ -14,6 +14,7 @@ from kvkeep.connectors.hints import HintReader, SessionHints
         (None, SessionHints()),
         ({}, SessionHints()),
         ({"session": "a", "kind": "tool", "due_in_s": 30}, SessionHints("a", "tool", 30.0)),
+        ({"due_in_s": "5min"}, SessionHints(next=300.0)),
         ({"session": "a", "finished": True}, SessionHints("a", next="finished")),
         ({"paused": True, "finished": False}, SessionHints(next="paused")),
         ({"session": "a", "replace": True}, SessionHints("a", replace=True)),

@@ -4,7 +4,7 @@ import busy_engine
 import pytest
 from changes.in_vllm import counters, empty_own_cache, settle
 from harness import BLOCK, connector
-from kvkeep.connectors.vllm import speed
+from kvkeep.connectors import speed
 from quick_engine import QuickEngine
 
 US_PER_TOKEN, DECODE_SECONDS = 40, 0.008

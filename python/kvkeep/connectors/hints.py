@@ -18,6 +18,8 @@ from typing import Any
 
 import kvkeep
 
+from .option_values import seconds
+
 MAX_SESSION_BYTES = 256
 MAX_DUE_SECONDS = 365 * 86_400
 KINDS = ("unspecified", "chat", "user", "tool", "subagent", "batch")
@@ -80,6 +82,8 @@ def _parsed(field: str, value: Any) -> dict[str, Any]:
             return {"replace": value}
         case "paused" | "finished", bool():
             return {"next": field} if value else {}
+        case "due_in_s", str():
+            return _parsed(field, seconds(field, value))
         case "due_in_s", int() | float() if not isinstance(value, bool) and 0 <= value <= MAX_DUE_SECONDS:
             return {"next": float(value)}
     raise ValueError(field)

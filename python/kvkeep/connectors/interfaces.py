@@ -49,7 +49,7 @@ USES = {
             "vllm.multimodal.inputs.MultiModalFeatureSpec": "identifier",
             "vllm.sampling_params.SamplingParams": "detokenize skip_reading_prefix_cache",
             "vllm.v1.attention.backend.AttentionBackend": "get_supported_kernel_block_sizes",
-            "vllm.v1.core.sched.scheduler.Scheduler": "requests add_request",
+            "vllm.v1.core.sched.scheduler.Scheduler": "requests add_request schedule update_from_output",
             "vllm.v1.engine.core.EngineCore": "vllm_config model_executor request_block_hasher collective_rpc "
             "reset_prefix_cache wake_up add_lora remove_lora",
             "vllm.v1.executor.abstract.Executor": "collective_rpc is_sleeping",
@@ -90,7 +90,9 @@ USES = {
             "sglang.srt.configs.model_config.ModelConfig": "hf_config dtype quantization",
             "sglang.srt.lora.lora_registry.LoRARef": "lora_id lora_name lora_path",
             "sglang.srt.managers.scheduler.Scheduler": "_request_dispatcher init_request_dispatcher tree_cache tp_worker tp_cpu_group "
-            "weight_updater _maybe_namespace_elastic_radix_cache",
+            "weight_updater _maybe_namespace_elastic_radix_cache run_batch process_batch_result",
+            "sglang.srt.managers.schedule_batch.ScheduleBatch": "forward_mode extend_num_tokens",
+            "sglang.srt.managers.schedule_batch.ForwardMode": "is_extend",
             "sglang.srt.managers.scheduler_components.weight_updater.SchedulerWeightUpdaterManager": "offload_tags",
             "sglang.srt.runtime_context.DpFlags": "enabled",
             "sglang.srt.runtime_context.RuntimeContext": "config_leaf overrides_log",
@@ -114,7 +116,7 @@ USES = {
             "lmcache.integration.vllm.lmcache_mp_connector.LMCacheMPConnector": "scheduler_adapter worker_adapter request_trackers "
             "lazy_offload _can_store _get_or_create_request_tracker",
             "lmcache.integration.vllm.lmcache_mp_metadata.LMCacheMPRequestTracker": "cache_salt max_offload_tokens num_stored_tokens "
-            "all_token_ids",
+            "all_token_ids request_configs",
             "lmcache.integration.vllm.vllm_multi_process_adapter.LMCacheMPSchedulerAdapter": "model_name req_clients parallel_strategy "
             "lmcache_tokens_per_chunk",
             "lmcache.integration.vllm.vllm_multi_process_adapter.LMCacheMPWorkerAdapter": "model_name parallel_strategy",

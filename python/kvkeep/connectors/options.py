@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from dataclasses import Field, dataclass, field, fields
 from typing import Any, Self
 
 from .. import _deprecated
+from .option_values import microseconds, seconds, switch
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,7 @@ class ConnectorOptions:
     """The server reads and writes the engine's memory itself, if possible. False: bytes go through the socket."""
     prefill_us_per_token: int = 0
     """Microseconds that the engine needs to compute a token of a prompt; 0: unknown. `kvkeepctl status` estimates with it how much time the
-    cache saves. vLLM's connector measures it, and uses this option for the server's verdict "load or recompute"."""
+    cache saves, until the connector has measured it. vLLM's connector also uses it for the server's verdict "load or recompute"."""
     any_version: bool = False
     """Accept releases of the engine with other interfaces than those that the connector uses."""
     tolerance: float | None = field(default=None, kw_only=True)
@@ -44,12 +45,20 @@ class ConnectorOptions:
 
     @classmethod
     def of(cls, given: Mapping[str, Any]) -> Self:
-        """Raises ValueError for unknown options, so that spelling mistakes are noticed."""
+        """Raises ValueError for unknown options, so that spelling mistakes are noticed, and for wrong values."""
         known = {f.name for f in fields(cls)}
         given = _deprecated.options(given, known)
         if unknown := sorted(set(given) - known):
             raise ValueError(f"kvkeep has no option {', '.join(unknown)}; the options are {', '.join(sorted(known))}")
-        return cls(**given)
+        return cls(**{f.name: _value(f, given[f.name]) for f in fields(cls) if f.name in given})
+
+
+def _value(option: Field, given: Any) -> Any:
+    if option.name.endswith("_seconds"):
+        return seconds(option.name, given)
+    if option.name == "prefill_us_per_token":
+        return microseconds(option.name, given)
+    return switch(option.name, given) if isinstance(option.default, bool) else given
 
 
 @dataclass(frozen=True)

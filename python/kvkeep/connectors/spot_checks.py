@@ -74,7 +74,7 @@ class SpotChecks:
             # The server cannot reach this memory, so a load that fails never writes to it later.
             buffers = [bytearray(size) for size in sizes]
             keys, parts = [block.key for block in blocks], [[(0, block.rank)] for block in blocks]
-            got = namespace.get_into(keys, buffers, parts=parts, call=call)
+            got = namespace.get_into(keys, buffers, parts=parts, call=call.uncounted())
             if any(status != kvkeep.HIT for status in got.statuses) or list(got.lengths) != sizes:
                 return
             computed = self._bands([_memory_of(block) for block in blocks])

@@ -15,6 +15,7 @@ from .binding import Binding
 from .identity import Identity
 from .leases import Leases
 from .options import StoreOptions
+from .speed import Speed
 from .spot_checks import SpotChecks, Values
 
 _QUIET_SECONDS = 30.0
@@ -118,18 +119,20 @@ class Store:
 class Calls:
     """Creates calls with unique request ids, because the engines pass none, and logs failures, which the engines see as misses."""
 
-    def __init__(self, log: logging.Logger, prefill_us_per_token: int = 0):
+    def __init__(self, log: logging.Logger, prefill_us_per_token: int = 0, speed: Speed | None = None):
+        """`speed`: None if the engine cannot be timed in this process."""
         self._log, self._random, self._numbers = log, os.urandom(8), itertools.count()
-        self._prefill_us_per_token = prefill_us_per_token
+        self._prefill_us_per_token, self._speed = prefill_us_per_token, speed or Speed()
         self._logged: dict[str, float] = {}
 
-    def new(self, deadline: float, **more) -> kvkeep.Call:
+    def new(self, deadline: float, us_per_token: int = 0, **more) -> kvkeep.Call:
+        """`us_per_token`: what an engine in another process has measured."""
         # A forked child continues with the same random bytes and the same numbers.
         process = int.from_bytes(self._random, "little") ^ os.getpid()
         return kvkeep.Call(
             process.to_bytes(8, "little") + next(self._numbers).to_bytes(8, "little"),
             deadline=deadline,
-            compute_us_per_token=self._prefill_us_per_token,
+            compute_us_per_token=us_per_token or self._speed.for_call(self._prefill_us_per_token),
             **more,
         )
 

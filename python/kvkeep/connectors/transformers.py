@@ -28,6 +28,7 @@ import kvkeep
 from .. import _deprecated
 from . import gpu, versions
 from .comparison import Sketch, tolerance_of
+from .option_values import microseconds, seconds
 from .store import Calls
 from .transformers_inputs import Prompt, Unsupported
 from .transformers_probe import Probe, sketch_of
@@ -62,22 +63,27 @@ class PrefixStore:
         block_tokens: int = 64,
         salt: str = "",
         update_weights: bool = False,
-        lease_seconds: float = 30.0,
-        deadline: float = 10.0,
-        liveness_timeout: float = 0.3,
+        lease_seconds: float | str = 30.0,
+        deadline: float | str = 10.0,
+        liveness_timeout: float | str = 0.3,
         durability: str = "cached",
         any_version: bool = False,
         tolerance: float | None = None,
+        prefill_us_per_token: int | str = 0,
     ):
-        """Times are seconds. `endpoint` None: `KVKEEP_ENDPOINT`, else a server on this host. `weights_id`: digest of the weights. None: computed
+        """Times are seconds, or texts such as "500ms". `endpoint` None: `KVKEEP_ENDPOINT`, else a server on this host. `weights_id`: digest of the weights. None: computed
         at first use from the parameters in memory, and again when they change. `dtype` None: the model's. `salt`: caches that
         were saved with another salt are not found. `liveness_timeout`: time without a sign of life after which the server counts as
         unreachable. `tolerance`: by how much the KV cache may differ from the stored one. None: by the rounding of its type.
+        `prefill_us_per_token`: the time to compute a token, for `kvkeepctl status`, until the store has measured it.
 
         Raises Unsupported if the cache of the model does not have keys and values of every token, ValueError for a configuration without
         `weights_id` and `dtype`, and versions.UnknownVersion.
         """
         versions.check("transformers", log, any_version=any_version)
+        lease_seconds, deadline = seconds("lease_seconds", lease_seconds), seconds("deadline", deadline)
+        liveness_timeout = seconds("liveness_timeout", liveness_timeout)
+        prefill_us_per_token = microseconds("prefill_us_per_token", prefill_us_per_token)
         self._config = model if isinstance(model, PreTrainedConfig) else model.config
         if isinstance(model, PreTrainedConfig):
             if weights_id is None or dtype is None:
@@ -113,7 +119,7 @@ class PrefixStore:
         self._closed.close()
         self._staging: _Staging | None = None
         self._lock = threading.Lock()
-        self._calls = Calls(log)
+        self._calls = Calls(log, prefill_us_per_token, self._sharing.watcher.speed)
         _STORES.add(self)
 
     @property
@@ -217,7 +223,7 @@ class PrefixStore:
             keys = self._keys(ids, tokens // self._block_tokens, admission.suffix, prompt)
             if not keys:
                 return 0
-            here = namespace.lookup(keys, call=self._call(session)).prefix_blocks
+            here = namespace.lookup(keys, call=self._call(session).uncounted()).prefix_blocks
             if not self._probe.allows(namespace):
                 return 0
             is_due = here * self._block_tokens > origin.restored and self._probe.wants_block(not admission.suffix)
@@ -269,7 +275,7 @@ class PrefixStore:
     def _matches(self, admission: Admission, keys: list[bytes], cache: Cache, session: str) -> bool:
         """Compares the last of these blocks with the stored one."""
         namespace, end = admission.namespace, len(keys) * self._block_tokens
-        for blocks in self._got(namespace, keys[-1:], cache.layers[0].keys.device, None, session):
+        for blocks in self._got(namespace, keys[-1:], cache.layers[0].keys.device, None, session, is_counted=False):
             computed = sketch_of(cache, slice(end - self._block_tokens, end))
             stored = Sketch.of(blocks[0].flatten(0, 1))
             self._probe.comparison.with_stored(namespace, computed, stored, "a block of a prompt")
@@ -290,7 +296,13 @@ class PrefixStore:
     # Bytes.
 
     def _got(
-        self, namespace: kvkeep.Namespace, keys: list[bytes], device: torch.device, lease: int | None, session: str
+        self,
+        namespace: kvkeep.Namespace,
+        keys: list[bytes],
+        device: torch.device,
+        lease: int | None,
+        session: str,
+        is_counted: bool = True,
     ) -> Iterator[torch.Tensor]:
         """Yields blocks in order, up to the first missing one. Each tensor is valid until the next one is requested."""
         if not keys:
@@ -300,6 +312,7 @@ class PrefixStore:
             count = min(staging.blocks, len(keys) - at)
             # On a GPU, the copies wait until PyTorch has read the blocks before.
             call = self._call(session, staging.order())
+            call = call if is_counted else call.uncounted()
             got = namespace.get_into(
                 keys[at : at + count], staging.geometry, list(range(count)), lease=lease, call=call
             )

@@ -1,6 +1,7 @@
 """Notes on each cache of transformers how it was computed, because `save` is called later and cannot see that.
 
-Hooks on the model do this. They do not run in compiled code, where a cache keeps the origin that `restore` gave it.
+Hooks on the model do this, and time long prompts. They do not run in compiled code, where a cache keeps the origin
+that `restore` gave it.
 """
 
 from __future__ import annotations
@@ -12,11 +13,12 @@ import os
 import threading
 import weakref
 from collections.abc import Mapping
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 from transformers import Cache, DynamicCache, PreTrainedConfig, PreTrainedModel
 
+from .speed import Speed
 from .transformers_inputs import Inputs, Unsupported, has_media
 from .transformers_state import State
 
@@ -51,7 +53,7 @@ class Watcher:
     def __init__(self, config: PreTrainedConfig, model: PreTrainedModel | None):
         self.config, self.model, self.inputs = config, model, Inputs(config, model)
         self._id, self._thread = os.urandom(8), threading.local()
-        self._state = State(config, model, None)
+        self._state, self.speed = State(config, model, None), Speed()
 
     @classmethod
     def of(cls, given: Any) -> Watcher:
@@ -99,11 +101,18 @@ class Watcher:
         return origin._replace(watcher=self._id, state=self.origin_now(state).state, is_seen=False)
 
     def before_forward(self, inputs: Mapping[str, Any]) -> None:
+        self._thread.step = None
         cache = inputs.get("past_key_values")
         if cache is None or (isinstance(cache, DynamicCache) and cache.get_seq_length() == 0):
             self._thread.origin = self.origin_now(self.look(thoroughly=False))
+        if (ids := inputs.get("input_ids")) is not None:
+            self._thread.step = self.speed.begin(ids.numel())
 
     def after_forward(self, inputs: Mapping[str, Any], cache: Cache) -> None:
+        if (step := getattr(self._thread, "step", None)) is not None:
+            # A GPU is still computing. Reading a value of the last layer waits for it.
+            cast(Any, cache.layers[-1]).keys[..., -1:, -1:].cpu()
+            self.speed.end(step)
         state = self.look(thoroughly=False)
         given = inputs.get("input_ids")
         past = max(0, cache.get_seq_length() - (inputs["inputs_embeds"] if given is None else given).shape[1])

@@ -46,6 +46,8 @@ from .hints import HintReader, SessionHints
 from .identity import Identity, Named, Unknown, digest_of
 from .leases import look_up
 from .memory import Chunks
+from .option_values import microseconds, seconds, switch
+from .speed import Speed
 from .vllm.adapters import Adapters
 from .vllm.engine import Engine
 from .vllm.identity import former_id_of
@@ -86,9 +88,8 @@ class _Job:
 class KVKeepTier(SecondaryTierManager):
     """Stores the chunks of vLLM's host tier in KVKeep.
 
-    `endpoint`, `namespace`, `weights_id`, `update_weights`, `tolerance`, `lease_seconds` and `any_version` are the options of the connector
-    (`kvkeep.connectors.vllm.options`). `max_transfer_seconds`: a load or save fails after this time. `prefill_us_per_token`: microseconds that the
-    engine needs to compute a token of a prompt; `kvkeepctl status` estimates with it how much time the cache saves. `adapters`: weights ids
+    `endpoint`, `namespace`, `weights_id`, `update_weights`, `tolerance`, `lease_seconds`, `prefill_us_per_token` and `any_version` are the options
+    of the connector (`kvkeep.connectors.vllm.options`). `max_transfer_seconds`: a load or save fails after this time. `adapters`: weights ids
     of LoRA adapters, by name; the others are computed from their files. `locality` and `access_mode`: as for vLLM's own tiers (docs/engines/vllm.md).
     """
 
@@ -109,20 +110,22 @@ class KVKeepTier(SecondaryTierManager):
         any_version: bool = False,
         locality: str | None = None,
         access_mode: str | None = None,
-        lease_seconds: float = 30.0,
-        max_transfer_seconds: float = 10.0,
-        prefill_us_per_token: int = 0,
+        lease_seconds: float | str = 30.0,
+        max_transfer_seconds: float | str = 10.0,
+        prefill_us_per_token: int | str = 0,
         tolerance: float | None = None,
         backpressure_detector=None,
     ):
         # vLLM passes the access mode only if it is configured.
         more = {} if access_mode is None else {"access_mode": access_mode}
         super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector, **more)
-        versions.check("vllm", log, any_version=any_version)
+        versions.check("vllm", log, any_version=switch("any_version", any_version))
         self.locality = Locality(locality) if locality is not None else None
         config = offloading_spec.config
-        self._lease_seconds, self._deadline = lease_seconds, max_transfer_seconds
-        self._prefill_us_per_token = prefill_us_per_token
+        self._lease_seconds = seconds("lease_seconds", lease_seconds)
+        self._deadline = seconds("max_transfer_seconds", max_transfer_seconds)
+        self._prefill_us_per_token, self._speed = microseconds("prefill_us_per_token", prefill_us_per_token), Speed()
+        update_weights = switch("update_weights", update_weights)
         self._tokens_per_chunk = [group.tokens_per_block * config.cache.blocks_per_chunk for group in config.groups]
         name = versions.name_for_release("vllm", namespace or config.model.name)
         fmt = layout_of(config, name, self.block_size_bytes, min(self._tokens_per_chunk))
@@ -166,6 +169,7 @@ class KVKeepTier(SecondaryTierManager):
         self._sharing = Sharing(known, self._probe, _MAX_LOOKUP, count, has_host_cache=True)
         if engine is not None:
             engine.watch(self._sharing)
+            engine.time_steps(self._speed)
 
     @property
     def _namespace(self) -> kvkeep.Namespace:
@@ -299,7 +303,7 @@ class KVKeepTier(SecondaryTierManager):
             deadline=self._deadline,
             info=hints.info(),
             label=hints.session,
-            compute_us_per_token=self._prefill_us_per_token,
+            compute_us_per_token=self._speed.for_call(self._prefill_us_per_token),
         )
 
     def get_finished_jobs(self) -> Iterable[JobResult]:
@@ -318,13 +322,13 @@ class KVKeepTier(SecondaryTierManager):
             running = self._jobs.pop(done.ticket, None)
             if running is None:
                 continue
-            job, seconds = running.job, time.monotonic() - running.started
+            job, took = running.job, time.monotonic() - running.started
             if done.get_result is not None:
                 hits = [status == kvkeep.HIT for status in done.get_result.statuses]
                 good = [key for key, hit in zip(running.keys, hits) if hit]
                 self._lookups.mark_miss([key for key, hit in zip(running.keys, hits) if not hit])
                 result = JobResult(
-                    job.job_id, all(hits), None if all(hits) else good, seconds, sum(done.get_result.lengths)
+                    job.job_id, all(hits), None if all(hits) else good, took, sum(done.get_result.lengths)
                 )
                 if done.get_result.in_doubt:
                     # vLLM reuses these chunks after this result, but the server can still write to one of them.
@@ -340,7 +344,7 @@ class KVKeepTier(SecondaryTierManager):
                 # vLLM measures the speed of the tier with the chunks that were not stored before.
                 written = done.put_result.outcomes.count(kvkeep.STORED) if done.put_result is not None else 0
                 result = JobResult(
-                    job.job_id, kept == len(running.keys), None, seconds, written * self.block_size_bytes
+                    job.job_id, kept == len(running.keys), None, took, written * self.block_size_bytes
                 )
                 if kept:
                     self._lookups.mark_stored(running.keys[:kept])

@@ -27,7 +27,7 @@ from ..memory import shared_at
 from ..spot_checks import Block
 from ..store import Calls
 from .accounts import Accounts
-from .spaces import Options, Space, Spaces, is_probe, label_of, rank_of
+from .spaces import Options, Space, Spaces, is_probe, label_of, rank_of, us_per_token_of
 
 # LMCache gives each logger its own handler. Without one, messages below the level "warning" are lost.
 log = init_logger("lmcache.kvkeep")
@@ -323,7 +323,8 @@ class KVKeepAdapter(L2AdapterInterface):
     def _call(self, deadline: float, key: ObjectKey) -> kvkeep.Call:
         # Since 0.5.7, keys have the settings of their request.
         settings = getattr(key, "extra_attributes", None) or {}
-        return self._calls.new(deadline, info=self._hints.read(settings.get(HINT_SETTING)).info(), label=label_of(key))
+        info = self._hints.read(settings.get(HINT_SETTING)).info()
+        return self._calls.new(deadline, us_per_token_of(key), info=info, label=label_of(key))
 
 
 def _grouped(keys: Sequence[ObjectKey], spaces: Sequence[Space | None]) -> Iterator[tuple[Space, list[int]]]:

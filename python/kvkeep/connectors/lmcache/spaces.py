@@ -35,7 +35,7 @@ from ..options import StoreOptions
 from ..spot_checks import Values
 from ..store import Store
 from .models import Models
-from .tags import PRIVATE, PROBE, Contents, ModelTag, SaltTag, digest_of_salt
+from .tags import PRIVATE, PROBE, SPEED_SETTING, Contents, ModelTag, SaltTag, digest_of_salt
 
 log = logging.getLogger("lmcache.kvkeep")
 
@@ -100,6 +100,12 @@ def label_of(key: ObjectKey) -> str:
     """Returns the user's salt."""
     salt = _tags(key.model_name, key.cache_salt)[1]
     return salt.label if salt else key.cache_salt
+
+
+def us_per_token_of(key: ObjectKey) -> int:
+    """Returns the time that the engine has measured, or 0. With LMCache's own connector, this setting could only come from a client."""
+    is_ours = _tags(key.model_name, key.cache_salt)[0] is not None
+    return getattr(key, "extra_attributes", {}).get(SPEED_SETTING, 0) if is_ours else 0
 
 
 def is_probe(key: ObjectKey) -> bool:

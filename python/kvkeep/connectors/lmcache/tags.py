@@ -18,6 +18,8 @@ PRIVATE = "private"
 """In place of the weights: only the engine that chose the suffix finds these objects."""
 PROBE = "probe"
 """In place of the user's salt: the object is compared, and not stored."""
+SPEED_SETTING = "lmcache.kvkeep_us_per_token"
+"""The setting of a request in which the engine sends its measured time per token. It does not separate objects."""
 _MAX_SALT = 128
 """LMCache's limit."""
 _MODEL = re.compile(r"(.*)#kvkeep\.([0-9a-f]{32})\.(exact|quantized|opaque)\.(\d+of\d+|all)", re.DOTALL)

@@ -30,12 +30,14 @@ from .. import versions
 from ..binding import unknown_weights
 from ..comparison import probe_ids
 from ..identity import Identity, Unknown, digest_of
+from ..option_values import switch
+from ..speed import Speed
 from ..vllm.adapters import Adapters
 from ..vllm.engine import Engine
 from ..vllm.identity import identity_of
 from ..vllm.settings import adapter_settings_of
 from ..vllm.sharing import Share, Sharing
-from .tags import PRIVATE, PROBE, Contents, ModelTag, SaltTag
+from .tags import PRIVATE, PROBE, SPEED_SETTING, Contents, ModelTag, SaltTag
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -155,9 +157,10 @@ class KVKeepLMCacheConnector(LMCacheMPConnector):
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any = None):
         options = Options.of(vllm_config.kv_transfer_config.get_from_extra_config("kvkeep", None) or {})
+        any_version = switch("any_version", options.any_version)
         # The adapter may run in another environment, so it cannot check this one.
-        versions.check("lmcache", log, any_version=options.any_version)
-        versions.check("vllm", log, any_version=options.any_version)
+        versions.check("lmcache", log, any_version=any_version)
+        versions.check("vllm", log, any_version=any_version)
         super().__init__(vllm_config, role, kv_cache_config)
         contents = _contents_of(vllm_config, kv_cache_config)
         if role == KVConnectorRole.WORKER:
@@ -186,6 +189,8 @@ class KVKeepLMCacheConnector(LMCacheMPConnector):
         self._sharing = Sharing(adapters, cast(Any, self._probe), _MAX_WAIT, lambda _: None, self._stop_stores)
         self._requests: dict[str, _Request] = {}
         engine.watch(self._sharing)
+        self._speed = Speed()
+        engine.time_steps(self._speed)
 
     def on_new_request(self, request: Any) -> None:
         # LMCache's keys consist of token ids, which embeddings do not have.
@@ -240,6 +245,7 @@ class KVKeepLMCacheConnector(LMCacheMPConnector):
         state = self._requests[request.request_id]
         # Without a salt, the request neither loads nor stores, but LMCache still checks the text.
         tracker.cache_salt = state.salt or ""
+        tracker.request_configs = {**(tracker.request_configs or {}), SPEED_SETTING: self._speed.for_call()}
         return tracker
 
     def _may_share(self, state: _Request) -> bool:

@@ -22,6 +22,7 @@ from sglang.srt.runtime_context import get_context
 
 from ..comparison import sample_of
 from ..identity import digest_of
+from ..speed import Speed
 from .adapters import Adapters
 from .identity import resolved
 from .sharing import Sharing
@@ -48,6 +49,8 @@ MAY_CHANGE_WEIGHTS = (
 )
 """After these requests and after each flush, a sample shows whether the weights have changed."""
 _NEW_ADAPTER = ("LoadLoRAAdapterReqInput", "LoadLoRAAdapterFromTensorsReqInput")
+_STEP = "_kvkeep_step"
+"""The attribute of a batch's result that has its number in `Speed`."""
 
 
 class Engine:
@@ -59,6 +62,9 @@ class Engine:
         secret = digest_of([_agree_on_secret(scheduler.tp_cpu_group), dp_rank])
         self.sharing, self.adapters = Sharing(secret), Adapters(adapter_ids, self.started_ns, secret)
         _wrap(scheduler, "_maybe_namespace_elastic_radix_cache", self._name_adapter)
+        self.speed = Speed()
+        _wrap(scheduler, "run_batch", self._begin_step)
+        _wrap(scheduler, "process_batch_result", self._end_step)
         if hasattr(scheduler, "_request_dispatcher"):
             self._watch()
             if any({"model_path", "weight_version"} & set(fields) for _, fields in get_context().overrides_log()):
@@ -114,6 +120,19 @@ class Engine:
         self._check_weights()
         self.sharing.on_empty_cache()
         return result
+
+    def _begin_step(self, call: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
+        number = self.speed.begin(batch.extend_num_tokens or 0) if batch.forward_mode.is_extend() else None
+        result = call(batch, *args, **kwargs)
+        if number is not None and hasattr(result, "__dict__"):
+            setattr(result, _STEP, number)
+        return result
+
+    def _end_step(self, call: Callable[..., Any], batch: Any, result: Any, *args: Any, **kwargs: Any) -> Any:
+        # With overlapped scheduling, this call is the one that waits for the GPU.
+        processed = call(batch, result, *args, **kwargs)
+        self.speed.end(getattr(result, _STEP, None))
+        return processed
 
     def _name_adapter(self, call: Callable[[Any], None], request: Any) -> None:
         if suffix := self.adapters.suffix(request.lora_id):

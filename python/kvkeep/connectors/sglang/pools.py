@@ -84,7 +84,7 @@ class Pool(Store):
         self.name, self.host_pool = str(name), host_pool
         self._rows = getattr(host_pool, "logical_page_size", None) or host_pool.page_size or 1
         rank = rank_of(config, name, host_pool)
-        self._parts = [(0, rank.index)]
+        self.rank, self._parts = rank.index, [(0, rank.index)]
         addresses, self._sizes = self._pieces_of_page(0)
         self.page_bytes = sum(self._sizes)
         """Bytes of the part of this rank."""

@@ -101,7 +101,7 @@ class KVKeepStorage(HiCacheStorage):
             self._options.endpoint, name=rank, liveness_timeout=self._options.liveness_timeout_seconds
         )
         self._pools: dict[str, Pool] = {}
-        self._calls = Calls(log, self._options.prefill_us_per_token)
+        self._calls = Calls(log, self._options.prefill_us_per_token, self._engine and self._engine.speed)
         self._hints = HintReader(log)
 
     def consumes_kv_hints(self) -> bool:
@@ -260,7 +260,7 @@ class KVKeepStorage(HiCacheStorage):
             return 0
         pool, salt = usable
         keys = [key + salt for key in keys]
-        call = self._call(self._options.max_lookup_seconds, extra_info)
+        call = self._lookup_call(pool, extra_info)
         found = pool.namespace.lookup(keys, lease=self._options.lease_seconds, promote=True, call=call)
         pool.hold(found.lease, keys[: found.prefix_blocks])
         return found.prefix_blocks
@@ -270,7 +270,7 @@ class KVKeepStorage(HiCacheStorage):
             return [False] * len(keys)
         pool, salt = usable
         keys = [key + salt for key in keys]
-        call = self._call(self._options.max_lookup_seconds, extra_info)
+        call = self._lookup_call(pool, extra_info)
         there, lease = look_up(pool.namespace, keys, self._options.lease_seconds, call)
         pool.hold(lease, [key for key, is_there in zip(keys, there) if is_there])
         return there
@@ -280,6 +280,9 @@ class KVKeepStorage(HiCacheStorage):
             return [False] * len(keys)
         pool, salt = usable
         call = self._call(self._options.max_load_seconds, extra_info)
+        # The server takes the tokens of a get from the part of rank 0, and from the others only the bytes.
+        if pool.rank == 0 and not self._counts_tokens(pool):
+            call = call.uncounted()
         got = pool.get([key_of(key) + salt for key in keys], host_indices, call)
         # The weights can have changed during the load.
         return got if self._sharing.salt == salt else [False] * len(keys)
@@ -293,6 +296,15 @@ class KVKeepStorage(HiCacheStorage):
         # No process can find salted pages after the end of this one.
         durability = "cached" if salt else self._options.durability
         return pool.put([key_of(key) + salt for key in keys], host_indices, before, salt, durability, call)
+
+    def _counts_tokens(self, pool: Pool) -> bool:
+        """Every pool of every rank asks for the same tokens, which must count once in the server's statistics."""
+        config = self._config
+        return config.tp_rank == config.pp_rank == config.attn_cp_rank == 0 and pool is next(iter(self._pools.values()), None)
+
+    def _lookup_call(self, pool: Pool, extra_info: HiCacheStorageExtraInfo | None) -> kvkeep.Call:
+        call = self._call(self._options.max_lookup_seconds, extra_info)
+        return call if self._counts_tokens(pool) else call.uncounted()
 
     def _call(self, deadline: float, extra_info: HiCacheStorageExtraInfo | None) -> kvkeep.Call:
         envelope = (extra_info.extra_info or {}).get("kv_hints") if extra_info else None

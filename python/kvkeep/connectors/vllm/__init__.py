@@ -16,7 +16,6 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 * `layout`: the layout of vLLM's KV cache, and its memory. `releases`: the differences between releases of vLLM.
 * `identity`, `settings`: the identity of the engine. `contact`: finds its namespace.
 * `sharing`: the keys of each request, after resets and with `adapters`. `engine`: notices new weights. `probe`, `values`: the comparison.
-* `speed`: the time to compute a token.
 * `scheduler`, `worker`: the two sides of the connector. `lookups`: running lookups and their results.
 * `saves`: the blocks that are being saved.
 * `metrics`: counters and histograms.

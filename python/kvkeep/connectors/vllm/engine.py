@@ -22,6 +22,7 @@ from vllm.v1.request import Request
 
 from ..comparison import sample_of
 from ..identity import Identity, Unknown, digest_of
+from ..speed import Speed
 from .identity import identity_of
 from .values import value_types_of
 
@@ -159,6 +160,23 @@ class Engine:
         _wrap(self._core, "wake_up", wake_up)
         _wrap(self._core, "add_lora", add_adapter)
         _wrap(self._core, "remove_lora", remove_adapter)
+
+    def time_steps(self, speed: Speed) -> None:
+        """For a tier and for LMCache, whose workers do not report the end of a step."""
+        # By the id of the step. An attribute would be sent to the workers.
+        numbers: dict[int, int | None] = {}
+
+        def schedule(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            step = call(*args, **kwargs)
+            numbers[id(step)] = speed.begin(step.total_num_scheduled_tokens)
+            return step
+
+        def update(call: Callable[..., Any], scheduler_output: Any, *args: Any, **kwargs: Any) -> Any:
+            speed.end(numbers.pop(id(scheduler_output), None))
+            return call(scheduler_output, *args, **kwargs)
+
+        _wrap(self._scheduler, "schedule", schedule)
+        _wrap(self._scheduler, "update_from_output", update)
 
     def _check_weights(self, listener: Listener, is_certain: bool = False) -> None:
         # An update can consist of hundreds of calls, and the first one has ended the sharing.

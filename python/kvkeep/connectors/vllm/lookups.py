@@ -74,6 +74,7 @@ class Lookups:
         self._found: dict[str, Found] = {}
         self._late = 0
         """Results that came too late, and that the server does not know of yet."""
+        self._reported_us = 0
 
     @property
     def _namespace(self) -> kvkeep.Namespace:
@@ -97,6 +98,15 @@ class Lookups:
         self._asked[ticket] = (request_id, time.monotonic())
         self._pending[request_id] = Pending(ticket, within)
         return True
+
+    def report_speed(self, us_per_token: int) -> None:
+        """Tells the server the time per token with an empty lookup, if it has changed by a tenth. The server needs it for the loads
+        after a restart of the engine, which can come before any other load."""
+        if abs(us_per_token - self._reported_us) <= self._reported_us / 10 or self._binding.usable is None:
+            return
+        call = kvkeep.Call(deadline=ANSWER_KEPT, compute_us_per_token=us_per_token).uncounted()
+        if (ticket := self._namespace.submit_lookup(kvkeep.Query([]), queue=_QUEUE, call=call)) is not None:
+            self._asked[ticket], self._reported_us = ("", time.monotonic()), us_per_token
 
     def is_pending(self, request_id: str) -> bool:
         return request_id in self._pending

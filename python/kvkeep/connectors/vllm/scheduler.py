@@ -14,6 +14,7 @@ from .. import weights
 from ..binding import Binding
 from ..conversations import Conversations
 from ..hints import HintReader, SessionHints
+from ..speed import Speed
 from .adapters import Adapters
 from .engine import Engine
 from .layout import Shape
@@ -26,7 +27,6 @@ from .releases import may_load
 from .saves import Ended, Saves
 from .settings import adapter_settings_of
 from .sharing import Share, Sharing
-from .speed import Speed
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -150,7 +150,7 @@ class SchedulerSide:
                     self._blocks(state, ids, first, end),
                     state.request.num_prompt_tokens,
                     state.hints,
-                    round(self._speed.us_per_token or 0),
+                    self._speed.for_call(self._options.prefill_us_per_token),
                     state.traceparent,
                 )
             )
@@ -194,6 +194,7 @@ class SchedulerSide:
         if isinstance(report, WorkerReport):
             if report.timed is not None:
                 self._speed.end(report.timed)
+                self._lookups.report_speed(self._speed.for_call())
             if report.probe is not None:
                 self._probe.compare(report.probe)
             for ended in self._saves.end(report):

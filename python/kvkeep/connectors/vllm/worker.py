@@ -198,6 +198,9 @@ class WorkerSide:
             traceparent=load.traceparent,
             order=order,
         )
+        if not self._saves_here:
+            # The first rank loads the same bytes, and counts their tokens.
+            call = call.uncounted()
         ticket = self._namespace.submit_get(
             keys, *buffers, queue=LOADS, key_len=load.blocks.key_len, parts=parts, call=call
         )

@@ -5,25 +5,27 @@ from __future__ import annotations
 import time
 
 _MIN_TOKENS = 256
-"""Smaller steps are not timed: most of their time does not depend on their tokens."""
+"""Smaller steps are not timed: most of their time does not depend on their tokens. `kvkeepctl status` quotes this."""
 _KEPT = 0.7
 """The weight of the former steps in the estimate."""
 _MAX_RUNNING = 64
 
 
 class Speed:
-    """With asynchronous scheduling, vLLM builds a step while others are still running. Each timed step therefore has a
-    number, which the workers report with its result."""
+    """With asynchronous scheduling, an engine builds a step while others are still running. Each timed step therefore
+    has a number, which comes back with its result."""
 
     def __init__(self) -> None:
         self._running: dict[int, tuple[float, int]] = {}
         self._number = 0
         self._last_end = 0.0
         self._seconds = self._tokens = 0.0
+        self.us_per_token: float | None = None
+        """None until a step was timed. Any thread can read it."""
 
-    @property
-    def us_per_token(self) -> float | None:
-        return self._seconds * 1e6 / self._tokens if self._tokens else None
+    def for_call(self, declared: int = 0) -> int:
+        """Returns `compute_us_per_token` of a call: the measured time, or else the option `prefill_us_per_token`."""
+        return declared if self.us_per_token is None else max(1, round(self.us_per_token))
 
     def begin(self, tokens: int) -> int | None:
         """Returns the number of a step that was just built. None: it is not timed."""
@@ -34,12 +36,12 @@ class Speed:
         self._running.pop(self._number - _MAX_RUNNING, None)
         return self._number
 
-    def end(self, number: int) -> None:
-        if number not in self._running:
+    def end(self, number: int | None) -> None:
+        if number is None or (step := self._running.pop(number, None)) is None:
             return
-        built, tokens = self._running.pop(number)
+        built, tokens = step
         now = time.monotonic()
         # The time of a small step before it counts, too: its result can be noticed long after it was computed.
         self._seconds = _KEPT * self._seconds + now - max(built, self._last_end)
         self._tokens = _KEPT * self._tokens + tokens
-        self._last_end = now
+        self._last_end, self.us_per_token = now, self._seconds * 1e6 / self._tokens

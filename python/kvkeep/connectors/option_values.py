@@ -1,0 +1,37 @@
+"""Reads the values of options, which often arrive as text from JSON, YAML or a shell. Errors name the option."""
+
+from __future__ import annotations
+
+from .. import _native
+
+_MAX_MICROSECONDS = 2**32 - 1
+
+
+def seconds(name: str, value: object, bare: float = 1.0) -> float:
+    """Reads a number, which counts `bare` seconds, or a text with a unit, such as "500ms". Raises ValueError."""
+    if isinstance(value, int | float) and value >= 0:
+        return value * bare
+    try:
+        return _native._duration(str(value), bare)
+    except ValueError as e:
+        raise ValueError(f"kvkeep's option {name}: {e}") from None
+
+
+def microseconds(name: str, value: object) -> int:
+    """Reads a number of microseconds, or a text with a unit. Raises ValueError."""
+    exact = seconds(name, value, 1e-6) * 1e6
+    if exact and not 0.5 < exact <= _MAX_MICROSECONDS:
+        raise ValueError(
+            f"kvkeep's option {name}: {value!r} is not between 1 microsecond and 71 minutes; "
+            'write microseconds, or add a unit, as in "0.25ms"'
+        )
+    return round(exact)
+
+
+def switch(name: str, value: object) -> bool:
+    """Reads true or false. Python alone would take the text "false" for true. Raises ValueError."""
+    if not isinstance(value, str):
+        return bool(value)
+    if (word := value.strip().lower()) not in ("true", "yes", "on", "1", "false", "no", "off", "0", ""):
+        raise ValueError(f"kvkeep's option {name}: {value!r} is neither true nor false")
+    return word in ("true", "yes", "on", "1")

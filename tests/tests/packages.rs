@@ -63,7 +63,7 @@ fn packages_set_only_variables_that_the_server_has() {
             text.split(|c: char| !c.is_ascii_uppercase() && c != '_').filter(|name| name.starts_with("KVKEEP_"));
         // The image also has the variable of kvkeepctl.
         for name in names.filter(|name| *name != "KVKEEP_ENDPOINT").collect::<BTreeSet<_>>() {
-            assert!(help.contains(&format!("[env: {name}=")), "{path}: kvkeepd does not have {name}");
+            assert!(help.contains(&format!("[env: {name}]")), "{path}: kvkeepd does not have {name}");
         }
     }
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvkeep_core::layout::MAX_PART_BYTES;
+use kvkeep_input::{pem, secrets};
 use kvkeep_proto::v1::admin_client::AdminClient;
 use kvkeep_proto::v1::blocks_client::BlocksClient;
 use kvkeep_proto::v1::sessions_client::SessionsClient;
@@ -211,20 +212,27 @@ pub(crate) fn hello_request(config: &ClientConfig) -> v1::HelloRequest {
         major: PROTOCOL_MAJOR,
         minor: PROTOCOL_MINOR,
         instance_id: bytes::Bytes::copy_from_slice(&config.instance.0),
-        token: config.token.clone().unwrap_or_default(),
+        token: token(config).unwrap_or_default().to_owned(),
         features: Vec::new(),
         client: config.name.clone(),
         tenant: config.tenant.clone().unwrap_or_default(),
     }
 }
 
+/// Returns the token without the line end or byte order mark of the file that it came from. No valid token has them.
+fn token(config: &ClientConfig) -> Option<&str> {
+    config.token.as_deref().map(secrets::trim)
+}
+
 /// Returns the PEM text of the certificate authorities for https.
 pub(crate) fn authorities(config: &ClientConfig) -> Result<String> {
     match (&config.ca_pem, &config.ca_file) {
-        (Some(pem), _) => Ok(pem.clone()),
-        (None, Some(path)) => std::fs::read_to_string(path).map_err(|e| {
+        (Some(text), _) => pem::certificates(text.as_bytes())
+            .map_err(|e| Error::config("the certificate authority is not valid PEM").with("cause", e)),
+        (None, Some(path)) => pem::read_certificates(path).map_err(|e| {
             Error::config("the file of certificate authorities cannot be read")
                 .with("file", path.display())
+                .with("cause", &e)
                 .caused_by(e)
         }),
         (None, None) => {
@@ -272,9 +280,11 @@ impl GrpcConnection {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(MAX_FRAME_BYTES);
         let channel = endpoint::channel(&endpoint, target.clone(), config.connect_timeout);
-        let bearer = match &config.token {
+        let bearer = match token(config) {
             None => None,
             Some(token) => {
+                secrets::check_visible(token)
+                    .map_err(|_| Error::config("the token has an invisible character: copy it again"))?;
                 let mut value: MetadataValue<Ascii> = format!("Bearer {token}")
                     .parse()
                     .map_err(|_| Error::config("the token has characters that HTTP headers do not allow"))?;

@@ -10,9 +10,7 @@
 mod data_key;
 mod key_folder;
 mod master_keys;
-mod secret_files;
 
 pub use data_key::{DataKey, KeyId, Seal, WrongKeyOrDamaged, hash_of_names};
 pub use key_folder::KeyFolder;
 pub use master_keys::{EncryptionSection, MasterKeys, WRAPPED_KEY_BYTES, WrappedKey};
-pub use secret_files::read_secret_file;

@@ -7,11 +7,12 @@ use std::time::{Duration, Instant};
 
 use kvkeep_core::versions::FormatVersions;
 use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_input::secrets;
+use kvkeep_input::text::{self, MAX_SMALL_FILE};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
 use crate::data_key::{DataKey, KEY_BYTES, KeyId, Seal};
-use crate::secret_files::read_secret_file;
 
 /// The first bytes of a wrapped key. The version follows as two decimal digits.
 const MAGIC: &[u8; 6] = b"KVKKEY";
@@ -152,24 +153,44 @@ impl MasterKeys {
 impl EncryptionSection {
     fn read(&self) -> Result<Vec<DataKey>> {
         let bad = |message| Error::new(ErrorKind::Config, message);
-        let text = match self {
+        match self {
             Self { key_file: Some(path), key_env: None, key_command: None } => {
-                read_secret_file(path, "encryption.key_file")?
+                secrets::read(path, "encryption.key_file", parse_keys)
             }
             Self { key_file: None, key_env: Some(name), key_command: None } => {
                 // The error does not have the name, because it may be a key by mistake.
                 let missing = || bad("the environment variable that encryption.key_env names is not set");
-                std::env::var_os(name).ok_or_else(missing)?.into_encoded_bytes()
+                let keys = std::env::var_os(name).ok_or_else(missing)?;
+                parse_keys(keys.as_encoded_bytes()).map_err(|e| e.with("setting", "encryption.key_env"))
             }
-            Self { key_file: None, key_env: None, key_command: Some(command) } => output_of(command)?,
-            _ => return Err(bad("set only one of encryption.key_file, encryption.key_env and encryption.key_command")),
-        };
-        let key = |word: &[u8]| Some(DataKey::from_secret(hex::decode(word).ok()?.try_into().ok()?));
-        let keys: Option<Vec<_>> =
-            text.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty()).map(key).collect();
-        let wrong = || bad("each master key must have 64 hexadecimal digits: `openssl rand -hex 32` makes one");
-        keys.filter(|keys| !keys.is_empty()).ok_or_else(wrong)
+            Self { key_file: None, key_env: None, key_command: Some(command) } => {
+                parse_keys(&output_of(command)?).map_err(|e| e.with("setting", "encryption.key_command"))
+            }
+            _ => Err(bad("set only one of encryption.key_file, encryption.key_env and encryption.key_command")),
+        }
     }
+}
+
+/// Returns the keys in a file, a variable or the output of a command. There is at least one.
+fn parse_keys(bytes: &[u8]) -> Result<Vec<DataKey>> {
+    let bad = |message| Error::new(ErrorKind::Config, message);
+    let mut keys = Vec::new();
+    for (number, line) in (1usize..).zip(secrets::decode(bytes)?.lines()) {
+        for field in secrets::fields(secrets::without_comment(line).map_err(|e| e.with("line", number))?) {
+            let mut secret = [0; KEY_BYTES];
+            hex::decode_to_slice(field.strip_prefix("0x").unwrap_or(field), &mut secret).map_err(|_| {
+                bad("each master key must have 64 hexadecimal digits, and a comment must begin with `#`: `openssl rand -hex 32` \
+                     makes a key")
+                .with("line", number)
+                .with("characters", field.chars().count())
+            })?;
+            keys.push(DataKey::from_secret(secret));
+        }
+    }
+    if keys.is_empty() {
+        return Err(bad("no master key was found: `openssl rand -hex 32` makes one"));
+    }
+    Ok(keys)
 }
 
 /// Runs a command. Its errors go to the standard error of this process.
@@ -182,7 +203,7 @@ fn output_of(command: &str) -> Result<Vec<u8>> {
     let mut child =
         shell.args(["-c", command]).stdin(Stdio::null()).stdout(Stdio::piped()).spawn().map_err(|e| failed(&e))?;
     let (stdout, (done, printed)) = (child.stdout.take(), mpsc::channel());
-    std::thread::spawn(move || done.send(stdout.map(std::io::read_to_string)));
+    std::thread::spawn(move || done.send(stdout.map(|output| text::take(output, MAX_SMALL_FILE))));
     let until = Instant::now() + COMMAND_TIMEOUT;
     let text = printed.recv_timeout(COMMAND_TIMEOUT);
     while child.try_wait().map_err(|e| failed(&e))?.is_none() && Instant::now() < until {
@@ -191,7 +212,8 @@ fn output_of(command: &str) -> Result<Vec<u8>> {
     // This has no effect if the command has ended.
     let _ = child.kill();
     match (child.wait().map_err(|e| failed(&e))?, text) {
-        (status, Ok(Some(Ok(text)))) if status.success() => Ok(text.into_bytes()),
+        (status, Ok(Some(Ok(text)))) if status.success() => Ok(text),
+        (_, Ok(Some(Err(_)))) => Err(failed(&format_args!("it printed more than {MAX_SMALL_FILE}"))),
         _ if Instant::now() >= until => Err(failed(&"it took longer than 30 s")),
         (status, _) => Err(failed(&status)),
     }
@@ -220,9 +242,38 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn ordinary_forms_give_the_same_keys_in_the_same_order() {
+        let (a, b) = ("a".repeat(64), "b".repeat(64));
+        let utf16 = format!("\u{feff}{a}\r\n{b}\r\n").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [
+            format!("\u{feff}{a} \r\n\r\n\u{feff}{b}").into_bytes(),
+            format!("# since May\n{a} # current\n#{a}\n\t{b}#old\n").into_bytes(),
+            format!("\"{}\", 0x{b};", a.to_uppercase()).into_bytes(),
+            utf16,
+        ] {
+            assert_eq!(parse_keys(&bytes).unwrap().iter().map(DataKey::id).collect::<Vec<_>>(), masters("ab").ids());
+        }
+    }
+
+    #[test]
+    fn a_wrong_key_is_named_by_its_line_and_is_not_quoted() {
+        let key = "c".repeat(64);
+        for (line, cause) in [
+            (key[1..].to_owned(), "characters=63"),
+            (format!("{key} old"), "a comment must begin"),
+            (format!("{key}\u{200b}"), "U+200B"),
+        ] {
+            let error = parse_keys(format!("{key}\n{line}").as_bytes()).unwrap_err().to_string();
+            assert!(error.contains(cause) && error.contains("line=2") && !error.contains("cccc"), "{error}");
+        }
+    }
+
+    #[test]
     fn a_command_that_fails_or_prints_no_key_is_refused_without_showing_its_output() {
         let key = "c".repeat(64);
-        for command in [format!("echo {key}; exit 1"), format!("echo {key}c"), "true".to_owned()] {
+        for command in
+            [format!("echo {key}; exit 1"), format!("echo {key}c"), "true".to_owned(), "cat /dev/zero".to_owned()]
+        {
             let error = open(&command).unwrap_err().to_string();
             assert!(error.starts_with("config") && !error.contains("cccc"), "{error}");
         }

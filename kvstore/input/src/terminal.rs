@@ -33,7 +33,7 @@ pub fn printable_json(json: &str) -> String {
 
 /// Whether a character is an empty space, a byte order mark, a separator of lines or a change of direction. The joiners are not,
 /// because Persian words and emoji need them.
-fn is_hidden(c: char) -> bool {
+pub(crate) fn is_hidden(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
 }
 

@@ -20,8 +20,16 @@ pub fn decoding(source: impl Read) -> impl Read {
 /// # Errors
 /// It cannot be read, or is larger than `limit`. The message leaves the path to the caller, and never quotes the contents.
 pub fn read_bytes(path: &Path, limit: ByteSize) -> io::Result<Vec<u8>> {
+    take(decoding(File::open(path)?), limit)
+}
+
+/// Returns all bytes of `source` unchanged.
+///
+/// # Errors
+/// Those of [`read_bytes`].
+pub fn take(source: impl Read, limit: ByteSize) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    decoding(File::open(path)?).take(limit.0 + 1).read_to_end(&mut bytes)?;
+    source.take(limit.0 + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > limit.0 {
         let message = format!("the file is larger than the limit of {limit}: is it the right one?");
         return Err(io::Error::new(ErrorKind::FileTooLarge, message));

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use kvkeep_core::Role;
-use kvkeep_core::access::{TokenLine, parse_tokens};
+use kvkeep_input::text::{self, MAX_SMALL_FILE};
+use kvkeep_input::tokens::{TokenLine, parse_tokens};
 use rustix::fs::{FlockOperation, flock};
 use serde_json::{Value, json};
 
@@ -57,8 +58,8 @@ pub fn run(command: &TokenCommand, out: Output) -> Outcome {
     match command {
         TokenCommand::Create { tenant, role, file } => create(tenant, *role, &file.path, out),
         TokenCommand::List(file) => {
-            let tokens = parse_tokens(&fs::read_to_string(&file.path).map_err(|e| unusable(&file.path, &e))?);
-            let tokens: Vec<_> = tokens.map_err(wrong)?.iter().map(|(line, token)| show(token, *line)).collect();
+            let text = text::read(&file.path, MAX_SMALL_FILE).map_err(|e| unusable(&file.path, &e))?;
+            let tokens: Vec<_> = parse(&text, &file.path)?.iter().map(|(line, token)| show(token, *line)).collect();
             out.print("tokens", json!({ "tokens": tokens }))
         }
         TokenCommand::Remove { id, file } => remove(id, &file.path, out),
@@ -81,8 +82,9 @@ fn create(tenant: &str, role: Role, path: &Path, out: Output) -> Outcome {
 
 fn remove(id: &str, path: &Path, out: Output) -> Outcome {
     let removed = edit(path, |lines| {
-        let tokens = parse_tokens(&lines.join("\n")).map_err(wrong)?;
-        let (found, others): (Vec<_>, Vec<_>) = tokens.into_iter().partition(|(_, token)| token.hash.id() == id);
+        let tokens = parse(&lines.join("\n"), path)?;
+        let (found, others): (Vec<_>, Vec<_>) =
+            tokens.into_iter().partition(|(_, token)| token.hash.id().eq_ignore_ascii_case(id));
         let Some((first, token)) = found.first() else {
             return Err(Failure::failed(format!("the file has no token with the id {id}"))
                 .advise(format!("list all: kvkeepctl token list --file {}", path.display())));
@@ -103,7 +105,7 @@ fn remove(id: &str, path: &Path, out: Output) -> Outcome {
 
 fn hash(path: &Path, out: Output) -> Outcome {
     let count = edit(path, |lines| {
-        let mut tokens = parse_tokens(&lines.join("\n")).map_err(wrong)?;
+        let mut tokens = parse(&lines.join("\n"), path)?;
         tokens.retain(|(_, token)| token.is_plain);
         for (number, token) in &tokens {
             let line = &mut lines[number - 1];
@@ -117,6 +119,10 @@ fn hash(path: &Path, out: Output) -> Outcome {
 
 fn show(token: &TokenLine, line: usize) -> Value {
     fields!(token => id: token.hash.id(), tenant, role: token.role.word(), line: line)
+}
+
+fn parse(text: &str, path: &Path) -> Outcome<Vec<(usize, TokenLine)>> {
+    parse_tokens(text).map_err(|e| wrong(e.with("path", path.display())))
 }
 
 fn wrong(error: kvkeep_core::Error) -> Failure {
@@ -137,7 +143,7 @@ fn edit<T>(path: &Path, change: impl FnOnce(&mut Vec<String>) -> Outcome<T>) -> 
     // Two commands at the same time must not lose a token.
     let lock = File::open(folder).map_err(unusable)?;
     flock(&lock, FlockOperation::LockExclusive).map_err(|e| unusable(e.into()))?;
-    let old = match fs::read_to_string(&target) {
+    let old = match text::read(&target, MAX_SMALL_FILE) {
         Err(e) if e.kind() == io::ErrorKind::NotFound => None,
         text => Some((text.map_err(unusable)?, fs::metadata(&target).map_err(unusable)?)),
     };

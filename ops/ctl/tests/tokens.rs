@@ -6,7 +6,8 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use kvkeep_core::Role;
-use kvkeep_core::access::{TokenHash, parse_tokens};
+use kvkeep_core::access::TokenHash;
+use kvkeep_input::tokens::parse_tokens;
 
 const OLD: &str = "0123456789abcdef";
 
@@ -59,4 +60,17 @@ fn tokens_are_removed_by_id_and_old_ones_hashed_with_their_comments() {
     assert!(left.starts_with("# ours\nops ") && left.lines().count() == 2, "{left}");
     let last = token(&file, &["remove", &TokenHash::of(format!("{OLD}0").as_bytes()).id()]);
     assert!(String::from_utf8_lossy(&last.stderr).contains("the last token"), "{last:?}");
+}
+
+#[test]
+fn a_file_that_powershell_has_saved_keeps_its_tokens_when_one_is_added() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let file = folder.path().join("tokens");
+    let saved = format!("\u{feff}acme, {OLD}, Admin\r\n");
+    fs::write(&file, saved.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<_>>()).expect("a file");
+    assert!(printed(&token(&file, &["list"])).contains("9f9f5111"));
+    printed(&token(&file, &["create", "ops"]));
+    printed(&token(&file, &["hash"]));
+    let text = fs::read_to_string(&file).expect("UTF-8");
+    assert!(text.starts_with(&format!("acme sha256:{} admin\nops sha256:", TokenHash::of(OLD.as_bytes()))), "{text}");
 }

@@ -33,6 +33,17 @@ async fn a_stopped_cluster_starts_in_every_order() {
 }
 
 #[tokio::test]
+async fn a_node_joins_although_an_editor_has_saved_its_secret_differently() {
+    let mut cluster = Cluster::start(1, Options::default());
+    let mut node = cluster.next_node();
+    let secret = std::fs::read_to_string(node.beside("secret")).unwrap();
+    std::fs::write(node.beside("secret"), format!("\u{feff}# since May\r\n{secret}\r\n")).unwrap();
+    node.restart();
+    cluster.nodes.push(node);
+    cluster.wait_until_serving(2).await;
+}
+
+#[tokio::test]
 async fn a_node_with_another_secret_or_a_folder_of_its_own_is_refused() {
     let cluster = Cluster::start(1, Options::default());
     let mut stranger = cluster.next_node();

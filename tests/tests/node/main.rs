@@ -14,6 +14,7 @@
 //! - `unreachable_server` tests what clients see if the server fails.
 //! - `restart`, `damage`, `eio`, `failpoints`, `kill_loop` and `powercut` test failures of the server and its disk.
 //! - `smaller_tiers` tests starts with lower sizes than before, and `full_tiers` sessions in tiers without room.
+//! - `settings` tests flags, variables and files as people write them, and that their text stays text in the log.
 //! - `released_data` opens what the programs of each release have stored.
 //! - `sessions` tests sessions, and `session_loop` their survival of crashes.
 //! - `shared_blocks` has many clients that store the same blocks while the server fails.
@@ -56,6 +57,7 @@ mod released_data;
 mod restart;
 mod session_loop;
 mod sessions;
+mod settings;
 mod shared_blocks;
 mod slow_clients;
 mod smaller_tiers;

@@ -18,12 +18,14 @@ mod folder;
 mod start;
 
 use std::ffi::OsString;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use kvkeep_core::size::ByteSize;
+use kvkeep_input::units;
 use parking_lot::Mutex;
 use tokio::net::UnixStream;
 
@@ -38,10 +40,10 @@ pub use start::MAX_START;
 pub(crate) const SCHEME: &str = "local:";
 /// Name of the socket in the folder.
 const SOCKET: &str = "kvkeepd.sock";
-/// Default of the parameter `idle`, in seconds.
-const DEFAULT_IDLE_S: u32 = 30;
-/// Maximum of the parameter `idle`, in seconds: 30 days.
-const MAX_IDLE_S: u32 = 30 * 24 * 3600;
+/// Default of the parameter `idle`.
+const DEFAULT_IDLE: Duration = Duration::from_secs(30);
+/// The values of the parameter `idle` that a server accepts, besides 0.
+const IDLE_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(30 * 24 * 3600);
 /// Timeout for a connection to an existing socket.
 const MAX_ANSWER: Duration = Duration::from_secs(2);
 /// Time after a failed start in which the same client does not start another process.
@@ -53,7 +55,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(5);
 /// |---|---|---|
 /// | `dram` | memory for blocks | what `kvkeepd` chooses: a quarter of what is available |
 /// | `nvme` | disk for blocks; `off`: none | what `kvkeepd` chooses: half of what is free, at most 64 GiB |
-/// | `idle` | seconds without a connection after which the server ends; 0: never | 30 |
+/// | `idle` | time without a connection after which the server ends, in seconds or as in `5min`; 0: never | 30 |
 ///
 /// The parameters apply when the server starts. If a server with other parameters is running already, the client uses
 /// it and logs the differences.
@@ -62,7 +64,7 @@ pub struct LocalEndpoint {
     folder: ServerFolder,
     dram: Option<ByteSize>,
     nvme: Option<Nvme>,
-    idle_s: Option<u32>,
+    idle: Option<Duration>,
     /// Time and error of the last failed start. All connections of a client share it.
     failed: Arc<Mutex<Option<(Instant, Error)>>>,
 }
@@ -101,16 +103,19 @@ impl LocalEndpoint {
                 .caused_by(e)
         })?;
         let mut endpoint =
-            Self { folder: ServerFolder::choose(folder), dram: None, nvme: None, idle_s: None, failed: Arc::default() };
+            Self { folder: ServerFolder::choose(folder), dram: None, nvme: None, idle: None, failed: Arc::default() };
         unix_socket::fits(&endpoint.socket())?;
         let mut seen = Vec::new();
-        for parameter in parameters.split('&').filter(|p| !p.is_empty()) {
-            let (name, value) = parameter.split_once('=').unwrap_or((parameter, ""));
+        for (name, value) in form_urlencoded::parse(parameters.trim().as_bytes()) {
+            let name = name.trim().to_ascii_lowercase();
             if seen.contains(&name) {
                 return Err(Error::config("a parameter is given twice").with("parameter", name));
             }
+            if value.contains('=') {
+                return Err(Error::config("parameters must be separated by &").with("parameter", name));
+            }
+            endpoint.set(&name, value.trim())?;
             seen.push(name);
-            endpoint.set(name, value)?;
         }
         Ok(endpoint)
     }
@@ -128,14 +133,16 @@ impl LocalEndpoint {
         };
         match name {
             "dram" => self.dram = Some(size()?),
-            "nvme" if value == "off" => self.nvme = Some(Nvme::Off),
+            "nvme" if value.eq_ignore_ascii_case("off") => self.nvme = Some(Nvme::Off),
             "nvme" => self.nvme = Some(Nvme::Bytes(size()?)),
             "idle" => {
-                let seconds = value.parse().ok().filter(|s| *s <= MAX_IDLE_S);
-                self.idle_s = Some(seconds.ok_or_else(|| {
-                    Error::config("idle must be a whole number of seconds up to 30 days, or 0 for no limit")
-                        .with("idle", value)
-                })?);
+                let wrong = || Error::config("idle must be a time from 100 ms to 30 days, or 0 for no limit");
+                let idle =
+                    units::duration(value, Some(Duration::from_secs(1))).map_err(|why| wrong().with("idle", why))?;
+                if !idle.is_zero() && !IDLE_RANGE.contains(&idle) {
+                    return Err(wrong().with("idle", value));
+                }
+                self.idle = Some(idle);
             }
             _ => {
                 return Err(
@@ -162,7 +169,7 @@ impl LocalEndpoint {
         let mut arguments: Vec<OsString> =
             vec!["--data-dir".into(), self.folder().into(), "--unix-socket".into(), self.socket().into()];
         arguments.extend(["--listen", "off", "--detached"].map(OsString::from));
-        let idle_unless_named = self.idle_s.is_none().then(|| idle_flag(DEFAULT_IDLE_S));
+        let idle_unless_named = self.idle.is_none().then(|| idle_flag(DEFAULT_IDLE));
         for (flag, value) in idle_unless_named.into_iter().chain(self.settings()) {
             arguments.push(flag.into());
             arguments.extend(value.map(OsString::from));
@@ -172,7 +179,7 @@ impl LocalEndpoint {
 
     /// Returns the flags for the given parameters with their values.
     fn settings(&self) -> Vec<(&'static str, Option<String>)> {
-        let mut settings: Vec<_> = self.idle_s.map(idle_flag).into_iter().collect();
+        let mut settings: Vec<_> = self.idle.map(idle_flag).into_iter().collect();
         settings.extend(self.dram.map(|bytes| ("--dram-bytes", Some(bytes.0.to_string()))));
         settings.extend(self.nvme.map(|nvme| match nvme {
             Nvme::Off => ("--no-nvme", None),
@@ -197,8 +204,8 @@ impl LocalEndpoint {
     }
 }
 
-fn idle_flag(seconds: u32) -> (&'static str, Option<String>) {
-    ("--exit-when-idle-ms", Some((u64::from(seconds) * 1000).to_string()))
+fn idle_flag(idle: Duration) -> (&'static str, Option<String>) {
+    ("--exit-when-idle-ms", Some(idle.as_millis().to_string()))
 }
 
 /// Starts the private server unless it is running, and returns the path of its socket. Of all processes that call this
@@ -295,16 +302,30 @@ mod tests {
     fn an_endpoint_is_a_folder_with_parameters() {
         let plain: LocalEndpoint = "local:/kv".parse().unwrap();
         assert_eq!((plain.folder(), plain.socket()), (Path::new("/kv"), PathBuf::from("/kv/kvkeepd.sock")));
-        assert_eq!((plain.dram, plain.nvme, plain.idle_s), (None, None, None));
+        assert_eq!((plain.dram, plain.nvme, plain.idle), (None, None, None));
         assert!(plain.arguments().contains(&"30000".into()), "{:?}", plain.arguments());
         let full: LocalEndpoint = "local:///kv?dram=4GiB&nvme=50GiB&idle=5".parse().unwrap();
         assert_eq!(full.folder(), Path::new("/kv"));
         assert_eq!(full.dram, Some(ByteSize::gib(4)));
         assert_eq!(full.nvme, Some(Nvme::Bytes(ByteSize::gib(50))));
-        assert_eq!(full.idle_s, Some(5));
+        assert_eq!(full.idle, Some(Duration::from_secs(5)));
         let off: LocalEndpoint = "local:kv?nvme=off&idle=0".parse().unwrap();
         assert!(off.folder().is_absolute());
-        assert_eq!((off.nvme, off.idle_s), (Some(Nvme::Off), Some(0)));
+        assert_eq!((off.nvme, off.idle), (Some(Nvme::Off), Some(Duration::ZERO)));
+    }
+
+    #[test]
+    fn ordinary_forms_start_the_same_server_and_the_path_stays_as_written() {
+        let parsed = |query: &str| format!("local:/a+b%20c?{query}").parse::<LocalEndpoint>().unwrap();
+        let clean = parsed("dram=1536MiB&nvme=off&idle=90");
+        assert_eq!(clean.folder(), Path::new("/a+b%20c"));
+        for query in [
+            "dram=1.5G&nvme=OFF&idle=1.5min",
+            "DRAM=1.5%20GiB& nvme = off&idle=1m+30s&\n",
+            "dram=+1536MiB&nvme=off&idle=+90",
+        ] {
+            assert_eq!(parsed(query).arguments(), clean.arguments(), "{query}");
+        }
     }
 
     #[test]
@@ -325,6 +346,8 @@ mod tests {
             ("local:/kv?idle=soon", "soon"),
             ("local:/kv?idle=-1", "-1"),
             ("local:/kv?idle=4294967295", "30 days"),
+            ("local:/kv?idle=5ms", "100 ms"),
+            ("local:/kv?dram=1G,nvme=2G", "separated by &"),
             ("local:/kv?idle=1&idle=2", "twice"),
             (&long, "107 bytes"),
         ] {

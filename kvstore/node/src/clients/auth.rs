@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use kvkeep_core::access::{TokenHash, TokenLine, parse_tokens};
+use kvkeep_core::access::TokenHash;
 use kvkeep_core::{Error, ErrorKind, Result, Role};
-use kvkeep_crypto::read_secret_file;
+use kvkeep_input::secrets;
+use kvkeep_input::tokens::{TokenLine, parse_tokens};
 use parking_lot::RwLock;
 use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
@@ -13,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::clients::audit::RefusalLog;
 use crate::clients::connection::{TokenUse, Via, is_own_user};
 
-/// Number of lines with plain tokens that a warning names.
+/// Number of lines that a warning names.
 const NAMED_LINES: usize = 10;
 
 /// Tenant and role of an authenticated client.
@@ -54,6 +55,7 @@ impl Authenticator {
         let lines = tokens_file.map(read_tokens).transpose()?.unwrap_or_default();
         if let Some(path) = tokens_file {
             warn_of_plain_tokens(path, &lines);
+            warn_of_unclear_lines(path, &lines);
         }
         let tokens = RwLock::new(index(lines));
         Ok(Self { tokens_file: tokens_file.map(Path::to_owned), tokens, refusals: RefusalLog::default() })
@@ -88,6 +90,7 @@ impl Authenticator {
         let has_changed = (before, tokens.len()) != (kept, kept);
         if has_changed {
             warn_of_plain_tokens(path, &lines);
+            warn_of_unclear_lines(path, &lines);
         }
         Ok(has_changed)
     }
@@ -124,10 +127,7 @@ impl Authenticator {
 }
 
 fn read_tokens(path: &Path) -> Result<Vec<(usize, TokenLine)>> {
-    let bad = |message| Error::new(ErrorKind::Config, message).with("path", path.display());
-    let text = String::from_utf8(read_secret_file(path, "auth.tokens_file")?)
-        .map_err(|_| bad("the tokens file is no UTF-8 text"))?;
-    parse_tokens(&text).map_err(|e| e.with("path", path.display()))
+    secrets::read(path, "auth.tokens_file", |bytes| parse_tokens(&secrets::decode(bytes)?))
 }
 
 /// Warns of lines that have a token instead of its hash.
@@ -142,6 +142,21 @@ fn warn_of_plain_tokens(path: &Path, lines: &[(usize, TokenLine)]) {
             path.display()
         );
     }
+}
+
+/// Warns of lines that are valid but could be meant otherwise.
+fn warn_of_unclear_lines(path: &Path, lines: &[(usize, TokenLine)]) {
+    let last: BTreeMap<_, _> = lines.iter().map(|(_, token)| (token.hash, (&token.tenant, token.role))).collect();
+    let unclear = lines.iter().filter_map(|(line, token)| match token {
+        _ if token.touches_comment => {
+            Some((line, "the token ends before the `#`, which begins a comment: put a space there"))
+        }
+        _ if last[&token.hash] != (&token.tenant, token.role) => {
+            Some((line, "a later line gives the same token another tenant or role, and wins: remove one of the two"))
+        }
+        _ => None,
+    });
+    unclear.take(NAMED_LINES).for_each(|(line, doubt)| tracing::warn!(path = %path.display(), line, "{doubt}"));
 }
 
 fn index(lines: Vec<(usize, TokenLine)>) -> AccessTokens {

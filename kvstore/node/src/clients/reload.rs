@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_core::Result;
+use kvkeep_input::text::{self, MAX_SMALL_FILE};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -129,7 +130,7 @@ fn version(paths: &[PathBuf]) -> io::Result<Option<u64>> {
         if !file.is_file() {
             return Ok(None);
         }
-        (file.mode(), file.uid(), fs::read(path)?).hash(&mut hasher);
+        (file.mode(), file.uid(), text::read_bytes(path, MAX_SMALL_FILE)?).hash(&mut hasher);
     }
     Ok(Some(hasher.finish()))
 }

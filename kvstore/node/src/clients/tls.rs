@@ -1,12 +1,13 @@
 //! The TLS certificate of this node. All listeners share it, and it can change while they serve: new connections get the new
 //! certificate, and open ones continue.
 
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use kvkeep_core::{Error, ErrorKind, Result};
-use kvkeep_crypto::read_secret_file;
+use kvkeep_input::{pem, secrets};
 use parking_lot::RwLock;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::client::WebPkiServerVerifier;
@@ -26,6 +27,8 @@ const HTTP2: &[u8] = b"h2";
 const EXPIRES_SOON: Duration = Duration::from_secs(14 * 86_400);
 /// A time after the end of every certificate: the year 36,812.
 const FAR_FUTURE: Duration = Duration::from_secs(1 << 40);
+/// Replaces the errors of the PEM parser, which can quote a key.
+const DAMAGED: &str = "its Base64 is damaged: copy the file again";
 
 /// The certificate and its private key.
 #[derive(Debug)]
@@ -140,14 +143,17 @@ fn provider() -> Arc<CryptoProvider> {
 
 fn read([cert, key]: &[PathBuf; 2]) -> Result<CertifiedKey> {
     let bad = |message, path: &PathBuf| Error::new(ErrorKind::Config, message).with("path", path.display());
-    let chain = CertificateDer::pem_file_iter(cert).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let chain = chain.map_err(|e| bad("cannot read the TLS certificate (listen.tls_cert)", cert).with("cause", e))?;
-    if chain.is_empty() {
-        return Err(bad("the file listen.tls_cert has no certificate in PEM", cert));
-    }
-    let pem = read_secret_file(key, "listen.tls_key")?;
-    let private = PrivateKeyDer::from_pem_slice(&pem)
-        .map_err(|e| bad("the file listen.tls_key has no private key in PEM", key).with("cause", e))?;
+    let unreadable =
+        |cause: &dyn Display| bad("cannot read the TLS certificate (listen.tls_cert)", cert).with("cause", cause);
+    let chain = pem::read_certificates(cert).map_err(|e| unreadable(&e))?;
+    let chain =
+        CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>().map_err(|_| unreadable(&DAMAGED))?;
+    let private = secrets::read(key, "listen.tls_key", |bytes| {
+        let unreadable =
+            |cause: &dyn Display| Error::new(ErrorKind::Config, "cannot read the TLS key").with("cause", cause);
+        let keys = pem::private_keys(bytes).map_err(|e| unreadable(&e))?;
+        PrivateKeyDer::from_pem_slice(keys.as_bytes()).map_err(|_| unreadable(&DAMAGED))
+    })?;
     CertifiedKey::from_der(chain, private, &provider()).map_err(|e| {
         bad("the TLS certificate and the key do not belong together", cert).with("key", key.display()).with("cause", e)
     })

@@ -7,21 +7,19 @@ use std::{fs, io};
 
 use kvkeep_core::catalogue::CatalogueCommand;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
-use kvkeep_crypto::read_secret_file;
+use kvkeep_input::pem;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::node_hello::Purpose;
 use kvkeep_proto::{PROTOCOL_MAJOR, v1};
 use kvkeep_wire::calls::{CallConnection, CallError};
 use kvkeep_wire::reader::FrameReader;
 use kvkeep_wire::stream;
-use subtle::ConstantTimeEq as _;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, rustls};
 
 use crate::config::Config;
+use crate::config::cluster_secret::ClusterSecret;
 
-/// Shortest secret, in bytes.
-const MIN_SECRET_BYTES: usize = 16;
 /// Longest time for a connection and its hello.
 pub(super) const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// If the other side confirms no bytes for this long, the connection is closed. Otherwise it could hang for minutes after a
@@ -35,7 +33,7 @@ const RECOVERED_FILE: &str = "recovered-cluster";
 
 /// The identity of this node.
 pub(super) struct Identity {
-    secret: String,
+    secret: ClusterSecret,
     pub(super) name: String,
     /// Host and port at which other nodes reach this one.
     pub(super) address: String,
@@ -63,11 +61,11 @@ impl Identity {
                         .with("path", path.display())
                         .with("cause", e)
                 };
-                Some(fs::read_to_string(path).and_then(|pem| stream::tls_connector(&pem)).map_err(bad)?)
+                Some(pem::read_certificates(path).and_then(|pem| stream::tls_connector(&pem)).map_err(bad)?)
             }
         };
         Ok(Some(Self {
-            secret: read_secret(secret)?,
+            secret: ClusterSecret::read(secret)?,
             name: config.node_name.clone(),
             address: config.cluster.address.clone().unwrap_or_else(|| listen.to_string()),
             zone: config.cluster.zone.clone().unwrap_or_default(),
@@ -101,7 +99,7 @@ impl Identity {
     /// `Denied` if the sender is not a node of this cluster; `InvalidArgument` for another version of the protocol.
     pub(super) fn check(&self, hello: &v1::NodeHello) -> Result<()> {
         let denied = |message| Err(Error::new(ErrorKind::Denied, message));
-        if !bool::from(self.secret.as_bytes().ct_eq(hello.secret.as_bytes())) {
+        if !self.secret.matches(&hello.secret) {
             return denied("the secret is wrong: all nodes of a cluster need the same cluster.secret_file");
         }
         if hello.major != PROTOCOL_MAJOR {
@@ -127,7 +125,7 @@ impl Identity {
 
     /// Whether the sender has the secret, and has connected to a member of its cluster, which is another one.
     pub(super) fn is_mistaken_by(&self, hello: &v1::NodeHello) -> bool {
-        let has_secret = bool::from(self.secret.as_bytes().ct_eq(hello.secret.as_bytes()));
+        let has_secret = self.secret.matches(&hello.secret);
         has_secret && hello.to != 0 && ![0, self.cluster_id()].contains(&hello.cluster_id)
     }
 
@@ -146,7 +144,7 @@ impl Identity {
             let mut connection = self.connect(address, timeout).await.map_err(|e| no_connection(address, &e))?;
             let hello = v1::NodeHello {
                 major: PROTOCOL_MAJOR,
-                secret: self.secret.clone(),
+                secret: self.secret.written.clone(),
                 node: self.member().0,
                 to: to.0,
                 cluster_id: self.cluster_id(),
@@ -218,17 +216,6 @@ pub(super) fn failed(address: &str, error: CallError) -> Error {
                 .with("cause", detail.message)
         }
     }
-}
-
-fn read_secret(path: &Path) -> Result<String> {
-    let bad = |message| Error::new(ErrorKind::Config, message).with("path", path.display());
-    let secret = String::from_utf8(read_secret_file(path, "cluster.secret_file")?)
-        .map_err(|_| bad("the secret of the nodes is no UTF-8 text"))?;
-    let secret = secret.trim().to_owned();
-    if secret.len() < MIN_SECRET_BYTES {
-        return Err(bad("the secret of the nodes must have at least 16 bytes: `openssl rand -hex 32` makes one"));
-    }
-    Ok(secret)
 }
 
 /// The number with which this node joins. It is stored first, so that a node that crashes does not join twice.

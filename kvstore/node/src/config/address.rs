@@ -198,6 +198,19 @@ pub(crate) fn parse_nodes_listen(text: &str) -> std::result::Result<SocketAddr, 
     })
 }
 
+/// Parses `listen.metrics`.
+pub(crate) fn parse_metrics_listen(text: &str) -> std::result::Result<SocketAddr, String> {
+    text.parse().map_err(|_| format!("`{text}` is not an IP address with a port: use one like 127.0.0.1:7072"))
+}
+
+/// Reads `listen.metrics` from the configuration file.
+pub(crate) fn metrics_listen<'de, D: serde::Deserializer<'de>>(
+    from: D,
+) -> std::result::Result<Option<SocketAddr>, D::Error> {
+    let text = <Option<String> as serde::Deserialize>::deserialize(from)?;
+    text.map(|text| parse_metrics_listen(&text).map_err(serde::de::Error::custom)).transpose()
+}
+
 /// Reads `listen.nodes` from the configuration file.
 pub(crate) fn nodes_listen<'de, D: serde::Deserializer<'de>>(
     from: D,

@@ -2,16 +2,19 @@
 //! unit in its name. The node checks all settings once, at its start.
 
 pub(crate) mod address;
+pub(crate) mod cluster_secret;
 pub(crate) mod data_folder;
+pub(crate) mod doubts;
 pub(crate) mod file;
 pub mod limits;
 pub(crate) mod machine;
 pub(crate) mod shutdown;
 pub(crate) mod telemetry;
+pub(crate) mod values;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use kvkeep_archive::ArchiveSection;
@@ -20,6 +23,7 @@ use kvkeep_core::layout::MAX_PART_BYTES;
 use kvkeep_core::{DirectoryLimits, Error, ErrorKind, LeaseLimits, PolicyKind, Result};
 use kvkeep_crypto::EncryptionSection;
 use kvkeep_store::config::{DramSection, NvmeSection, StoreConfig, StoreLimits};
+use kvkeep_tiers::nvme::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
 use crate::size::ByteSize;
@@ -102,6 +106,7 @@ pub struct Listen {
     pub nodes: Option<SocketAddr>,
     /// Address and port for Prometheus metrics over HTTP. On addresses other than loopback, clients need a token with the role
     /// `metrics` or `admin`, and TLS if `tls_cert` is set. Not set: no metrics over HTTP.
+    #[serde(deserialize_with = "address::metrics_listen")]
     pub metrics: Option<SocketAddr>,
     /// File with the TLS certificate chain (PEM). Needs `tls_key`. Not set: no TLS.
     pub tls_cert: Option<PathBuf>,
@@ -284,19 +289,9 @@ const TRANSFERS_PER_CORE: u32 = 4;
 const MAX_NVME_BYTES_DEFAULT: u64 = 64 << 30;
 
 impl Config {
-    /// Reads a TOML file. An unknown field is an error, so that no misspelt limit is ignored.
-    pub fn from_file(path: &Path) -> Result<Self> {
-        let text = std::fs::read_to_string(path).map_err(|e| {
-            Error::new(ErrorKind::Config, "cannot read the configuration file")
-                .with("path", path.display())
-                .with("cause", e)
-        })?;
-        Self::from_toml(&text).map_err(|e| e.with("path", path.display()))
-    }
-
     /// Parses TOML text.
     pub fn from_toml(text: &str) -> Result<Self> {
-        file::parse(text)
+        file::parse(text).map(|(config, _)| config)
     }
 
     /// Returns the configuration as TOML, with all fields.
@@ -362,8 +357,9 @@ impl Config {
         self.limits.max_part_bytes = ByteSize(self.limits.max_part_bytes.0.min((self.dram.bytes.0 / 8).max(1 << 20)));
         self.limits.max_reserve_bytes = ByteSize(self.limits.max_reserve_bytes.0.min(self.limits.max_reserved_bytes.0));
         // Space is freed by whole segments. A small tier has smaller ones, so that one segment is never most of it.
-        self.nvme.segment_bytes =
-            ByteSize(self.nvme.segment_bytes.0.min((self.nvme.bytes.0 / 4).next_multiple_of(1 << 20)).max(16 << 20));
+        let segment = self.nvme.segment_bytes.0.min((self.nvme.bytes.0 / 4).next_multiple_of(1 << 20)).max(16 << 20);
+        // A decimal size such as 100MB is no multiple of a page.
+        self.nvme.segment_bytes = ByteSize(segment.next_multiple_of(PAGE_BYTES as u64));
         self.check()?;
         Ok(self)
     }
@@ -382,7 +378,11 @@ impl Config {
         let Self { listen, dram, nvme, sessions, limits, .. } = self;
         let arena = dram.bytes.0;
         require!((1..=64).contains(&self.node_name.len()), "node_name must have 1 to 64 bytes");
-        require!(arena >= MIN_ARENA_BYTES, "dram.bytes must be at least 64MiB", dram.bytes);
+        require!(
+            arena >= MIN_ARENA_BYTES,
+            "dram.bytes must be at least 64MiB: write it with a unit, as in 16GiB",
+            dram.bytes
+        );
         require!(
             0 < dram.low_watermark_percent
                 && dram.low_watermark_percent < dram.high_watermark_percent
@@ -411,7 +411,8 @@ impl Config {
         );
         require!(
             nvme.off || nvme.bytes.0 >= MIN_NVME_BYTES,
-            "nvme.bytes must be at least 64MiB: free disk space, lower nvme.keep_free_bytes, or set nvme.off = true",
+            "nvme.bytes must be at least 64MiB: write it with a unit, as in 500GiB. If it is not set, free disk space, lower \
+             nvme.keep_free_bytes, or set nvme.off = true",
             nvme.bytes,
             nvme.keep_free_bytes
         );

@@ -79,7 +79,9 @@ impl StoppedLog {
 
     fn name(&self, node: NodeId) -> Result<String> {
         let record = self.record(node)?;
-        Ok(record.map_or_else(|| node.to_string(), |member| format!("{node} ({}, {})", member.name, member.address)))
+        let name =
+            record.map_or_else(|| node.to_string(), |member| format!("{node} ({}, {})", member.name, member.address));
+        Ok(kvkeep_input::printable(&name))
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use kvkeep_core::forecast::{DayOfNode, Forecast, PLAN_SCHEMA};
 use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_input::text::{self, MAX_SMALL_FILE};
 use kvkeep_proto::v1;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -142,8 +143,8 @@ impl PlanCheck {
 }
 
 fn read(path: &Path) -> Result<Forecast, String> {
-    let text = std::fs::read(path).map_err(|e| e.to_string())?;
-    let plan: PlanFile = serde_json::from_slice(&text).map_err(|e| e.to_string())?;
+    let text = text::read(path, MAX_SMALL_FILE).map_err(|e| e.to_string())?;
+    let plan: PlanFile = serde_json::from_str(&text).map_err(|e| e.to_string())?;
     if plan.schema != PLAN_SCHEMA {
         return Err(format!("its schema is {}, and not {PLAN_SCHEMA}", plan.schema));
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_input::pem;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
@@ -101,8 +102,8 @@ impl Traces {
         };
         let mut endpoint = Endpoint::from_shared(url.clone()).map_err(|e| unusable(&e))?;
         if let Some(path) = &config.ca_file {
-            let authorities = Certificate::from_pem(std::fs::read(path).map_err(|e| unusable(&e))?);
-            let tls = ClientTlsConfig::new().ca_certificate(authorities);
+            let authorities = pem::read_certificates(path).map_err(|e| unusable(&e).with("path", path.display()))?;
+            let tls = ClientTlsConfig::new().ca_certificate(Certificate::from_pem(authorities));
             endpoint = endpoint.tls_config(tls).map_err(|e| unusable(&e))?;
         }
         let named = [("service.name", "kvkeepd"), ("service.instance.id", node_name)];

@@ -215,7 +215,7 @@ fn comment(text: &str, to: &mut String) {
 fn sample() -> String {
     let mut text = String::new();
     comment("All settings of kvkeepd with their defaults. Remove the `#` before a setting to change it.", &mut text);
-    comment("Sizes are written like 4GiB or 256MiB, or as a number of bytes.", &mut text);
+    comment(r#"Sizes, speeds and times can have a unit: "16GiB", "7.68TB", "100MB/s", "1Gbit/s", "30s"."#, &mut text);
     comment("`kvkeepd --config kvkeep.toml config check` finds mistakes in this file.", &mut text);
     each_section(|section, about, settings| {
         if !section.is_empty() {

@@ -24,14 +24,15 @@ pub struct Opened {
 /// Those of [`UringDisk::open`] and [`PreadDisk::open`].
 pub fn open(path: &Path, io_uring: bool, options: DiskOptions) -> Result<Opened> {
     let (disk, why): (Arc<dyn Disk>, _) = match io_uring.then(|| UringDisk::open(path, options)).transpose() {
-        Ok(Some(disk)) => (Arc::new(disk), "the best that this kernel offers".to_owned()),
-        Ok(None) => (Arc::new(PreadDisk::open(path, options)?), "as configured".to_owned()),
+        Ok(Some(disk)) => (Arc::new(disk), None),
+        Ok(None) => (Arc::new(PreadDisk::open(path, options)?), Some("as configured".to_owned())),
         Err(refused) if refused.kind() == ErrorKind::Unavailable => {
-            (Arc::new(PreadDisk::open(path, options)?), refused.to_string())
+            (Arc::new(PreadDisk::open(path, options)?), Some(refused.to_string()))
         }
         Err(e) => return Err(e),
     };
-    let said = format!("{} ({why})", disk.engine());
+    // The notes of an engine name their own causes.
+    let said = why.map_or_else(|| disk.engine().to_string(), |why| format!("{} ({why})", disk.engine()));
     tracing::info!(folder = %path.display(), engine = %said, "disk opened");
     Ok(Opened { disk, said })
 }

@@ -94,7 +94,17 @@ impl Ring {
             return Err(io::Error::new(io::ErrorKind::Unsupported, format!("operation {missing} is missing")));
         }
         let mut table = |what: &str, made: io::Result<()>| {
-            made.inspect_err(|e| notes.push(format!("no table of registered {what}: {e}"))).is_ok()
+            let Err(error) = made else { return true };
+            let cause = match rustix::io::Errno::from_io_error(&error) {
+                Some(rustix::io::Errno::MFILE) => {
+                    format!(
+                        "the limit of open files is below {MAX_REGISTERED_FILES}; raise it with `ulimit -n` or LimitNOFILE"
+                    )
+                }
+                _ => error.to_string(),
+            };
+            notes.push(format!("no table of registered {what}: {cause}"));
+            false
         };
         let files = table("files", ring.submitter().register_files_sparse(MAX_REGISTERED_FILES));
         let buffers = table("buffers", ring.submitter().register_buffers_sparse(MAX_REGISTERED_BUFFERS.into()));

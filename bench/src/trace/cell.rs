@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::line::id_of;
 
 /// The error for a value that is no number with any decimal mark.
-pub const NO_NUMBER: &str = "is not a number";
+pub const NO_NUMBER: &str = "is not a number: correct it, or remove the row";
 /// How exports write that a value is absent.
 const NULLS: [&str; 8] = ["", "null", "none", "nan", "na", "n/a", "<na>", "\\n"];
 

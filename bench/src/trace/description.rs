@@ -219,7 +219,8 @@ impl Description {
                         BUILT_IN.map(|(name, _)| name).join(", ")
                     )
                 }
-                text => text?,
+                // Text that is copied from a web page can have spaces that TOML does not allow.
+                text => text?.replace('\u{a0}', " "),
             },
         };
         let own: Self = toml::from_str(&text).map_err(|e| anyhow!(printable_lines(e.to_string().trim_end())))?;

@@ -1,6 +1,6 @@
 //! Recognizes the format of a file by its first rows, and makes lines of its rows.
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{bail, ensure};
 use kvkeep_core::{Hint, RequestInfo, RequestKind};
 use serde_json::Value;
 
@@ -57,8 +57,11 @@ fn recognize(rows: &[TraceRow], options: &TraceOptions) -> Option<&'static Diale
     // A log that hides or shortens its prompts has fewer bytes than tokens, and only its lengths are of use.
     let texts = rows.iter().flat_map(|row| PromptText::of(row, false, options.bytes_per_token).unwrap_or_default());
     let is_whole = || texts.map(|text| text.bytes()).sum::<usize>() >= rows.iter().filter_map(tokens).sum();
+    // A column `prompt` with numbers has lengths or ids.
+    let has_prompts =
+        rows.iter().filter_map(|row| row.value(Field::Prompt)).any(|prompt| cell::number(prompt, Some('.')).is_err());
     match () {
-        () if (has(Field::Messages) || has(Field::Prompt)) && is_whole() => Some(OPENAI),
+        () if (has(Field::Messages) || has_prompts) && is_whole() => Some(OPENAI),
         () if has_name(Field::InputLength, "context_tokens") && has_name(Field::OutputLength, "generated_tokens") => {
             Some(AZURE)
         }
@@ -84,6 +87,7 @@ pub struct RowParser<'a> {
     row_id: u64,
     has_text: bool,
     has_media: bool,
+    has_unknown_role: bool,
     /// Bytes and tokens of the prompts that have both their text and their length.
     counted: (u64, u64),
 }
@@ -113,6 +117,7 @@ impl<'a> RowParser<'a> {
             row_id: id_of(name.as_bytes()).0,
             has_text: false,
             has_media: false,
+            has_unknown_role: false,
             counted: (0, 0),
         })
     }
@@ -219,8 +224,10 @@ impl<'a> RowParser<'a> {
         let in_blocks = (blocks.len() as u32).saturating_mul(tokens_per_part).max(1);
         let is_log = self.dialect.is_log && row.column(Field::Hashes).is_some();
         let tokens = tokens.or(is_log.then_some(in_blocks));
-        let tokens =
-            tokens.with_context(|| format!("the field input_length is missing. {}", names.advice("input_length")))?;
+        let Some(tokens) = tokens else {
+            ensure!(row.column(Field::InputLength).is_none(), "input_length has no value: add it, or remove the row");
+            bail!("the field input_length is missing. {}", names.advice("input_length"));
+        };
         ensure!(tokens <= MAX_INPUT_TOKENS, "input_length must be at most {MAX_INPUT_TOKENS}, and is {tokens}");
         if self.dialect.prompts == PromptForm::Length {
             ensure!(
@@ -262,6 +269,7 @@ impl<'a> RowParser<'a> {
         for text in &texts {
             self.has_text |= !text.is_exact;
             self.has_media |= text.has_media;
+            self.has_unknown_role |= text.has_unknown_role;
             for turn in text.turns(line.tokens_per_part, bytes_per_token) {
                 let output_tokens = if turn.output_tokens > 0 { turn.output_tokens } else { line.info.output_tokens };
                 let info = RequestInfo { input_tokens: turn.input_tokens, output_tokens, ..line.info };
@@ -288,8 +296,8 @@ impl<'a> RowParser<'a> {
                 format!("The token counts in the trace suggest --bytes-per-token {counted:.1}."),
             ),
             (self.has_media, format!("Each image, sound or file in a prompt is assumed to have {MEDIA_TOKENS} tokens.")),
-            (
-                self.clock.is_some_and(|clock| clock.lacks_seconds && clock.times > 10),
+            (self.has_unknown_role, "Messages with an unknown role are assumed to come from the user.".to_owned()),
+(self.clock.is_some_and(|clock| clock.lacks_seconds && clock.times > 10),
                 "The times have no seconds, so all requests of a minute arrive at once, which overstates their waiting.".to_owned(),
             ),
         ];

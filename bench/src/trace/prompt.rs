@@ -11,8 +11,9 @@ use crate::blocks::PrefixId;
 pub const MEDIA_TOKENS: u32 = 1000;
 /// Bytes of a token id.
 const ID_BYTES: usize = 4;
-/// The roles of the model's own messages.
-const ANSWERING: [&str; 7] = ["assistant", "gpt", "chatgpt", "bard", "bing", "model", "bot"];
+/// The roles of the model's own messages, and those of the others.
+const ANSWERING: [&str; 9] = ["assistant", "gpt", "chatgpt", "bard", "bing", "model", "bot", "ai", "function_call"];
+const ASKING: [&str; 7] = ["user", "human", "system", "developer", "tool", "function", "observation"];
 
 /// A prompt as an engine would see it, or a conversation with the prompts of all its turns.
 #[derive(Default)]
@@ -22,6 +23,8 @@ pub struct PromptText {
     pub is_exact: bool,
     /// It has an image, a sound or a file.
     pub has_media: bool,
+    /// It has a message that is neither known as a question nor as an answer.
+    pub has_unknown_role: bool,
     /// For each request, the bytes of its prompt and of its answer.
     turns: Vec<(usize, usize)>,
 }
@@ -50,7 +53,8 @@ fn member<'a>(message: &'a Value, names: &[&str]) -> Option<&'a Value> {
 }
 
 fn role(message: &Value) -> String {
-    member(message, &["role", "from"]).and_then(Value::as_str).unwrap_or_default().trim().to_lowercase()
+    let role = member(message, &["role", "from"]).and_then(Value::as_str).unwrap_or_default();
+    role.trim_matches(|c: char| !c.is_alphanumeric()).to_lowercase()
 }
 
 fn is_answer(message: &Value) -> bool {
@@ -90,7 +94,7 @@ impl PromptText {
             _ => bail!("the prompt must be a text, a list of token ids, or a list of either"),
         };
         let turns = Vec::from_iter((!bytes.is_empty()).then_some((bytes.len(), 0)));
-        Ok(Self { bytes, is_exact: prompt.is_array(), has_media: false, turns })
+        Ok(Self { bytes, is_exact: prompt.is_array(), turns, ..Self::default() })
     }
 
     fn chat(row: &TraceRow, messages: &[Value], is_conversation: bool, bytes_per_token: f64) -> anyhow::Result<Self> {
@@ -106,6 +110,7 @@ impl PromptText {
             for names in [&["content", "value", "text"][..], &["tool_calls", "function_call"]] {
                 own.add(member(message, names).unwrap_or(&Value::Null), bytes_per_token)?;
             }
+            own.has_unknown_role |= !is_answer(message) && !ASKING.contains(&role(message).as_str());
             let is_answer = is_conversation && is_answer(message);
             if is_answer && is_open {
                 own.turns.push((start, own.bytes.len() - start));

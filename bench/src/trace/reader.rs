@@ -159,7 +159,7 @@ impl<'a, 'b> FileRows<'a, 'b> {
                 none.insert(RowParser::new(&self.head, self.separator, self.name, self.options).ok_or_else(|| {
                     let advice = names.advice("input_length");
                     NoRequests(format!(
-                        "The field input_length is missing, and the rows have no prompt or messages. {advice}"
+                        "The field input_length is missing, and the rows have no text of a prompt. {advice}"
                     ))
                 })?)
             }

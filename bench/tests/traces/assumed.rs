@@ -131,4 +131,6 @@ fn each_answer_of_a_conversation_had_a_request() {
         assert!((1..100_000).contains(&all[1].at_ms) && all[2].at_ms == 3_600_000);
         assert!(source.assumptions[1].contains("10s apart"));
     }
+    let foreign = read(shared.to_string().replace("gpt", "helper"), "").unwrap();
+    assert!(foreign.sources[0].assumptions[1].contains("unknown role"));
 }

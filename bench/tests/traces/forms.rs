@@ -228,8 +228,13 @@ fn a_replay_keeps_the_ids_of_the_trace() {
 fn a_description_can_have_units_quotes_and_any_encoding() {
     let clean = "hours = 1.5\nconversations_per_hour = 20\nturns = 3\nfirst_tokens = 500\nadded_tokens = 100\n\
                  pause_seconds = { p50 = 90, p90 = 600 }\n[[shared]]\nshare = 0.5\ncount = 2\ntokens = 256\n";
-    let changes =
-        [("1.5", "'90min'"), ("20", "'20'"), ("p90 = 600", "P90 = '10min'"), ("0.5", "'50%'"), ("= 2\n", "= 2.0\n")];
+    let changes = [
+        ("1.5", "'90min'"),
+        (" 20", "\u{a0}'20'"),
+        ("p90 = 600", "P90 = '10min'"),
+        ("0.5", "'50%'"),
+        ("= 2\n", "= 2.0\n"),
+    ];
     let written = changes.iter().fold(format!("\u{feff}{clean}"), |text, (from, to)| text.replace(from, to));
     let written = Vec::from_iter(written.encode_utf16().flat_map(u16::to_be_bytes));
     let [clean, written] = [clean.as_bytes(), &written].map(|bytes| {

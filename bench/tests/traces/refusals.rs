@@ -18,6 +18,7 @@ fn a_wrong_value_is_named_with_its_line_and_field() {
         ("7001", "null", "line 4: the timestamp is missing"),
         ("7001", r#""2026-05-04 10:00""#, "line 4: its time has another form than that of line 3"),
         ("1024", "10.5", "line 3: the value `10.5` of `input_length` is not a whole number"),
+        ("1024", "null", "line 3: input_length has no value"),
         ("1024", "100", "line 3: 100 tokens in blocks of 512 must have 0 to 1 hash_ids, and have 2"),
         ("[1,200]", "[]", "line 4: 1024 tokens in blocks of 512 must have 1 to 2 hash_ids, and have 0"),
         ("[1,200]", "[1,200", "line 4: the object is not valid JSON"),
@@ -42,6 +43,7 @@ fn a_missing_field_is_named_with_the_fields_that_could_be_meant() {
     refused("time,model,size\n0,m,900\n", "such as one of `size`, add --field input_length=NAME");
     refused("INFO 12-25 18:04:05 Started\n{'a': 1}\n", "--enable-log-requests");
     refused("", "The file is empty");
+    refused("time,prompt\n0,900\n", "add --field input_length=NAME");
     refused("timestamp,input_length\n", "The file has no rows");
     assert!(read(clean, "--field session=usr").unwrap().warnings[0].ends_with("has no field `usr` (--field)."));
 }

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
 
+mod plan_models;
 mod public_traces;
 
 use std::fmt::Write as _;
@@ -15,6 +16,18 @@ use serde_json::Value;
 fn bench(folder: &Path, arguments: &str) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_kvkeep-bench"));
     command.current_dir(folder).args(arguments.split_whitespace());
+    // No test may use the real hub, or the cache and the token of its user.
+    for name in [
+        "HF_TOKEN",
+        "HF_TOKEN_PATH",
+        "HF_HUB_CACHE",
+        "HUGGINGFACE_HUB_CACHE",
+        "HF_HUB_DISABLE_IMPLICIT_TOKEN",
+        "TRANSFORMERS_OFFLINE",
+    ] {
+        command.env_remove(name);
+    }
+    command.env("HF_HUB_OFFLINE", "1").env("HF_HOME", folder).env("NO_PROXY", "127.0.0.1");
     command
 }
 
@@ -72,6 +85,8 @@ const SMALL_HARDWARE: &str = r#"
 /// | 1 s | C D | | | | C D | | 3 s | 4 s | 7 s | 7 s |
 /// | 50 s | A B E | | A | B | E | 0.75 s | | 2 s | 2.75 s | 6 s |
 /// | 100 s | A B E F | A | B E | | F | 0.5 s | | 2 s | 2.5 s | 6 s |
+///
+/// vLLM's offloading keeps 4 blocks in the same DRAM. It loads A B and then B E, at the 50 GB/s of two GPUs.
 #[test]
 fn a_small_plan_has_the_numbers_that_were_computed_by_hand() {
     let folder = trace([(0, 1, vec![1, 2]), (1, 2, vec![3, 4]), (50, 1, vec![1, 2, 5]), (100, 1, vec![1, 2, 5, 6])]);
@@ -103,6 +118,12 @@ fn a_small_plan_has_the_numbers_that_were_computed_by_hand() {
         ("saving", (without - gpu_hours) * 3.6 - store),
         ("cost_per_million", (gpu_hours * 3.6 + store) / million_tokens),
         ("without.cost_per_million", without * 3.6 / million_tokens),
+        ("offloading.hit_rate", 5.0 / 11.0),
+        ("offloading.ttft_p50", 2.0 + 2.0 * gib / 50e9),
+        ("offloading.cost.store", 4.0),
+        ("offloading.saving", (without - gpu_hours) * 3.6 - 4.0),
+        ("offloading.cost_per_million", (gpu_hours * 3.6 + 4.0) / million_tokens),
+        ("saving_over_offloading", 4.0 - store),
     ] {
         // Headers and the directory add a few millionths.
         assert!(
@@ -112,12 +133,10 @@ fn a_small_plan_has_the_numbers_that_were_computed_by_hand() {
         );
     }
     assert_eq!(plan["node"]["day"]["nvme_tokens"].as_f64().map(f64::round), Some(1024.0 * 864.0));
-    assert!(
-        plan["answer"]
-            .as_str()
-            .unwrap()
-            .starts_with("KVKeep does not pay for itself here: with 4 GiB of DRAM and 100 GiB")
-    );
+    let expected = "vLLM's own offloading is enough: with 4 GiB of DRAM on one host, it saves $9.82 a day after its cost, and KVKeep \
+                    would not pay for itself.";
+    assert!(plan["answer"].as_str().unwrap().starts_with(expected), "{}", plan["answer"]);
+    assert!(plan["decision"]["choice"] == "offloading" && plan["decision"]["hit_rate_is_assumed"] == false);
 
     // Each formula has only numbers and the names of earlier figures.
     let mut known = vec!["max"];
@@ -140,10 +159,114 @@ fn a_small_plan_has_the_numbers_that_were_computed_by_hand() {
 fn a_session_that_changes_its_node_loads_over_the_network() {
     let folder = trace([(0, 1, vec![1, 2]), (60, 2, vec![1, 2, 3])]);
     std::fs::write(folder.path().join("hardware.toml"), SMALL_HARDWARE).unwrap();
-    let two = "--set engines=2 --set nodes=2 --set link.rate=1G/s --set link.latency=0";
+    let two = "--set engines=2 --set nodes=2 --set link.rate=1GiB/s --set link.latency=0";
     let plan = json(folder.path(), &format!("plan --trace trace.jsonl --hardware hardware.toml {two}"));
     let numbers = ["hit.remote", "time.remote", "network_peak"].map(|name| figure(&plan, name));
     assert_eq!(numbers, [0.4, 2.0, 2.0 * f64::from(1 << 30) / 60.0]);
+    assert_eq!(figure(&plan, "offloading.hit_rate"), 0.0);
+}
+
+#[test]
+fn offloading_divides_the_dram_of_a_host_into_private_lru_caches() {
+    let folder = skewed(600);
+    let plan = |flags: &str| {
+        let setup =
+            "--model llama-3.1-8b --set engines=4 --set nodes=2 --set routing.sticky=80% --set dram=1G --set nvme=0";
+        json(folder.path(), &format!("plan --trace trace.jsonl --policy lru {setup} {flags}"))
+    };
+    let offloading = figure(&plan("--set engine.cache=1G --set offloading.dram=20G"), "offloading.hit_rate");
+    let in_gpus = figure(&plan("--set engine.cache=10G"), "without.hit_rate");
+    assert!(in_gpus > 0.1 && (offloading - in_gpus).abs() < 1e-9, "{offloading}, {in_gpus}");
+}
+
+/// Ten sessions of 1 GiB take turns, so an LRU cache with less than 10 GiB has no hits.
+#[test]
+fn the_verdict_is_relative_to_offloading_at_its_own_best_size() {
+    let folder = trace((0..100).map(|n| (n * 10, n % 10, vec![n % 10])));
+    let hardware = SMALL_HARDWARE
+        .replace(r#"size = "4G", "#, "")
+        .replace("price = 0.5", "price = 0")
+        .replace("price = 0.3", "price = 0");
+    std::fs::write(folder.path().join("hardware.toml"), hardware).unwrap();
+    for (flags, choice, offloading_gib, expected) in [
+        (
+            "",
+            "kvkeep",
+            16.0,
+            "it saves $29.39 a day after its cost, whereas vLLM's own offloading to DRAM saves $15.39.",
+        ),
+        ("--set offloading.dram=8G", "kvkeep", 8.0, "whereas vLLM's own offloading to DRAM does not pay for itself."),
+        ("--sweep offloading.dram=8G,12G,24G", "kvkeep", 12.0, "whereas vLLM's own offloading to DRAM saves $19.39."),
+        ("--set dram.price=0.1", "offloading", 16.0, "KVKeep would save only $0.0467 more."),
+        ("--min-hit-rate 80%", "kvkeep", 16.0, "vLLM's own offloading needs $189 a day."),
+        (
+            "--min-hit-rate 80% --set node.price=1",
+            "offloading",
+            16.0,
+            "2 GPUs and 16 GiB of DRAM on one host for $189 a day meet",
+        ),
+    ] {
+        let plan = json(
+            folder.path(),
+            &format!("plan --trace trace.jsonl --hardware hardware.toml --policy lru --sweep dram=2G..32G {flags}"),
+        );
+        assert!(
+            plan["decision"]["choice"] == choice && plan["answer"].as_str().unwrap().contains(expected),
+            "{flags}: {}",
+            plan["answer"]
+        );
+        assert_eq!(
+            ["dram", "offloading.dram"].map(|name| figure(&plan, name) / f64::from(1 << 30)),
+            [2.0, offloading_gib],
+            "{flags}"
+        );
+    }
+}
+
+#[test]
+fn all_outputs_mark_an_assumed_hit_rate_and_keep_the_name_of_a_file_as_text() {
+    let folder = tempfile::tempdir().unwrap();
+    let rows: String = (0..20).map(|n| format!("2026-05-04 10:{n:02}:30,{},10\n", 2000 + n * 100)).collect();
+    std::fs::write(folder.path().join("<b>\x1b.csv"), format!("TIMESTAMP,ContextTokens,GeneratedTokens\n{rows}"))
+        .unwrap();
+    let flags = "--model qwen3-8b --set dram=8G --set nvme=0 --set nvme.read=7MB/s --report plan.html --json plan.json";
+    let (text, _) = run(folder.path(), &format!("plan --policy lru --trace <b>\x1b.csv {flags}"));
+    let [html, json] =
+        ["plan.html", "plan.json"].map(|name| std::fs::read_to_string(folder.path().join(name)).unwrap());
+    for output in [&text, &html, &json] {
+        for expected in
+            [", at an assumed hit rate:", "(--reuse 40%)", "prompt lengths as CSV", "nvme.read is 7 MB/s, whereas"]
+        {
+            assert!(output.contains(expected) && !output.contains('\x1b'), "{expected}: {output}");
+        }
+    }
+    assert!(text.contains(r"<b>\u{1b}.csv") && html.contains(r"&lt;b&gt;\u{1b}.csv"));
+    assert!(text.contains("vLLM offloading") && html.find("vLLM offloading") < html.find("<h2>"));
+}
+
+#[test]
+fn a_hardware_file_is_read_as_editors_save_it_and_its_mistakes_have_a_line() {
+    let folder = skewed(3);
+    let command = "plan --trace trace.jsonl --model qwen3-8b --hardware hardware.toml";
+    let text = "\u{feff}[DRAM]\r\nSize\u{a0}= '64 GB'\r\n[nvme]\r\nsize = 1_000e9\r\n[link]\r\nrate = '100Gb/s'\r\n[gpu]\r\nprice = '$3'\r\n";
+    std::fs::write(folder.path().join("hardware.toml"), Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)))
+        .unwrap();
+    let plan = json(folder.path(), command);
+    assert_eq!(["dram", "nvme", "link.rate", "gpu.price"].map(|name| figure(&plan, name)), [64e9, 1e12, 12.5e9, 3.0]);
+    for (text, expected) in [
+        ("[nvme]\n\nread = 7000", "line 3: nvme.read: `7000` is not plausible as it is; add a unit, as in 7GB/s"),
+        ("[nvme]\nread = 7GB/s", "line 2: the value of read is not valid TOML; write a plain number"),
+        ("[nvme]\nraed = '7GB/s'", "line 2: there is no setting `nvme.raed`. The most similar one is nvme.read"),
+        ("nodes = 1\nengines = [1, 2]", "line 2: engines takes one value"),
+        ("dram = '64G'\ndram.read = '9GB/s'", "line 2: dram.read is defined twice"),
+        ("nodes = 1\nnodes = 2", "line 2: nodes is defined twice"),
+        ("NODES = 1\nnodes = 2", "line 2: nodes is set twice"),
+        ("\nnodes: 2", "line 2: this is not valid TOML"),
+    ] {
+        std::fs::write(folder.path().join("hardware.toml"), text).unwrap();
+        let errors = String::from_utf8(bench(folder.path(), command).output().unwrap().stderr).unwrap();
+        assert!(errors.contains(&format!("hardware.toml, {expected}")), "{text}: {errors}");
+    }
 }
 
 #[test]
@@ -281,7 +404,7 @@ fn mistakes_are_named_with_the_next_step() {
         ("--model qwen3-8b", "--workload"),
         ("--workload caht --model qwen3-8b", "built-in workload (chat, documents, agents)"),
         ("--trace trace.jsonl", "--model"),
-        ("--trace trace.jsonl --model llama-3.3-7b", "most similar one is llama-3.3-70b"),
+        ("--trace trace.jsonl --model lama-3.3-70b", "most similar built-in model is llama-3.3-70b"),
         ("--trace trace.jsonl --model qwen3-8b --set nvme.raed=1G", "most similar one is nvme.read"),
         ("--trace trace.jsonl --model qwen3-8b --set dram=64", "add a unit"),
         ("--trace trace.jsonl --model deepseek-v3 --set engine.gpus=1", "raise engine.gpus"),

@@ -71,16 +71,16 @@ def test_the_report_fits_the_screen_needs_no_network_and_is_interactive(report, 
         page.on("pageerror", lambda error: errors.append(error))
         page.on("console", lambda message: errors.append(message.text))
         page.goto(report.as_uri())
-        assert "KVKeep" in page.inner_text("h1") and page.inner_text("h2") == "Assumptions"
+        assert "KVKeep" in page.inner_text("h1") and "vLLM offloading" in page.inner_text("table")
         assert "<img src=x" in page.inner_text("dl")
         assert page.evaluate("document.documentElement.scrollWidth") <= width
         page.screenshot(path=ROOT / f"target/plan-{width}.png", full_page=True)
 
-        assert page.locator(".plot svg").count() == 3
-        page.hover("#plot-ttft svg")
+        assert page.locator(".plot svg:visible").count() == 3
+        page.hover("#plot-ttft svg:visible")
         assert "% within" in page.inner_text("#plot-ttft output")
-        page.select_option("#plot-search select", "1")
-        assert page.get_attribute("#plot-search svg", "aria-label").startswith("tokens from a cache")
+        page.select_option("#plot-search select", index=1)
+        assert page.get_attribute("#plot-search svg:visible", "aria-label").startswith("tokens from a cache")
         assert page.evaluate("[...document.links].filter((link) => !document.getElementById(link.hash.slice(1))).length") == 0
         page.click('a.number[href="#saving"]')
         assert "= gpu_cost_saved - cost.store" in page.inner_text("tr:has(#saving)")

@@ -1,13 +1,13 @@
-//! The sentences of a plan: its answer, and what else a reader must notice.
-
-use std::fmt;
+//! The sentences of a plan besides its answer: what else a reader must notice, and what the plan assumes.
 
 use kvkeep_core::PolicyKind;
 
-use super::Plan;
+use super::figures::{DAY_SECONDS, Side};
 use super::settings::Setting;
 use super::sheet::Sheet;
 use super::units::Unit;
+use super::{Plan, answer};
+use crate::trace::merge;
 
 /// A change of the time to first token below this share is not worth a sentence.
 const NOTICEABLE: f64 = 0.05;
@@ -16,91 +16,11 @@ const BUSY: f64 = 0.7;
 /// Default of `limits.max_blocks` of a node.
 const DEFAULT_MAX_BLOCKS: f64 = 50e6;
 
-/// The answer in one sentence.
-pub struct Answer {
-    /// Its first words, which are enough for a decision.
-    pub verdict: String,
-    /// The setup and its results.
-    pub reasons: String,
-}
-
-impl fmt::Display for Answer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.verdict, self.reasons)
-    }
-}
-
-/// Returns the answer.
-pub fn answer(plan: &Plan) -> Answer {
-    let (chosen, goals) = (plan.chosen(), plan.goals);
-    let (show, value) = (|name| chosen.sheet.show(name), |name| chosen.sheet.value(name));
-    let nvme = if value("nvme") > 0.0 { format!(" and {} of NVMe", show("nvme")) } else { String::new() };
-    let nodes = if value("nodes") == 1.0 { "one node".to_owned() } else { format!("each of {} nodes", show("nodes")) };
-    let setup = format!("{} of DRAM{nvme} on {nodes}", show("dram"));
-    let (gpus, hits, time) = (count_gpus(&chosen.sheet), show("hit_rate"), show("ttft_p95"));
-    let reached = format!(
-        "{hits} of the prompt tokens come from a cache, and 95 % of the requests get their first token within {time}"
-    );
-    let alone = without_store(plan)
-        .filter(|alone| alone.value("cost.gpus") <= value("cost.total") || goals.shortfall_of(chosen) > 0.0);
-    let (verdict, reasons) = match alone {
-        Some(alone) => (
-            "Your goals need no KVKeep",
-            format!(
-                "{} for {} a day meet them, and no setup with KVKeep that was tried is cheaper.",
-                count_gpus(alone),
-                alone.show("cost.gpus")
-            ),
-        ),
-        None if chosen.is_overloaded() => (
-            "This hardware cannot keep up",
-            format!("with {gpus} and {setup}, queues grow as long as the workload lasts."),
-        ),
-        None if goals.shortfall_of(chosen) > 0.0 => (
-            "No setup that was tried meets your goals",
-            format!("the closest one has {gpus} and {setup}, with which {reached}."),
-        ),
-        None if goals.are_set() => (
-            "KVKeep meets your goals",
-            format!(
-                "the cheapest setup has {gpus} and {setup} for {} a day, with which {reached}.",
-                show("cost.total")
-            ),
-        ),
-        None => (
-            if value("saving") > 0.0 { "KVKeep is worth it" } else { "KVKeep does not pay for itself here" },
-            format!(
-                "with {setup}, it costs {} a day and frees GPU time worth {}, and 95 % of the requests get their first token within {time} \
-                 instead of {}.",
-                show("cost.store"),
-                show("gpu_cost_saved"),
-                show("without.ttft_p95")
-            ),
-        ),
-    };
-    Answer { verdict: verdict.to_owned(), reasons }
-}
-
-fn count_gpus(sheet: &Sheet) -> String {
-    if sheet.value("gpus") == 1.0 { "one GPU".to_owned() } else { format!("{} GPUs", sheet.show("gpus")) }
-}
-
-/// Returns the cheapest engines of the search that meet the goals without KVKeep. `None`: there are none, or no goals.
-fn without_store(plan: &Plan) -> Option<&Sheet> {
-    let max_load =
-        |sheet: &Sheet| if plan.search.swept.contains(&Setting::Engines) { sheet.value("engine.load") } else { 1.0 };
-    let meets = |sheet: &&Sheet| {
-        plan.goals.shortfall(sheet.value("without.hit_rate"), sheet.value("without.ttft_p95")) == 0.0
-            && sheet.value("without.engine_load") <= max_load(sheet)
-    };
-    let sheets = plan.search.tried.iter().map(|setup| &setup.sheet).filter(|_| plan.goals.are_set());
-    sheets.filter(meets).min_by(|a, b| a.value("cost.gpus").total_cmp(&b.value("cost.gpus")))
-}
-
 /// Returns the further findings, the most important one first.
 pub fn findings(plan: &Plan) -> Vec<String> {
     let mut findings = plan.warnings.clone();
     findings.extend(overloads(plan));
+    findings.extend(offloading(plan));
     findings.extend(worth(plan));
     findings.extend((plan.chosen().setup[Setting::EngineCache] > 0.0).then(|| gpu_memory(plan)));
     findings.extend(limits(plan));
@@ -116,7 +36,7 @@ fn overloads(plan: &Plan) -> impl Iterator<Item = String> {
         ),
         (
             "without.engine_load",
-            "Without KVKeep, the engines need {} of their time for prefill, so their queues are long.",
+            "With GPU memory only, the engines need {} of their time for prefill, so their queues are long.",
         ),
         ("nvme_load", "The disks are busy {} of the time. Add disks (nvme.read, nvme.write) or DRAM."),
         ("network_load", "The network is busy {} of the time. Raise link.rate or routing.sticky."),
@@ -132,11 +52,9 @@ fn worth(plan: &Plan) -> Vec<String> {
     let (sheet, mut findings) = (&plan.chosen().sheet, Vec::new());
     let (_, best) = plan.variations.enough();
     if plan.goals.are_set() {
-        findings.push(match without_store(plan) {
-            Some(alone) => {
-                format!("Without KVKeep, your goals need {} for {} a day.", count_gpus(alone), alone.show("cost.gpus"))
-            }
-            None => "Without KVKeep, no setup that was tried meets your goals.".to_owned(),
+        findings.push(match answer::cheapest(plan, Side::Without) {
+            Some(alone) => format!("With GPU memory only, your goals need {}.", answer::priced(alone, Side::Without)),
+            None => "With GPU memory only, no setup that was tried meets your goals.".to_owned(),
         });
     }
     if sheet.value("ttft_mean") > sheet.value("without.ttft_mean") * (1.0 + NOTICEABLE) {
@@ -152,19 +70,39 @@ fn worth(plan: &Plan) -> Vec<String> {
     } else if sheet.value("gpu_hours_saved") > 0.0 {
         let price = Unit::Dollars.show(sheet.value("cost.store") / sheet.value("gpu_hours_saved"));
         findings.push(format!(
-            "KVKeep saves {} GPU hours a day. It pays for itself if a GPU hour costs more than {price} (this plan: {}), and if the \
-             saved hours are used for other requests or not bought.",
+            "Compared with GPU memory only, KVKeep saves {} GPU hours a day. It pays for itself if a GPU hour costs more than {price} \
+             (this plan: {}), and if the saved hours are used for other requests or not bought.",
             sheet.show("gpu_hours_saved"),
             sheet.show("gpu.price")
         ));
     }
-    if sheet.value("saving") > 0.0
-        && sheet.value("hit.dram") > 10.0 * (sheet.value("hit.nvme") + sheet.value("hit.remote"))
+    findings
+}
+
+/// Says what vLLM's own offloading could do beyond the simulation.
+fn offloading(plan: &Plan) -> Vec<String> {
+    let (chosen, mut findings) = (plan.chosen(), Vec::new());
+    let (sheet, size) = (&chosen.sheet, chosen.setup[Setting::OffloadingDram]);
+    let from_disks = (sheet.value("tokens.nvme") + sheet.value("tokens.remote_nvme")) / sheet.value("input_tokens");
+    if from_disks >= 0.01 && sheet.value("nvme_writes_per_day") > 0.0 {
+        findings.push(format!(
+            "KVKeep loads {} of the prompt tokens from NVMe. The tier fs of vLLM's offloading could find similar hits there, but is not \
+             in the comparison because it never deletes a file: it would fill {} in about {}, unless you clean it yourself.",
+            Unit::Share.show(from_disks),
+            sheet.show("nvme"),
+            Unit::Seconds.show(sheet.value("nvme") / sheet.value("nvme_writes_per_day") * DAY_SECONDS)
+        ));
+    }
+    let twice = plan.variations.sensitivities.iter().find(|varied| varied.setting == Setting::OffloadingDram);
+    if let Some(twice) = twice.map(|varied| &varied.results[1].sheet)
+        && twice.value("offloading.saving") > sheet.value("offloading.saving").max(0.0)
     {
-        findings.push(
-            "Almost all loads come from DRAM. An engine that keeps its own cache in host memory gains the same, but loses it at a restart."
-                .to_owned(),
-        );
+        findings.push(format!(
+            "With {} of DRAM instead of {}, offloading would save {} a day. If your hosts have that much, set offloading.dram.",
+            twice.show("offloading.dram"),
+            Unit::Bytes.show(size),
+            twice.show("offloading.saving")
+        ));
     }
     findings
 }
@@ -246,14 +184,15 @@ fn limits(plan: &Plan) -> Vec<String> {
 pub fn assumptions(plan: &Plan) -> Vec<(&'static str, String)> {
     let sheet = &plan.chosen().sheet;
     let show = |name| sheet.show(name);
-    let files = match &plan.sources[..] {
-        [first, _, _, _, ..] => format!("{} and {} further files", first.name, plan.sources.len() - 1),
-        few => few.iter().map(|source| source.name.as_str()).collect::<Vec<_>>().join(", "),
-    };
+    let files = merge::name_of(&plan.sources);
+    let alike = plan.sources.chunk_by(|a, b| a.recognized == b.recognized);
+    let recognized = Vec::from_iter(alike.map(|alike| match alike.len() == plan.sources.len() {
+        true => format!("{}.", alike[0].recognized),
+        false => format!("{}: {}.", merge::name_of(alike), alike[0].recognized),
+    }));
     let (requests, tokens, duration) = (show("requests"), show("input_tokens"), show("duration"));
     let fill =
         if sheet.value("warmup") > 0.0 { "earlier requests have filled the caches" } else { "the caches are empty" };
-    let model = plan.model.as_deref().unwrap_or("The model");
     vec![
         (
             "Workload",
@@ -261,7 +200,8 @@ pub fn assumptions(plan: &Plan) -> Vec<(&'static str, String)> {
                 "{requests} requests with {tokens} prompt tokens in {duration}, from {files}. Numbers per day assume this rate for 24 hours. At its start, {fill}."
             ),
         ),
-        ("Model", format!("{model} has {} of KV cache per token.", show("model.token_bytes"))),
+        ("Read as", recognized.join(" ")),
+        ("Model", model(plan)),
         (
             "Engines",
             format!(
@@ -272,6 +212,14 @@ pub fn assumptions(plan: &Plan) -> Vec<(&'static str, String)> {
                 show("engine.prefill"),
                 show("engine.cache"),
                 show("routing.sticky")
+            ),
+        ),
+        (
+            "Offloading",
+            format!(
+                "With vLLM's OffloadingConnector, the engines of a host divide {} of DRAM (offloading.dram) into private pools, which \
+                 evict the least recently used blocks and cost only their memory. A restart would empty them, but is not simulated.",
+                show("offloading.dram")
             ),
         ),
         (
@@ -307,4 +255,19 @@ pub fn assumptions(plan: &Plan) -> Vec<(&'static str, String)> {
             ),
         ),
     ]
+}
+
+/// Says which numbers the model has, where they come from, and what was assumed for them.
+fn model(plan: &Plan) -> String {
+    let chosen = plan.chosen();
+    let [token, active, weights] =
+        ["model.token_bytes", "model.active_parameters", "model.weight_bytes"].map(|name| chosen.sheet.show(name));
+    let numbers = format!("{token} of KV cache per token, {active} active parameters and {weights} of weights");
+    let Some(model) = &plan.model else { return format!("It has {numbers}.") };
+    let recognized = model.recognized.as_ref().map_or(String::new(), |facts| format!(" ({facts})"));
+    let replaced = model.settings.iter().filter(|own| chosen.setup[own.0] != own.1).map(|own| own.0.name());
+    let replaced = Some(Vec::from_iter(replaced).join(" and ")).filter(|names| !names.is_empty());
+    let replaced = replaced.map_or(String::new(), |names| format!(", except for your {names}"));
+    let first = format!("{numbers}, from {}{recognized}{replaced}.", model.origin);
+    model.assumptions.iter().fold(first, |text, sentence| text + " " + sentence)
 }

@@ -1,20 +1,60 @@
-//! All numbers of a plan: the settings, the sums of two simulations (with and without KVKeep), and the formulas for the rest.
+//! All numbers of a plan: the settings, the sums of three simulations (with KVKeep, with vLLM's own offloading, and with neither), and
+//! the formulas for the rest.
 
 use kvkeep_core::forecast::{DayOfNode, Forecast};
+use serde::Serialize;
 
-use super::hits::stored_token_bytes;
-use super::settings::{Setting, Setup};
+use super::hits::{TokenSource, stored_token_bytes};
+use super::settings::{MONTH_DAYS, Setting, Setup};
 use super::sheet::{Derivation, Figure, Sheet, Term};
 use super::simulator::Simulator;
 use super::timing::{PEAK_MS, SimulationResult};
 use super::units::GIB;
 use super::units::Unit::{self, Bytes, BytesPerSecond, Count, Dollars, Number, Seconds, Share};
 
-/// Days of a month in prices.
-const MONTH_DAYS: f64 = 30.0;
-const DAY_SECONDS: f64 = 86_400.0;
+/// Seconds of a day.
+pub const DAY_SECONDS: f64 = 86_400.0;
 /// Memory of the directory for one block, in bytes. docs/benchmarks.md has the measurement.
 const DIRECTORY_BYTES: f64 = 122.0;
+
+/// One of the three ways to run the same engines that a plan compares.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Side {
+    /// With only the engines' own caches in GPU memory.
+    Without,
+    /// With vLLM's own offloading.
+    Offloading,
+    /// With KVKeep.
+    #[serde(rename = "kvkeep")]
+    KvKeep,
+}
+
+impl Side {
+    /// All sides, in the order of the columns.
+    pub const ALL: [Self; 3] = [Self::Without, Self::Offloading, Self::KvKeep];
+
+    /// Returns the heading of its column.
+    pub fn title(self) -> &'static str {
+        match self {
+            Self::Without => "GPU memory only",
+            Self::Offloading => "vLLM offloading",
+            Self::KvKeep => "KVKeep",
+        }
+    }
+
+    /// Returns the name of its figure that corresponds to one of KVKeep. `None`: it has no such figure.
+    pub fn figure(self, sheet: &Sheet, name: &str) -> Option<&'static str> {
+        let name = match (self, name) {
+            (Self::KvKeep, _) => name.to_owned(),
+            (_, "hit.engine") => "without.hit_rate".to_owned(),
+            (Self::Without, "cost.total") => "cost.gpus".to_owned(),
+            (Self::Without, _) => format!("without.{name}"),
+            (Self::Offloading, _) => format!("offloading.{name}"),
+        };
+        sheet.0.iter().map(|figure| figure.name).find(|own| *own == name)
+    }
+}
 
 /// One setup with all its numbers.
 #[derive(Clone)]
@@ -25,6 +65,8 @@ pub struct Evaluation {
     pub with: SimulationResult,
     /// The simulation of the same engines without KVKeep.
     pub without: SimulationResult,
+    /// The simulation of the same engines with vLLM's own offloading.
+    pub offloading: SimulationResult,
     /// All numbers.
     pub sheet: Sheet,
 }
@@ -36,21 +78,33 @@ impl Evaluation {
     /// As [`Simulator::run`].
     pub fn of(simulator: &Simulator, setup: Setup) -> anyhow::Result<Self> {
         let (with, without) = (simulator.run(&setup)?, simulator.run(&setup.without_store())?);
+        let offloading = simulator.run_offloading(&setup)?;
         let input = |setting: &Setting| {
             let (info, derivation) = (setting.info(), Derivation::Input(setup.origin(*setting).to_owned()));
             Figure { name: info.name, value: setup[*setting], unit: info.unit, meaning: info.meaning, derivation }
         };
         let mut sheet = Sheet(Setting::ALL.iter().map(input).collect());
-        add_simulated(&mut sheet, &setup, &with, &without);
+        add_simulated(&mut sheet, &setup, [&with, &without, &offloading]);
         add_hits_and_times(&mut sheet);
         add_loads(&mut sheet);
         add_costs(&mut sheet);
-        Ok(Self { setup, with, without, sheet })
+        add_offloading(&mut sheet);
+        Ok(Self { setup, with, without, offloading, sheet })
+    }
+
+    /// Returns a side's value of a figure. It is 0 if the side lacks that part, as offloading lacks disks.
+    pub fn value(&self, side: Side, name: &str) -> f64 {
+        side.figure(&self.sheet, name).map_or(0.0, |name| self.sheet.value(name))
+    }
+
+    /// Returns [`Self::value`] with its unit.
+    pub fn show(&self, side: Side, name: &str) -> String {
+        self.sheet.figure(name).unit.show(self.value(side, name))
     }
 
     /// Whether the engines, the disks or the network cannot keep up on average.
-    pub fn is_overloaded(&self) -> bool {
-        ["engine_load", "nvme_load", "network_load"].iter().any(|load| self.sheet.value(load) >= 1.0)
+    pub fn is_overloaded(&self, side: Side) -> bool {
+        ["engine_load", "nvme_load", "network_load"].iter().any(|load| self.value(side, load) >= 1.0)
     }
 
     /// Returns the numbers that a node compares with its traffic.
@@ -69,7 +123,7 @@ impl Evaluation {
 }
 
 #[rustfmt::skip]
-fn add_simulated(sheet: &mut Sheet, setup: &Setup, with: &SimulationResult, without: &SimulationResult) {
+fn add_simulated(sheet: &mut Sheet, setup: &Setup, [with, without, offloading]: [&SimulationResult; 3]) {
     let mut add = |of: &'static str, figures: &[(&'static str, f64, Unit, &'static str)]| {
         let figure = |&(name, value, unit, meaning)| Figure { name, value, unit, meaning, derivation: Derivation::Simulated(of) };
         sheet.0.extend(figures.iter().map(figure));
@@ -107,6 +161,15 @@ fn add_simulated(sheet: &mut Sheet, setup: &Setup, with: &SimulationResult, with
         ("without.ttft_p50", without.ttft[50], Seconds, "Time to first token, median, without KVKeep."),
         ("without.ttft_p95", without.ttft[95], Seconds, "Time to first token, 95th percentile, without KVKeep."),
         ("without.ttft_p99", without.ttft[99], Seconds, "Time to first token, 99th percentile, without KVKeep."),
+    ]);
+    add("the simulation of vLLM's own offloading", &[
+        ("offloading.tokens.dram", offloading.tokens[TokenSource::Dram as usize], Count, "Tokens loaded from DRAM, with offloading."),
+        ("offloading.time.dram", offloading.load_seconds[0], Seconds, "Time of all requests for loading, with offloading."),
+        ("offloading.time.wait", offloading.wait_seconds, Seconds, "Time in the queues of the engines, with offloading."),
+        ("offloading.time.prefill", offloading.prefill_seconds, Seconds, "Time of all prefills, with offloading."),
+        ("offloading.ttft_p50", offloading.ttft[50], Seconds, "Time to first token, median, with offloading."),
+        ("offloading.ttft_p95", offloading.ttft[95], Seconds, "Time to first token, 95th percentile, with offloading."),
+        ("offloading.ttft_p99", offloading.ttft[99], Seconds, "Time to first token, 99th percentile, with offloading."),
     ]);
 }
 
@@ -235,4 +298,49 @@ fn add_costs(sheet: &mut Sheet) {
         "Cost of prefill per million input tokens, without KVKeep.",
         |s| s.term("without.gpu_hours") * s.term("gpu.price") / s.term("million_tokens_per_day"),
     );
+}
+
+/// Adds the results of vLLM's own offloading, which costs only its DRAM, and what KVKeep gains over it.
+fn add_offloading(sheet: &mut Sheet) {
+    sheet.compute("offloading.hit.dram", Share, "Input tokens from DRAM, with offloading.", |s| {
+        s.term("offloading.tokens.dram") / s.term("input_tokens")
+    });
+    sheet.compute("offloading.hit_rate", Share, "Input tokens from any cache, with offloading.", |s| {
+        s.term("without.hit_rate") + s.term("offloading.hit.dram")
+    });
+    sheet.compute("offloading.computed", Share, "Input tokens that the engines compute, with offloading.", |s| {
+        Term::from(1.0) - s.term("offloading.hit_rate")
+    });
+    for (name, time, meaning) in [
+        ("offloading.mean.dram", "offloading.time.dram", "Mean time for loading, with offloading."),
+        ("offloading.mean.wait", "offloading.time.wait", "Mean time in the queue of the engine, with offloading."),
+        ("offloading.mean.prefill", "offloading.time.prefill", "Mean time of a prefill, with offloading."),
+    ] {
+        sheet.compute(name, Seconds, meaning, |s| s.term(time) / s.term("requests"));
+    }
+    sheet.compute("offloading.engine_load", Share, "Time that the engines need for prefill, with offloading.", |s| {
+        s.term("offloading.time.prefill") / s.term("duration") / s.term("engines")
+    });
+    sheet.compute("offloading.gpu_hours", Number, "GPU hours for prefill per day, with offloading.", |s| {
+        s.term("offloading.time.prefill") * s.term("engine.gpus") / 3600.0 / s.term("days")
+    });
+    sheet.compute("offloading.cost.store", Dollars, "Cost of the DRAM for offloading per day.", |s| {
+        s.term("nodes") * s.term("offloading.dram") / GIB * s.term("dram.price") / MONTH_DAYS
+    });
+    sheet.compute("offloading.cost.total", Dollars, "Cost of all GPUs and of offloading per day.", |s| {
+        s.term("cost.gpus") + s.term("offloading.cost.store")
+    });
+    sheet.compute("offloading.saving", Dollars, "Saving of offloading per day, after its cost.", |s| {
+        (s.term("without.gpu_hours") - s.term("offloading.gpu_hours")) * s.term("gpu.price")
+            - s.term("offloading.cost.store")
+    });
+    let meaning = "Cost of prefill and offloading per million input tokens.";
+    sheet.compute("offloading.cost_per_million", Dollars, meaning, |s| {
+        (s.term("offloading.gpu_hours") * s.term("gpu.price") + s.term("offloading.cost.store"))
+            / s.term("million_tokens_per_day")
+    });
+    // Nobody would run offloading at a loss.
+    sheet.compute("saving_over_offloading", Dollars, "Saving of KVKeep per day, beyond that of offloading.", |s| {
+        s.term("saving") - s.term("offloading.saving").max(0.0)
+    });
 }

@@ -91,7 +91,8 @@ pub fn shapes(trace: &Prepared, setup: &Setup) -> (EngineShape, NodeShape) {
 pub struct EngineHit {
     /// Number of the engine.
     pub engine: usize,
-    blocks: usize,
+    /// Blocks in its own cache.
+    pub blocks: usize,
 }
 
 /// Gives each request an engine, and looks it up in the engine's own cache. New sessions go to the engines in turn.

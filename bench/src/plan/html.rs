@@ -1,72 +1,64 @@
-//! The plan as one HTML file that needs no network. All texts and tables are in the HTML. Only the plots need the script.
+//! The plan as one HTML file that needs no network. Its scripts only add the values of charts and the choice of an axis.
 
-use serde_json::{Value, json};
-
-use super::advice::Answer;
-use super::figures::Evaluation;
+use super::answer::{self, COMPARED};
+use super::figures::{Evaluation, Side};
 use super::sheet::{Derivation, Figure, Sheet};
 use super::units::Unit;
-use super::{Plan, advice};
+use super::{Plan, advice, charts};
 use crate::policy::sampling::SAMPLES;
 
-/// The numbers that are shown with and without KVKeep.
-pub const COMPARED: [(&str, &str); 6] = [
-    ("prompt tokens from a cache", "hit_rate"),
-    ("time to first token, median", "ttft_p50"),
-    ("time to first token, p95", "ttft_p95"),
-    ("time to first token, p99", "ttft_p99"),
-    ("GPU hours for prefill per day", "gpu_hours"),
-    ("cost per million prompt tokens", "cost_per_million"),
-];
 /// The columns of the tables of other setups.
-const COLUMNS: [(&str, &str); 5] = [
+const COLUMNS: [(&str, &str); 6] = [
     ("tokens from a cache", "hit_rate"),
     ("first token, p95", "ttft_p95"),
     ("KVKeep per day", "cost.store"),
     ("saving per day", "saving"),
+    ("beyond offloading", "saving_over_offloading"),
     ("per million tokens", "cost_per_million"),
 ];
-/// The head of a table that compares.
-const SIDES: [&str; 3] = ["", "without KVKeep", "with KVKeep"];
 /// Number of settings that are shown for each answer.
 const MAX_INFLUENCES: usize = 5;
 
 /// Returns the page.
 pub fn of(plan: &Plan) -> String {
-    let Answer { verdict, reasons } = advice::answer(plan);
+    let answer = answer::of(plan);
+    let caveats = answer.caveats.iter().map(|caveat| format!("<p class=caveat>{}</p>", escape(caveat)));
     let assumptions = advice::assumptions(plan)
         .into_iter()
         .map(|(subject, text)| format!("<dt>{subject}</dt><dd>{}</dd>", escape(&text)));
     let findings = advice::findings(plan).into_iter().map(|finding| format!("<li>{}</li>", escape(&finding)));
     let body = [
-        format!("<h1><strong>{}:</strong> {}</h1>", escape(&verdict), escape(&reasons)),
-        section(
-            "Assumptions",
-            &format!(
-                "<dl>{}</dl><p class=note>Values that you have not set are typical ones, and not those of your hardware. <a \
-                 href=#inputs>All inputs</a> shows where each comes from. Each underlined number leads to its formula.</p>",
-                assumptions.collect::<String>()
-            ),
-        ),
-        section("Result", &format!("{}<ul>{}</ul>", comparison(&plan.chosen().sheet), findings.collect::<String>())),
-        sources(&plan.chosen().sheet),
-        times(&plan.chosen().sheet),
+        format!("<h1><strong>{}:</strong> {}</h1>", escape(&answer.verdict), escape(&answer.reasons)),
+        caveats.collect(),
+        comparison(plan, answer.choice),
+        "<p class=note>All columns have the same engines. Each underlined number leads to its formula, and the plan rests on these <a \
+         href=#assumptions>assumptions</a>.</p>"
+            .to_owned(),
+        section("Worth knowing", &format!("<ul>{}</ul>", findings.collect::<String>())),
+        sources(plan.chosen()),
+        times(plan.chosen()),
         resources(&plan.chosen().sheet),
         curve(plan),
         search(plan),
         influences(plan),
         growth(plan),
+        section(
+            "Assumptions",
+            &format!(
+                "<dl id=assumptions>{}</dl><p class=note>Values that you have not set are typical ones, and not those of your hardware. \
+                 <a href=#inputs>All inputs</a> shows where each comes from.</p>",
+                assumptions.collect::<String>()
+            ),
+        ),
         numbers(&plan.chosen().sheet),
     ];
-    // The JSON cannot end its element, because it has no `<`.
-    let plots = plots(plan).to_string().replace('<', "\\u003c");
-    let page =
-        include_str!("report.html").replace("/*SCRIPT*/", include_str!("report.js")).replace("/*PLOTS*/", &plots);
+    let script = [include_str!("report.js"), kvkeep_charts::SCRIPT].concat();
+    let page = include_str!("report.html").replace("/*SCRIPT*/", &script).replace("/*CHARTS*/", kvkeep_charts::STYLE);
     page.replace("<!--BODY-->", &body.concat())
 }
 
 fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
+    kvkeep_charts::escape(&kvkeep_input::printable(text))
 }
 
 fn section(title: &str, content: &str) -> String {
@@ -87,67 +79,75 @@ fn linked(sheet: &Sheet, name: &str) -> String {
     format!("<a class=number href=\"#{name}\">{}</a>", sheet.show(name))
 }
 
-fn comparison(sheet: &Sheet) -> String {
-    let row = |(label, name): (&str, &str)| {
-        vec![label.to_owned(), linked(sheet, &format!("without.{name}")), linked(sheet, name)]
+/// Makes a table with a column for each side. A row has its label and the name of KVKeep's figure.
+fn sides<'a>(class: &str, sheet: &Sheet, rows: impl IntoIterator<Item = (String, &'a str)>) -> String {
+    let row = |(label, name)| {
+        let cells = Side::ALL.map(|side| side.figure(sheet, name).map_or("–".to_owned(), |name| linked(sheet, name)));
+        [label].into_iter().chain(cells).collect()
     };
-    table("numbers", &SIDES, COMPARED.map(row))
+    let head = Vec::from_iter([""].into_iter().chain(Side::ALL.map(Side::title)));
+    table(&format!("numbers {class}"), &head, rows.into_iter().map(row))
 }
 
-/// A part of a whole: the number of its colour, its label, and the names of its values without and with KVKeep.
-type Slice = (u8, &'static str, [Option<&'static str>; 2]);
+fn comparison(plan: &Plan, choice: Option<Side>) -> String {
+    // A rival can win with another setup of the search than the one in this table.
+    let is_shown = |side: &Side| plan.goals.shortfall_of(plan.chosen(), *side) == 0.0;
+    let class = choice.filter(is_shown).map_or(String::new(), |side| format!("choice{}", side as u8));
+    sides(&class, &plan.chosen().sheet, COMPARED.map(|(label, name)| (label.to_owned(), name)))
+}
 
-/// Shows the parts of a whole as two bars and a table.
-fn slices(sheet: &Sheet, slices: &[Slice]) -> String {
-    let value = |name: Option<&str>| name.map_or(0.0, |name| sheet.value(name));
-    let shown = || slices.iter().filter(|(.., names)| names.iter().any(|name| value(*name) > 0.0));
-    let whole = [0, 1]
-        .map(|side| shown().map(|(.., names)| value(names[side])).sum())
-        .into_iter()
-        .fold(f64::MIN_POSITIVE, f64::max);
-    let bar = |side: usize| {
-        let piece = |(color, label, names): &Slice| {
+/// A part of a whole: the number of its colour, its label, and the name of KVKeep's figure.
+type Slice = (u8, &'static str, &'static str);
+
+/// Shows the parts of a whole as a bar for each side, and as a table.
+fn slices(chosen: &Evaluation, slices: &[Slice]) -> String {
+    let shown = || slices.iter().filter(|(.., name)| Side::ALL.iter().any(|side| chosen.value(*side, name) > 0.0));
+    let sums = Side::ALL.map(|side| shown().map(|(.., name)| chosen.value(side, name)).sum());
+    let whole = sums.into_iter().fold(f64::MIN_POSITIVE, f64::max);
+    let bar = |side: Side| {
+        let piece = |(color, label, name): &Slice| {
             format!(
                 "<i class=c{color} style=\"width:{:.2}%\" title=\"{label}\"></i>",
-                value(names[side]) / whole * 100.0
+                chosen.value(side, name) / whole * 100.0
             )
         };
         format!(
             "<div class=bar><span>{}</span><div>{}</div></div>",
-            SIDES[side + 1],
+            side.title(),
             shown().map(piece).collect::<String>()
         )
     };
-    let row = |(color, label, names): &Slice| {
-        let [without, with] = names.map(|name| name.map_or(String::new(), |name| linked(sheet, name)));
-        vec![format!("<i class=\"key c{color}\"></i>{label}"), without, with]
-    };
-    bar(0) + &bar(1) + &table("numbers", &SIDES, shown().map(row))
+    let rows = shown().map(|(color, label, name)| (format!("<i class=\"key c{color}\"></i>{label}"), *name));
+    Side::ALL.map(bar).concat() + &sides("", &chosen.sheet, rows)
 }
 
-fn sources(sheet: &Sheet) -> String {
+fn sources(chosen: &Evaluation) -> String {
     let tiers = [
-        (0, "the engine's own cache", [Some("without.hit_rate"), Some("hit.engine")]),
-        (1, "KVKeep in GPU memory", [None, Some("hit.gpu")]),
-        (2, "DRAM", [None, Some("hit.dram")]),
-        (3, "NVMe", [None, Some("hit.nvme")]),
-        (4, "other nodes", [None, Some("hit.remote")]),
-        (5, "computed", [Some("without.computed"), Some("computed")]),
+        (0, "the engine's own cache", "hit.engine"),
+        (1, "KVKeep in GPU memory", "hit.gpu"),
+        (2, "DRAM", "hit.dram"),
+        (3, "NVMe", "hit.nvme"),
+        (4, "other nodes", "hit.remote"),
+        (5, "computed", "computed"),
     ];
-    section("Where the prompt tokens come from", &slices(sheet, &tiers))
+    section("Where the prompt tokens come from", &slices(chosen, &tiers))
 }
 
-fn times(sheet: &Sheet) -> String {
+fn times(chosen: &Evaluation) -> String {
     let steps = [
-        (2, "lookup, and loading from DRAM", [None, Some("mean.dram")]),
-        (3, "loading from NVMe", [None, Some("mean.nvme")]),
-        (4, "loading from other nodes", [None, Some("mean.remote")]),
-        (0, "waiting for the engine", [Some("without.mean.wait"), Some("mean.wait")]),
-        (5, "prefill", [Some("without.mean.prefill"), Some("mean.prefill")]),
+        (2, "lookup, and loading from DRAM", "mean.dram"),
+        (3, "loading from NVMe", "mean.nvme"),
+        (4, "loading from other nodes", "mean.remote"),
+        (0, "waiting for the engine", "mean.wait"),
+        (5, "prefill", "mean.prefill"),
     ];
-    let text = "<p>The plot shows how many requests have their first token after a time.</p><div class=plot id=plot-ttft></div>\
-                <p>The average request needs its time for these steps:</p>";
-    section("Time to first token", &(text.to_owned() + &slices(sheet, &steps)))
+    let content = format!(
+        "<p>The chart shows how many requests have their first token after a time.</p><div class=plot id=plot-ttft>{}</div>\
+         <p>The average request needs its time for these steps:</p>{}",
+        charts::ttft(chosen),
+        slices(chosen, &steps)
+    );
+    section("Time to first token", &content)
 }
 
 fn resources(sheet: &Sheet) -> String {
@@ -169,8 +169,17 @@ fn resources(sheet: &Sheet) -> String {
         "network_peak",
         "directory_bytes",
     ];
-    let money = ["gpu_hours_saved", "gpu_cost_saved", "cost.dram", "cost.nvme", "cost.nodes", "cost.store", "saving"];
-    section("Load and cost", &(list("load", &load) + &list("cost", &money)))
+    let money = [
+        "gpu_hours_saved",
+        "gpu_cost_saved",
+        "cost.dram",
+        "cost.nvme",
+        "cost.nodes",
+        "cost.store",
+        "saving",
+        "saving_over_offloading",
+    ];
+    section("Load and cost of KVKeep", &(list("load", &load) + &list("cost", &money)))
 }
 
 fn curve(plan: &Plan) -> String {
@@ -186,12 +195,12 @@ fn curve(plan: &Plan) -> String {
     };
     let (enough, highest) = variations.enough();
     let text = format!(
-        "<p>At most {} of the prompt tokens can come from a cache, and {} for all nodes together are within one point of this. The plot \
+        "<p>At most {} of the prompt tokens can come from a cache, and {} for all nodes together are within one point of this. The chart \
          shows the hits of one cache that receives all requests and starts empty. {method}</p>",
         Unit::Share.show(highest),
         Unit::Bytes.show(enough)
     );
-    section("How much cache is enough", &(text + "<div class=plot id=plot-curve></div>"))
+    section("How much cache is enough", &format!("{text}<div class=plot id=plot-curve>{}</div>", charts::curve(plan)))
 }
 
 fn results(evaluation: &Evaluation) -> impl Iterator<Item = String> {
@@ -208,8 +217,8 @@ fn search(plan: &Plan) -> String {
     let row = |(number, setup): (usize, &Evaluation)| {
         let remark = match () {
             () if number == search.best => "<b>chosen</b>",
-            () if setup.is_overloaded() => "overloaded",
-            () if plan.goals.shortfall_of(setup) > 0.0 => "misses a goal",
+            () if setup.is_overloaded(Side::KvKeep) => "overloaded",
+            () if plan.goals.shortfall_of(setup, Side::KvKeep) > 0.0 => "misses a goal",
             () => "",
         };
         names.iter().map(|name| setup.sheet.show(name)).chain(results(setup)).chain([remark.to_owned()]).collect()
@@ -220,8 +229,9 @@ fn search(plan: &Plan) -> String {
         "has the lowest cost per token"
     };
     let content = format!(
-        "<p>Each point is one setup. The chosen one {rule}.</p><div class=plot id=plot-search></div><details><summary>All {} \
+        "<p>Each point is one setup. The chosen one {rule}.</p><div class=plot id=plot-search>{}</div><details><summary>All {} \
          setups</summary>{}</details>",
+        charts::search(plan),
         search.tried.len(),
         table("numbers", &head, search.tried.iter().enumerate().map(row))
     );
@@ -232,9 +242,11 @@ fn influences(plan: &Plan) -> String {
     let mut content =
         "<p>Each input was halved and doubled, with the same engines. Check the first ones before you decide.</p>"
             .to_owned();
-    for (title, name) in
-        [("Saving per day", "saving"), ("Time to first token, p95", "ttft_p95"), ("Tokens from a cache", "hit_rate")]
-    {
+    for (title, name) in [
+        ("Saving per day beyond offloading", "saving_over_offloading"),
+        ("Time to first token, p95", "ttft_p95"),
+        ("Tokens from a cache", "hit_rate"),
+    ] {
         let all = plan.variations.influences(plan.chosen(), name);
         let largest = all.first().map_or(1.0, |(_, change)| *change);
         let rows = all.iter().take(MAX_INFLUENCES).map(|(sensitivity, change)| {
@@ -307,60 +319,4 @@ fn numbers(sheet: &Sheet) -> String {
         "All numbers",
         &(list("inputs", "Inputs", inputs) + &list("results", "Results and their formulas", results)),
     )
-}
-
-/// Returns the data of the plots. A point is x, y, its text, and optionally the error of y.
-fn plots(plan: &Plan) -> Value {
-    let chosen = plan.chosen();
-    let percentiles = |times: &[f64], with: &str| -> Value {
-        let point = |n: usize| {
-            json!([
-                times[n].max(1e-4),
-                n as f64 / 100.0,
-                format!("{with}: {n} % within {}", Unit::Seconds.show(times[n]))
-            ])
-        };
-        (1..=100).map(point).collect()
-    };
-    let curve = plan.variations.curve.iter().map(|point| {
-        let (rate, error) = (point.estimate.hit_rate, point.estimate.error);
-        json!([
-            point.bytes,
-            rate,
-            format!("{}: {} ± {:.1}", Unit::Bytes.show(point.bytes), Unit::Share.show(rate), error * 100.0),
-            error
-        ])
-    });
-    let cost = if plan.goals.are_set() {
-        ("cost.total", "cost of GPUs and KVKeep per day")
-    } else {
-        ("cost.store", "cost of KVKeep per day")
-    };
-    let search = [("saving per day", "saving"), COLUMNS[0], COLUMNS[1]].map(|(title, name)| {
-        let point = |setup: &Evaluation| {
-            let sizes = Vec::from_iter(plan.search.swept.iter().map(|s| format!("{} {}", s.name(), setup.sheet.show(s.name()))));
-            json!([setup.sheet.value(cost.0), setup.sheet.value(name), format!("{}: {}", sizes.join(", "), setup.sheet.show(name))])
-        };
-        json!({
-            "x": { "title": cost.1, "unit": Unit::Dollars }, "y": { "title": title, "unit": chosen.sheet.figure(name).unit },
-            "series": [
-                { "name": "tried", "color": 5, "points": plan.search.tried.iter().map(point).collect::<Value>() },
-                { "name": "chosen", "color": 2, "points": [point(chosen)] },
-            ],
-        })
-    });
-    json!({
-        "plot-ttft": [{
-            "x": { "title": "time to first token", "unit": Unit::Seconds, "log": true }, "y": { "title": "requests", "unit": Unit::Share },
-            "series": [
-                { "name": "without KVKeep", "color": 5, "line": true, "points": percentiles(&chosen.without.ttft, "without KVKeep") },
-                { "name": "with KVKeep", "color": 2, "line": true, "points": percentiles(&chosen.with.ttft, "with KVKeep") },
-            ],
-        }],
-        "plot-curve": [{
-            "x": { "title": "size of the cache", "unit": Unit::Bytes, "log": true }, "y": { "title": "tokens from the cache", "unit": Unit::Share },
-            "series": [{ "name": "hit rate, with its error", "color": 2, "line": true, "points": curve.collect::<Value>() }],
-        }],
-        "plot-search": search,
-    })
 }

@@ -6,6 +6,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use kvkeep_input::printable;
 
 use super::timing::SimulationResult;
 
@@ -31,7 +32,7 @@ impl Journal {
             eprintln!(
                 "continuing with those of the {} results in {} that have the same inputs",
                 results.len(),
-                path.display()
+                printable(&path.display().to_string())
             );
         }
         Ok(Self { results, file: Some((path.to_owned(), file)) })

@@ -3,8 +3,8 @@
 use kvkeep_core::forecast::PLAN_SCHEMA;
 use serde_json::{Map, Value, json};
 
-use super::figures::Evaluation;
-use super::{Plan, advice};
+use super::figures::{Evaluation, Side};
+use super::{Plan, advice, answer};
 use crate::policy::sampling::SAMPLES;
 
 /// Returns the JSON. `figures` has all numbers of the chosen setup with their origins. Other setups have only the values of the same
@@ -15,18 +15,24 @@ pub fn of(plan: &Plan) -> Value {
         let [half, twice] = sensitivity.results.each_ref().map(values);
         json!({ "setting": sensitivity.setting.name(), "half": half, "twice": twice })
     });
+    let answer = answer::of(plan);
+    let assumptions =
+        advice::assumptions(plan).into_iter().map(|(subject, text)| json!({ "subject": subject, "text": text }));
     json!({
         "schema": PLAN_SCHEMA,
-        "answer": advice::answer(plan).to_string(),
+        "answer": answer.to_string(),
+        "decision": answer,
         "findings": advice::findings(plan),
+        "assumptions": assumptions.collect::<Value>(),
         "sources": plan.sources,
         "block_tokens": plan.block_tokens,
-        "model": plan.model,
+        "model": plan.model_name,
+        "model_source": plan.model,
         "policy": plan.policy.word(),
         "goals": plan.goals,
-        "meets_goals": plan.goals.shortfall_of(chosen) == 0.0,
+        "meets_goals": plan.goals.shortfall_of(chosen, Side::KvKeep) == 0.0,
         "figures": chosen.sheet,
-        "ttft_percentiles": { "with": chosen.with.ttft, "without": chosen.without.ttft },
+        "ttft_percentiles": { "with": chosen.with.ttft, "without": chosen.without.ttft, "offloading": chosen.offloading.ttft },
         "curve": { "samples": SAMPLES, "one_block_in": variations.sample, "points": variations.curve },
         "search": plan.search.tried.iter().map(values).collect::<Value>(),
         "sensitivity": sensitivities.collect::<Value>(),

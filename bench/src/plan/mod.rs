@@ -2,22 +2,27 @@
 //!
 //! ```text
 //! traces, descriptions ─> trace::merge ─┐
-//!                                       ├─> simulator: growth ─> hits ─> timing ─> figures ─> search, variations ─> advice ─> json, html
+//!                                       ├─> simulator: growth ─> hits ─> timing ─> figures ─> search, variations ─> answer ─> json, html
 //! model, hardware, --set ─> settings ───┘
 //! ```
 //!
 //! [`hits`] replays the requests through the directory and the eviction policy of `kvkeepd`, and [`timing`] through queues. [`figures`]
-//! computes all other numbers in a [`sheet`], which keeps their formulas. [`journal`] stores results, so that a run can continue.
+//! computes all other numbers in a [`sheet`], which keeps their formulas. Each setup is also simulated with GPU memory only, and with
+//! vLLM's own [`offloading`]. [`journal`] stores results, so that a run can continue.
 //! [`validate`] compares a simulation with real nodes.
 
 pub mod advice;
+pub mod answer;
+pub mod charts;
 pub mod figures;
 pub mod growth;
+pub mod hardware;
 pub mod hits;
 pub mod html;
 pub mod journal;
 pub mod json;
 pub mod models;
+pub mod offloading;
 pub mod search;
 pub mod settings;
 pub mod sheet;
@@ -32,9 +37,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use kvkeep_core::PolicyKind;
+use kvkeep_input::{printable, printable_lines};
 
-use self::figures::Evaluation;
+use self::figures::{Evaluation, Side};
 use self::journal::Journal;
+use self::models::Model;
 use self::search::{Goals, SearchResult, Sweep};
 use self::settings::{Assignment, Fallback, Setting, Setup};
 use self::simulator::Simulator;
@@ -44,72 +51,105 @@ use crate::compare::write_json;
 use crate::parallel;
 use crate::policy::hints::Hints;
 use crate::policy::sampling::SampleRate;
-use crate::replay::report::row;
 use crate::trace::Source;
 use crate::trace::merge::{MergedTrace, WorkloadArgs};
+
+const SETUP: &str = "Model and hardware";
+const SEARCH: &str = "Search and goals";
+const OUTPUT: &str = "Output";
 
 /// The model, the hardware and the policy.
 #[derive(Args, Clone, Debug)]
 pub struct SetupArgs {
-    /// Plan for this model, such as llama-3.3-70b or deepseek-v3.2. `plan --list` shows all
-    #[arg(long, value_name = "NAME")]
+    /// Plan for this model: a config.json, its folder, OWNER/NAME on the Hugging Face hub, or a name from `plan --list`, such as
+    /// llama-3.3-70b
+    #[arg(long, value_name = "MODEL", help_heading = SETUP)]
     model: Option<String>,
     /// Read settings from this file (TOML), such as `nvme.read = "7GB/s"`
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = SETUP)]
     hardware: Option<PathBuf>,
     /// Set a size, a speed or a price, such as dram=256G, nodes=4 or gpu.price=3. `plan --list` shows all settings
-    #[arg(long, value_name = "NAME=VALUE")]
+    #[arg(long, value_name = "NAME=VALUE", help_heading = SETUP)]
     set: Vec<Assignment>,
     /// Use this eviction policy in the nodes: sage or lru
-    #[arg(long, default_value = "sage")]
+    #[arg(long, default_value = "sage", help_heading = SETUP)]
     policy: PolicyKind,
     /// Add hints of clients to the requests, such as end,due:2. `kvkeep-bench policy --help` explains them
-    #[arg(long, default_value = "none")]
+    #[arg(long, default_value = "none", help_heading = SETUP)]
     hints: Hints,
 }
 
 impl SetupArgs {
-    /// Returns the defaults, overridden by the model, the file and the flags, in this order.
-    fn setup(&self) -> anyhow::Result<Setup> {
-        let mut setup = Setup::default();
-        if let Some(name) = &self.model {
-            models::set(&mut setup, name)?;
+    /// Returns the defaults, overridden by the model, the file and the flags, in this order. Also returns the model.
+    fn read(&self) -> anyhow::Result<(Setup, Option<Model>)> {
+        let (mut setup, model) = (Setup::default(), self.model.as_deref().map(models::find).transpose()?);
+        if let Some(model) = &model {
+            setup.set_all(&model.settings, &model.origin);
         }
         if let Some(path) = &self.hardware {
-            setup.read(path)?;
+            setup.set_all(&hardware::read(path)?, &printable(&path.display().to_string()));
         }
-        self.set.iter().for_each(|Assignment(setting, value)| setup.set(*setting, *value, "--set"));
+        setup.set_all(&self.set, "--set");
+        if let Some(Model { origin, assumptions, .. }) = &model {
+            ensure!(
+                setup.has(Setting::ActiveParameters),
+                "{origin}: {} Add --set model.active_parameters=8B, with the number of your model (docs/sizing.md)",
+                assumptions.last().map_or("", String::as_str)
+            );
+        }
+        Ok((setup, model))
+    }
+
+    /// Returns the settings of [`Self::read`], and prints the doubts about them.
+    fn setup(&self) -> anyhow::Result<Setup> {
+        let (setup, model) = self.read()?;
+        doubts(&setup, model.as_ref()).for_each(|doubt| eprintln!("{doubt}"));
         Ok(setup)
     }
 }
 
+/// Questions the unusual values among those that the user has written.
+fn doubts(given: &Setup, model: Option<&Model>) -> impl Iterator<Item = String> {
+    let is_written = move |setting: &&Setting| {
+        given.has(**setting) && model.is_none_or(|model| given.origin(**setting) != model.origin)
+    };
+    Setting::ALL.iter().filter(is_written).filter_map(|setting| setting.doubt(given[*setting]))
+}
+
 /// Flags of `kvkeep-bench plan`.
 #[derive(Args, Clone, Debug)]
-#[command(
-    after_help = "Example:\n  kvkeep-bench plan --workload chat --limit 5000 --model llama-3.3-70b --report plan.html"
-)]
+#[command(after_help = kvkeep_help::examples(&[
+    "# A first plan, from generated chat requests",
+    "kvkeep-bench plan --workload chat --limit 5000 --model llama-3.3-70b --report plan.html",
+    "# Your traffic, model and hardware",
+    "kvkeep-bench plan --trace logs/ --model /models/Qwen3-32B --set engines=4 \\",
+    "  --set gpu.price=3.20 --set link.rate=200Gb/s",
+    "# The cheapest setup that meets two goals",
+    "kvkeep-bench plan --trace requests.csv --model openai/gpt-oss-120b --sweep engines=2..16 \\",
+    "  --min-hit-rate 60% --max-ttft-p95 2s",
+]))]
 pub struct PlanCommand {
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = "Workload")]
     workload: WorkloadArgs,
     #[command(flatten)]
     setup: SetupArgs,
     /// Try these values of a setting: dram=64G..2T doubles, dram=64G..2T:20 has 20 steps, nodes=1,2,3 lists them. Several sweeps are
     /// combined [default: dram=32G..1T and nvme=0,1T,4T,16T,64T, unless they are set]
-    #[arg(long, value_name = "NAME=VALUES")]
+    #[arg(long, value_name = "NAME=VALUES", help_heading = SEARCH)]
     sweep: Vec<Sweep>,
-    #[command(flatten)]
+    #[command(flatten, next_help_heading = SEARCH)]
     goals: Goals,
-    /// Estimate the curve of the hit rate from this share of the blocks, such as 1% [default: by the size of the workload]
-    #[arg(long, value_name = "SHARE")]
-    sample: Option<SampleRate>,
     /// Write the report to this file as HTML. If the run is interrupted, the same command continues it
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = OUTPUT)]
     report: Option<PathBuf>,
     /// Write all numbers to this file as JSON. `-` is standard output. `kvkeepd --plan` reads it
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = OUTPUT)]
     json: Option<PathBuf>,
+    /// Estimate the curve of the hit rate from this share of the blocks, such as 1% [default: by the size of the workload]
+    #[arg(long, value_name = "SHARE", help_heading = OUTPUT)]
+    sample: Option<SampleRate>,
     /// List the models and the settings, and plan nothing
-    #[arg(long, exclusive = true)]
+    #[arg(long, exclusive = true, help_heading = OUTPUT)]
     list: bool,
 }
 
@@ -119,10 +159,12 @@ pub struct Plan {
     pub sources: Vec<Source>,
     /// Tokens of a simulated block.
     pub block_tokens: u32,
-    /// Sentences about the workload that a user must notice.
+    /// Sentences about the workload and the settings that a user must notice.
     pub warnings: Vec<String>,
-    /// The name of the model.
-    pub model: Option<String>,
+    /// The value of `--model`.
+    pub model_name: Option<String>,
+    /// What it stands for.
+    pub model: Option<Model>,
     /// The eviction policy.
     pub policy: PolicyKind,
     /// Whether hints were added.
@@ -145,29 +187,32 @@ impl Plan {
 /// Runs `kvkeep-bench plan`.
 pub async fn command(command: PlanCommand) -> anyhow::Result<bool> {
     if command.list {
-        print!("{}", list()?);
+        print!("{}", list());
         return Ok(true);
     }
     parallel::detached(move || run(&command)).await.map(|()| true)
 }
 
 fn run(command: &PlanCommand) -> anyhow::Result<()> {
-    let given = command.setup.setup()?;
+    let (given, model) = command.setup.read()?;
     let journal = match outputs(command)?.first() {
         Some(first) => Journal::open(&first.with_added_extension("partial"))?,
         None => Journal::default(),
     };
-    let MergedTrace { trace, sources, warnings } = command.workload.load()?;
+    let MergedTrace { trace, sources, mut warnings } = command.workload.load()?;
     let block_tokens = trace.tokens_per_part;
-    let SetupArgs { model, policy, hints, .. } = command.setup.clone();
+    let SetupArgs { model: model_name, policy, hints, .. } = command.setup.clone();
     let simulator = Simulator::new(trace, policy, hints, journal);
 
     let search = search::run(&simulator, &given, &command.sweep, command.goals)?;
     let chosen = &search.tried[search.best].setup;
     let given = search.swept.iter().fold(given, |given, setting| given.with(*setting, chosen[*setting]));
+    warnings.extend(doubts(&given, model.as_ref()));
+    let given = given.with(Setting::OffloadingDram, chosen[Setting::OffloadingDram]);
     let variations = Variations::of(&simulator, &given, chosen, command.sample)?;
     let (has_hints, goals) = (hints != Hints::default(), command.goals);
-    let plan = Plan { sources, block_tokens, warnings, model, policy, has_hints, goals, search, variations };
+    let plan =
+        Plan { sources, block_tokens, warnings, model_name, model, policy, has_hints, goals, search, variations };
 
     write_json(&json::of(&plan), command.json.as_deref())?;
     let mut text = summary(&plan);
@@ -176,6 +221,7 @@ fn run(command: &PlanCommand) -> anyhow::Result<()> {
         text += &format!("\nThe report is in {}\n", path.display());
     }
     simulator.journal.lock().finish();
+    let text = printable_lines(&text);
     if command.json.as_deref() == Some(Path::new("-")) {
         eprint!("{text}")
     } else {
@@ -187,6 +233,8 @@ fn run(command: &PlanCommand) -> anyhow::Result<()> {
 /// Returns the files to write. They are checked now, and not after minutes of work.
 fn outputs(command: &PlanCommand) -> anyhow::Result<Vec<PathBuf>> {
     let inputs = command.workload.trace.iter().chain(&command.workload.workload).chain(&command.setup.hardware);
+    let config = command.setup.model.as_ref().map(PathBuf::from).filter(|path| path.is_file());
+    let inputs = inputs.chain(&config);
     let (inputs, mut outputs) = (Vec::from_iter(inputs.filter_map(|path| path.canonicalize().ok())), Vec::new());
     for path in [&command.report, &command.json].into_iter().flatten().filter(|path| *path != Path::new("-")) {
         let absolute = std::path::absolute(path)?;
@@ -207,26 +255,28 @@ fn outputs(command: &PlanCommand) -> anyhow::Result<Vec<PathBuf>> {
 
 /// Returns the text for the terminal.
 fn summary(plan: &Plan) -> String {
-    let sheet = &plan.chosen().sheet;
-    let mut text =
-        format!("{}\n\n{}", advice::answer(plan), row("", format!("{:>14}{:>14}", "without KVKeep", "with KVKeep")));
-    for (label, name) in html::COMPARED {
-        text += &row(label, format!("{:>14}{:>14}", sheet.show(&format!("without.{name}")), sheet.show(name)));
+    let (sheet, answer) = (&plan.chosen().sheet, answer::of(plan));
+    let row =
+        |label: &str, cells: [String; 3]| format!("{label:<30}{:>16}{:>17}{:>12}\n", cells[0], cells[1], cells[2]);
+    let mut text = answer.caveats.iter().fold(format!("{answer}\n"), |text, caveat| format!("{text}! {caveat}\n"));
+    text += &format!("\n{}", row("", Side::ALL.map(|side| side.title().to_owned())));
+    for (label, name) in answer::COMPARED {
+        text +=
+            &row(label, Side::ALL.map(|side| side.figure(sheet, name).map_or("-".to_owned(), |name| sheet.show(name))));
     }
     text.push('\n');
-    for (subject, sentence) in advice::assumptions(plan) {
-        text += &format!("{subject}: {sentence}\n");
-    }
+    text.extend(advice::findings(plan).iter().map(|finding| format!("- {finding}\n")));
     text.push('\n');
-    text + &advice::findings(plan).iter().map(|finding| format!("- {finding}\n")).collect::<String>()
+    text.extend(advice::assumptions(plan).iter().map(|(subject, sentence)| format!("{subject}: {sentence}\n")));
+    text
 }
 
 /// Returns the text of `--list`.
-fn list() -> anyhow::Result<String> {
+fn list() -> String {
     let mut text = format!("{:<26}{:>14}{:>20}{:>12}\n", "MODEL", "KV PER TOKEN", "ACTIVE PARAMETERS", "WEIGHTS");
-    for name in models::table().keys() {
+    for (name, model) in models::table() {
         let mut setup = Setup::default();
-        models::set(&mut setup, name)?;
+        setup.set_all(&model.settings, &name);
         let [token, parameters, weights] = [Setting::TokenBytes, Setting::ActiveParameters, Setting::WeightBytes]
             .map(|s| s.info().unit.show(setup[s]));
         text += &format!("{name:<26}{token:>14}{parameters:>20}{weights:>12}\n");
@@ -238,5 +288,5 @@ fn list() -> anyhow::Result<String> {
             Fallback::Derived(how) => format!("{:<26}{:<12}{} Default: {how}.\n", info.name, "derived", info.meaning),
         };
     }
-    Ok(text)
+    text
 }

@@ -1,34 +1,162 @@
-//! The table of models, and the engine that follows from a model and a GPU.
+//! The model of a plan, and the engine that follows from a model and a GPU.
+//!
+//! A model comes from the built-in table, or from a `config.json` that is on the disk or on the [`hub`]. [`config`] reads its fields,
+//! [`layers`] finds the kind of each layer, and [`sizes`] counts bytes and parameters.
 
-use anyhow::{Context as _, ensure};
+pub mod config;
+pub mod hub;
+pub mod layers;
+pub mod sizes;
 
-use super::settings::{Setting, Setup, closest};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use kvkeep_core::size::ByteSize;
+use kvkeep_input::{printable, text};
+use serde::{Deserialize, Serialize};
+
+use self::hub::Hub;
+use super::settings::{Assignment, Setting, Setup};
 
 /// Share of the memory of a GPU that an engine uses.
 const USED_GPU_MEMORY: f64 = 0.9;
 /// Largest share of the memory of an engine's GPUs for the weights.
 const MAX_WEIGHT_SHARE: f64 = 0.6;
+/// Words at the end of a name that leave the layers of a model as they are.
+const VARIANTS: &[&str] = &[
+    "base", "chat", "it", "instruct", "thinking", "exp", "bf16", "fp8", "fp4", "nvfp4", "int8", "int4", "awq", "gptq",
+    "gguf",
+];
+/// The last sentence of each error.
+const OTHER_WAYS: &str = "--model takes a config.json, its folder, OWNER/NAME on the hub, or a name from `kvkeep-bench plan --list`. You \
+                          can also set the numbers (docs/sizing.md): --set model.token_bytes=128KiB --set model.active_parameters=8B";
 
-/// Returns the settings of each model.
-pub fn table() -> toml::Table {
-    toml::from_str(include_str!("models.toml")).expect("the table is valid")
+/// A row of `models.toml`.
+#[derive(Deserialize)]
+struct BuiltIn {
+    token_bytes: f64,
+    active_parameters: f64,
+    weight_bytes: ByteSize,
+    doubles_at: f64,
 }
 
-/// Sets the numbers of a model. The name can be that of a model hub, such as `meta-llama/Llama-3.1-8B-Instruct`.
+/// The numbers of a model, and where they come from.
+#[derive(Debug, Serialize)]
+pub struct Model {
+    /// The table, a file or an address.
+    pub origin: String,
+    /// The architecture that was read there.
+    pub recognized: Option<String>,
+    /// Sentences about what the origin leaves open.
+    pub assumptions: Vec<String>,
+    /// The settings `model.*` that are known.
+    #[serde(skip)]
+    pub settings: Vec<Assignment>,
+}
+
+/// Returns the built-in models by their names.
+pub fn table() -> BTreeMap<String, Model> {
+    let rows: BTreeMap<String, BuiltIn> = toml::from_str(include_str!("models.toml")).expect("the table is valid");
+    let model = |(name, row): (String, BuiltIn)| {
+        let settings = vec![
+            Assignment(Setting::TokenBytes, row.token_bytes),
+            Assignment(Setting::ActiveParameters, row.active_parameters),
+            Assignment(Setting::WeightBytes, row.weight_bytes.0 as f64),
+            Assignment(Setting::DoublesAt, row.doubles_at),
+        ];
+        let origin = format!("the built-in model {name}");
+        (name, Model { origin, recognized: None, assumptions: Vec::new(), settings })
+    };
+    rows.into_iter().map(model).collect()
+}
+
+/// Finds the model that `--model` names: on the disk, in the table, in the cache of the hub, or on the hub, in this order.
 ///
 /// # Errors
-/// The table does not have the model.
-pub fn set(setup: &mut Setup, name: &str) -> anyhow::Result<()> {
-    let (table, lower) = (table(), name.to_lowercase());
-    let short = lower.rsplit('/').next().unwrap_or_default().trim_end_matches("-instruct");
-    let model = table.get(short).and_then(toml::Value::as_table).with_context(|| {
-        format!(
-            "there is no model {name:?}. The most similar one is {}, and `kvkeep-bench plan --list` shows all. For another model, \
-             set its numbers: --set model.token_bytes=128K --set model.active_parameters=8e9",
-            closest(short, table.keys().map(String::as_str))
+/// It is nowhere, or its `config.json` cannot be read or understood.
+pub fn find(name: &str) -> anyhow::Result<Model> {
+    let (name, short) = (name.trim(), short_name(name));
+    locate(name, &short).map_err(|error| {
+        let hint = similar(&short).map(|similar| format!("The most similar built-in model is {similar}. "));
+        anyhow!(
+            "--model {}: {}. {}{OTHER_WAYS}",
+            printable(name),
+            printable(&format!("{error:#}")),
+            hint.unwrap_or_default()
         )
-    })?;
-    setup.set_all("model.", model, &format!("the model {short}"))
+    })
+}
+
+fn locate(name: &str, short: &str) -> anyhow::Result<Model> {
+    let path = Path::new(name);
+    let file = if path.is_dir() { hub::config_in(path) } else { path.exists().then(|| path.to_owned()) };
+    if let Some(file) = file {
+        return read(&file);
+    }
+    let (repository, key) = (hub::repository(name), without_dashes(short));
+    if let Some((_, mut model)) = table().into_iter().find(|(own, _)| without_dashes(own) == key) {
+        if repository.is_none() && name.contains('/') {
+            model.assumptions.push("The path has no config.json, so the model was identified by its name.".to_owned());
+        }
+        return Ok(model);
+    }
+    match repository {
+        _ if path.join("adapter_config.json").exists() => bail!("this is an adapter, so name its base model"),
+        _ if path.is_dir() => bail!("this folder has no config.json"),
+        None if name.contains('/') || name.ends_with(".json") => bail!("there is no such file or folder"),
+        None => bail!("no file, folder or built-in model has this name"),
+        Some(repository) => {
+            let hub = Hub::from_environment();
+            if let Some(file) = hub.cached(repository) {
+                return read(&file);
+            }
+            let (address, text) = hub.download(repository)?;
+            describe(address, &text)
+        }
+    }
+}
+
+fn read(file: &Path) -> anyhow::Result<Model> {
+    let text = text::read(file, text::MAX_SMALL_FILE)
+        .with_context(|| format!("cannot read {} as a config.json", file.display()))?;
+    describe(file.display().to_string(), &text)
+}
+
+fn describe(origin: String, text: &str) -> anyhow::Result<Model> {
+    let sizes = sizes::of(text).with_context(|| origin.clone())?;
+    let assumptions = sizes.assumptions.iter().map(|sentence| printable(sentence)).collect();
+    Ok(Model {
+        origin: printable(&origin),
+        recognized: Some(printable(&sizes.recognized)),
+        assumptions,
+        settings: sizes.settings,
+    })
+}
+
+/// Returns the last part of a name or a path, in the spelling of the table.
+fn short_name(name: &str) -> String {
+    let lower = hub::repository(name.trim()).unwrap_or(name).trim().to_lowercase().replace([' ', '_', ':'], "-");
+    let last = lower.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
+    last.trim_start_matches("meta-").trim_end_matches("-instruct").to_owned()
+}
+
+/// Removes the dashes of a name, except between two numbers.
+fn without_dashes(name: &str) -> String {
+    let words = name.split('-');
+    words.fold(String::new(), |joined, word| {
+        let is_between_numbers = joined.ends_with(char::is_numeric) && word.starts_with(char::is_numeric);
+        joined + if is_between_numbers { "-" } else { "" } + word
+    })
+}
+
+/// Returns the built-in model of which a name is a variant or a misspelling. Another number always means another model.
+fn similar(short: &str) -> Option<String> {
+    let is_variant = |word: &&str| VARIANTS.contains(word) || word.len() == 4 && word.parse::<u16>().is_ok();
+    let mut words = Vec::from_iter(short.split('-'));
+    while words.pop_if(|word| is_variant(word)).is_some() {}
+    let (name, digits) = (words.join("-"), |name: &str| name.replace(|c: char| !c.is_ascii_digit(), ""));
+    table().into_keys().find(|own| digits(own) == digits(&name) && strsim::damerau_levenshtein(own, &name) <= 1)
 }
 
 /// Derives the numbers of the model and of one engine that are not set.
@@ -39,13 +167,13 @@ pub fn derive_engine(setup: &mut Setup) -> anyhow::Result<()> {
     use Setting::*;
     ensure!(
         setup.has(TokenBytes) && setup.has(ActiveParameters),
-        "name a model with --model (`kvkeep-bench plan --list` shows them), or set model.token_bytes and model.active_parameters"
+        "the plan needs the size of a token and the parameters of a model. {OTHER_WAYS}"
     );
     if !setup.has(WeightBytes) {
         setup.set(WeightBytes, 2.0 * setup[ActiveParameters], "2 * model.active_parameters");
     }
     if !setup.has(DoublesAt) {
-        setup.set(DoublesAt, 32_768.0, "default without --model");
+        setup.set(DoublesAt, 32_768.0, "default");
     }
     setup.derive(EngineGpus, |s| (s[WeightBytes] / (MAX_WEIGHT_SHARE * s[GpuMemory])).max(1.0).log2().ceil().exp2());
     setup.derive(EngineCache, |s| USED_GPU_MEMORY * s[EngineGpus] * s[GpuMemory] - s[WeightBytes]);
@@ -75,8 +203,35 @@ mod tests {
     fn every_model_gives_an_engine_with_memory_for_a_cache() {
         for name in table().keys().map(String::as_str).chain(["meta-llama/Llama-3.1-8B-Instruct"]) {
             let mut setup = Setup::default();
-            set(&mut setup, name).and_then(|()| derive_engine(&mut setup)).unwrap();
+            setup.set_all(&find(name).unwrap().settings, name);
+            derive_engine(&mut setup).unwrap();
             assert!(setup[Setting::EngineCache] > 20e9, "{name}");
+        }
+    }
+
+    #[test]
+    fn a_built_in_model_is_found_under_its_usual_names() {
+        for name in [
+            "Llama 3.1 8B",
+            "llama3.1:8b",
+            "meta-llama/Meta-Llama-3.1-8B-Instruct",
+            "https://huggingface.co/meta-llama/Llama-3.1-8B/tree/main",
+            "/no/such/folder/Llama-3.1-8B/",
+        ] {
+            let model = find(name).unwrap();
+            assert_eq!(model.origin, "the built-in model llama-3.1-8b");
+            assert_eq!(model.assumptions.len(), usize::from(name.starts_with('/')), "{name}");
+        }
+    }
+
+    #[test]
+    fn only_variants_and_misspellings_get_a_suggestion() {
+        let suggested = |name| similar(&short_name(name));
+        assert_eq!(suggested("Qwen/Qwen3-32B-FP8").unwrap(), "qwen3-32b");
+        assert_eq!(suggested("Qwen3-30B-A3B-Instruct-2507").unwrap(), "qwen3-30b-a3b");
+        assert_eq!(suggested("lama-3.3-70b").unwrap(), "llama-3.3-70b");
+        for other in ["config.json", "qwen3-4b", "llama-3.3-7b", "glm-5-air", "deepseek-v3.1", "qwen3-vl-8b", ""] {
+            assert_eq!(suggested(other), None, "{other}");
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Tries many setups, and selects the best one.
 
+use std::collections::HashMap;
 use std::str::FromStr;
 
 use anyhow::ensure;
@@ -7,10 +8,10 @@ use clap::Args;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::figures::Evaluation;
+use super::figures::{Evaluation, Side};
 use super::settings::{Setting, Setup};
 use super::simulator::Simulator;
-use super::units::Unit;
+use super::units::{Unit, is_bare};
 use crate::parallel;
 use crate::progress::Progress;
 
@@ -18,6 +19,8 @@ use crate::progress::Progress;
 const MAX_SETUPS: usize = 4096;
 /// Costs that differ by at most this factor count as equal when disks are compared.
 const SAME_COST: f64 = 1.02;
+/// A goal for the time to first token without a unit is more likely in milliseconds from this number on.
+const MAX_BARE_SECONDS: f64 = 100.0;
 /// The sizes that are tried if the user gives none.
 const DEFAULT_SWEEPS: [&str; 2] = ["dram=32G..1T", "nvme=0,1T,4T,16T,64T"];
 
@@ -55,7 +58,7 @@ fn steps(setting: Setting, from: &str, rest: &str) -> Result<Vec<f64>, String> {
     if from <= 0.0 || from > to {
         return Err("a range must start above 0 and rise. Write 0 before it, as in nvme=0,1T..16T".into());
     }
-    let values: Vec<_> = match count.map(str::parse::<usize>) {
+    let values: Vec<_> = match count.map(|count| count.trim().parse::<usize>()) {
         None => std::iter::successors(Some(from), |value| Some(value * 2.0)).take_while(|value| *value < to).collect(),
         Some(Ok(count @ 2..=MAX_SETUPS)) => {
             (0..count - 1).map(|n| from * (to / from).powf(n as f64 / (count - 1) as f64)).collect()
@@ -73,8 +76,15 @@ pub struct Goals {
     #[arg(long, value_name = "SHARE", value_parser = |text: &str| Unit::Share.parse(text))]
     pub min_hit_rate: Option<f64>,
     /// Find the cheapest setup in which 95 % of the requests have their first token within this time, such as 2s
-    #[arg(long, value_name = "TIME", value_parser = |text: &str| Unit::Seconds.parse(text))]
+    #[arg(long, value_name = "TIME", value_parser = parse_time_goal)]
     pub max_ttft_p95: Option<f64>,
+}
+
+fn parse_time_goal(text: &str) -> Result<f64, String> {
+    match Unit::Seconds.parse(text)? {
+        number @ MAX_BARE_SECONDS.. if is_bare(text) => Err(format!("add a unit: {number}ms or {number}s")),
+        seconds => Ok(seconds),
+    }
 }
 
 impl Goals {
@@ -90,9 +100,9 @@ impl Goals {
         hits.max(time)
     }
 
-    /// Returns the shortfall of a setup.
-    pub fn shortfall_of(self, evaluation: &Evaluation) -> f64 {
-        self.shortfall(evaluation.sheet.value("hit_rate"), evaluation.sheet.value("ttft_p95"))
+    /// Returns the shortfall of a setup on one side of the comparison.
+    pub fn shortfall_of(self, evaluation: &Evaluation, side: Side) -> f64 {
+        self.shortfall(evaluation.value(side, "hit_rate"), evaluation.value(side, "ttft_p95"))
     }
 }
 
@@ -144,7 +154,11 @@ pub fn run(simulator: &Simulator, given: &Setup, sweeps: &[Sweep], goals: Goals)
         !setups.is_empty(),
         "a node needs DRAM: set dram to more than 0. Each plan also shows the result without KVKeep"
     );
-    let results = evaluate_all("setups", &setups, |setup| Evaluation::of(simulator, simulator.complete(setup)?));
+    let results = evaluate_all("setups", &setups, |setup| {
+        let mut setup = simulator.complete(setup)?;
+        setup.derive(Setting::OffloadingDram, |setup| setup[Setting::Dram]);
+        Evaluation::of(simulator, setup)
+    });
     let (mut tried, mut errors) = (Vec::new(), Vec::new());
     results.into_iter().for_each(|result| result.map_or_else(|error| errors.push(error), |setup| tried.push(setup)));
     let count = errors.len();
@@ -155,22 +169,8 @@ pub fn run(simulator: &Simulator, given: &Setup, sweeps: &[Sweep], goals: Goals)
         }
         None => {}
     }
-    let rank = |evaluation: &Evaluation| {
-        let value = |name| evaluation.sheet.value(name);
-        let overload = f64::from(u8::from(evaluation.is_overloaded()));
-        // Fewer engines are always cheaper, until they have no time for decoding.
-        let excess = if swept.contains(&Setting::Engines) {
-            (value("engine_load") - value("engine.load")).max(0.0)
-        } else {
-            0.0
-        };
-        [
-            overload,
-            goals.shortfall_of(evaluation),
-            excess,
-            value(if goals.are_set() { "cost.total" } else { "cost_per_million" }),
-        ]
-    };
+    let tried = with_best_offloading(simulator, tried, &swept, goals)?;
+    let rank = |evaluation: &Evaluation| rank(evaluation, Side::KvKeep, &swept, goals);
     let order =
         |a: &usize, b: &usize| rank(&tried[*a]).partial_cmp(&rank(&tried[*b])).unwrap_or(std::cmp::Ordering::Equal);
     let best = (0..tried.len()).min_by(order).unwrap_or_default();
@@ -186,6 +186,53 @@ pub fn run(simulator: &Simulator, given: &Setup, sweeps: &[Sweep], goals: Goals)
     let lasting = (0..tried.len()).filter(is_as_good).min_by(|a, b| wear(a).total_cmp(&wear(b)));
     let best = lasting.filter(|lasting| wear(lasting) < wear(&best)).unwrap_or(best);
     Ok(SearchResult { swept, tried, best })
+}
+
+/// Returns the criteria of the search, the most important one first. Lower is better.
+fn rank(evaluation: &Evaluation, side: Side, swept: &[Setting], goals: Goals) -> [f64; 4] {
+    let value = |name| evaluation.value(side, name);
+    // Fewer engines are always cheaper, until they have no time for decoding.
+    let excess = match swept.contains(&Setting::Engines) {
+        true => (value("engine_load") - evaluation.setup[Setting::EngineLoad]).max(0.0),
+        false => 0.0,
+    };
+    [
+        f64::from(u8::from(evaluation.is_overloaded(side))),
+        goals.shortfall_of(evaluation, side),
+        excess,
+        value(if goals.are_set() { "cost.total" } else { "cost_per_million" }),
+    ]
+}
+
+/// Gives offloading its own best size, by the same criteria, among the setups that differ only in sizes. Without this, a large disk
+/// would let KVKeep choose a DRAM that is too small for its rival.
+fn with_best_offloading(
+    simulator: &Simulator,
+    tried: Vec<Evaluation>,
+    swept: &[Setting],
+    goals: Goals,
+) -> anyhow::Result<Vec<Evaluation>> {
+    use Setting::{Dram, Nvme, OffloadingDram};
+    let others = swept.iter().filter(|setting| ![Dram, Nvme, OffloadingDram].contains(setting));
+    let group = |setup: &Setup| Vec::from_iter(others.clone().map(|setting| setup[*setting].to_bits()));
+    let mut best = HashMap::new();
+    for evaluation in &tried {
+        let candidate = (rank(evaluation, Side::Offloading, swept, goals), evaluation.setup[OffloadingDram]);
+        let known = best.entry(group(&evaluation.setup)).or_insert(candidate);
+        if candidate < *known {
+            *known = candidate;
+        }
+    }
+    let mut resized = Vec::new();
+    for Evaluation { mut setup, .. } in tried {
+        let ((_, size), origin) = (best[&group(&setup)], setup.origin(OffloadingDram).to_owned());
+        // If the user sweeps this size, another setup has the best one already.
+        if size == setup[OffloadingDram] || !swept.contains(&OffloadingDram) {
+            setup.set(OffloadingDram, size, &origin);
+            resized.push(Evaluation::of(simulator, setup)?);
+        }
+    }
+    Ok(resized)
 }
 
 /// Evaluates setups on all processors, and shows the progress.
@@ -208,6 +255,12 @@ pub fn evaluate_all(
 mod tests {
     use super::*;
     use crate::plan::units::GIB;
+
+    #[test]
+    fn a_goal_of_hundreds_needs_its_unit() {
+        assert_eq!(["2", "500 ms", "2min"].map(parse_time_goal), [Ok(2.0), Ok(0.5), Ok(120.0)]);
+        assert_eq!(parse_time_goal("500"), Err("add a unit: 500ms or 500s".to_owned()));
+    }
 
     #[test]
     fn a_range_doubles_or_has_the_given_number_of_values() {

@@ -13,7 +13,7 @@ use super::hits::{self, EngineHit, EngineShape, NodeShape, TraceHits};
 use super::journal::Journal;
 use super::settings::{MAX_ENGINES, MAX_NODES, Setting, Setup};
 use super::timing::{self, NOT_SIMULATED, SimulationResult};
-use super::{growth, models};
+use super::{growth, models, offloading};
 use crate::policy::hints::{self, Hints};
 use crate::policy::prepared::Prepared;
 use crate::trace::merge::MAX_REFERENCES;
@@ -113,10 +113,14 @@ impl Simulator {
     pub fn hits(&self, setup: &Setup) -> anyhow::Result<Arc<TraceHits>> {
         let (trace, growth) = (self.trace(setup)?, growth_of(setup));
         let (engines, nodes) = hits::shapes(&trace, setup);
-        self.node_hits.get((growth, engines, nodes), || {
-            let engines = self.engine_hits.get((growth, engines), || hits::of_engines(&trace, engines))?;
-            hits::of_nodes(&trace, &engines, nodes, self.policy)
-        })
+        self.node_hits
+            .get((growth, engines, nodes), || hits::of_nodes(&trace, &self.engine_hits(setup)?, nodes, self.policy))
+    }
+
+    fn engine_hits(&self, setup: &Setup) -> anyhow::Result<Arc<Vec<EngineHit>>> {
+        let trace = self.trace(setup)?;
+        let (engines, _) = hits::shapes(&trace, setup);
+        self.engine_hits.get((growth_of(setup), engines), || hits::of_engines(&trace, engines))
     }
 
     /// Simulates a setup in which all settings have values.
@@ -124,7 +128,29 @@ impl Simulator {
     /// # Errors
     /// As [`Self::trace`], and if the journal cannot be written.
     pub fn run(&self, setup: &Setup) -> anyhow::Result<SimulationResult> {
+        self.once("kvkeep", setup, || self.hits(setup))
+    }
+
+    /// Simulates the engines of a setup with vLLM's own offloading instead of KVKeep.
+    ///
+    /// # Errors
+    /// As [`Self::run`].
+    pub fn run_offloading(&self, planned: &Setup) -> anyhow::Result<SimulationResult> {
+        let setup = &offloading::setup(planned);
+        self.once("offloading", setup, || {
+            Ok(offloading::hits(&*self.trace(setup)?, &self.engine_hits(setup)?, setup).into())
+        })
+    }
+
+    /// Returns the result of a kind of simulation from the journal, or computes it from the hits.
+    fn once(
+        &self,
+        kind: &str,
+        setup: &Setup,
+        hits: impl FnOnce() -> anyhow::Result<Arc<TraceHits>>,
+    ) -> anyhow::Result<SimulationResult> {
         let mut key = self.fingerprint;
+        kind.hash(&mut key);
         Setting::ALL
             .iter()
             .filter(|setting| !NOT_SIMULATED.contains(setting))
@@ -132,7 +158,7 @@ impl Simulator {
         if let Some(known) = self.journal.lock().get(key.finish()) {
             return Ok(known);
         }
-        let result = timing::simulate(&*self.trace(setup)?, &*self.hits(setup)?, setup);
+        let result = timing::simulate(&*self.trace(setup)?, &*hits()?, setup);
         self.journal.lock().add(key.finish(), result.clone())?;
         Ok(result)
     }

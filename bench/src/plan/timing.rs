@@ -19,13 +19,15 @@ use crate::policy::prepared::Prepared;
 pub const PEAK_MS: u64 = 60_000;
 
 /// The settings on which the result of a simulation does not depend.
-pub const NOT_SIMULATED: [Setting; 6] = [
+pub const NOT_SIMULATED: [Setting; 7] = [
     Setting::GpuPrice,
     Setting::NodePrice,
     Setting::DramPrice,
     Setting::NvmePrice,
     Setting::NvmeEndurance,
     Setting::NvmeWrite,
+    // It becomes `dram` for the simulation of offloading.
+    Setting::OffloadingDram,
 ];
 
 /// The result of a simulation, without the requests of the warm-up.

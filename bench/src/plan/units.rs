@@ -1,6 +1,9 @@
 //! Units of the settings and results of a plan: how they are written, and how they are shown.
 
+use std::time::Duration;
+
 use kvkeep_core::size::ByteSize;
+use kvkeep_input::{printable, units};
 use serde::Serialize;
 
 /// Bytes of a GiB.
@@ -26,51 +29,59 @@ pub enum Unit {
     Number,
 }
 
-/// Suffixes of sizes. A single letter is binary, as for `free` and `df`.
-const SIZES: &[(&str, f64)] = &[
-    ("", 1.0),
-    ("b", 1.0),
-    ("k", 1024.0),
-    ("kib", 1024.0),
-    ("kb", 1e3),
-    ("m", GIB / 1024.0),
-    ("mib", GIB / 1024.0),
-    ("mb", 1e6),
-    ("g", GIB),
-    ("gib", GIB),
-    ("gb", 1e9),
-    ("t", GIB * 1024.0),
-    ("tib", GIB * 1024.0),
-    ("tb", 1e12),
-    ("mbit", 1e6 / 8.0),
-    ("gbit", 1e9 / 8.0),
+/// Words that may follow a number without changing it.
+const NOUNS: &[&str] =
+    &["flop/s", "flops", "tokens/s", "token/s", "tok/s", "tokens", "parameters", "params", "dwpd", "x", "×"];
+/// Letters and words that multiply a number.
+const FACTORS: &[(&[&str], f64)] = &[
+    (&[""], 1.0),
+    (&["k", "thousand"], 1e3),
+    (&["m", "million"], 1e6),
+    (&["b", "bn", "g", "billion"], 1e9),
+    (&["t", "trillion"], 1e12),
+    (&["p"], 1e15),
 ];
+/// Signs and codes that may stand before or after a price.
+const CURRENCIES: &[&str] = &["us$", "$", "€", "£", "¥", "₹", "usd", "eur", "gbp", "chf", "cny", "jpy", "inr"];
 
 impl Unit {
-    /// Parses a value, such as `64G`, `6GB/s`, `200ms` or `50%`.
+    /// Parses a value, such as `64G`, `6GB/s`, `200ms`, `50%`, `$3` or `70B`.
     ///
     /// # Errors
     /// The text says how a value of this unit is written.
     pub fn parse(self, text: &str) -> Result<f64, String> {
-        let (suffixes, example): (&[(&str, f64)], _) = match self {
-            Self::Bytes => (SIZES, "a size such as 64G, 1.5TiB or 80GB"),
-            Self::BytesPerSecond => (SIZES, "a bandwidth such as 6GB/s or 100Gbit/s"),
-            Self::Seconds => (&[("us", 1e-6), ("ms", 1e-3), ("s", 1.0), ("", 1.0)], "a time such as 500ms or 2s"),
-            Self::Share => (&[("%", 0.01), ("", 1.0)], "a share such as 60%"),
-            Self::Count => (&[("", 1.0)], "a whole number"),
-            Self::Dollars | Self::Number => (&[("", 1.0)], "a number such as 2.5 or 8e9"),
+        let lower = text.trim().to_lowercase();
+        let without = |suffixes: &[&str]| suffixes.iter().find_map(|suffix| lower.strip_suffix(suffix));
+        let (value, kind, examples) = match self {
+            Self::Bytes => return text.parse().map(|ByteSize(bytes)| bytes as f64),
+            Self::BytesPerSecond => return units::rate(text),
+            Self::Seconds => return units::duration(text, Some(Duration::from_secs(1))).map(|time| time.as_secs_f64()),
+            Self::Share => {
+                let percent = without(&["%", "percent"]).map(|percent| Some(decimal(percent)? * 0.01));
+                (percent.unwrap_or_else(|| decimal(&lower)).filter(|share| *share <= 1.0), "share", "60% or 0.6")
+            }
+            Self::Count => {
+                let count = decimal(without(&["tokens", "gpus"]).unwrap_or(&lower));
+                (count.filter(|count| count.fract() == 0.0), "whole number", "4")
+            }
+            Self::Dollars => {
+                let amount = CURRENCIES.iter().find_map(|sign| lower.strip_prefix(sign)).or(without(CURRENCIES));
+                (decimal(amount.unwrap_or(&lower)), "price", "2.5 or $2.50")
+            }
+            Self::Number => {
+                let amount = without(NOUNS).unwrap_or(&lower).trim_end();
+                let digits = amount.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+                let factor = FACTORS.iter().find(|(words, _)| words.contains(&&amount[digits.len()..]));
+                (factor.and_then(|(_, factor)| Some(decimal(digits)? * factor)), "number", "2.5, 8e9 or 70B")
+            }
         };
-        let lower = text.trim().to_ascii_lowercase();
-        let lower = lower.strip_suffix("/s").filter(|_| self == Self::BytesPerSecond).unwrap_or(&lower);
-        let number = lower.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%');
-        let factor = suffixes.iter().find(|(suffix, _)| *suffix == &lower[number.len()..]);
-        let value = factor.zip(number.trim().parse::<f64>().ok()).map(|((_, factor), number)| number * factor);
-        let fits = |value: &f64| match self {
-            Self::Share => (0.0..=1.0).contains(value),
-            Self::Count => *value >= 0.0 && value.fract() == 0.0,
-            _ => (0.0..=1e19).contains(value),
-        };
-        value.filter(fits).ok_or_else(|| format!("{text:?} is not {example}"))
+        value.ok_or_else(|| {
+            let remedy = match text.contains(',') {
+                true => "a fraction with a point, and thousands without a separator".to_owned(),
+                false => format!("for example {examples}"),
+            };
+            format!("`{}` is not a {kind}; write {remedy}", printable(text.trim()))
+        })
     }
 
     /// Returns a value with its unit, rounded for people.
@@ -96,6 +107,19 @@ impl Unit {
             }
         }
     }
+}
+
+/// Parses a number from 0 to 10^19. Its thousands may be separated, except by a single comma, which could also begin a fraction.
+fn decimal(text: &str) -> Option<f64> {
+    let groups = Vec::from_iter(text.trim().split(|c: char| c.is_whitespace() || ",_'".contains(c)));
+    let is_grouped = groups[1..].iter().all(|group| group.find('.').unwrap_or(group.len()) == 3);
+    let is_clear = groups.len() > 2 || !text.contains(',') || groups.last()?.contains('.');
+    groups.concat().parse().ok().filter(|value| is_grouped && is_clear && (0.0..=1e19).contains(value))
+}
+
+/// Whether a value is written as a number alone.
+pub fn is_bare(text: &str) -> bool {
+    decimal(text).is_some()
 }
 
 /// Returns three digits of a small number, and a large one without a fraction.

@@ -9,7 +9,7 @@ use super::simulator::Simulator;
 use crate::policy::sampling::{self, Estimate, SampleRate};
 
 /// The settings that are halved and doubled. Those that do not change the hits come first, while the hits are still in memory.
-const VARIED: [Setting; 16] = {
+const VARIED: [Setting; 17] = {
     use Setting::*;
     [
         EnginePrefill,
@@ -21,6 +21,7 @@ const VARIED: [Setting; 16] = {
         DramPrice,
         NvmePrice,
         NvmeEndurance,
+        OffloadingDram,
         Dram,
         Nvme,
         EngineCache,

@@ -89,7 +89,8 @@ pub fn assumptions(sources: &[Source]) -> Vec<&String> {
     sources.iter().flat_map(|source| &source.assumptions).filter(|sentence| seen.insert(*sentence)).collect()
 }
 
-fn name_of(sources: &[Source]) -> String {
+/// Returns the names of some sources, or the first one and their number.
+pub fn name_of(sources: &[Source]) -> String {
     match sources {
         [first, _, _, _, ..] => format!("{} and {} further files", first.name, sources.len() - 1),
         few => few.iter().map(|source| source.name.as_str()).collect::<Vec<_>>().join(", "),

@@ -146,7 +146,7 @@ dist-check: dist ## Install the packages of `make dist`, and from git with pip a
 	@tests/packages/check
 	@tests/packages/installs
 
-# Arguments for tests/engines/run. Not set: all tests. `make test-engines ENGINES=bench` writes docs/benchmarks-engines.json.
+# Arguments for tests/engines/run. Not set: all tests. `make test-engines ENGINES=bench` writes target/engines/bench.md.
 ENGINES ?=
 
 # Engine tests that run a second time, with the KV cache as memory of a GPU.

@@ -3,7 +3,7 @@
     tests/engines/run bench                 all parts (an hour and a half)
     tests/engines/run bench ttft turns      some parts; the results of the others stay in the file
 
-It writes docs/benchmarks-engines.json, and then docs/benchmarks-engines.md. The parts are in bench_speed.py, bench_faults.py (failing
+It writes target/engines/bench.json, and its tables to bench.md beside it. The parts are in bench_speed.py, bench_faults.py (failing
 servers), bench_use.py (conversations and documents), beside.py (other stores), busy_host.py (vLLM's own tools on a busy host) and bench_hints.py.
 """
 
@@ -28,7 +28,7 @@ import busy_host
 from harness import BLOCK, Engine, Server, connector, prompt
 
 MODEL = "medium"
-JSON = Path(__file__).resolve().parents[2] / "docs" / "benchmarks-engines.json"
+JSON = beside.RAW / "bench.json"
 PARTS = {
     "ttft": bench_speed.ttft,
     "never_worse": bench_speed.never_worse,
@@ -161,6 +161,7 @@ def main() -> None:
                         str(r["prompt_tokens"]): r["ttft_restored_over_cold"] for r in rows
                     }
                     result["tokens_identical"] = result[part]["tokens_identical"]
+                JSON.parent.mkdir(parents=True, exist_ok=True)
                 JSON.write_text(json.dumps(result, indent=1) + "\n")
                 bench_page.write(result, JSON.with_suffix(".md"))
         finally:

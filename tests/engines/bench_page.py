@@ -1,4 +1,4 @@
-"""Writes docs/benchmarks-engines.md from docs/benchmarks-engines.json."""
+"""Writes the results of bench.py as a page with tables."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def write(result: dict, page: Path) -> None:
     lines = [
         "# Benchmarks with engines",
         "",
-        "`tests/engines/run bench` creates this page from [benchmarks-engines.json](benchmarks-engines.json). Do not edit it.",
+        "`tests/engines/run bench` creates this page from [bench.json](bench.json).",
         "",
         f"vLLM {v['vllm']} on the CPU, torch {v['torch']}, kvkeep {v['kvkeep']}, {m['cpus']} CPUs ({m['cpu']}), {m['memory_gib']} GiB of memory, no GPU.",
         f"The model has {model['parameters_millions']} million random parameters, a KV cache of {model['kv_bytes_per_token'] // 1024} KiB per token, and",
@@ -236,12 +236,12 @@ def _beside(r: dict) -> list[str]:
         "- The index and the raft log of KVKeep use 78 MiB of disk space, independent of the blocks.",
         "- With *saved statistics*, the eviction policy begins with what it learned from earlier pieces.",
         "- (a) The `fs` tier has no limit and removes nothing, so it may use more disk space than the others. vLLM does not copy KV caches on",
-        "  a CPU; [cpu_offload.py](../tests/engines/cpu_offload.py) does.",
-        "- (b) LMCache does not copy KV caches on a CPU either; [cpu_lmcache.py](../tests/engines/cpu_lmcache.py) does. It uses direct I/O, so that the",
+        "  a CPU; [cpu_offload.py](../../tests/engines/cpu_offload.py) does.",
+        "- (b) LMCache does not copy KV caches on a CPU either; [cpu_lmcache.py](../../tests/engines/cpu_lmcache.py) does. It uses direct I/O, so that the",
         "  page cache is no additional DRAM. Its default are chunks of 256 tokens.",
         "- *Same tokens* is the share of requests with the same output as without a store. Computing a prompt in other steps rounds differently,",
         "  and a model with random weights can then generate another token.",
-        "- A run of 100 requests depends much on chance. [benchmarks.md](benchmarks.md#eviction) compares the eviction policies with full traces.",
+        "- A run of 100 requests depends much on chance. [benchmarks.md](../../docs/benchmarks.md#eviction) compares the eviction policies with full traces.",
     ]
 
 

@@ -8,7 +8,7 @@ use kvkeep_core::Result;
 use kvkeep_core::session::{CheckedRuns, Session, SessionCommand, SessionName};
 
 use super::SessionNode;
-use super::gc::gc_epoch;
+use super::gc::{GcState, gc_epoch};
 
 /// Maximum number of sessions in one report.
 pub(super) const MAX_REPORT: usize = 256;
@@ -19,12 +19,18 @@ pub(super) const MAX_REPORT: usize = 256;
 /// # Errors
 /// Errors of the raft group.
 pub async fn report_losses<N: SessionNode>(node: &Arc<N>) -> Result<()> {
-    let is_reported = || node.gc_state().compared.load(Ordering::Acquire) > node.losses();
+    unless_reported(node.gc_state(), node.losses(), report_missing(node)).await
+}
+
+/// Runs `report`, unless another one covers this number of losses. Later losses do not count: while a client keeps removing durable
+/// blocks, every waiting append would otherwise search all sessions again.
+async fn unless_reported(state: &GcState, losses: u64, report: impl Future<Output = Result<()>>) -> Result<()> {
+    let is_reported = || state.compared.load(Ordering::Acquire) > losses;
     if is_reported() {
         return Ok(());
     }
-    let _comparing = node.gc_state().comparing.lock().await;
-    if is_reported() { Ok(()) } else { report_missing(node).await }
+    let _comparing = state.comparing.lock().await;
+    if is_reported() { Ok(()) } else { report.await }
 }
 
 /// Reports the sessions for which this node counts as a complete replica although it lacks blocks.
@@ -67,4 +73,35 @@ async fn report_missing_once<N: SessionNode>(node: &Arc<N>) -> Result<bool> {
         node.change(&report).await?;
     }
     Ok(!missing.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn waiting_appends_share_a_report_that_began_after_their_losses() {
+        let (state, losses, reports) = (GcState::default(), Cell::new(0), Cell::new(0));
+        // A block is removed during each report.
+        let report = async || {
+            let covered = losses.replace(losses.get() + 1);
+            reports.set(reports.get() + 1);
+            futures_util::future::poll_fn({
+                let mut waited = false;
+                move |_| if std::mem::replace(&mut waited, true) { ().into() } else { std::task::Poll::Pending }
+            })
+            .await;
+            state.compared.fetch_max(covered + 1, Ordering::AcqRel);
+            Ok(())
+        };
+        let appends = (0..20).map(|_| async { unless_reported(&state, losses.get(), report()).await });
+        let mut all = Box::pin(futures_util::future::try_join_all(appends));
+        (0..100).find_map(|_| (&mut all).now_or_never()).unwrap().unwrap();
+        // The first report began before the other appends, so they need one more.
+        assert_eq!(reports.get(), 2);
+    }
 }

@@ -49,6 +49,7 @@ def test_a_switch_can_be_a_word(given: object, meant: bool) -> None:
         (lambda: kvkeep.Region("1,5G"), "with a point"),
         (lambda: StoreOptions.of({"lease_seconds": "soon\x1b"}), r"lease_seconds: `soon\\u\{1b\}` .* for example"),
         (lambda: StoreOptions.of({"max_load_seconds": -1}), "max_load_seconds: `-1`"),
+        (lambda: StoreOptions.of({"max_load_seconds": float("inf")}), "max_load_seconds: `inf`"),
         (lambda: StoreOptions.of({"max_save_seconds": None}), "max_save_seconds: `None`"),
         (lambda: StoreOptions.of({"prefill_us_per_token": 0.00025}), "prefill_us_per_token: 0.00025 .* add a unit"),
         (lambda: StoreOptions.of({"prefill_us_per_token": "2h"}), "71 minutes"),

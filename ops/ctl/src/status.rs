@@ -157,11 +157,12 @@ fn text(status: &Value) -> String {
     let (benefit, mut lines) = (&status["benefit"], Vec::new());
     let count = |name: &str| benefit[name].as_u64().unwrap_or_default();
     let tokens = |name: &str| format!("{} tokens", HumanCount(count(name)));
+    let lookups = |n: u64| format!("{} lookup{}", HumanCount(n), if n == 1 { "" } else { "s" });
     let mut line = |name: &str, value: String| lines.push(vec![name.to_owned(), value]);
     if count("lookups") == 0 && count("loaded_tokens") == 0 {
         line("looked up", "nothing yet".to_owned());
     } else {
-        line("looked up", format!("{} in {} lookups", tokens("lookup_tokens"), HumanCount(count("lookups"))));
+        line("looked up", format!("{} in {}", tokens("lookup_tokens"), lookups(count("lookups"))));
         let percent = benefit["hit_percent"].as_f64().unwrap_or_default();
         line("found", format!("{} ({percent} %){}", tokens("found_tokens"), parts(&benefit["found"], "in ")));
         line("missed", format!("{}{}", tokens("missed_tokens"), parts(&benefit["missed"], "")));
@@ -172,7 +173,7 @@ fn text(status: &Value) -> String {
             "too late",
             match count("late_lookups") {
                 0 => "no lookup, as far as the engines reported".to_owned(),
-                late => format!("{} lookups, so their prompts were computed", HumanCount(late)),
+                late => format!("{}, after which the engines computed the prompt", lookups(late)),
             },
         );
     }

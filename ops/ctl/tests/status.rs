@@ -89,7 +89,7 @@ async fn the_benefit_is_tokens_until_an_engine_reports_its_time_which_survives_k
     let benefit = load(&node, &ns, &Call::default(), 64).await;
     assert_eq!((&benefit["saved_ms"], &benefit["top_sessions"]), (&Value::Null, &json!([])));
     let expected = "\
-looked up   64 tokens in 1 lookups
+looked up   64 tokens in 1 lookup
 found       64 tokens (100 %): 64 in dram
 missed      0 tokens
 loaded      64 tokens

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from .. import _native
 
 _MAX_MICROSECONDS = 2**32 - 1
@@ -9,7 +11,7 @@ _MAX_MICROSECONDS = 2**32 - 1
 
 def seconds(name: str, value: object, bare: float = 1.0) -> float:
     """Reads a number, which counts `bare` seconds, or a text with a unit, such as "500ms". Raises ValueError."""
-    if isinstance(value, int | float) and value >= 0:
+    if isinstance(value, int | float) and 0 <= value < math.inf:
         return value * bare
     try:
         return _native._duration(str(value), bare)

@@ -66,7 +66,7 @@ pub async fn run(server: &Server) -> Outcome {
 }
 
 /// Returns the tokens that were looked up, found and loaded since the start of the server, and the time that this saved.
-fn benefit(
+pub fn benefit(
     counters: &HashMap<String, u64>,
     traffic: &[proto::ModelTraffic],
     top_labels: &[proto::LabelLoads],
@@ -241,7 +241,7 @@ fn server_line(status: &Value) -> String {
 }
 
 /// Says how much sooner first tokens came, and from which numbers this is computed.
-fn time_saved(benefit: &Value) -> String {
+pub fn time_saved(benefit: &Value) -> String {
     let number = |name: &str| benefit[name].as_u64().unwrap_or_default();
     let Some(saved) = benefit["saved_ms"].as_i64() else {
         return match number("loaded_tokens") {

@@ -3,13 +3,14 @@
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Stdio};
 
 use kvkeep_client::{Call, LookupQuery};
 use kvkeep_core::Durability;
 use kvkeep_tests::node::{Node, Options, address_to_keep};
 use kvkeep_tests::{blocks, layouts, payload};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, kill_process, setsid};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 use serde_json::Value;
@@ -42,6 +43,9 @@ async fn a_pipe_gets_totals_and_rates_and_sees_a_restart_of_the_server() {
     assert_eq!((&state["totals"]["found_tokens"], &state["totals"]["hit_percent"]), (&48.into(), &75.0.into()));
     assert!(state["rates"]["found_tokens"].as_u64() > Some(0), "{state}");
 
+    let later = states.find(|state| state["rates"]["lookup_tokens"] == 0).expect("an interval without lookups");
+    assert_eq!(later["history"]["hit_percent"], 75.0);
+
     node.kill();
     states.find(|state| state["failure"].is_string()).expect("the stop is shown");
     node.restart();
@@ -51,18 +55,21 @@ async fn a_pipe_gets_totals_and_rates_and_sees_a_restart_of_the_server() {
     process.wait().expect("a child can be waited for");
 }
 
-/// Runs `top` in a terminal until `end` ends it. Returns its output.
-fn in_a_terminal(node: &Node, end: impl FnOnce(&mut File, Pid)) -> String {
+/// Runs `top` in a terminal until `end` ends it.
+fn in_a_terminal(node: &Node, end: impl FnOnce(&mut File, Pid)) {
     let terminal = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
     grantpt(&terminal).expect("a terminal can be used");
     unlockpt(&terminal).expect("a terminal can be used");
     let name = ptsname(&terminal, Vec::new()).expect("the name of the terminal");
     let inside =
         File::options().read(true).write(true).open(name.to_str().expect("a path")).expect("the terminal opens");
-    tcsetwinsize(&inside, Winsize { ws_row: 30, ws_col: 60, ws_xpixel: 0, ws_ypixel: 0 }).expect("a size");
+    tcsetwinsize(&inside, Winsize { ws_row: 12, ws_col: 60, ws_xpixel: 0, ws_ypixel: 0 }).expect("a size");
     let before = tcgetattr(&inside).expect("modes");
     let end_of = || OwnedFd::from(inside.try_clone().expect("a copy"));
-    let mut process = top(node).stdin(end_of()).stdout(end_of()).spawn().expect("the program starts");
+    let mut command = top(node);
+    // SAFETY: `setsid` is one system call. Without it, the program would take its size from the terminal of this test.
+    unsafe { command.pre_exec(|| Ok(setsid().map(drop)?)) };
+    let mut process = command.stdin(end_of()).stdout(end_of()).spawn().expect("the program starts");
 
     let mut outside = File::from(terminal);
     let (mut output, mut buffer) = (Vec::new(), [0; 4096]);
@@ -73,23 +80,36 @@ fn in_a_terminal(node: &Node, end: impl FnOnce(&mut File, Pid)) -> String {
         }
         String::from_utf8_lossy(&output).into_owned()
     };
-    read_until(&mut outside, "PER SECOND");
+    assert!(!read_until(&mut outside, "quit").contains("Stored"));
+    // The key End.
+    outside.write_all(b"\x1b[F").expect("a key can be pressed");
+    read_until(&mut outside, "Stored");
     assert!(!tcgetattr(&inside).expect("modes").local_modes.contains(LocalModes::ECHO));
     end(&mut outside, Pid::from_child(&process));
     assert!(process.wait().expect("a child can be waited for").success());
 
     let after = tcgetattr(&inside).expect("modes");
     assert_eq!((after.local_modes, after.input_modes), (before.local_modes, before.input_modes));
-    read_until(&mut outside, "\x1b[?25h\x1b[?1049l")
+    read_until(&mut outside, "\x1b[?25h\x1b[?1049l");
 }
 
 #[test]
-fn a_terminal_is_clean_after_q_and_after_ctrl_c() {
+fn a_terminal_scrolls_and_is_clean_after_every_key_and_signal_that_ends_the_program() {
     let node = Node::start(Options::default());
-    let output = in_a_terminal(&node, |terminal, _| terminal.write_all(b"q").expect("a key can be pressed"));
-    let text = output.replace("\x1b[K", "").replace("\x1b[J", "");
-    let longest = text.split("\r\n").filter(|line| !line.contains('\x1b')).map(|line| line.chars().count()).max();
-    assert!(longest.is_some_and(|longest| (20..=60).contains(&longest)), "{output}");
-    // The terminal sends this signal for Ctrl-C.
-    in_a_terminal(&node, |_, process| kill_process(process, Signal::INT).expect("a signal can be sent"));
+    for key in [b"q", b"\x03"] {
+        in_a_terminal(&node, |terminal, _| terminal.write_all(key).expect("a key can be pressed"));
+    }
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT] {
+        in_a_terminal(&node, |_, process| kill_process(process, signal).expect("a signal can be sent"));
+    }
+}
+
+#[test]
+fn a_pipe_gets_plain_text() {
+    let node = Node::start(Options::default());
+    let mut process = top(&node).stdout(Stdio::piped()).spawn().expect("the program starts");
+    let lines = BufReader::new(process.stdout.take().expect("stdout is a pipe")).lines().map_while(Result::ok);
+    let text = lines.take(20).collect::<Vec<_>>().join("\n");
+    assert!(text.contains("PER SECOND  TOTAL") && !text.contains('\x1b'), "{text}");
+    assert!(process.wait().expect("a child can be waited for").success());
 }

@@ -23,7 +23,7 @@ use subtle::ConstantTimeEq as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 
-use super::LiveState;
+use super::{LiveState, charts};
 use crate::failure::{Failure, Outcome};
 use crate::server::Server;
 
@@ -103,11 +103,20 @@ impl Console {
             (&Method::GET, "state") => {
                 let state = self.states.borrow();
                 let mut json = state.to_json();
-                json["recent"] = state.recent.iter().cloned().collect();
+                json["recent"] = state.timeline.iter().map(|interval| interval.rates.clone()).collect();
+                json["stored_sessions"] = state.stored_sessions.clone();
                 respond(StatusCode::OK, "application/json", json.to_string())
             }
+            (&Method::GET, path) if let Some(html) = self.chart(path) => text(StatusCode::OK, &html),
             _ => text(StatusCode::NOT_FOUND, "there is no such page\n"),
         }
+    }
+
+    /// Draws `chart/NAME/WIDTH/OFFSET`, where the offset is that of the browser's clock from UTC, in seconds.
+    fn chart(&self, path: &str) -> Option<String> {
+        let ["chart", name, width, utc_offset_s] = path.split('/').collect::<Vec<_>>()[..] else { return None };
+        let chart = charts::named(name, &self.states.borrow().timeline, utc_offset_s.parse().ok()?)?;
+        Some(chart.html(width.parse::<u16>().ok()?.into()))
     }
 }
 
@@ -125,7 +134,8 @@ fn names_this_host(host: &HeaderValue) -> bool {
 /// Returns the page. Its policy allows only the script and the style that have the random number of this reply.
 fn page() -> Response<Full<Bytes>> {
     let nonce = random();
-    let page = PAGE.replace("{nonce}", &nonce).replace("{style}", STYLE).replace("{script}", SCRIPT);
+    let (style, script) = ([STYLE, kvkeep_charts::STYLE].concat(), [SCRIPT, kvkeep_charts::SCRIPT].concat());
+    let page = PAGE.replace("{nonce}", &nonce).replace("{style}", &style).replace("{script}", &script);
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; connect-src 'self'; img-src data:; \
          base-uri 'none'; form-action 'none'; frame-ancestors 'none'"

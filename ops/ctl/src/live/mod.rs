@@ -1,12 +1,20 @@
 //! Live views of a server: `top` in the terminal and `console` in a browser. Both show the same state, which [`start`] reads again and
 //! again in the background.
+//!
+//! `state` describes one reading, `timeline` keeps the last ones, `latency` computes percentiles, and `stored` lists sessions. The
+//! console draws `charts`, and `top` lays out its `dashboard` in `pane`s on the `terminal`.
 
+mod charts;
 pub mod console;
+mod dashboard;
+mod latency;
+mod pane;
 mod state;
+mod stored;
 mod terminal;
+mod timeline;
 pub mod top;
 
-use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -19,27 +27,38 @@ use crate::failure::{Failure, Outcome};
 use crate::server::Server;
 use crate::{show, status, tenants};
 use state::Reading;
+use timeline::{Timeline, TrafficInterval};
 
 /// Time limit for one reading. After it, the views show that the server does not answer.
 const MAX_READING: Duration = Duration::from_secs(3);
 /// Time between two questions about the cluster. The server asks all other nodes, and can need seconds if some do not answer.
 const CLUSTER_EVERY: Duration = Duration::from_secs(5);
-/// Number of readings whose rates are kept for charts.
-const MAX_RECENT: usize = 300;
+/// Time between two listings of the stored sessions, which wait for a majority of the cluster.
+const SESSIONS_EVERY: Duration = Duration::from_secs(5);
 
 /// The state of a server that views show.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct LiveState {
     /// The last state that the server has reported, as JSON.
     pub shown: Value,
-    /// The rates of the last readings. The newest is the last one.
-    pub recent: VecDeque<Value>,
+    /// The traffic of the last readings.
+    pub timeline: Timeline,
+    /// The last listing of the stored sessions.
+    pub stored_sessions: Value,
     /// Why the last reading failed. `shown` is then older.
     pub failure: Option<String>,
 }
 
 impl LiveState {
-    /// Returns everything as one JSON object, without the rates of earlier readings.
+    /// Shows a new reading. `before`: the one before it, unless that has failed.
+    fn update(&mut self, shown: Value, now: &Reading, before: Option<&Reading>) {
+        self.timeline.push(TrafficInterval::new(now, before, shown["rates"].clone()));
+        self.shown = shown;
+        self.shown["history"] = self.timeline.summary(&now.reply);
+        self.failure = None;
+    }
+
+    /// Returns everything as one JSON object, without the rates of earlier readings and the stored sessions.
     pub fn to_json(&self) -> Value {
         let mut shown = self.shown.clone();
         shown["failure"] = json!(self.failure);
@@ -52,25 +71,24 @@ impl LiveState {
 pub async fn start(server: &Server, interval: Duration) -> Outcome<watch::Receiver<LiveState>> {
     let cluster = Arc::<LastCluster>::default();
     // Fails if the token has no right for it. Later failures can end by themselves.
-    let (shown, mut last) = read(server, &cluster, None).await?;
-    let (states, receiver) = watch::channel(LiveState { shown, recent: VecDeque::new(), failure: None });
+    let (shown, first) = read(server, &cluster, None).await?;
+    let (states, receiver) = watch::channel(LiveState::default());
+    states.send_modify(|state| state.update(shown, &first, None));
+    let mut last = Some(first);
     let watching = tokio::spawn(watch_cluster(server.clone(), Arc::clone(&cluster)));
+    tokio::spawn(watch_sessions(server.clone(), states.clone()));
     let server = server.clone();
     tokio::spawn(async move {
         let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + interval, interval);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while !states.is_closed() {
             ticks.tick().await;
-            let result = read(&server, &cluster, Some(&last)).await;
+            let before = last.take();
+            let result = read(&server, &cluster, before.as_ref()).await;
             states.send_modify(|state| match result {
                 Ok((shown, reading)) => {
-                    last = reading;
-                    if state.recent.len() == MAX_RECENT {
-                        state.recent.pop_front();
-                    }
-                    state.recent.push_back(shown["rates"].clone());
-                    state.shown = shown;
-                    state.failure = None;
+                    state.update(shown, &reading, before.as_ref());
+                    last = Some(reading);
                 }
                 Err(failure) => state.failure = Some(failure.message),
             });
@@ -78,6 +96,18 @@ pub async fn start(server: &Server, interval: Duration) -> Outcome<watch::Receiv
         watching.abort();
     });
     Ok(receiver)
+}
+
+async fn watch_sessions(server: Server, states: watch::Sender<LiveState>) {
+    while !states.is_closed() {
+        let sessions = stored::list(&server).await;
+        // The views show them with the next reading, so that a pipe gets one state in each interval.
+        states.send_if_modified(|state| {
+            state.stored_sessions = sessions;
+            false
+        });
+        tokio::time::sleep(SESSIONS_EVERY).await;
+    }
 }
 
 /// The last answer about the cluster, or why there is none.
@@ -106,11 +136,17 @@ async fn read(server: &Server, cluster: &LastCluster, before: Option<&Reading>) 
     shown["tenants"] = show::list(&tenants, tenants::tenant);
     let endpoint = &server.client.config().endpoint;
     shown["endpoint"] = json!(endpoint);
-    let totals = &shown["totals"];
-    if totals["found_tokens"] == 0 {
-        let benefit = json!({ "lookups": totals["lookup_tokens"], "found_tokens": 0 });
+    let reply = &reading.reply;
+    let counters = reply.stats.as_ref().map(|stats| stats.counters.clone()).unwrap_or_default();
+    let benefit = status::benefit(&counters, &reply.traffic, &[], &[]);
+    shown["totals"]["loaded_tokens"] = benefit["loaded_tokens"].clone();
+    shown["time_saved"] = json!(status::time_saved(&benefit));
+    // Only advice needs the namespaces, of which there can be thousands.
+    if benefit["found_tokens"] == 0 || benefit["timing_advice"].is_string() {
         let namespaces = server.client.admin().namespaces(&call).await?;
-        shown["next_step"] = json!(status::next_step(&benefit, &namespaces, endpoint));
+        let timing_advice = status::benefit(&counters, &reply.traffic, &[], &namespaces)["timing_advice"].take();
+        let next_step = status::next_step(&benefit, &namespaces, endpoint);
+        shown["next_step"] = json!(timing_advice.as_str().or(next_step.as_deref()));
     }
     Ok((shown, reading))
 }

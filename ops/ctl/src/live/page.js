@@ -4,10 +4,7 @@
 
 const ASK_EVERY_MS = 2000;
 const REPLY_TIMEOUT_MS = 4000;
-// The time that a chart shows.
-const CHART_MS = 10 * 60 * 1000;
-// A longer pause between two points is a gap in the chart.
-const GAP_MS = 3 * ASK_EVERY_MS;
+const CHARTS = ['tokens', 'bytes', 'latency'];
 const UNITS = ['B', 'KiB', 'MiB', 'GiB', 'TiB', 'PiB'];
 
 const at = (id) => document.getElementById(id);
@@ -29,10 +26,15 @@ function duration(ms) {
   return `${Math.floor(s / 86400)} d ${Math.floor((s % 86400) / 3600)} h`;
 }
 
+// A duration in its largest unit.
+function span(ms) {
+  const [size, unit] = [[864e5, 'd'], [36e5, 'h'], [6e4, 'min']].find(([size]) => ms >= 2 * size) ?? [1e3, 's'];
+  return `${Math.round(ms / size)} ${unit}`;
+}
+
 // Creates an element with attributes and content.
 function make(tag, attributes = {}, ...content) {
-  const isSvg = ['svg', 'path', 'line'].includes(tag);
-  const element = isSvg ? document.createElementNS('http://www.w3.org/2000/svg', tag) : document.createElement(tag);
+  const element = document.createElement(tag);
   for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
   element.append(...content);
   return element;
@@ -45,6 +47,8 @@ function write(id, text) {
 
 // Shows a table. Columns after the first one are numbers. `none`: the text if there are no rows.
 function table(id, head, rows, none) {
+  // New rows would end a selection, for example of a session id that is being copied.
+  if (!getSelection().isCollapsed && at(id).contains(getSelection().anchorNode)) return;
   const cell = (tag, content, column) => make(tag, column > 0 ? { class: 'number' } : {}, content);
   const line = (tag, cells) => make('tr', {}, ...cells.map((content, column) => cell(tag, content, column)));
   const body = make('tbody', {}, ...rows.map((cells) => line('td', cells)));
@@ -52,115 +56,44 @@ function table(id, head, rows, none) {
   at(id).replaceChildren(rows.length ? shown : make('p', { class: 'none' }, none));
 }
 
-// A chart of the last minutes with the series stacked. The arrow keys and the pointer choose a time, whose values are shown below.
-class Chart {
-  constructor(id, series, format) {
-    Object.assign(this, { series, format, points: [], picked: null });
-    this.plot = make('svg', { tabindex: 0, role: 'slider', viewBox: '0 0 1000 100', preserveAspectRatio: 'none' });
-    this.legend = make('p', { 'aria-hidden': 'true' });
-    at(id).append(this.plot, this.legend);
-    this.plot.addEventListener('pointermove', (event) => {
-      const box = this.plot.getBoundingClientRect();
-      const wanted = this.end - CHART_MS * (1 - (event.clientX - box.left) / box.width);
-      const distance = (point) => Math.abs(point.unix_ms - wanted);
-      this.pick(this.points.reduce((best, point) => (distance(point) < distance(best) ? point : best), this.points[0]));
-    });
-    this.plot.addEventListener('pointerleave', () => this.pick(null));
-    this.plot.addEventListener('blur', () => this.pick(null));
-    this.plot.addEventListener('keydown', (event) => {
-      const last = this.points.length - 1;
-      const index = this.picked ? this.points.indexOf(this.picked) : last;
-      const next = { ArrowLeft: index - 1, ArrowRight: index + 1, Home: 0, End: last }[event.key];
-      if (next === undefined) return;
-      event.preventDefault();
-      this.pick(this.points[Math.min(last, Math.max(0, next))]);
-    });
-  }
-
-  pick(point) {
-    this.picked = point ?? null;
-    this.draw();
-  }
-
-  // `now`: the name of the last time.
-  show(points, end, now) {
-    Object.assign(this, { end, now });
-    this.points = points.filter((point) => this.values(point).every((value) => value !== null));
-    const picked = this.picked?.unix_ms;
-    this.picked = this.points.find((point) => point.unix_ms === picked) ?? null;
-    this.draw();
-  }
-
-  values(point) {
-    return this.series.map((series) => series.value(point));
-  }
-
-  draw() {
-    const top = (point) => this.values(point).reduce((sum, value) => sum + value, 0);
-    const highest = Math.max(0, ...this.points.map(top));
-    const x = (point) => (1000 * (1 - (this.end - point.unix_ms) / CHART_MS)).toFixed(1);
-    const y = (value) => (100 - (96 * value) / (highest || 1)).toFixed(1);
-    const runs = [];
-    this.points.forEach((point, index) => {
-      if (!index || point.unix_ms - this.points[index - 1].unix_ms > GAP_MS) runs.push([]);
-      runs.at(-1).push(point);
-    });
-    // The sum of all series is drawn first, and the smaller sums over it.
-    const areas = this.series.map((series, index) => {
-      const sum = (point) => this.values(point).slice(0, index + 1).reduce((all, value) => all + value, 0);
-      const area = (run) => `M${x(run[0])},100 ${run.map((p) => `L${x(p)},${y(sum(p))}`).join(' ')} L${x(run.at(-1))},100Z`;
-      return make('path', { fill: `var(${series.color})`, d: runs.map(area).join(' ') });
-    });
-    const point = this.picked ?? this.points.at(-1);
-    const cursor = this.picked ? [make('line', { x1: x(point), x2: x(point), y1: 0, y2: 100 })] : [];
-    this.plot.replaceChildren(...areas.reverse(), ...cursor);
-
-    const values = point ? this.values(point) : this.series.map(() => 0);
-    const texts = this.series.map((series, index) => `${series.name} ${this.format(values[index])}/s`);
-    const when = this.picked ? time(point.unix_ms) : this.now;
-    const swatch = (series) => make('span', { class: 'swatch' });
-    this.legend.replaceChildren(
-      ...texts.map((text, index) => make('span', {}, colored(swatch(this.series[index]), this.series[index].color), text)),
-      make('span', { class: 'time' }, `${when}; peak of 10 min: ${this.format(highest)}/s`),
-    );
-    const spoken = {
-      label: this.series.map((series) => series.name).join(' and ') + ' in the last 10 minutes',
-      valuemin: 0,
-      valuemax: Math.max(0, this.points.length - 1),
-      valuenow: Math.max(0, this.points.indexOf(point)),
-      valuetext: `${when}: ${texts.join(', ')}`,
-    };
-    for (const [name, value] of Object.entries(spoken)) this.plot.setAttribute(`aria-${name}`, value);
-  }
-}
-
 function colored(element, color) {
   element.style.background = `var(${color})`;
   return element;
 }
 
-const charts = [
-  new Chart('tokens-chart', [
-    { name: 'found', color: '--found-0', value: (point) => point.found_tokens },
-    { name: 'missed', color: '--missed-1', value: (point) => point.lookup_tokens && point.lookup_tokens - point.found_tokens },
-  ], (n) => `${count(n)} tokens`),
-  new Chart('bytes-chart', [
-    { name: 'loaded', color: '--found-0', value: (point) => point.loaded_bytes },
-    { name: 'stored', color: '--missed-1', value: (point) => point.stored_bytes },
-  ], bytes),
-];
-
-function showHelp({ next_step: next, totals, recent }) {
-  const sum = (name) => recent.reduce((all, point) => all + (point[name] ?? 0), 0);
-  const looked = sum('lookup_tokens');
-  at('numbers').hidden = !totals.lookup_tokens;
-  write('hit-rate', percent(totals.hit_percent));
-  write('hit-rate-recent', looked ? `(${percent((100 * sum('found_tokens')) / looked)} in the last minutes)` : '');
-  const saved = totals.saved_ms;
-  write('saved', saved === null ? 'Nothing' : duration(Math.abs(saved)));
-  write('saved-text', saved === null ? 'is known about saved time: no engine has reported how long it computes a token'
-    : saved < 0 ? 'more waiting for first tokens: loading takes longer than computing' : 'less waiting for first tokens');
+function showHelp({ next_step: next, totals, history, time_saved: saved }) {
+  write('loaded', `${count(totals.loaded_tokens)} tokens`);
+  const hasGained = totals.saved_ms > 0;
+  at('gain').hidden = !hasGained;
+  at('gain').title = saved;
+  write('saved', hasGained ? duration(totals.saved_ms) : '');
+  write('time-saved', hasGained || !totals.loaded_tokens ? '' : `Time saved: ${saved}`);
+  const recent = history.hit_percent === null ? '' : ` (${percent(history.hit_percent)} in the last ${span(history.span_ms)})`;
+  write('hit-rate', totals.lookup_tokens ? `Hit rate: ${percent(totals.hit_percent)}${recent}` : 'No lookup yet');
   write('next-step', next ? `Next step: ${next}` : '');
+}
+
+function showLatencies({ history }) {
+  const percentile = (us, kind) => {
+    if (us === null) return '-';
+    const [size, unit] = us < 1e3 ? [1, 'µs'] : us < 1e6 ? [1e3, 'ms'] : [1e6, 's'];
+    return `${us === kind.last_bound_us ? '≥ ' : ''}${Number((us / size).toPrecision(3))} ${unit}`;
+  };
+  const rows = history.latencies.map((kind) => [
+    kind.title, count(kind.requests), percentile(kind.p50_us, kind), percentile(kind.p99_us, kind),
+  ]);
+  const head = [history.latencies_since_start ? 'since the start' : `last ${span(history.span_ms)}`, 'requests', 'p50', 'p99'];
+  at('latency-chart').hidden = !rows.length;
+  table('latencies', head, rows, 'This server does not report how long its requests take.');
+}
+
+function showStoredSessions({ stored_sessions: stored, unix_ms: now }) {
+  const rows = (stored?.sessions ?? []).map((s) => [
+    make('span', {}, s.session_id, make('small', {}, s.namespace ?? '')), s.durability, count(s.blocks), count(s.tokens),
+    `${span(Math.max(0, now - s.changed_unix_ms))} ago`,
+  ]);
+  table('stored', ['session', 'durability', 'blocks', 'tokens', 'changed'], rows, '');
+  write('stored-note', stored?.note ?? '');
 }
 
 function showTiers({ tiers: all, missed, totals }) {
@@ -170,7 +103,7 @@ function showTiers({ tiers: all, missed, totals }) {
     const name = [tier.tier, tier.gpu, tier.state === 'read_only' ? '(read only)' : ''].filter(Boolean).join(' ');
     const bar = make('i');
     bar.style.width = `${share}%`;
-    const text = make('div', {}, make('b', {}, name), make('span', {}, `${used}, ${percent(Math.round(share))}`));
+    const text = make('div', {}, make('b', {}, name), make('span', {}, `${used}, ${percent(Math.floor(share))}`));
     return make('div', { class: 'tier' }, text, make('div', { class: 'track', 'aria-hidden': 'true' }, bar));
   });
   at('tiers').replaceChildren(...tiers);
@@ -211,9 +144,11 @@ function showResults({ found, missed, totals }) {
 function show(state) {
   write('node', state.node);
   document.title = `${state.problems.length ? '(!) ' : ''}KVKeep ${state.node}`;
-  write('about', `${state.endpoint}, ${state.state} for ${duration(state.uptime_ms)}`);
+  write('about', state.endpoint + (state.failure ? '' : `, ${state.state} for ${duration(state.uptime_ms)}`));
   showHelp(state);
   showTiers(state);
+  showLatencies(state);
+  showStoredSessions(state);
   showProblems(state);
   showResults(state);
   const sessions = state.sessions.map((s) => [
@@ -221,7 +156,8 @@ function show(state) {
   ]);
   table('sessions', ['session', 'tokens/s', 'tokens', 'size'], sessions, 'No session has loaded anything yet.');
   const models = state.models.map((m) => [
-    make('span', {}, m.model, make('small', {}, m.tenant)), count(m.lookup_tokens), percent(m.hit_percent), duration(m.saved_ms),
+    make('span', {}, m.model, make('small', {}, m.tenant)), count(m.lookup_tokens), percent(m.hit_percent),
+    m.saved_ms === null ? 'unknown' : duration(m.saved_ms),
   ]);
   table('models', ['model', 'tokens', 'found', 'time saved'], models, 'No model has used this server yet.');
   const share = (used, quota) => (quota ? `${bytes(used)} of ${bytes(quota)}` : bytes(used));
@@ -230,7 +166,6 @@ function show(state) {
   ]);
   at('quotas').hidden = !quotas.length;
   table('quotas', ['quota of', 'DRAM', 'NVMe'], quotas, '');
-  for (const chart of charts) chart.show(state.recent, state.unix_ms, state.failure ? time(state.unix_ms) : 'now');
   at('state').hidden = false;
 }
 
@@ -245,16 +180,28 @@ function showConnection(problem) {
   at('verdict').className = 'bad';
 }
 
+async function ask(path) {
+  const reply = await fetch(path, { signal: AbortSignal.timeout(REPLY_TIMEOUT_MS) });
+  if (!reply.ok) throw new Error('open the new address that it has printed');
+  return reply;
+}
+
+// The console draws each chart for the width that it has here. A chart holds numbers only, and no name of a client.
+async function showChart(name) {
+  const container = at(`${name}-chart`);
+  const reply = await ask(`chart/${name}/${container.clientWidth}/${-60 * new Date().getTimezoneOffset()}`);
+  charts.replace(container, await reply.text());
+}
+
 let repliedAt = Date.now();
 
 async function refresh() {
   try {
-    const reply = await fetch('state', { signal: AbortSignal.timeout(REPLY_TIMEOUT_MS) });
-    if (!reply.ok) throw new Error('open the new address that it has printed');
-    const state = await reply.json();
+    const state = await (await ask('state')).json();
     repliedAt = Date.now();
     show(state);
     showConnection(state.failure && `No connection to the server since ${time(state.unix_ms)}: ${state.failure}`);
+    await Promise.all(CHARTS.map(showChart));
   } catch (error) {
     const reason = error.message.startsWith('open') ? error.message : 'start it again, and open its new address';
     showConnection(`kvkeepctl console has not replied since ${time(repliedAt)}: ${reason}`);

@@ -51,8 +51,11 @@ pub fn describe(
     let reply = &now.reply;
     let verdict = cluster.and_then(|reply| reply.as_ref().ok()).and_then(cluster::verdict).unwrap_or_default();
     let problem = |problem: &str, next_step: Option<&str>| json!({ "problem": problem, "next_step": next_step });
-    let mut problems: Vec<_> = reply.warnings.iter().map(|warning| problem(warning, None)).collect();
-    problems.extend(verdict["problems"].as_array().into_iter().flatten().cloned());
+    let of_cluster = verdict["problems"].as_array().map_or(&[][..], Vec::as_slice);
+    // The server warns of some problems of its cluster too, but without their next step.
+    let is_repeated = |warning: &str| of_cluster.iter().any(|of| of["problem"].as_str() == warning.split(';').next());
+    let warnings = reply.warnings.iter().filter(|warning| !is_repeated(warning));
+    let mut problems: Vec<_> = warnings.map(|warning| problem(warning, None)).chain(of_cluster.to_vec()).collect();
     if let Some(Err(failure)) = cluster {
         problems.push(problem("the state of the cluster is unknown", Some(&failure.message)));
     }
@@ -72,7 +75,7 @@ pub fn describe(
 }
 
 /// Returns the tokens that were looked up, and those that were found.
-fn lookup_tokens(reply: &StatusReply) -> (u64, u64) {
+pub fn lookup_tokens(reply: &StatusReply) -> (u64, u64) {
     let models = &reply.traffic;
     (models.iter().map(|model| model.lookup_tokens).sum(), models.iter().map(found_tokens).sum())
 }
@@ -102,7 +105,7 @@ fn traffic(unix_ms: u64, value: impl Fn(&dyn Fn(&StatusReply) -> u64) -> Option<
 }
 
 /// Returns a share in percent with one decimal. `None`: the total is 0.
-fn percent(part: u64, total: u64) -> Option<f64> {
+pub fn percent(part: u64, total: u64) -> Option<f64> {
     (total > 0).then(|| (part as f64 * 1000.0 / total as f64).round() / 10.0)
 }
 
@@ -150,4 +153,23 @@ fn describe_model(change: &Change<'_>, model: &ModelTraffic) -> Value {
         // 0: no engine has reported how long it computes a token.
         saved_ms: (model.saved_us > 0).then_some(model.saved_us / 1000),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use kvkeep_client::proto::NodeInfo;
+
+    use super::*;
+
+    #[test]
+    fn a_problem_that_server_and_cluster_both_report_is_shown_once() {
+        let nodes = vec![NodeInfo::default()];
+        let cluster =
+            ClusterStatusReply { nodes, has_majority: true, short_sessions: 3, copies: 2, ..Default::default() };
+        let warnings = ["the disk is full", "3 durable sessions have fewer than 2 copies; see the cluster"];
+        let reply = StatusReply { warnings: warnings.map(String::from).into(), ..Default::default() };
+        let state = describe(&Reading { at: Instant::now(), unix_ms: 0, reply }, None, Some(&Ok(cluster)));
+        let problems = state["problems"].to_string();
+        assert_eq!(["disk is full", "fewer than 2"].map(|text| problems.matches(text).count()), [1, 1], "{problems}");
+    }
 }

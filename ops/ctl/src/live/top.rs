@@ -1,4 +1,4 @@
-//! `top`: the live state in the terminal.
+//! `top`: the live state in the terminal, and as plain text in a pipe.
 
 use std::io::{self, IsTerminal as _};
 use std::time::{Duration, UNIX_EPOCH};
@@ -7,6 +7,7 @@ use indicatif::{BinaryBytes, HumanCount};
 use serde_json::Value;
 
 use super::LiveState;
+use super::dashboard::Dashboard;
 use super::terminal::{FullScreen, TerminalEvent};
 use crate::failure::Outcome;
 use crate::output::{aligned, cell, millis, rows, table};
@@ -20,23 +21,30 @@ const GAP: usize = 4;
 /// `top`
 pub async fn run(server: &Server, interval: Duration) -> Outcome {
     let mut states = super::start(server, interval).await?;
-    if server.out.json || !io::stdout().is_terminal() {
+    if !server.out.json
+        && io::stdout().is_terminal()
+        && let Some(mut screen) = FullScreen::enter()?
+    {
+        let mut dashboard = Dashboard::default();
         loop {
             let state = states.borrow_and_update().clone();
-            server.out.print_as("top", state.to_json(), |_| text(&state, PIPE_COLUMNS))?;
-            server.out.line("")?;
-            // Cannot fail: the sender exists as long as this receiver.
-            let _ = states.changed().await;
+            screen.draw(|frame| dashboard.draw(&state, frame))?;
+            tokio::select! {
+                _ = states.changed() => {}
+                event = screen.event() => match event {
+                    TerminalEvent::Quit => return Ok(()),
+                    TerminalEvent::Key(key) => dashboard.press(key),
+                    TerminalEvent::Resize => {}
+                },
+            }
         }
     }
-    let mut screen = FullScreen::enter()?;
     loop {
         let state = states.borrow_and_update().clone();
-        screen.show(&text(&state, FullScreen::size().0))?;
-        tokio::select! {
-            _ = states.changed() => {}
-            event = screen.event() => if event == TerminalEvent::Quit { return Ok(()) },
-        }
+        server.out.print_as("top", state.to_json(), |_| text(&state, PIPE_COLUMNS))?;
+        server.out.line("")?;
+        // Cannot fail: the sender exists as long as this receiver.
+        let _ = states.changed().await;
     }
 }
 
@@ -55,9 +63,7 @@ fn text(state: &LiveState, columns: usize) -> String {
         beside(&models(shown), &nodes, columns),
         quotas(shown),
     ];
-    let text = sections.into_iter().filter(|section| !section.is_empty()).collect::<Vec<_>>().join("\n");
-    // Clients choose the names of sessions, and must not control the terminal with them.
-    text.replace(|c: char| c.is_control() && c != '\n', "?")
+    sections.into_iter().filter(|section| !section.is_empty()).collect::<Vec<_>>().join("\n")
 }
 
 fn title(shown: &Value) -> String {

@@ -77,15 +77,15 @@ impl Drop for Terminal {
     }
 }
 
-/// Waits until the console shows something.
-fn wait_until(url: &str, what: &str, is_shown: impl Fn(&Value) -> bool) {
+/// Waits until the console shows something, and returns its state.
+pub fn wait_until(url: &str, what: &str, is_shown: impl Fn(&Value) -> bool) -> Value {
     let (address, path) = url.trim_start_matches("http://").split_once('/').expect("a path");
     let since = Instant::now();
     loop {
         let reply = http::request(address, "GET", &format!("/{path}state"), &[], "").expect("the console replies");
         let state = serde_json::from_str(&reply.body).expect("JSON");
         if is_shown(&state) {
-            return;
+            return state;
         }
         assert!(since.elapsed() < CHANGE_WAIT, "the console must show {what}: {state}");
         std::thread::sleep(Duration::from_millis(50));

@@ -3,7 +3,7 @@
 use kvkeep_charts::{Axis, Chart, Point, Quantity, Series};
 
 use super::latency;
-use super::timeline::{Timeline, TrafficInterval};
+use super::timeline::{TrafficInterval, TrafficTimeline};
 
 const HEIGHT: u32 = 150;
 /// Seconds whose requests make one percentile. A single interval has too few, so its line would jump.
@@ -14,7 +14,7 @@ const GREY: u8 = 1;
 const OF_REQUESTS: [u8; 4] = [2, 0, 3, 4];
 
 /// Returns the chart with a name. `None`: there is none.
-pub fn named(name: &str, timeline: &Timeline, utc_offset_s: i32) -> Option<Chart> {
+pub fn named(name: &str, timeline: &TrafficTimeline, utc_offset_s: i32) -> Option<Chart> {
     let point =
         |at: &TrafficInterval, value: Option<f64>| Point::new(at.unix_ms as f64 / 1000.0, value.unwrap_or(f64::NAN));
     let rate = |name, color, field: &str| {

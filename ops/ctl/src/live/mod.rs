@@ -27,7 +27,7 @@ use crate::failure::{Failure, Outcome};
 use crate::server::Server;
 use crate::{show, status, tenants};
 use state::Reading;
-use timeline::{Timeline, TrafficInterval};
+use timeline::{TrafficInterval, TrafficTimeline};
 
 /// Time limit for one reading. After it, the views show that the server does not answer.
 const MAX_READING: Duration = Duration::from_secs(3);
@@ -42,7 +42,7 @@ pub struct LiveState {
     /// The last state that the server has reported, as JSON.
     pub shown: Value,
     /// The traffic of the last readings.
-    pub timeline: Timeline,
+    pub timeline: TrafficTimeline,
     /// The last listing of the stored sessions.
     pub stored_sessions: Value,
     /// Why the last reading failed. `shown` is then older.

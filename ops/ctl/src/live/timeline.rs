@@ -42,9 +42,9 @@ impl TrafficInterval {
 
 /// The last intervals, oldest first.
 #[derive(Clone, Default)]
-pub struct Timeline(VecDeque<TrafficInterval>);
+pub struct TrafficTimeline(VecDeque<TrafficInterval>);
 
-impl Timeline {
+impl TrafficTimeline {
     pub fn push(&mut self, interval: TrafficInterval) {
         if self.0.len() == MAX_INTERVALS {
             self.0.pop_front();
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn a_window_has_only_the_requests_of_its_seconds() {
-        let mut timeline = Timeline::default();
+        let mut timeline = TrafficTimeline::default();
         for (unix_ms, count) in [(1000, 1), (2000, 10), (3000, 100), (4000, 1000)] {
             let durations = vec![RequestDurations { counts: vec![count], ..RequestDurations::default() }];
             timeline.push(TrafficInterval { unix_ms, durations, ..TrafficInterval::default() });
@@ -101,8 +101,9 @@ mod tests {
 
     #[test]
     fn the_hit_rate_outlasts_a_burst_until_it_leaves_the_history() {
-        let mut timeline = Timeline::default();
-        let hit_percent = |timeline: &Timeline| timeline.summary(&StatusReply::default())["hit_percent"].as_f64();
+        let mut timeline = TrafficTimeline::default();
+        let hit_percent =
+            |timeline: &TrafficTimeline| timeline.summary(&StatusReply::default())["hit_percent"].as_f64();
         timeline.push(TrafficInterval { lookup_tokens: 64, found_tokens: 48, ..TrafficInterval::default() });
         for _ in 1..MAX_INTERVALS {
             timeline.push(TrafficInterval::default());

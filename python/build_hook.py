@@ -46,7 +46,7 @@ def platform_tag(binaries: list[Path]) -> str:
 
 
 class CargoHook(BuildHookInterface):
-    """Adds the binaries to the package, and tags the wheel with the systems that can run them."""
+    """Adds the binaries and their help to the package, and tags the wheel with the systems that can run them."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         if folder := os.environ.get("KVKEEP_BUILD_PROGRAMS"):
@@ -66,6 +66,12 @@ class CargoHook(BuildHookInterface):
             # Debug information would triple the size.
             subprocess.run(["objcopy", "--strip-debug", source, package / name], check=True)
             build_data["force_include"][str(package / name)] = f"kvkeep/{name}"
+        # pip installs the man pages and the completion into the `share` beside the `bin` of the environment.
+        share = Path(self._staging, "share")
+        subprocess.run(
+            [Path(self.root, "ops/dist/share"), share, *(package / "bin" / name for name in PROGRAMS)], check=True
+        )
+        build_data["shared_data"][str(share)] = "share"
         build_data["pure_python"] = False
         build_data["tag"] = f"cp311-abi3-{platform_tag([package / name for name in binaries])}"
         if version == "editable":

@@ -7,6 +7,7 @@ use std::process::Command;
 use kvkeep_tests::node::binary;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
+const PROGRAMS: [&str; 4] = ["kvkeepd", "kvkeepctl", "kvkeep-bench", "kvkeep-agent"];
 const UNIT: &str = "ops/dist/deb/kvkeepd.service";
 const COMPOSE: &str = "ops/dist/compose.yaml";
 const POD: &str = "ops/helm/kvkeep/templates/_pod.tpl";
@@ -65,6 +66,30 @@ fn packages_set_only_variables_that_the_server_has() {
         for name in names.filter(|name| *name != "KVKEEP_ENDPOINT").collect::<BTreeSet<_>>() {
             assert!(help.contains(&format!("[env: {name}]")), "{path}: kvkeepd does not have {name}");
         }
+    }
+}
+
+#[test]
+fn every_program_has_man_pages_and_completion() {
+    let share = tempfile::tempdir().expect("a folder");
+    let mut write = Command::new(root().join("ops/dist/share"));
+    write.arg(share.path()).args(PROGRAMS.map(binary)).env("KVKEEP_DRAM_BYTES", "wrong");
+    let mut check = Command::new(root().join("tests/packages/share"));
+    check.arg(share.path()).args(PROGRAMS);
+    for mut command in [write, check] {
+        let output = command.output().expect("the script starts");
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+    }
+    let internal = std::fs::read_to_string(share.path().join("bash-completion/completions/kvkeep-bench"));
+    assert!(!internal.expect("a script").contains("bare-server"));
+}
+
+#[test]
+fn help_stays_narrow_in_a_wide_terminal() {
+    for program in PROGRAMS {
+        let output = Command::new(binary(program)).arg("--help").env("COLUMNS", "300").output().expect("it starts");
+        let widest = String::from_utf8_lossy(&output.stdout).lines().map(|line| line.chars().count()).max();
+        assert!(widest.is_some_and(|widest| widest <= 100), "{program}: {widest:?} columns");
     }
 }
 

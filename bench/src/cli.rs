@@ -30,14 +30,19 @@ enum Command {
     Plan(plan::PlanCommand),
     /// Describe a trace with a few distributions, as a workload for `plan`
     #[command(alias = "characterize")]
+    #[command(after_help = examples(&["kvkeep-bench characterise --trace requests.jsonl --output workload.toml"]))]
     Characterise(trace::characterise::CharacteriseCommand),
     /// Replay a trace through real nodes, and show the prediction of `plan` beside the measurement
+    #[command(after_help = examples(&["kvkeep-bench validate --workload chat --limit 500 --model llama-3.1-8b"]))]
     Validate(plan::validate::ValidateCommand),
     /// Replay a trace or a generated workload through a server, and compare all bytes
+    #[command(after_help = examples(&["kvkeep-bench replay --trace requests.jsonl --endpoint local:/var/lib/kvkeep"]))]
     Replay(replay::ReplayCommand),
     /// Start a node, replay a workload, kill the node half-way, and compare everything at the end
+    #[command(after_help = examples(&["kvkeep-bench main --trace requests.jsonl --dram-bytes 1GiB"]))]
     Main(main_job::MainCommand),
     /// Start three nodes, kill one of them during a workload, and compare everything at the end
+    #[command(after_help = examples(&["kvkeep-bench cluster --upgrade-to new/bin/kvkeepd"]))]
     Cluster(cluster::ClusterCommand),
     /// Measure gets and puts of different sizes
     #[command(after_help = examples(&[
@@ -70,10 +75,13 @@ enum Command {
     ]))]
     Peers(peers::PeersCommand),
     /// Measure the token hits of eviction policies for a trace, without a node
+    #[command(after_help = examples(&["kvkeep-bench policy --workload chat --limit 3000 --policies lru,sage"]))]
     Policy(policy::PolicyCommand),
     /// Measure the share of a trace that DRAM and NVMe serve
+    #[command(after_help = examples(&["kvkeep-bench tiers --workload chat --dram-pct 2 --nvme-pct 20"]))]
     Tiers(tiers::TiersCommand),
     /// Measure the effect of a tenant that writes several times its quota on another tenant
+    #[command(after_help = examples(&["kvkeep-bench tenants --times 5 --window-ms 30s"]))]
     Tenants(tenants::TenantsCommand),
     /// Measure a node with 10 times more clients than it can serve
     #[command(after_help = examples(&["kvkeep-bench overload --seconds 10min --times 20"]))]

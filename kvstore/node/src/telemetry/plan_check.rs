@@ -6,8 +6,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use kvkeep_core::forecast::{DayOfNode, Forecast, PLAN_SCHEMA};
+use kvkeep_core::size::ByteSize;
 use kvkeep_core::{Error, ErrorKind, Result};
-use kvkeep_input::text::{self, MAX_SMALL_FILE};
+use kvkeep_input::text;
 use kvkeep_proto::v1;
 use parking_lot::Mutex;
 use serde::Deserialize;
@@ -142,8 +143,11 @@ impl PlanCheck {
     }
 }
 
+/// Largest plan. The planner writes a few KB for each setup that it has tried, and tries at most 4,096.
+const MAX_PLAN_FILE: ByteSize = ByteSize::mib(256);
+
 fn read(path: &Path) -> Result<Forecast, String> {
-    let text = text::read(path, MAX_SMALL_FILE).map_err(|e| e.to_string())?;
+    let text = text::read(path, MAX_PLAN_FILE).map_err(|e| e.to_string())?;
     let plan: PlanFile = serde_json::from_str(&text).map_err(|e| e.to_string())?;
     if plan.schema != PLAN_SCHEMA {
         return Err(format!("its schema is {}, and not {PLAN_SCHEMA}", plan.schema));

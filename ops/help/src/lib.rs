@@ -1,7 +1,7 @@
 //! What the command lines of all programs share: shell completion, man pages, examples, and the report of a wrong argument.
 //!
 //! A program adds [`HelpCommand`] to its subcommands with `#[command(flatten)]`, sets `max_term_width` to [`WIDTH`], writes its
-//! [`examples`] into `after_help`, and calls [`assert_help`] in a test.
+//! [`examples()`] into `after_help`, and calls [`assert_help`] in a test.
 
 mod completion;
 mod examples;

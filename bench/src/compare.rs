@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 use crate::flags;
 use crate::measure::{Latencies, Sample, Stopwatch, load_averages, machine, median};
 use crate::progress::Progress;
+use crate::trace::merge::TraceNotes;
 
 /// Maximum number of rounds.
 const MAX_ROUNDS: u32 = 1000;
@@ -106,6 +107,9 @@ pub struct Report {
     pub versions: BTreeMap<String, String>,
     /// Cases that were not measured, with the reason.
     pub skipped: BTreeMap<String, String>,
+    /// How the trace was read, if the command has one.
+    #[serde(flatten)]
+    pub trace: Option<TraceNotes>,
 }
 
 #[derive(Debug, Serialize)]

@@ -2,7 +2,6 @@
 //! the rest. At the end, everything that was acknowledged as durable is read and compared. A quarter of the conversations are
 //! durable sessions. They are restored and compared after the kill, while the workload continues, and again at the end.
 
-use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -58,7 +57,7 @@ struct Killed {
 pub async fn command(mut command: MainCommand) -> anyhow::Result<bool> {
     let args = &mut command.replay;
     if args.traces.is_named() {
-        args.traces.limit = args.traces.limit.or(NonZeroUsize::new(TRACE_LIMIT));
+        args.traces.limit = args.traces.limit.or(Some(TRACE_LIMIT));
     }
     let workload = args.workload().await?;
     let total = workload.total;

@@ -146,7 +146,9 @@ impl Lab {
         // The tiers are larger than the blocks, so nothing is evicted.
         let bytes = |of_block| (command.blocks + command.session_blocks) * of_block * 6 / 5 + EXTRA_BYTES;
         let tier = |name, of_block| format!("[{name}]\nbytes = {}\nscrub_bytes_per_s = 0\n", bytes(of_block));
-        let settings = tier("dram", BLOCK_IN_DRAM) + &tier("nvme", BLOCK_ON_NVME);
+        // Waits are measured, so slow readers must not make the node refuse lookups as overload.
+        let limits = "[limits]\nmax_transfers = 65536\n";
+        let settings = tier("dram", BLOCK_IN_DRAM) + &tier("nvme", BLOCK_ON_NVME) + limits;
         let node = command.node.start("", &settings).await?;
         let operator = Client::connect(node.client_config()).await?;
         let mut lab = Self { node, operator, prefixes: Arc::default(), removed: AtomicUsize::new(0) };

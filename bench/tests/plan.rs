@@ -439,6 +439,10 @@ fn validate_predicts_and_measures_both_tiers_of_a_real_node() {
     let sizes = "--model llama-3.1-8b --set dram=8G --set nvme=32G --part-bytes 1MiB";
     let validation = json(folder.path(), &format!("validate --trace trace.jsonl {sizes} --speed 40"));
     assert!(validation["bytes_verified"].as_u64() > Some(0) && validation["bytes_wrong"] == 0, "{validation:#}");
+    assert!(
+        validation["sources"][0]["name"] == "trace.jsonl" && validation["assumptions"].is_array(),
+        "{validation:#}"
+    );
     let number = |row: usize, side: &str| validation["numbers"][row][side].as_f64().unwrap();
     assert!(number(0, "predicted") > 0.0 && number(1, "predicted") > 0.0, "{validation:#}");
     for side in ["predicted", "measured"] {

@@ -34,7 +34,7 @@ use crate::replay::engine::Replay;
 use crate::replay::options::{PolicyClockArg, ReplayArgs};
 use crate::replay::tally::TIERS;
 use crate::trace::Request;
-use crate::trace::merge::WorkloadArgs;
+use crate::trace::merge::{TraceNotes, WorkloadArgs};
 use crate::{cluster, parallel, replay};
 
 /// Maximum number of requests that run at the same time. If there are more, the nodes are too slow for the speed.
@@ -115,6 +115,8 @@ pub struct Validation {
     pub bytes_wrong: u64,
     /// Calls that were refused or failed, and were repeated or left out.
     pub failed_calls: u64,
+    #[serde(flatten)]
+    notes: TraceNotes,
 }
 
 /// Runs `kvkeep-bench validate`. Returns whether all bytes were correct.
@@ -164,9 +166,10 @@ pub async fn measure(command: &ValidateCommand) -> anyhow::Result<Validation> {
     given.set(EngineCache, 0.0, "validate");
     given.set(GpuTier, 0.0, "validate");
     let (workload, SetupArgs { policy, hints, .. }) = (command.workload.clone(), command.setup.clone());
-    let (simulator, planned) = parallel::detached(move || {
-        let simulator = Simulator::new(workload.load()?.announced(), policy, hints, Journal::default());
-        simulator.complete(&given).map(|planned| (simulator, planned))
+    let (simulator, planned, notes) = parallel::detached(move || {
+        let (trace, notes) = workload.load()?.announced();
+        let simulator = Simulator::new(trace, policy, hints, Journal::default());
+        simulator.complete(&given).map(|planned| (simulator, planned, notes))
     })
     .await?;
     let trace = simulator.trace(&planned)?;
@@ -210,7 +213,7 @@ pub async fn measure(command: &ValidateCommand) -> anyhow::Result<Validation> {
     );
     let engines = (0..setup[Engines] as usize).map(|_| Mutex::default()).collect();
     let fleet = Arc::new(ModelledEngines { trace, setup, speed, replays, engines, began: Instant::now() });
-    let validation = fleet.run(&hits).await.map(|served| fleet.compare(&predicted, &served));
+    let validation = fleet.run(&hits).await.map(|served| fleet.compare(&predicted, &served, notes));
     let namespace = &fleet.replays[0].namespace;
     if let Err(error) = namespace.client().remove_namespace(namespace.handle.namespace, true, &Call::default()).await {
         eprintln!("cannot remove the namespace {} of this run: {error}", args.namespace.unwrap_or_default());
@@ -362,7 +365,7 @@ impl ModelledEngines {
         })
     }
 
-    fn compare(&self, predicted: &SimulationResult, served: &[ServedRequest]) -> Validation {
+    fn compare(&self, predicted: &SimulationResult, served: &[ServedRequest], notes: TraceNotes) -> Validation {
         let input: f64 = served.iter().map(|request| f64::from(request.input_tokens)).sum();
         let tokens = |tier: usize| served.iter().map(|request| request.tokens[tier] as f64).sum::<f64>();
         let hits = |name, predicted_tokens: f64, measured_tokens: f64| Compared {
@@ -387,6 +390,7 @@ impl ModelledEngines {
         ];
         let tallies = Vec::from_iter(self.replays.iter().map(|replay| replay.tally().clone()));
         Validation {
+            notes,
             schema: "kvkeep-bench/validate/1",
             numbers,
             measured_settings: self.measured_settings(served),

@@ -88,7 +88,12 @@ fn policy(name: &str) -> anyhow::Result<Option<(PolicyKind, bool)>> {
 impl TraceArgs {
     /// Reads the trace into memory, adds the hints, and describes it in the report.
     pub fn prepare(&self, report: &mut Report) -> anyhow::Result<Prepared> {
-        let mut trace = self.workload.load_within(MAX_REFERENCES)?.announced();
+        // Scripts pass `--limit 0` for all requests of a generated workload.
+        let limit = self.workload.limit.filter(|limit| *limit > 0 || !self.workload.trace.is_empty());
+        let mut workload = self.workload.clone();
+        workload.limit = limit;
+        let (mut trace, notes) = workload.load_within(MAX_REFERENCES)?.announced();
+        report.trace = Some(notes);
         if self.hints != Hints::default() {
             hints::give(&mut trace, self.hints, self.seed);
         }

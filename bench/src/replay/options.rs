@@ -227,7 +227,7 @@ impl ReplayArgs {
             return parallel::detached(move || traces.open()).await;
         }
         let shape = Shape { sessions: self.sessions, turns_mean: self.turns, tokens_per_part: 512, seed: self.seed };
-        let (all, limit) = (synthetic::workload(shape), traces.limit.map_or(usize::MAX, usize::from));
+        let (all, limit) = (synthetic::workload(shape), traces.limit.unwrap_or(usize::MAX));
         Ok(Workload { requests: Box::new(all.requests.take(limit)), total: all.total.min(limit as u64), ..all })
     }
 

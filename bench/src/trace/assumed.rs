@@ -1,6 +1,6 @@
 //! Supplies what a trace lacks: the times of its requests, or their prefixes. Each function returns what it assumed, in sentences.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use humantime::format_duration;
@@ -52,6 +52,7 @@ pub fn prefixes(
 ) -> anyhow::Result<Vec<String>> {
     let mut rng = StdRng::seed_from_u64(1);
     let mut latest = HashMap::new();
+    let of_dropped = drop_single_sessions(requests);
     // The requests without a session, each with whether a later one continues it.
     let mut unnamed: Vec<(usize, bool)> = Vec::new();
     // Of these requests: all tokens, the repeated ones, and the number and the milliseconds of their pauses.
@@ -113,5 +114,19 @@ pub fn prefixes(
         format_duration(Duration::from_secs(pauses.1 / pauses.0.max(1) / 1000)),
         format_duration(options.turn_pause)
     );
-    Ok([(!latest.is_empty()).then_some(of_named), (tokens > 0).then_some(of_unnamed)].into_iter().flatten().collect())
+    let sentences = [(!latest.is_empty()).then_some(of_named), (tokens > 0).then_some(of_unnamed), of_dropped];
+    Ok(sentences.into_iter().flatten().collect())
+}
+
+/// Ignores the sessions of requests with only a length if none has a second request. Gateways such as LiteLLM invent one for each
+/// request that names none, which would mean that no token repeats.
+fn drop_single_sessions(requests: &mut [TreeRequest]) -> Option<String> {
+    let is_named = |request: &TreeRequest| request.lacks_blocks && request.owner != Owner::Unsaid;
+    let mut seen = HashSet::new();
+    let are_single = requests.iter().filter(|request| is_named(request)).all(|request| seen.insert(request.owner));
+    if !are_single || seen.is_empty() {
+        return None;
+    }
+    requests.iter_mut().filter(|request| is_named(request)).for_each(|request| request.owner = Owner::Unsaid);
+    Some("No session has a second request, so the sessions of the trace are ignored.".to_owned())
 }

@@ -6,6 +6,8 @@ use super::line::id_of;
 
 /// The error for a value that is no number with any decimal mark.
 pub const NO_NUMBER: &str = "is not a number: correct it, or remove the row";
+/// The error for a number whose last digits a spreadsheet has dropped.
+pub const ROUNDED: &str = "was rounded by a spreadsheet: use the original file, or import the column as text";
 /// How exports write that a value is absent.
 const NULLS: [&str; 8] = ["", "null", "none", "nan", "na", "n/a", "<na>", "\\n"];
 
@@ -13,6 +15,14 @@ const NULLS: [&str; 8] = ["", "null", "none", "nan", "na", "n/a", "<na>", "\\n"]
 pub fn is_null(value: &Value) -> bool {
     value.is_null()
         || value.as_str().is_some_and(|text| NULLS.iter().any(|null| text.trim().eq_ignore_ascii_case(null)))
+}
+
+/// Whether a text is a number of 12 or more digits as Excel saves it, such as `1.77875E+12`.
+pub fn is_rounded(text: &str) -> bool {
+    text.trim().split_once("E+").is_some_and(|(digits, exponent)| {
+        matches!(digits.as_bytes(), [b'1'..=b'9', b'.' | b',', rest @ ..] if rest.len() <= 5)
+            && exponent.parse().is_ok_and(|exponent: u8| exponent >= 11)
+    })
 }
 
 /// Returns the number that a text means with this decimal mark.
@@ -40,6 +50,9 @@ pub fn decimal_mark(value: &Value, is_whole: bool) -> Option<char> {
 
 /// Returns a number. `decimal`: the decimal mark of the file, if it is known.
 pub fn number(value: &Value, decimal: Option<char>) -> Result<f64, &'static str> {
+    if value.is_array() || value.is_object() {
+        return Err("is not one value: write an object for each request, in pandas with orient=\"records\"");
+    }
     let Some(text) = value.as_str().map(str::trim) else { return value.as_f64().ok_or(NO_NUMBER) };
     if let Ok(digits) = text.parse::<u64>() {
         return Ok(digits as f64);
@@ -73,6 +86,7 @@ pub fn share(text: &str) -> Result<f64, &'static str> {
 pub fn id(value: &Value) -> Result<u64, &'static str> {
     match value {
         Value::Number(number) => Ok(number.as_u64().unwrap_or_else(|| id_of_text(&number.to_string()))),
+        Value::String(text) if is_rounded(text) => Err(ROUNDED),
         Value::String(text) => Ok(id_of_text(text.trim())),
         _ => Err("is not an id: write a number or a text"),
     }
@@ -93,6 +107,9 @@ pub fn ids(value: &Value) -> Result<Vec<u64>, &'static str> {
     const WRONG: &str = "is not a list of ids, such as [11, 12]";
     match value {
         Value::Array(items) => items.iter().map(|item| id(item).map_err(|_| WRONG)).collect(),
+        Value::String(text) if text.starts_with("System.") => {
+            Err("is only the type of a list: in PowerShell, join its ids with -join ' ' before Export-Csv")
+        }
         Value::String(text) => {
             let text = text.trim();
             let (opens, closes) = (text.starts_with(['[', '{', '(']), text.ends_with([']', '}', ')']));
@@ -100,7 +117,8 @@ pub fn ids(value: &Value) -> Result<Vec<u64>, &'static str> {
                 return Err("is a shortened list: export all of its ids, and put a list with commas in quotes");
             }
             let items = text.split(|c: char| c.is_whitespace() || ",;|[]{}()'\"".contains(c));
-            Ok(items.filter(|item| !item.is_empty()).map(id_of_text).collect())
+            // NumPy writes the items of a list as `np.int64(11)`.
+            Ok(items.filter(|item| !item.is_empty() && !item.starts_with("np.")).map(id_of_text).collect())
         }
         Value::Number(_) => id(value).map(|id| vec![id]),
         _ => Err(WRONG),

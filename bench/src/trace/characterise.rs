@@ -40,7 +40,7 @@ pub async fn command(command: CharacteriseCommand) -> anyhow::Result<bool> {
         // The description is passed on without the trace, so it must say what was only assumed.
         let assumed: String =
             merge::assumptions(&merged.sources).iter().map(|sentence| format!("# {sentence}\n")).collect();
-        let trace = merged.announced();
+        let (trace, _) = merged.announced();
         let description = fit(&trace)?;
         let text = format!("{assumed}{}\n{description}", comparison(&trace, &description)?);
         match &command.output {

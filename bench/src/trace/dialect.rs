@@ -87,6 +87,7 @@ pub struct RowParser<'a> {
     row_id: u64,
     has_text: bool,
     has_media: bool,
+    has_cached: bool,
     has_unknown_role: bool,
     /// Bytes and tokens of the prompts that have both their text and their length.
     counted: (u64, u64),
@@ -117,6 +118,7 @@ impl<'a> RowParser<'a> {
             row_id: id_of(name.as_bytes()).0,
             has_text: false,
             has_media: false,
+            has_cached: false,
             has_unknown_role: false,
             counted: (0, 0),
         })
@@ -125,7 +127,7 @@ impl<'a> RowParser<'a> {
     /// Passes the lines of a row to `each`.
     pub fn parse(&mut self, row: &TraceRow, names: &FieldNames<'_>, each: EachLine<'_>) -> anyhow::Result<()> {
         self.row_id = self.row_id.wrapping_add(1);
-        let tokens = self.count(row, Field::InputLength)?;
+        let tokens = self.input_tokens(row)?;
         let has_lines = match self.dialect.prompts {
             PromptForm::Text => self.parse_text(row, tokens, names, each)?,
             PromptForm::Length if tokens.is_none_or(|tokens| tokens == 0) => false,
@@ -145,6 +147,20 @@ impl<'a> RowParser<'a> {
 
     fn count(&self, row: &TraceRow, field: Field) -> anyhow::Result<Option<u32>> {
         row.get(field, |value| cell::count(value, self.decimal))
+    }
+
+    /// Returns the length of the prompt. Anthropic and Bedrock leave cached tokens out of `input_tokens`, whereas the `prompt_tokens` of
+    /// a gateway include them.
+    fn input_tokens(&mut self, row: &TraceRow) -> anyhow::Result<Option<u32>> {
+        let mut tokens = self.count(row, Field::InputLength)?;
+        if row.column(Field::InputLength).is_some_and(|column| column.usual_name == "input_tokens") {
+            for field in [Field::CacheRead, Field::CacheWritten] {
+                let cached = self.count(row, field)?.unwrap_or(0);
+                self.has_cached |= cached > 0;
+                tokens = tokens.map(|tokens| tokens.saturating_add(cached));
+            }
+        }
+        Ok(tokens)
     }
 
     /// Returns a line without its prompt.
@@ -297,7 +313,9 @@ impl<'a> RowParser<'a> {
             ),
             (self.has_media, format!("Each image, sound or file in a prompt is assumed to have {MEDIA_TOKENS} tokens.")),
             (self.has_unknown_role, "Messages with an unknown role are assumed to come from the user.".to_owned()),
-(self.clock.is_some_and(|clock| clock.lacks_seconds && clock.times > 10),
+            (self.has_cached, "The tokens that were read from a cache or written to it are added to input_tokens.".to_owned()),
+            (
+                self.clock.is_some_and(|clock| clock.lacks_seconds && clock.times > 10),
                 "The times have no seconds, so all requests of a minute arrive at once, which overstates their waiting.".to_owned(),
             ),
         ];

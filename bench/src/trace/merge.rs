@@ -45,7 +45,7 @@ pub struct WorkloadArgs {
     pub workload: Vec<PathBuf>,
     /// Use only the first requests [default: all]
     #[arg(long, value_name = "REQUESTS")]
-    pub limit: Option<std::num::NonZeroUsize>,
+    pub limit: Option<usize>,
     #[command(flatten)]
     #[serde(flatten)]
     pub(super) options: TraceOptions,
@@ -75,11 +75,21 @@ pub struct MergedTrace {
     pub warnings: Vec<String>,
 }
 
+/// What a report in JSON says about its trace.
+#[derive(Debug, Default, Serialize)]
+pub struct TraceNotes {
+    sources: Vec<Source>,
+    assumptions: Vec<String>,
+    warnings: Vec<String>,
+}
+
 impl MergedTrace {
-    /// Prints what was recognized and assumed, and the warnings, to standard error. Returns the requests.
-    pub fn announced(self) -> Prepared {
-        announce(&self.sources, &self.warnings);
-        self.trace
+    /// Prints what was recognized and assumed, and the warnings, to standard error. Returns the requests, and the same for a report.
+    pub fn announced(self) -> (Prepared, TraceNotes) {
+        let Self { trace, sources, warnings } = self;
+        announce(&sources, &warnings);
+        let assumptions = assumptions(&sources).into_iter().cloned().collect();
+        (trace, TraceNotes { sources, assumptions, warnings })
     }
 }
 
@@ -132,6 +142,11 @@ impl<'a> Merger<'a> {
             lines: 0,
             stored: 0,
         }
+    }
+
+    /// Returns the number of requests to keep. At least one is needed, because it shows the size of a block.
+    fn limit(&self) -> Option<usize> {
+        self.args.limit.map(|limit| limit.max(1))
     }
 
     /// Adds a file or a folder of `--trace`.
@@ -191,7 +206,7 @@ impl<'a> Merger<'a> {
             (if first.dialect.is_log { first.dialect.name.into() } else { named.to_owned() }, first.time.is_some());
         let is_part = first.dialect.is_log || named != path;
         let number = self.timelines.iter().position(|(own, _)| is_part && *own == common).unwrap_or_else(|| {
-            self.timelines.push((common, Timeline::new(self.tree.new_root(), self.args.limit.map(usize::from))));
+            self.timelines.push((common, Timeline::new(self.tree.new_root(), self.limit())));
             self.timelines.len() - 1
         });
         self.timelines[number].1.begin_file(shown(path), first);
@@ -204,6 +219,7 @@ impl<'a> Merger<'a> {
             return Err(first.unwrap_or_else(|| anyhow!("no request was found. The recording is empty")));
         }
         self.tree.seal();
+        let limit = self.limit();
         let (mut requests, mut sources, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
         let (workloads, models) = (self.timelines.len(), self.models.len());
         for (number, (_, mut timeline)) in (0_u64..).zip(self.timelines) {
@@ -213,7 +229,7 @@ impl<'a> Merger<'a> {
             requests.extend(timeline.requests.into_iter().map(|request| (salt, request)));
         }
         requests.sort_by(|(_, a), (_, b)| a.time.total_cmp(&b.time));
-        requests.truncate(self.args.limit.map_or(usize::MAX, usize::from));
+        requests.truncate(limit.unwrap_or(usize::MAX));
         let mut merged = MergedTree { tree: self.tree, requests, sources, warnings };
         merged.warn(workloads, models, &Vec::from_iter(self.left_out.into_iter().map(|(name, _)| name)));
         Ok(merged)
@@ -347,12 +363,15 @@ impl WorkloadArgs {
     /// # Errors
     /// A file cannot be read or has a wrong line, or the result would be too large.
     pub fn load(&self) -> anyhow::Result<MergedTrace> {
+        ensure!(self.limit != Some(0), "--limit must be at least 1");
         self.load_within(MAX_REFERENCES)
     }
 
     /// Does what [`Self::load`] does, but enlarges the blocks only if all requests have more than `max_references` of them.
     pub fn load_within(&self, max_references: u64) -> anyhow::Result<MergedTrace> {
-        self.merge()?.prepare(max_references)
+        let mut merged = self.merge()?;
+        merged.requests.truncate(self.limit.unwrap_or(usize::MAX));
+        merged.prepare(max_references)
     }
 
     /// Reads the workload for a replay, and prints what was recognized. The blocks of a request are listed only when it is due. They
@@ -360,7 +379,8 @@ impl WorkloadArgs {
     pub fn open(&self) -> anyhow::Result<Workload> {
         let mut merged = self.merge()?;
         merged.requests.retain(|(_, request)| merged.tree.depth(request.last) > 0);
-        let (tokens_per_part, total) = (merged.block_tokens(u64::MAX)?, merged.requests.len());
+        let tokens_per_part = merged.block_tokens(u64::MAX)?;
+        let total = merged.requests.len().min(self.limit.unwrap_or(usize::MAX));
         announce(&merged.sources, &merged.warnings);
         let (name, assumptions) =
             (name_of(&merged.sources), assumptions(&merged.sources).into_iter().cloned().collect());

@@ -19,6 +19,8 @@ pub enum TraceField {
     Time,
     Date,
     InputLength,
+    CacheRead,
+    CacheWritten,
     OutputLength,
     BlockSize,
     Hashes,
@@ -38,11 +40,11 @@ pub enum TraceField {
 }
 
 /// The names of each field. If a row has several of them, the first one counts.
-const NAMES: [(TraceField, &str); 19] = [
+const NAMES: [(TraceField, &str); 21] = [
     (
         TraceField::Time,
         "unix_ms timestamp start_time started_at arrival_time arrived_at arrival requested_at received_at created_at created \
-         date_time event_time ts time",
+         date_time event_time ts time timestamp_utc time_generated time_generated_utc",
     ),
     (TraceField::Date, "date"),
     (
@@ -50,6 +52,8 @@ const NAMES: [(TraceField, &str); 19] = [
         "input_length seq_len input_tokens prompt_tokens context_tokens request_tokens input_len prompt_length prompt_len \
          num_prefill_tokens num_prompt_tokens",
     ),
+    (TraceField::CacheRead, "cache_read_input_tokens"),
+    (TraceField::CacheWritten, "cache_creation_input_tokens cache_write_input_tokens"),
     (
         TraceField::OutputLength,
         "output_length output_tokens completion_tokens generated_tokens response_tokens output_len num_decode_tokens",

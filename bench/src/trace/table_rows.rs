@@ -78,11 +78,15 @@ impl TableHeader {
         Ok(())
     }
 
-    /// Whether a row is empty, a rule, a comment, or the header of another file that was appended.
+    /// Whether a row is empty, a rule, a comment, a footer such as psql's `(9 rows)`, or the header of another file that was appended.
     fn is_no_request(&self, record: &ByteRecord) -> bool {
         let is_header = record.iter().zip(&self.names).all(|(cell, name)| cell.trim_ascii().ends_with(name.as_bytes()));
         // A prompt in the first column can begin with #, too.
         let is_comment = record.as_slice().starts_with(b"#") && record.len() != self.names.len();
-        is_header || is_comment || record.as_slice().iter().all(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric())
+        let is_footer = record.len() == 1 && matches!(record.as_slice().trim_ascii(), [b'(', b'0'..=b'9', .., b')']);
+        is_header
+            || is_comment
+            || is_footer && self.names.len() > 1
+            || record.as_slice().iter().all(|byte| byte.is_ascii() && !byte.is_ascii_alphanumeric())
     }
 }

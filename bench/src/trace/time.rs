@@ -16,6 +16,7 @@ const MAX_MS: f64 = 1e15;
 const DATES: [&str; 8] =
     ["%Y-%m-%d", "%Y/%m/%d", "%d.%m.%Y", "%d %B %Y", "%d-%B-%Y", "%d/%B/%Y", "%B %d, %Y", "%a, %d %B %Y"];
 const NO_TIME: &str = "is not a time: write a number, or a date and a time such as 2026-05-04 10:00:00";
+const NO_DATE: &str = "is not a time with a date: write the year with four digits, as in 2026-05-04 10:00:00";
 
 /// The unit of a time that is a number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
@@ -98,10 +99,13 @@ pub fn parse(
             let time = kvkeep_input::units::duration(text, None).map_err(|_| NO_TIME)?;
             Ok((time.as_millis() as f64, TimeForm::Number(Some(TimeUnit::Ms))))
         }
-
-        Value::Array(_) | Value::Object(_) => {
-            Err("is not one time: write an object for each request, in pandas with orient=\"records\"")
+        // Windows PowerShell writes Unix milliseconds as `/Date(1778752876000)/`.
+        Value::String(text) if text.starts_with("/Date(") => {
+            let ms =
+                text.trim_start_matches("/Date(").split([')', '+', '-']).next().and_then(|ms| ms.parse::<u64>().ok());
+            Ok((ms.ok_or(NO_TIME)? as f64, TimeForm::Date))
         }
+        Value::String(text) if cell::is_rounded(text) => Err(cell::ROUNDED),
         _ => match cell::number(value, decimal).map_err(|why| if why == cell::NO_NUMBER { NO_TIME } else { why })? {
             time if time < 0.0 => Err("is negative: count the time from the first request, or remove the row"),
             time => Ok((time, TimeForm::Number(unit))),
@@ -125,7 +129,7 @@ fn date_ms(text: &str, order: Option<DateOrder>) -> Result<i64, &'static str> {
             (Some(one), Some(other)) if one != other => {
                 return Err("can have the day or the month first: add --date-order dmy or --date-order mdy");
             }
-            (one, other) => one.or(other).ok_or(NO_TIME)?,
+            (one, other) => one.or(other).ok_or(NO_DATE)?,
         },
     };
     let rest = rest.trim_start_matches(['T', 't', ' ', ',', ':', '@']).replace(',', ".");

@@ -25,6 +25,8 @@ const YEAR_MS: f64 = 365.0 * 86_400_000.0;
 const USUAL_SPAN_MS: std::ops::Range<f64> = 10_000.0..YEAR_MS;
 const USUAL_PAUSE_MS: std::ops::Range<f64> = 500.0..2.0 * 3_600_000.0;
 const MAX_USUAL_RATE: f64 = 500.0;
+/// The numbers that spreadsheets have for the days of the years 2014 to 2039.
+const SPREADSHEET_DAYS: std::ops::Range<f64> = 41_640.0..51_136.0;
 
 /// A file of a workload.
 struct TimelineFile {
@@ -259,10 +261,14 @@ impl Timeline {
             }
             _ => return None,
         };
+        let others = match unit {
+            TimeUnit::S => "milliseconds",
+            _ if ends_ms.iter().all(|end| SPREADSHEET_DAYS.contains(end)) => "d for the dates of a spreadsheet",
+            _ => "seconds or microseconds",
+        };
         Some(format!(
-            "The times of {name} were read as {}, so {finding}. If they are in another unit, such as {}, name it with --time-unit.",
-            unit.word(),
-            if *unit == TimeUnit::S { "milliseconds" } else { "seconds or microseconds" }
+            "The times of {name} were read as {}, so {finding}. If they are in another unit, such as {others}, name it with --time-unit.",
+            unit.word()
         ))
     }
 }

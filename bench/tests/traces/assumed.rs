@@ -134,3 +134,23 @@ fn each_answer_of_a_conversation_had_a_request() {
     let foreign = read(shared.to_string().replace("gpt", "helper"), "").unwrap();
     assert!(foreign.sources[0].assumptions[1].contains("unknown role"));
 }
+
+#[test]
+fn cached_tokens_belong_to_the_prompt_and_count_once() {
+    for (name, tokens) in [("input_tokens", 4), ("prompt_tokens", 1104)] {
+        let usage = json!({name: tokens, "cache_read_input_tokens": 1000, "cache_creation_input_tokens": 100});
+        let merged = read(lines(&[json!({"created": 1_790_000_000, "usage": usage})]), "").unwrap();
+        assert_eq!(merged.trace.input_tokens, 1104, "{name}");
+        assert_eq!(merged.sources[0].assumptions.concat().contains("added to input_tokens"), tokens == 4);
+    }
+}
+
+#[test]
+fn sessions_that_a_gateway_invents_for_each_request_are_ignored() {
+    let row =
+        |n: u64| json!({"startTime": 1_790_000_000 + 10 * n, "prompt_tokens": 500 + n * 7919 % 3000, "session_id": n});
+    let log = lines(&Vec::from_iter((0..200).map(row)));
+    let merged = read(&log, "").unwrap();
+    assert_eq!(merged.trace.requests, requests(log.replace("session_id", "other"), ""));
+    assert!(merged.sources[0].assumptions[1].starts_with("No session has a second request"));
+}

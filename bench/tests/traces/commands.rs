@@ -50,3 +50,26 @@ fn a_fitted_description_says_what_was_assumed() {
     let [description, _] = piped("characterise --trace - --time-unit ms", lengths.as_bytes());
     assert!(description.starts_with("# The trace has only lengths, so hit rates are assumed"), "{description}");
 }
+
+#[test]
+fn reports_in_json_say_what_was_assumed() {
+    let lengths = lines(&rows()).replace("hash_ids", "other");
+    for command in ["policy --policies lru --capacities 50", "tiers --simulate-only --dram-pct 10 --nvme-pct 50"] {
+        let [report, _] = piped(&format!("{command} --json - --trace - --time-unit ms"), lengths.as_bytes());
+        let report: Value = serde_json::from_str(&report).unwrap();
+        assert!(report["assumptions"][0].as_str().unwrap().starts_with("The trace has only lengths"), "{report:#}");
+    }
+}
+
+#[test]
+fn for_policy_a_limit_of_0_is_all_of_a_generated_workload() {
+    let description = "hours = 0.1\nconversations_per_hour = 100\nturns = 2\nfirst_tokens = 500\nadded_tokens = 200\npause_seconds = 9\n";
+    let folder = super::folder(&[("small.toml", description.to_owned())]);
+    let requests = |limit: &str| {
+        let command =
+            format!("policy --policies lru --json - --workload {}/small.toml{limit}", folder.path().display());
+        serde_json::from_str::<Value>(&piped(&command, b"")[0]).unwrap()["figures"]["requests"].as_f64().unwrap()
+    };
+    assert_eq!(requests(" --limit 0"), requests(""));
+    assert_eq!(requests(" --limit 1"), 1.0);
+}

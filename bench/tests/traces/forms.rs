@@ -244,3 +244,28 @@ fn a_description_can_have_units_quotes_and_any_encoding() {
     });
     assert_eq!(written, clean);
 }
+
+#[test]
+fn exports_of_psql_numpy_powershell_and_azure_monitor_are_read() {
+    same(table(&rows(), "|") + "(32 rows)\n\n", "");
+    let numpy = with("hash_ids", "hash_ids", |id| json!(format!("np.int64({id})")));
+    same(table(&numpy, ",").replace("\"np", "np").replace(")\"", ")"), "");
+    let dates = lines(&times(|ms| json!(format!("/Date({})/", 1_790_000_000_000 + ms))));
+    assert!(same(&dates, "").contains("time as dates"));
+    same(dates.replace("timestamp", "TimeGenerated [UTC]"), "");
+}
+
+#[test]
+fn the_dates_of_a_spreadsheet_get_the_advice_that_reads_them() {
+    let days = table(&times(|ms| json!(46_156.0 + (ms as f64 + 0.1) / 86_400_000.0)), ",");
+    assert!(read(&days, "").unwrap().warnings[0].contains("such as d for the dates of a spreadsheet"));
+    same(days, "--time-unit d");
+}
+
+#[test]
+fn a_replay_with_a_limit_of_0_has_no_request_and_a_plan_refuses_it() {
+    let folder = folder(&[("trace", lines(&rows()))]);
+    let replayed = args(folder.path(), "--limit 0").open().unwrap();
+    assert_eq!((replayed.total, replayed.requests.count(), replayed.source.tokens_per_part), (0, 0, 512));
+    assert_eq!(load(folder.path(), "--limit 0").err().unwrap(), "--limit must be at least 1");
+}

@@ -99,3 +99,13 @@ fn files_beyond_the_limits_are_refused() {
     let deep = folder(&[(&("a/".repeat(17) + "trace"), lines(&rows()))]);
     assert!(load(deep.path(), "").err().unwrap().contains("in 16 levels"));
 }
+
+#[test]
+fn what_an_export_has_lost_is_named_with_the_remedy() {
+    let row = |cells: &str| format!("timestamp;session;input_length;hash_ids\n{cells}\n");
+    refused(row("1,77875E+12;1;512;1"), "line 2: the value `1,77875E+12` of `timestamp` was rounded by a spreadsheet");
+    refused(row("0;1.23457E+18;512;1"), "of `session` was rounded by a spreadsheet");
+    refused(row("0;1;512;System.Object[]"), "-join ' ' before Export-Csv");
+    refused(row("5/14/26 10:01;1;512;1"), "write the year with four digits");
+    refused(r#"{"timestamp":{"0":0},"input_length":{"0":512},"hash_ids":{"0":[1]}}"#, r#"orient="records""#);
+}

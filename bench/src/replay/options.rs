@@ -45,7 +45,7 @@ pub struct ServerArgs {
     #[arg(long, default_value_t = 2)]
     pub connections: usize,
     /// Deadline of a call, in milliseconds
-    #[arg(long, default_value_t = 20_000)]
+    #[arg(long, default_value_t = 20_000, value_parser = crate::flags::millis)]
     pub deadline_ms: u64,
     /// Transport for lookups, gets and puts
     #[arg(long, value_enum, default_value = "fastest")]
@@ -185,7 +185,7 @@ pub struct ReplayArgs {
     #[arg(long)]
     pub namespace: Option<String>,
     /// Time limit for an unreachable server, in seconds
-    #[arg(long, default_value_t = 60)]
+    #[arg(long, default_value_t = 60, value_parser = crate::flags::seconds)]
     pub outage_s: u64,
     /// Maximum size of a get, in bytes
     #[arg(long, default_value = "16MiB")]

@@ -6,7 +6,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use kvkeep_core::forecast::{DayOfNode, Forecast, PLAN_SCHEMA};
-use kvkeep_core::size::ByteSize;
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_input::text;
 use kvkeep_proto::v1;

@@ -14,6 +14,7 @@ use crate::confirm::confirm;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::Server;
+use crate::units::counted;
 use crate::{show, units};
 
 /// Number of sessions that are restored at the same time.
@@ -146,7 +147,8 @@ async fn check_readable(server: &Server) -> Outcome {
     match server.client.admin().archive(&server.call).await?.unreadable_objects {
         0 => Ok(()),
         objects => Err(Failure::failed(format!(
-            "{objects} objects are missing or cannot be read, so sessions may be missing"
+            "{} missing or cannot be read, so sessions may be missing",
+            counted(objects, "object is", "objects are")
         ))
         .advise(
             "`kvkeepctl archive fsck` shows why. The server may lack the master key, or the storage may refuse them",
@@ -275,7 +277,7 @@ async fn restore(
         };
         failed.extend(why.map(|why| fields!(session => namespace: label(session), session_id, why: why)));
     }
-    let message = format!("{} sessions were not restored completely", failed.len());
+    let message = format!("{} not restored completely", counted(failed.len(), "session was", "sessions were"));
     let is_complete = failed.is_empty();
     server.out.print(
         "archive_restore",
@@ -318,7 +320,8 @@ async fn prune(
     });
     if !found.is_empty() && !yes {
         let bytes = BinaryBytes(found.iter().map(|session| session.bytes).sum());
-        confirm(&format!("delete {} sessions ({bytes}) that exist only in the archive?", found.len()))?;
+        let sessions = counted(found.len(), "session that exists", "sessions that exist");
+        confirm(&format!("delete {sessions} only in the archive ({bytes})?"))?;
     }
     let ids: Vec<_> = found.into_iter().map(|session| session.copy_id).collect();
     let (mut objects, mut bytes) = (0, 0);
@@ -364,7 +367,10 @@ async fn fsck(server: &Server, verify: bool) -> Outcome {
     )?;
     match (all.damaged, all.orphaned) {
         (0, 0) => Ok(()),
-        (0, orphaned) => Err(Failure::failed(format!("the archive has {orphaned} orphaned objects"))),
+        (0, orphaned) => Err(Failure::failed(format!(
+            "the archive has {}",
+            counted(orphaned, "orphaned object", "orphaned objects")
+        ))),
         _ => Err(Failure::damaged("the archive is damaged, or a key is missing")
             .advise("sessions that the cluster has are archived again by themselves")),
     }

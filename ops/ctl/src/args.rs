@@ -422,7 +422,8 @@ pub enum NodeCommand {
 
 #[derive(Debug, ClapArgs)]
 pub struct NamespaceArg {
-    /// Namespace: its name, TENANT/NAME, or its id. Optional if the server has only one
+    /// Namespace: its name, TENANT/NAME, or its id. Optional if the server has only one. `session` with list, show, tokens, explain or
+    /// export also accepts the name of the model
     #[arg(long, short)]
     namespace: Option<String>,
 }

@@ -10,6 +10,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output::{self, fields, millis};
 use crate::server::Server;
 use crate::show;
+use crate::units::counted;
 
 /// Time between two looks at a drain.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -213,7 +214,8 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
                     .to_owned()
             }
         };
-        problems.push((format!("{short} durable sessions have fewer than {} copies", s.copies), next_step));
+        let short = counted(short, "durable session has", "durable sessions have");
+        problems.push((format!("{short} fewer than {} copies", s.copies), next_step));
     }
     problems
 }
@@ -245,7 +247,8 @@ pub async fn drain(server: &Server, node: u64, cancel: bool) -> Outcome {
             return server.out.print("node_drain", json!({ "node": node, "draining": !cancel, "sessions": sessions }));
         }
         if shown != Some(sessions) {
-            eprintln!("{sessions} sessions are still on node {node}. Ctrl-C ends only this display");
+            let left = counted(sessions, "session is", "sessions are");
+            eprintln!("{left} still on node {node}. Ctrl-C ends only this display");
             shown = Some(sessions);
         }
         tokio::time::sleep(LOOK_EVERY).await;
@@ -262,8 +265,8 @@ pub async fn remove(server: &Server, node: u64, yes: bool, force: bool) -> Outco
     };
     let only_copies = if force { 0 } else { server.client.admin().node(node, &server.call).await?.only_copies };
     if only_copies > 0 {
-        let problem =
-            format!("node {node} has the only complete copy of {only_copies} sessions, so it was not removed");
+        let sessions = counted(only_copies, "session", "sessions");
+        let problem = format!("node {node} has the only complete copy of {sessions}, so it was not removed");
         return Err(Failure::failed(problem).advise(format!(
             "start it if it is away, and run `kvkeepctl node drain {node}` first. If its disk is lost for good, add --force: this \
              gives these sessions up, unless the archive has them"

@@ -13,6 +13,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::{Server, label, pick};
 use crate::show;
+use crate::units::counted;
 
 /// `namespace list`
 pub async fn list(server: &Server) -> Outcome {
@@ -36,7 +37,8 @@ pub async fn remove(server: &Server, name: &str, yes: bool, force: bool) -> Outc
     if !yes {
         let (dram, nvme) = (BinaryBytes(n.dram_bytes), BinaryBytes(n.nvme_bytes));
         let label = format!("{} ({})", label(&n), n.namespace_id);
-        confirm(&format!("remove namespace {label} with {} blocks ({dram} in dram, {nvme} on nvme)?", n.blocks))?;
+        let blocks = counted(n.blocks, "block", "blocks");
+        confirm(&format!("remove namespace {label} with {blocks} ({dram} in dram, {nvme} on nvme)?"))?;
     }
     server.client.remove_namespace(NamespaceId(n.namespace_id), force, &server.call).await.map_err(|e| {
         let is_conflict = e.kind() == ErrorKind::Refused(CoreKind::Conflict);
@@ -58,13 +60,14 @@ pub async fn drop_blocks(server: &Server, name: Option<&str>, yes: bool) -> Outc
     } else {
         let only = &server.client.config().tenant;
         all.retain(|n| !n.name.starts_with(SYSTEM_PREFIX) && only.as_ref().is_none_or(|only| *only == n.tenant));
-        format!("{} namespaces", all.len())
+        counted(all.len(), "namespace", "namespaces")
     };
     if !yes {
         let sum = |field: fn(&NamespaceInfo) -> u64| all.iter().map(field).sum::<u64>();
         let (blocks, dram, nvme) =
             (sum(|n| n.blocks), BinaryBytes(sum(|n| n.dram_bytes)), BinaryBytes(sum(|n| n.nvme_bytes)));
-        confirm(&format!("drop {blocks} blocks ({dram} in dram, {nvme} on nvme) of {what}?"))?;
+        let blocks = counted(blocks, "block", "blocks");
+        confirm(&format!("drop {blocks} ({dram} in dram, {nvme} on nvme) of {what}?"))?;
     }
     // Private sessions come last, because opening one gives it the weights of its namespace.
     all.sort_by_key(|n| (n.tenant.clone(), is_private(&n.name)));

@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::Server;
+use crate::units::counted;
 use crate::{cluster, show};
 
 /// Time between two reports of a running scrub.
@@ -62,8 +63,8 @@ pub async fn scrub(server: &Server, only: Option<Tier>, wait: Duration) -> Outco
             if reply.done || Instant::now() >= until {
                 break reply;
             }
-            let (parts, bytes) = (reply.checked_parts, BinaryBytes(reply.checked_bytes));
-            server.out.line(&format!("{tier}: verified {parts} parts ({bytes}), {} corrupt", reply.bad_parts))?;
+            let (parts, bytes) = (counted(reply.checked_parts, "part", "parts"), BinaryBytes(reply.checked_bytes));
+            server.out.line(&format!("{tier}: verified {parts} ({bytes}), {} corrupt", reply.bad_parts))?;
         };
         (bad, checked, done) = (bad + reply.bad_parts, checked + reply.checked_parts, done && reply.done);
         tiers.push(fields!(reply => tier: tier, checked_parts, checked_bytes, bad_parts, done));
@@ -117,7 +118,8 @@ fn verdict(reply: &proto::FsckReply) -> Option<(String, &'static str)> {
         bad.push(format!("sessions are incomplete (missing_blocks={blocks}, missing_token_blocks={tokens})"));
     }
     if unindexed != 0 {
-        bad.push(format!("the NVMe index lacks {unindexed} stored parts: a restart would lose them"));
+        let parts = counted(unindexed, "stored part", "stored parts");
+        bad.push(format!("the NVMe index lacks {parts}, which a restart would lose"));
     }
     let advice = match unindexed {
         0 => {
@@ -140,6 +142,6 @@ mod tests {
         reply.missing_blocks = 2;
         assert!(verdict(&reply).is_some_and(|(why, _)| why.contains("missing_blocks=2")));
         let reply = proto::FsckReply { nvme_parts: 2, unindexed_parts: 1, ..Default::default() };
-        assert!(verdict(&reply).is_some_and(|(why, _)| why.contains("lacks 1 stored parts")));
+        assert!(verdict(&reply).is_some_and(|(why, _)| why.contains("lacks 1 stored part,")));
     }
 }

@@ -36,6 +36,10 @@ pub async fn explain(endpoint: &str) -> Option<(String, String)> {
     if let Some(path) = endpoint.strip_prefix("unix:") {
         return explain_socket(path).await;
     }
+    if endpoint.starts_with(['/', '.', '~']) {
+        let advice = "write unix:/PATH for a socket, or local:FOLDER for the data folder of a server";
+        return Some((format!("the endpoint {endpoint} is only a path"), advice.to_owned()));
+    }
     let (scheme, host) = endpoint.split_once("://").unwrap_or(("http", endpoint));
     if !["http", "https"].contains(&scheme) || endpoint.starts_with("local:") {
         return None;

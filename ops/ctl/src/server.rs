@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use kvkeep_client::config::DEFAULT_ENDPOINT;
 use kvkeep_client::embedded::LocalEndpoint;
-use kvkeep_client::{Call, Client, ClientConfig, Namespace, OnUnreachable, proto};
-use kvkeep_core::Handle;
+use kvkeep_client::{Call, Client, ClientConfig, EngineConfig, ErrorKind, Namespace, OnUnreachable, proto};
 use kvkeep_core::ids::{NamespaceId, WeightsVersion};
 use kvkeep_core::reserved_names::{PRIVATE_PREFIX, SYSTEM_PREFIX};
+use kvkeep_core::{ErrorKind as CoreKind, Handle};
 
 use crate::args::Connection;
 use crate::discovery;
@@ -34,6 +34,11 @@ impl Server {
     /// only other server of this host if nothing listens there.
     pub async fn connect(connection: &Connection, out: Output) -> Outcome<Self> {
         let endpoint = match connection.endpoint.as_str() {
+            // Messages and the live views quote the endpoint.
+            named if has_credentials(named) => {
+                return Err(Failure::usage("the endpoint must not contain a user or a password")
+                    .advise("remove the part up to @, and set KVKEEP_TOKEN to the token"));
+            }
             // A server that is only busy or starting accepts the connection. Then no other one may get the command.
             "" if discovery::is_port_free(DEFAULT_ENDPOINT).await => discovery::only_server(DEFAULT_ENDPOINT)?,
             "" => DEFAULT_ENDPOINT.to_owned(),
@@ -84,6 +89,34 @@ impl Server {
         let (id, weights_version) = (NamespaceId(info.namespace_id), WeightsVersion(info.weights_version));
         Ok((info, self.client.attach(Handle { namespace: id, weights_version })))
     }
+
+    /// Does what [`Self::namespace`] does, and also accepts a part of the name, as the SDK does. Commands that change something need
+    /// the whole name.
+    pub async fn namespace_to_read(&self, name: Option<&str>) -> Outcome<(proto::NamespaceInfo, Namespace)> {
+        let all = self.namespaces().await?;
+        let Some(part) =
+            name.filter(|name| !all.iter().any(|n| is_named(n, name) || n.namespace_id.to_string() == *name))
+        else {
+            return self.namespace(name).await;
+        };
+        let (config, part) = (self.client.config().clone(), part.to_owned());
+        let found = tokio::task::spawn_blocking(move || EngineConfig::of_existing(config, &part)).await;
+        match found.map_err(|e| Failure::failed(e.to_string()))? {
+            Ok(found) => self.namespace(Some(&found.namespace)).await,
+            // This lists the namespaces of all tenants.
+            Err(e) if e.kind() == ErrorKind::Refused(CoreKind::UnknownNamespace) => self.namespace(name).await,
+            Err(e) => Err(e.into()),
+        }
+    }
+}
+
+/// Whether an endpoint has the form `[SCHEME://]USER:PASSWORD@HOST`. The path of a socket or a folder can contain `@`.
+fn has_credentials(endpoint: &str) -> bool {
+    endpoint.contains('@') && !["unix:", "local:", "/"].iter().any(|start| endpoint.starts_with(start))
+}
+
+fn is_named(namespace: &proto::NamespaceInfo, name: &str) -> bool {
+    namespace.name == name || label(namespace) == name
 }
 
 /// Returns the configuration of a client for this endpoint.
@@ -116,9 +149,8 @@ pub fn pick(mut all: Vec<proto::NamespaceInfo>, name: Option<&str>, tenant: &str
     let names: Vec<_> = all.iter().map(|n| format!("{} ({})", label(n), n.namespace_id)).collect();
     let names = names.join(", ");
     if let Some(name) = name {
-        let is_named = |n: &proto::NamespaceInfo| n.name == name || label(n) == name;
-        let by_name = all.iter().any(is_named);
-        all.retain(|n| if by_name { is_named(n) } else { n.namespace_id.to_string() == name });
+        let by_name = all.iter().any(|n| is_named(n, name));
+        all.retain(|n| if by_name { is_named(n, name) } else { n.namespace_id.to_string() == name });
     }
     if all.iter().any(|n| n.tenant == tenant) {
         all.retain(|n| n.tenant == tenant);

@@ -11,6 +11,7 @@ use crate::failure::Outcome;
 use crate::output::{cell, fields, millis, rows, table};
 use crate::server::Server;
 use crate::show;
+use crate::units::counted;
 
 /// How each connector learns the time per token, by the beginning of the memory layout that it registers. The first match counts.
 const TIMING_ADVICE: [(&str, &str); 5] = [
@@ -157,10 +158,10 @@ fn text(status: &Value) -> String {
     let (benefit, mut lines) = (&status["benefit"], Vec::new());
     let count = |name: &str| benefit[name].as_u64().unwrap_or_default();
     let tokens = |name: &str| format!("{} tokens", HumanCount(count(name)));
-    let lookups = |n: u64| format!("{} lookup{}", HumanCount(n), if n == 1 { "" } else { "s" });
+    let lookups = |n: u64| counted(HumanCount(n), "lookup", "lookups");
     let mut line = |name: &str, value: String| lines.push(vec![name.to_owned(), value]);
     if count("lookups") == 0 && count("loaded_tokens") == 0 {
-        line("looked up", "nothing yet".to_owned());
+        line("looked up", "nothing since the server started".to_owned());
     } else {
         line("looked up", format!("{} in {}", tokens("lookup_tokens"), lookups(count("lookups"))));
         let percent = benefit["hit_percent"].as_f64().unwrap_or_default();

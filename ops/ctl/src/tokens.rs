@@ -86,8 +86,11 @@ fn remove(id: &str, path: &Path, out: Output) -> Outcome {
         let (found, others): (Vec<_>, Vec<_>) =
             tokens.into_iter().partition(|(_, token)| token.hash.id().eq_ignore_ascii_case(id));
         let Some((first, token)) = found.first() else {
-            return Err(Failure::failed(format!("the file has no token with the id {id}"))
-                .advise(format!("list all: kvkeepctl token list --file {}", path.display())));
+            // The argument is not quoted, because it can be the token itself.
+            return Err(Failure::failed(
+                "the file has no token with this id, which has 8 digits and is not the token itself",
+            )
+            .advise(format!("list all: kvkeepctl token list --file {}", path.display())));
         };
         if found.iter().any(|(_, other)| other.hash != token.hash) {
             return Err(Failure::failed("several tokens have this id: remove the line of one of them with an editor"));

@@ -1,5 +1,6 @@
-//! The values of flags that have a unit.
+//! Values that have a unit: those of flags, and numbers in sentences.
 
+use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -45,6 +46,12 @@ pub fn quota(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Returns a number with the words that follow it in the singular or in the plural.
+pub fn counted(number: impl Display, one: &str, several: &str) -> String {
+    let number = number.to_string();
+    format!("{number} {}", if number == "1" { one } else { several })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -71,5 +78,10 @@ mod tests {
         let quotas = ["16G", "1.5TB", "1048576", "16B", "None"].map(|text| quota(text).unwrap());
         assert_eq!(quotas, [16 << 30, 1_500_000_000_000, 1 << 20, 16, 0]);
         assert!(quota("16").unwrap_err().contains("as in 16GiB") && quota("0").is_err());
+    }
+
+    #[test]
+    fn only_one_is_singular() {
+        assert_eq!([0, 1, 11].map(|n| counted(n, "copy", "copies")), ["0 copies", "1 copy", "11 copies"]);
     }
 }

@@ -59,7 +59,7 @@ async fn a_server_reports_a_session_that_has_lost_a_block_or_its_disk() {
     assert_says(&node, "fsck", 0, "OK");
     let second = &payload::prefix(1, 4)[1..2];
     ns.remove(second, &Call::default()).await.unwrap();
-    assert_says(&node, "status", 0, "1 sessions have lost blocks or token ids");
+    assert_says(&node, "status", 0, "1 session has lost blocks or token ids");
     assert_says(&node, "fsck", 4, "missing_blocks=1");
     store(&ns, second, BYTES, Durability::Cached).await;
     assert_eq!(wait_for(&node, "fsck", "OK: "), 0, "an engine has computed the block again");
@@ -68,11 +68,11 @@ async fn a_server_reports_a_session_that_has_lost_a_block_or_its_disk() {
     std::fs::remove_dir_all(node.data_dir().join("nvme")).unwrap();
     node.options_mut().arguments.push("--forget-lost-blocks".into());
     node.restart();
-    assert_says(&node, "status", 0, "1 sessions have lost blocks or token ids");
+    assert_says(&node, "status", 0, "1 session has lost blocks or token ids");
     assert_says(&node, "fsck", 4, "missing_token_blocks=1");
     assert_says(&node, "session delete --yes chat", 0, "");
     assert_says(&node, "fsck", 0, "OK");
-    assert!(!ctl(&node, "status").1.contains("sessions have lost"));
+    assert!(!ctl(&node, "status").1.contains("lost blocks or token ids"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -102,14 +102,14 @@ async fn the_only_holder_of_a_session_is_not_removed_by_accident_and_its_loss_is
     store_session(&cluster.nodes[2]).await;
     cluster.nodes[2].kill();
     let first = &cluster.nodes[0];
-    let away = "1 sessions have their only complete copies on the nodes 3";
+    let away = "1 session has its only complete copies on the nodes 3";
     assert_eq!(wait_for(first, "cluster status", away), 1);
     assert_says(first, "status", 0, away);
     assert_says(first, "fsck", 1, away);
-    assert_says(first, "node remove 3 --yes", 1, "only complete copy of 1 sessions");
+    assert_says(first, "node remove 3 --yes", 1, "only complete copy of 1 session,");
 
     assert_says(first, "node remove 3 --yes --force", 0, "");
-    assert_says(first, "cluster status", 1, "DEGRADED: 1 sessions have lost blocks or token ids");
+    assert_says(first, "cluster status", 1, "DEGRADED: 1 session has lost blocks or token ids");
     assert!(!ctl(first, "cluster status").1.contains("wait:"), "no wait brings the session back");
     assert_says(first, "fsck", 4, "chat");
     assert_says(first, "session delete --yes chat", 0, "");
@@ -131,7 +131,7 @@ async fn a_node_names_the_holders_of_a_session_that_it_does_not_store_and_export
 async fn too_few_copies_and_different_settings_are_reported() {
     let mut cluster = Cluster::start(1, Options::default());
     store_session(&cluster.nodes[0]).await;
-    let short = "1 durable sessions have fewer than 2 copies";
+    let short = "1 durable session has fewer than 2 copies";
     assert_eq!(wait_for(&cluster.nodes[0], "fsck", short), 1);
     assert_says(&cluster.nodes[0], "status", 0, short);
     let mut second = cluster.next_node();

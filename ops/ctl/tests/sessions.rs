@@ -577,3 +577,24 @@ async fn a_save_heals_a_session_that_has_lost_a_block_on_all_nodes() {
     assert_eq!((saved.session.blocks, saved.session.tokens, saved.appended.copies, saved.branch), (2, 100, 2, None));
     assert!(read(&cluster.nodes[0], &["fsck"]).contains("OK: "));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_name_of_a_model_finds_its_namespace_for_reading_only() {
+    let (node, call) = (Node::start(Options::default()), Call::default());
+    let (client, layout) = (node.client().await, layouts::plain(BLOCK_BYTES as u64));
+    for (name, token) in [("vllm/Qwen/Qwen3-8B/a", 1), ("sglang/Qwen/Qwen3-8B/b", 2), ("vllm/org/Llama/c", 3)] {
+        let sessions = client.register_namespace(name, &layout, "weights-1").await.unwrap().sessions();
+        sessions.open("bob", &OpenSession::default(), &call).await.unwrap();
+        sessions.append("bob", &Append { token_ids: vec![token], ..Append::default() }, &call).await.unwrap();
+    }
+    let tokens = |name| ["session", "tokens", "bob", "-n", name];
+    assert_eq!(["llama", "sglang/Qwen/Qwen3-8B"].map(|name| read(&node, &tokens(name))), ["3\n", "2\n"]);
+    let several = fails(&node, &tokens("Qwen3-8B")).1.to_string();
+    assert!(
+        several.contains("sglang/Qwen/Qwen3-8B/b, vllm/Qwen/Qwen3-8B/a") && !several.contains("Llama"),
+        "{several}"
+    );
+    assert_eq!(fails(&node, &tokens("Qwen3")).1["message"], "there is no namespace Qwen3");
+    let delete = ["session", "delete", "bob", "--yes", "-n", "Llama"];
+    assert_eq!(fails(&node, &delete).1["message"], "there is no namespace Llama");
+}

@@ -55,6 +55,8 @@ fn tokens_are_removed_by_id_and_old_ones_hashed_with_their_comments() {
     let list = printed(&token(&file, &["list"]));
     assert!(list.contains("9f9f5111") && list.contains("admin"), "{list}");
     assert!(!token(&file, &["remove", "00000000"]).status.success());
+    let said = String::from_utf8(token(&file, &["remove", OLD]).stderr).expect("text");
+    assert!(said.contains("not the token itself") && !said.contains(OLD), "{said}");
     printed(&token(&file, &["remove", "9f9f5111"]));
     let left = fs::read_to_string(&file).expect("the file");
     assert!(left.starts_with("# ours\nops ") && left.lines().count() == 2, "{left}");
@@ -73,4 +75,16 @@ fn a_file_that_powershell_has_saved_keeps_its_tokens_when_one_is_added() {
     printed(&token(&file, &["hash"]));
     let text = fs::read_to_string(&file).expect("UTF-8");
     assert!(text.starts_with(&format!("acme sha256:{} admin\nops sha256:", TokenHash::of(OLD.as_bytes()))), "{text}");
+}
+
+#[test]
+fn an_endpoint_with_a_token_or_only_a_path_gets_its_remedy_and_no_token_is_quoted() {
+    let with_token = format!("http://ops:{OLD}@127.0.0.1:0");
+    for (endpoint, remedy) in
+        [(&*with_token, "set KVKEEP_TOKEN"), ("/nonexistent/a@b/kvkeepd.sock", "write unix:/PATH")]
+    {
+        let output = Command::new(env!("CARGO_BIN_EXE_kvkeepctl")).args(["--endpoint", endpoint, "status"]).output();
+        let said = String::from_utf8(output.expect("the program starts").stderr).expect("text");
+        assert!(said.contains(remedy) && !said.contains(OLD), "{said}");
+    }
 }

@@ -25,8 +25,32 @@ fn doubt(name: &str, text: &str) -> Option<&'static str> {
         None
     } else if text.starts_with("~/") {
         Some("~ is not expanded, and names a folder called ~: write the complete path")
+    } else if text.starts_with('$') || text.contains("${") || text.contains("/$") {
+        Some("variables are not expanded, and $ is a part of the value: write the complete value")
+    } else if text.trim_end().contains(char::is_control) {
+        Some("a value has a control character, such as \\t or \\n: in TOML, a backslash needs single quotes")
     } else {
         (text.trim().trim_matches(['"', '\'']) != text)
             .then_some("quotes, spaces or a line end are a part of a value: remove them")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_and_escapes_in_a_path_get_a_warning() {
+        let said = |path| doubts(&Config::from_toml(&format!("data_dir = \"{path}\"")).unwrap());
+        for (path, cause) in [
+            ("$HOME/kv", "variables"),
+            ("/srv/kv-${USER}", "variables"),
+            ("/home/$USER", "variables"),
+            (r"C:\temp\new", "backslash"),
+            (r"/srv\r", "line end"),
+        ] {
+            assert!(matches!(&said(path)[..], [only] if only.message().contains(cause)), "{path}");
+        }
+        assert!(said("/mnt/share$/kv cache").is_empty());
     }
 }

@@ -101,8 +101,9 @@ impl SessionHealth {
     pub(crate) fn problems(&self) -> Vec<v1::Problem> {
         let more = "`kvkeepctl cluster status` shows the cause and the next step";
         let short = self.copies.short - self.copies.unreadable;
+        let have = if short == 1 { "session has" } else { "sessions have" };
         let short = (short > 0)
-            .then(|| problem(format!("{short} durable sessions have fewer than {} copies", self.wanted_copies), more));
+            .then(|| problem(format!("{short} durable {have} fewer than {} copies", self.wanted_copies), more));
         let stopped =
             (!self.has_leader).then(|| problem("sessions cannot be changed: the cluster has no leader", more));
         self.shared.iter().cloned().chain(stopped).chain(self.own.iter().cloned()).chain(short).collect()
@@ -254,8 +255,9 @@ impl SessionChecks {
                 true => "`kvkeepctl archive restore --all` repairs them from the archive, and ",
                 false => "",
             };
+            let have = if copies.lost == 1 { "session has" } else { "sessions have" };
             problems.push(problem(
-                format!("{} sessions have lost blocks or token ids", copies.lost),
+                format!("{} {have} lost blocks or token ids", copies.lost),
                 format!(
                     "`kvkeepctl fsck` lists them. {from_archive}`kvkeepctl session import FILE` repairs one from its backup. If there \
                      is no copy, delete them"
@@ -264,11 +266,10 @@ impl SessionChecks {
         }
         if !copies.awaited.is_empty() {
             let nodes = copies.awaited.iter().map(MemberId::to_string).collect::<Vec<_>>().join(", ");
+            let away = copies.unreadable - copies.lost;
+            let have = if away == 1 { "session has its" } else { "sessions have their" };
             problems.push(problem(
-                format!(
-                    "{} sessions have their only complete copies on the nodes {nodes}",
-                    copies.unreadable - copies.lost
-                ),
+                format!("{away} {have} only complete copies on the nodes {nodes}"),
                 match self.has_archive { true => "start these nodes. If they are lost for good, remove them with --force: the archive then repairs the \
                                 sessions, without the changes since their last upload",
                     false => "start these nodes, and wait until they serve. If you remove them, the sessions are lost",

@@ -18,7 +18,8 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
-use serde_json::json;
+use kvkeep_input::printable_lines;
+use serde_json::{Value, json};
 use subtle::ConstantTimeEq as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
@@ -105,6 +106,7 @@ impl Console {
                 let mut json = state.to_json();
                 json["recent"] = state.timeline.iter().map(|interval| interval.rates.clone()).collect();
                 json["stored_sessions"] = state.stored_sessions.clone();
+                make_printable(&mut json);
                 respond(StatusCode::OK, "application/json", json.to_string())
             }
             (&Method::GET, path) if let Some(html) = self.chart(path) => text(StatusCode::OK, &html),
@@ -117,6 +119,16 @@ impl Console {
         let ["chart", name, width, utc_offset_s] = path.split('/').collect::<Vec<_>>()[..] else { return None };
         let chart = charts::named(name, &self.states.borrow().timeline, utc_offset_s.parse().ok()?)?;
         Some(chart.html(width.parse::<u16>().ok()?.into()))
+    }
+}
+
+/// Escapes all texts as in a terminal. A browser also obeys the characters that reverse a line or hide in it.
+fn make_printable(value: &mut Value) {
+    match value {
+        Value::String(text) => *text = printable_lines(text),
+        Value::Array(items) => items.iter_mut().for_each(make_printable),
+        Value::Object(fields) => fields.values_mut().for_each(make_printable),
+        _ => {}
     }
 }
 

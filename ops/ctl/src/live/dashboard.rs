@@ -223,13 +223,17 @@ fn tables(pane: &mut Pane, shown: &Value) {
 }
 
 fn stored_sessions(pane: &mut Pane, stored: &Value) {
+    let sessions = list(&stored["sessions"]);
+    let has_one_namespace = sessions.iter().all(|session| session["namespace"] == sessions[0]["namespace"]);
     let row = |session: &Value| {
-        let [id, durability] = ["session_id", "durability"].map(|name| cell("", &session[name]));
-        vec![id, durability, count(&session["blocks"]), count(&session["tokens"])]
+        let [id, namespace, durability] =
+            ["session_id", "namespace", "durability"].map(|name| cell("", &session[name]));
+        let name = if has_one_namespace { id } else { format!("{id} in {namespace}") };
+        vec![name, durability, count(&session["blocks"]), count(&session["tokens"])]
     };
     pane.heading("Stored sessions");
     pane.text(text(&stored["note"]), FAINT);
-    if let sessions @ [_, ..] = list(&stored["sessions"]) {
+    if !sessions.is_empty() {
         pane.table(&["session", "durability", "blocks", "tokens"], sessions.iter().map(row));
     }
 }
@@ -315,6 +319,18 @@ mod tests {
         assert_eq!((large[1].as_str(), large[49].as_str()), ("No problems", "q quit  ↑↓ PgUp PgDn Home End scroll"));
         for size in [0, 1, 2, 3, 9] {
             assert_eq!(screen(size, size, &[KeyCode::End]).len(), usize::from(size));
+        }
+    }
+
+    #[test]
+    fn sessions_of_several_namespaces_name_theirs() {
+        for (second, expected) in [("a/llama", "bob  "), ("a/qwen", "bob in a/qwen  ")] {
+            let sessions = ["a/llama", second].map(|namespace| json!({ "session_id": "bob", "namespace": namespace }));
+            let state = LiveState { stored_sessions: json!({ "sessions": sessions }), ..LiveState::default() };
+            let mut terminal = Terminal::new(TestBackend::new(80, 60)).unwrap();
+            terminal.draw(|frame| Dashboard::default().draw(&state, frame)).unwrap();
+            let shown: String = terminal.backend().buffer().content.iter().map(|cell| cell.symbol()).collect();
+            assert!(shown.contains(expected), "{shown}");
         }
     }
 }

@@ -165,8 +165,8 @@ mod tests {
     fn a_problem_that_server_and_cluster_both_report_is_shown_once() {
         let nodes = vec![NodeInfo::default()];
         let cluster =
-            ClusterStatusReply { nodes, has_majority: true, short_sessions: 3, copies: 2, ..Default::default() };
-        let warnings = ["the disk is full", "3 durable sessions have fewer than 2 copies; see the cluster"];
+            ClusterStatusReply { nodes, has_majority: true, short_sessions: 1, copies: 2, ..Default::default() };
+        let warnings = ["the disk is full", "1 durable session has fewer than 2 copies; see the cluster"];
         let reply = StatusReply { warnings: warnings.map(String::from).into(), ..Default::default() };
         let state = describe(&Reading { at: Instant::now(), unix_ms: 0, reply }, None, Some(&Ok(cluster)));
         let problems = state["problems"].to_string();

@@ -24,6 +24,7 @@ use crate::failure::Outcome;
 use crate::output::fields;
 use crate::server::{Server, label};
 use crate::show;
+use crate::units::counted;
 pub use file::rotate_file;
 
 use args::{ExportArgs, HintArgs, ListArgs, RestoreArgs, SessionSubcommand as Sub};
@@ -43,7 +44,11 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
         Sub::Delete { session, .. } | Sub::Export(ExportArgs { session, .. }) => session,
     };
     let name = session.namespace.name();
-    let (mut namespace, mut ns) = match server.namespace(name).await {
+    let found = match command {
+        Sub::Show(_) | Sub::Tokens(_) | Sub::Explain(_) | Sub::Export(_) => server.namespace_to_read(name).await,
+        _ => server.namespace(name).await,
+    };
+    let (mut namespace, mut ns) = match found {
         // A new cluster does not have the namespace of an archived session yet.
         Err(_)
             if matches!(command, Sub::Restore(_))
@@ -73,7 +78,11 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
         }
         Sub::Delete { yes, ignore_not_found, .. } => {
             let (size, unknown) = match sessions.get(id, call).await {
-                Ok(info) => (format!("{}, {} blocks, {} tokens", info.durability, info.blocks, info.tokens), None),
+                Ok(info) => {
+                    let (blocks, tokens) =
+                        (counted(info.blocks, "block", "blocks"), counted(info.tokens, "token", "tokens"));
+                    (format!("{}, {blocks}, {tokens}", info.durability), None)
+                }
                 Err(e) if e.kind() == ErrorKind::Refused(CoreKind::UnknownSession) => {
                     ("only the archive can have it".to_owned(), Some(e))
                 }
@@ -112,7 +121,7 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
 async fn list(server: &Server, args: &ListArgs) -> Outcome {
     let name = args.namespace.name();
     let (namespaces, handle) = match name {
-        Some(name) => server.namespace(Some(name)).await.map(|(info, ns)| (vec![info], ns.handle))?,
+        Some(_) => server.namespace_to_read(name).await.map(|(info, ns)| (vec![info], ns.handle))?,
         None => (server.namespaces().await?, Handle { namespace: NamespaceId(0), weights_version: WeightsVersion(0) }),
     };
     let which = ListSessions {

@@ -12,6 +12,7 @@ use crate::server::Server;
 use crate::sessions::args::RestoreArgs;
 use crate::sessions::bar::Bar;
 use crate::show;
+use crate::units::counted;
 
 /// Pause between two calls of a long restore.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -67,7 +68,8 @@ fn verdict(r: &Restored) -> Option<String> {
     } else if !r.weights_current {
         Some("the model weights have changed since: the blocks cannot be used, but the token ids can".to_owned())
     } else if missing > 0 {
-        Some(format!("{missing} blocks are missing: compute from token {}", r.compute_from_token))
+        let missing = counted(missing, "block is", "blocks are");
+        Some(format!("{missing} missing: compute from token {}", r.compute_from_token))
     } else if r.late {
         let (up, all) = (p.blocks, p.total_blocks);
         Some(format!("only {up} of {all} blocks were loaded in time: repeat the command, or increase --wait-s"))

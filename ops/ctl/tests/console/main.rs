@@ -79,7 +79,7 @@ async fn the_state_has_an_answer_without_a_time_and_lists_a_bounded_number_of_se
     blocks::store(&namespace, &keys, BLOCK_BYTES, Durability::Cached).await;
     let items: Vec<_> = keys.into_iter().map(GetItem::of).collect();
     namespace.get(&items, None, &Call::default()).await.expect("a get");
-    let ids: Vec<_> = (0..101).map(|n| format!("chat-{n:03}")).collect();
+    let ids: Vec<_> = (0..101).map(|n| format!("chat-{n:03}\u{202e}")).collect();
     futures_util::future::join_all(ids.iter().map(|id| store_session(&namespace, id))).await;
 
     let console = Console::start(&node);
@@ -88,6 +88,7 @@ async fn the_state_has_an_answer_without_a_time_and_lists_a_bounded_number_of_se
     assert_eq!(state["time_saved"], "that of computing 48 tokens; the time per token is not known yet");
     let stored = &state["stored_sessions"];
     assert_eq!(stored["sessions"].as_array().map(Vec::len), Some(100));
+    assert!(stored["sessions"][0]["session_id"].as_str().is_some_and(|id| id.ends_with(r"\u{202e}")), "{stored}");
     assert!(stored["note"].as_str().is_some_and(|note| note.contains("has more than these 100")), "{stored}");
     let gets = &state["history"]["latencies"][1];
     assert_eq!((&gets["request"], &gets["requests"]), (&"get".into(), &1.into()));

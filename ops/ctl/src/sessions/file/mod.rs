@@ -25,6 +25,7 @@ use crate::sessions::args::{ExportArgs, ImportArgs};
 use crate::sessions::bar::Bar;
 use crate::sessions::private;
 use crate::show;
+use crate::units::counted;
 use import::Destination;
 use tar_file::{Manifest, Reader};
 
@@ -140,9 +141,10 @@ pub async fn import(server: &Server, args: &ImportArgs) -> Outcome {
     server.out.print("session_import", fields)?;
     if imported.blocks < manifest.blocks.len() && !args.tokens_only {
         let left_out = manifest.blocks.len() - imported.blocks;
-        server
-            .out
-            .line(&format!("left out {left_out} blocks: the file does not have all parts of the first of them"))?;
+        server.out.line(&format!(
+            "left out {}: the file does not have all parts of the first one",
+            counted(left_out, "block", "blocks")
+        ))?;
     }
     Ok(())
 }

@@ -1,5 +1,6 @@
 //! The connection to the server, and the choice of a namespace.
 
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -36,8 +37,13 @@ impl Server {
         let endpoint = match connection.endpoint.as_str() {
             // Messages and the live views quote the endpoint.
             named if has_credentials(named) => {
-                return Err(Failure::usage("the endpoint must not contain a user or a password")
-                    .advise("remove the part up to @, and set KVKEEP_TOKEN to the token"));
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "kvkeepctl: warning: the endpoint's user and password are ignored: set KVKEEP_TOKEN"
+                );
+                let (before, host) = named.rsplit_once('@').unwrap_or_default();
+                let scheme = ["http://", "https://"].into_iter().find(|scheme| before.starts_with(scheme));
+                format!("{}{host}", scheme.unwrap_or_default())
             }
             // A server that is only busy or starting accepts the connection. Then no other one may get the command.
             "" if discovery::is_port_free(DEFAULT_ENDPOINT).await => discovery::only_server(DEFAULT_ENDPOINT)?,

@@ -26,20 +26,25 @@ pub struct Prepared {
 impl Prepared {
     /// Prepares requests with any ids.
     pub fn new(tokens_per_part: u32, mut requests: Vec<Request>) -> Self {
-        let (mut blocks, mut sessions) = (HashMap::new(), HashMap::new());
+        // The reader's ids are small and mostly ascending. A table keeps them in the processor's cache, unlike a large hash map.
+        let mut small = vec![None; requests.iter().map(|request| request.blocks.len()).sum()];
+        let (mut large, mut sessions, mut unique) = (HashMap::new(), HashMap::new(), 0_u32);
         for request in &mut requests {
             let next = SessionId(sessions.len() as u64);
             request.session = *sessions.entry(request.session).or_insert(next);
             for block in &mut request.blocks {
-                let next = PrefixId(blocks.len() as u64);
-                *block = *blocks.entry(*block).or_insert(next);
+                let slot = small.get_mut(block.0 as usize).unwrap_or_else(|| large.entry(*block).or_default());
+                let number = *slot.get_or_insert(unique);
+                unique = unique.max(number + 1);
+                *block = PrefixId(number.into());
             }
         }
+        drop((small, large));
         let key = DigestKey::from_bytes([7; 16]);
         let digest = |n: u64| key.digest(KeyDomain(0), HANDLE, &n.to_le_bytes());
         Self {
-            unique: blocks.len(),
-            digests: (0..blocks.len() as u64).map(digest).collect(),
+            unique: unique as usize,
+            digests: (0..u64::from(unique)).map(digest).collect(),
             input_tokens: requests.iter().map(|request| u64::from(request.info.input_tokens)).sum(),
             requests,
             tokens_per_part,

@@ -18,8 +18,7 @@ const DEFAULT_MAX_BLOCKS: f64 = 50e6;
 
 /// Returns the further findings, the most important one first.
 pub fn findings(plan: &Plan) -> Vec<String> {
-    let mut findings = plan.warnings.clone();
-    findings.extend(overloads(plan));
+    let mut findings = Vec::from_iter(overloads(plan));
     findings.extend(offloading(plan));
     findings.extend(worth(plan));
     findings.extend((plan.chosen().setup[Setting::EngineCache] > 0.0).then(|| gpu_memory(plan)));

@@ -22,7 +22,8 @@ const MAX_INFLUENCES: usize = 5;
 /// Returns the page.
 pub fn of(plan: &Plan) -> String {
     let answer = answer::of(plan);
-    let caveats = answer.caveats.iter().map(|caveat| format!("<p class=caveat>{}</p>", escape(caveat)));
+    let caveats =
+        plan.warnings.iter().chain(&answer.caveats).map(|caveat| format!("<p class=caveat>{}</p>", escape(caveat)));
     let assumptions = advice::assumptions(plan)
         .into_iter()
         .map(|(subject, text)| format!("<dt>{subject}</dt><dd>{}</dd>", escape(&text)));

@@ -22,7 +22,7 @@ pub fn of(plan: &Plan) -> Value {
         "schema": PLAN_SCHEMA,
         "answer": answer.to_string(),
         "decision": answer,
-        "findings": advice::findings(plan),
+        "findings": ([plan.warnings.clone(), advice::findings(plan)].concat()),
         "assumptions": assumptions.collect::<Value>(),
         "sources": plan.sources,
         "block_tokens": plan.block_tokens,

@@ -258,7 +258,8 @@ fn summary(plan: &Plan) -> String {
     let (sheet, answer) = (&plan.chosen().sheet, answer::of(plan));
     let row =
         |label: &str, cells: [String; 3]| format!("{label:<30}{:>16}{:>17}{:>12}\n", cells[0], cells[1], cells[2]);
-    let mut text = answer.caveats.iter().fold(format!("{answer}\n"), |text, caveat| format!("{text}! {caveat}\n"));
+    let caveats = plan.warnings.iter().chain(&answer.caveats);
+    let mut text = caveats.fold(format!("{answer}\n"), |text, caveat| format!("{text}! {caveat}\n"));
     text += &format!("\n{}", row("", Side::ALL.map(|side| side.title().to_owned())));
     for (label, name) in answer::COMPARED {
         text +=

@@ -97,7 +97,9 @@ impl Unit {
             Self::Seconds if value < 7200.0 => format!("{} min", digits(value / 60.0)),
             Self::Seconds => format!("{} h", digits(value / 3600.0)),
             Self::Share => format!("{:.1} %", value * 100.0),
-            Self::Dollars if (0.1..100.0).contains(&value) => format!("${value:.2}"),
+            // Three digits show a difference of 2 %, which decides the verdict.
+            Self::Dollars if (0.1..1.0).contains(&value) => format!("${value:.3}"),
+            Self::Dollars if (1.0..100.0).contains(&value) => format!("${value:.2}"),
             Self::Dollars => format!("${}", digits(value)),
             Self::Count | Self::Number => {
                 match [(1e12, "trillion"), (1e9, "billion"), (1e6, "million")].iter().find(|(from, _)| value >= *from) {
@@ -144,6 +146,7 @@ mod tests {
             (Unit::Seconds, "250ms", 0.25, "250 ms"),
             (Unit::Share, "50%", 0.5, "50.0 %"),
             (Unit::Dollars, "0.0125", 0.0125, "$0.0125"),
+            (Unit::Dollars, "0.124", 0.124, "$0.124"),
             (Unit::Number, "8e9", 8e9, "8 billion"),
             (Unit::Count, "1200", 1200.0, "1,200"),
         ] {

@@ -27,9 +27,13 @@ pub fn replay(trace: &Prepared, capacity: usize, tick: &mut dyn FnMut()) -> u64 
         let hits = turn.blocks.iter().take_while(|block| due[block.0 as usize].is_some()).count();
         hit_tokens += trace.tokens(turn, hits);
         for (depth, (block, next)) in turn.blocks.iter().zip(next).enumerate() {
-            resident += usize::from(due[block.0 as usize].is_none());
-            due[block.0 as usize] = Some(*next);
-            order.push((*next, depth as u32, block.0 as u32));
+            // A block without a next use would be the first to go, so it need not enter the heap.
+            let kept = Some(*next).filter(|next| *next != NEVER);
+            resident -= usize::from(std::mem::replace(&mut due[block.0 as usize], kept).is_some());
+            if kept.is_some() {
+                resident += 1;
+                order.push((*next, depth as u32, block.0 as u32));
+            }
         }
         while resident > capacity {
             let Some((next, _, block)) = order.pop() else { break };

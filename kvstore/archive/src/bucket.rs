@@ -45,6 +45,33 @@ const METADATA_SERVICE: &str = "169.254.169.254";
 /// Longest cause in an error, in characters.
 const MAX_CAUSE: usize = 400;
 
+/// The schemes that [`cloud_store`] knows.
+const SCHEMES: [&str; 3] = ["s3", "gs", "az"];
+const URL_FORMS: &str = "it must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH, or an absolute path. \
+                         AWS_ENDPOINT names another S3 server";
+
+fn bad_url(cause: &dyn std::fmt::Display) -> Error {
+    Error::new(ErrorKind::Config, "archive.url (--archive) cannot be used").with("cause", without_secrets(cause))
+}
+
+/// Returns the path of an archive in a folder.
+fn folder_of(url: &str) -> Option<&str> {
+    Some(url.strip_prefix("file://").unwrap_or(url)).filter(|path| path.starts_with('/'))
+}
+
+/// Returns the scheme, the bucket and the path of an archive in object storage.
+fn split_url(url: &str) -> Result<(&str, &str, &str)> {
+    let parts = url.split_once("://").filter(|(scheme, _)| SCHEMES.contains(scheme) && !url.contains(['?', '@']));
+    let (scheme, rest) = parts.ok_or_else(|| bad_url(&URL_FORMS))?;
+    let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
+    Ok((scheme, bucket, path))
+}
+
+/// Checks the form of a URL, without touching the storage or looking for credentials.
+pub(crate) fn check_url(url: &str) -> Result<()> {
+    if folder_of(url).is_some() { Ok(()) } else { split_url(url).map(drop) }
+}
+
 /// The traffic of this node since its start.
 #[derive(Debug, Default)]
 pub struct BucketTraffic {
@@ -78,24 +105,17 @@ impl ArchiveBucket {
     /// # Errors
     /// `Config`.
     pub fn open(url: &str, requests_per_s: u32, record: &std::path::Path) -> Result<Self> {
-        let bad = |cause: &dyn std::fmt::Display| {
-            Error::new(ErrorKind::Config, "archive.url (--archive) cannot be used")
-                .with("cause", without_secrets(cause))
-        };
-        let folder = Some(url.strip_prefix("file://").unwrap_or(url)).filter(|path| path.starts_with('/'));
-        let folder =
-            folder.map(|path| ArchiveFolder::open(path.as_ref(), record).map_err(|e| bad(&e).with("path", path)));
+        let bad = bad_url;
+        let folder = folder_of(url)
+            .map(|path| ArchiveFolder::open(path.as_ref(), record).map_err(|e| bad(&e).with("path", path)));
         let folder = folder.transpose()?;
         let connect = |timeouts: &[(ClientConfigKey, &str)]| -> Result<Arc<dyn ObjectStore>> {
             if let Some(folder) = &folder {
                 let path = Path::from_absolute_path(&folder.path).map_err(|e| bad(&e))?;
                 return Ok(Arc::new(PrefixStore::new(LocalFileSystem::new().with_fsync(true), path)));
             }
-            let forms = "it must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH, or an absolute path. AWS_ENDPOINT names another S3 server";
-            let (scheme, rest) =
-                url.split_once("://").filter(|_| !url.contains(['?', '@'])).ok_or_else(|| bad(&forms))?;
-            let (bucket, path) = rest.split_once('/').unwrap_or((rest, ""));
-            let store = cloud_store(scheme, bucket, timeouts).ok_or_else(|| bad(&forms))?;
+            let (scheme, bucket, path) = split_url(url)?;
+            let store = cloud_store(scheme, bucket, timeouts).ok_or_else(|| bad(&URL_FORMS))?;
             let store = store.map_err(|e| bad(&first_cause(&e)))?;
             Ok(Arc::new(PrefixStore::new(store, Path::parse(path).map_err(|e| bad(&e))?)))
         };

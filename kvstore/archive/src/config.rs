@@ -59,6 +59,14 @@ impl Default for ArchiveSection {
 }
 
 impl ArchiveSection {
+    /// Checks the form of the URL.
+    ///
+    /// # Errors
+    /// `Config`.
+    pub fn check(&self) -> kvkeep_core::Result<()> {
+        self.url.as_deref().map_or(Ok(()), crate::bucket::check_url)
+    }
+
     /// Returns the time between two listings.
     pub fn list_interval(&self) -> Duration {
         Duration::from_millis(self.list_interval_ms.into())

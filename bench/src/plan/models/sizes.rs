@@ -214,6 +214,10 @@ impl Attention {
     }
 }
 
+/// Beginnings of the families that use one table for input and output embeddings unless their configuration says otherwise.
+const TIED_FAMILIES: &[&str] =
+    &["bloom", "cohere", "falcon", "gemma", "gpt2", "gpt_bigcode", "lfm2", "mpt", "opt", "smollm3", "starcoder2"];
+
 /// The parameters of a model.
 struct Parameters {
     embeddings: f64,
@@ -225,8 +229,8 @@ struct Parameters {
 impl Parameters {
     fn of(config: &ModelConfig, kinds: &[LayerKind]) -> anyhow::Result<Self> {
         let (hidden, _) = (config.required(HIDDEN)?, config.required(HEADS)?);
-        // transformers omits this field when it is true.
-        let tables = if config.flag("tie_word_embeddings").unwrap_or(config.family() != "chatglm") { 1.0 } else { 2.0 };
+        let ties_by_default = TIED_FAMILIES.iter().any(|family| config.family().starts_with(family));
+        let tables = if config.flag("tie_word_embeddings").unwrap_or(ties_by_default) { 1.0 } else { 2.0 };
         let embeddings = tables * hidden * config.required(&["vocab_size", "padded_vocab_size"])?;
         let mut sum = Self { embeddings, layers: 0.0, idle: 0.0 };
         // In these models, a layer is either attention or a feed-forward network.
@@ -510,6 +514,15 @@ mod tests {
         ] {
             let counted = values(&llama(json!({ "quantization_config": quantization, "torch_dtype": "float32" })));
             assert_eq!((counted[0] / 1024.0, (counted[2] / 1e9).round()), (token_kib, weights_gb), "{quantization}");
+        }
+    }
+
+    #[test]
+    fn the_family_decides_whether_embeddings_are_tied_by_default() {
+        for (family, is_tied) in [("llama", false), ("qwen3", false), ("gemma", true)] {
+            let with = |tied| values(&llama(json!({ "model_type": family, "tie_word_embeddings": tied })));
+            assert_eq!(with(None), with(Some(is_tied)), "{family}");
+            assert_ne!(with(None), with(Some(!is_tied)), "{family}");
         }
     }
 

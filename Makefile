@@ -14,7 +14,7 @@ BIN   := target/release
 # Builds the programs together with the tests. Their dependencies then have the same features, so each crate is compiled once.
 DEBUG := $(WITH) cargo build --workspace --lib --bins --tests $(LOCK)
 # Test modules (tests/tests/node/) that `make unit` also runs over TCP. The first run uses the Unix socket.
-API   := put_get regions namespaces leases tenants capacity events restart
+API   := put_get regions unshared_memory namespaces leases tenants capacity events restart
 # Most tests wait for servers and disks, so more of them can run than there are processors.
 export RUST_TEST_THREADS ?= $(shell expr 2 \* $$(nproc))
 # File with the output of all tests.

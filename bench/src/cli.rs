@@ -7,8 +7,8 @@ use kvkeep_help::{HelpCommand, WIDTH, examples};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    archive, background, cluster, codec, device, encryption, grpc, load, lookup, main_job, overload, peers, plan,
-    policy, replay, sessions, stalls, tenants, tiers, trace,
+    archive, background, cluster, codec, device, drives, encryption, grpc, load, lookup, main_job, overload, peers,
+    plan, policy, replay, sessions, stalls, tenants, tiers, trace,
 };
 
 /// Plan and measure KVKeep: capacity, load, replay of traces, and comparisons.
@@ -62,6 +62,9 @@ enum Command {
     /// Measure gets from NVMe into registered memory, compared with fio
     #[command(after_help = examples(&["kvkeep-bench device --data-dir /mnt/nvme/bench --mib 8GiB"]))]
     Device(device::DeviceCommand),
+    /// Compare gets from several drives with those from one
+    #[command(after_help = examples(&["kvkeep-bench drives /mnt/nvme0 /mnt/nvme1 /mnt/nvme2 /mnt/nvme3"]))]
+    Drives(drives::DrivesCommand),
     /// Measure gets from NVMe and puts to it, with and without encryption
     #[command(after_help = examples(&["kvkeep-bench encryption --data-dir /mnt/nvme/bench --codec raw"]))]
     Encryption(encryption::EncryptionCommand),
@@ -121,6 +124,7 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Lookup(c) => lookup::command(c).await,
         Command::Codec(c) => codec::command(&c),
         Command::Device(c) => device::command(c).await,
+        Command::Drives(c) => drives::command(c).await,
         Command::Encryption(c) => encryption::command(c).await,
         Command::Archive(c) => archive::command(c).await,
         Command::Peers(c) => peers::command(c).await,

@@ -2,7 +2,7 @@
 //!
 //! - [`replay`] replays a workload and compares all bytes. [`main_job`] does this with a node that is killed half-way (`make
 //!   run`), and [`cluster`] with three nodes of which one is killed (`make cluster`).
-//! - [`load`], [`lookup`], [`sessions`], [`device`] and [`background`] measure single operations.
+//! - [`load`], [`lookup`], [`sessions`], [`device`], [`drives`] and [`background`] measure single operations.
 //! - [`archive`] and [`encryption`] measure what these cost.
 //! - [`grpc`] and [`peers`] compare KVKeep with other programs.
 //! - [`policy`] and [`tiers`] measure the hits of eviction policies.
@@ -28,6 +28,7 @@ pub mod cluster;
 pub mod codec;
 pub mod compare;
 pub mod device;
+pub mod drives;
 pub mod encryption;
 mod fio;
 mod flags;

@@ -675,6 +675,9 @@ class Client:
     ) -> Self: ...
     @property
     def endpoint(self) -> str: ...
+    @property
+    def public_endpoint(self) -> str:
+        """The endpoint without a user and password, for logs."""
     def namespace(
         self,
         name: str,

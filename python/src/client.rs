@@ -68,6 +68,11 @@ impl Client {
         &self.0.endpoint
     }
 
+    #[getter]
+    fn public_endpoint(&self) -> String {
+        self.0.public_endpoint()
+    }
+
     #[pyo3(signature = (name, layout = None, weights_id = None, *, queues = 1, max_in_flight = 64))]
     fn namespace(
         &self,
@@ -121,6 +126,6 @@ impl Client {
     }
 
     fn __repr__(&self) -> String {
-        format!("Client({:?})", self.0.endpoint)
+        format!("Client({:?})", self.0.public_endpoint())
     }
 }

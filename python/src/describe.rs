@@ -28,7 +28,9 @@ impl Namespace {
     fn __repr__(&self) -> String {
         self.engine().map_or_else(
             |_| "Namespace(closed)".to_owned(),
-            |engine| format!("Namespace({:?} at {:?})", engine.config().namespace, engine.config().client.endpoint),
+            |engine| {
+                format!("Namespace({:?} at {:?})", engine.config().namespace, engine.config().client.public_endpoint())
+            },
         )
     }
 }

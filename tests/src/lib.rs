@@ -5,7 +5,7 @@
 //! [`raw`] and [`raw_block`] send messages that the SDK would not send. [`ledger`] records acknowledged blocks. [`workload`]
 //! is a random client that verifies every byte, [`sessions`] does the same for sessions, and [`shared_blocks`] has clients
 //! that store and remove the same blocks. [`leaks`] checks that a server without clients has released everything.
-//! [`powercut`] simulates power cuts. [`collector`] receives traces. [`http`] sends HTTP requests, and installs programs that
+//! [`powercut`] simulates power cuts, and [`drives`] lost drives. [`collector`] receives traces. [`http`] sends HTTP requests, and installs programs that
 //! tests need. [`s3`] is an S3 server with faults.
 //!
 //! Tests with random numbers take their seed from [`seed`] and print it. With the same seed they can be repeated.
@@ -13,6 +13,7 @@
 pub mod blocks;
 pub mod cluster;
 pub mod collector;
+pub mod drives;
 pub mod gpu;
 pub mod http;
 pub mod layouts;

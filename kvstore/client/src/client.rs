@@ -51,7 +51,7 @@ impl Client {
             let (_, hello) = connection
                 .introduce(&shared.config, &shared.target, within)
                 .await
-                .map_err(|e| e.with("endpoint", &shared.config.endpoint))?;
+                .map_err(|e| e.with("endpoint", shared.config.public_endpoint()))?;
             shared.store_hello(hello);
         }
         Ok(client)

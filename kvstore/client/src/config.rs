@@ -156,6 +156,17 @@ impl ClientConfig {
         Self { endpoint: endpoint.into(), ..Self::default() }
     }
 
+    /// Returns the endpoint for messages and logs: without the user and password of `[SCHEME://]USER:PASSWORD@HOST`.
+    pub fn public_endpoint(&self) -> String {
+        // The path of a socket or a folder can contain `@`.
+        let is_path = ["unix:", "local:", "/"].iter().any(|start| self.endpoint.starts_with(start));
+        let Some((before, host)) = self.endpoint.rsplit_once('@').filter(|_| !is_path) else {
+            return self.endpoint.clone();
+        };
+        let scheme = ["http://", "https://"].into_iter().find(|scheme| before.starts_with(scheme));
+        format!("{}{host}", scheme.unwrap_or_default())
+    }
+
     /// Parses the endpoint.
     pub(crate) fn target(&self) -> Result<Target> {
         Target::parse(&self.endpoint)
@@ -189,7 +200,7 @@ impl ClientConfig {
 impl fmt::Debug for ClientConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ClientConfig")
-            .field("endpoint", &self.endpoint)
+            .field("endpoint", &self.public_endpoint())
             .field("token", &self.token.as_ref().map(|_| "secret"))
             .field("name", &self.name)
             .field("instance", &self.instance)
@@ -213,6 +224,19 @@ mod tests {
         assert!(matches!(ClientConfig::to("local:/folder").target().unwrap(), Target::Local(_)));
         assert!(ClientConfig::to("ftp://host").target().is_err());
         assert!(ClientConfig::to("").target().is_err());
+    }
+
+    #[test]
+    fn the_password_of_an_endpoint_is_not_shown() {
+        for (endpoint, shown) in [
+            ("https://me:hunter2@host:7070", "https://host:7070"),
+            ("me:hunter2@@host:7070", "host:7070"),
+            ("unix:/run/user@1/kv.sock", "unix:/run/user@1/kv.sock"),
+        ] {
+            let config = ClientConfig::to(endpoint);
+            assert_eq!(config.public_endpoint(), shown);
+            assert!(!format!("{config:?}").contains("hunter2"));
+        }
     }
 
     #[test]

@@ -150,6 +150,11 @@ impl Greeting {
         &keys[..fit.count().max(1).min(keys.len())]
     }
 
+    /// Whether the server has an optional feature.
+    pub(crate) fn has(&self, feature: &str) -> bool {
+        self.features.iter().any(|own| own == feature)
+    }
+
     /// Reads the answer to a hello. Missing limits get small values that every server supports.
     pub(crate) fn from_proto(reply: v1::HelloReply) -> Result<Self> {
         if reply.major != PROTOCOL_MAJOR {
@@ -257,7 +262,7 @@ impl GrpcConnection {
             Target::Unix(_) | Target::Local(_) => endpoint::NO_HOST,
         };
         let bad = |e: tonic::transport::Error| {
-            Error::config("the endpoint is not a valid address").with("endpoint", &config.endpoint).caused_by(e)
+            Error::config("the endpoint is not a valid address").with("endpoint", config.public_endpoint()).caused_by(e)
         };
         let mut endpoint = Endpoint::from_shared(uri.to_owned()).map_err(bad)?;
         if uri.starts_with("https://") {

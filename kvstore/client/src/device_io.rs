@@ -4,36 +4,37 @@
 //!
 //! Lower bound: each byte crosses the link to the GPU once, after one copy on the host, or none if the disk writes into the chunk.
 
-use std::num::NonZero;
 use std::ops::Range;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use kvkeep_core::MissReason;
 use kvkeep_core::ids::{GroupId, LeaseId, RankId, Version};
+use kvkeep_core::{MissReason, Tier};
 use kvkeep_proto::v1;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::call::Call;
 use crate::error::{Error, ErrorKind, Result};
-use crate::get::check_buffer_count;
 use crate::get::item::{GetItem, GetResult};
 use crate::namespace::Namespace;
-use crate::put::{PartOutcome, Put, PutBlock, PutPart};
+use crate::put::{PartOutcome, Put, PutBlock};
 use crate::region::MemorySlice;
+use crate::region::chunks::divide;
 use crate::region::device::{CopyEnd, Direction};
 use crate::region::gpu_tier::{GpuTierClient, Reservation, Slot};
 use crate::region::staging::{DeviceOrder, StagedDevice, StagedPart, runs};
 
 /// Maximum number of chunks of one call that are in use at the same time.
 const MAX_CHUNKS: usize = 8;
-/// Maximum number of chunks of one get that the server fills at the same time. More of them than processors would delay the
-/// first full chunk, and the GPU would wait for it.
-static MAX_FILLS: LazyLock<usize> =
-    LazyLock::new(|| std::thread::available_parallelism().map_or(1, NonZero::get).min(MAX_CHUNKS));
+
+/// Limits the chunks of one get that the server fills at the same time. More of them than processors would delay the first full
+/// chunk, and the GPU would wait for it.
+fn fills() -> Semaphore {
+    Semaphore::new(crate::process::processors().min(MAX_CHUNKS))
+}
 
 /// Lets the engine wait for the copies of a call that is dropped. So the memory belongs to the engine again.
 struct FencedAtEnd(DeviceOrder);
@@ -102,7 +103,6 @@ impl Namespace {
         lease: Option<LeaseId>,
         call: &Call,
     ) -> Result<Vec<GetResult>> {
-        check_buffer_count(items.len(), buffers.len())?;
         let Some(staged) = device_of(buffers.iter())? else { return Ok(Vec::new()) };
         let until = Instant::now() + self.client.shared.within(call);
         let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
@@ -114,7 +114,7 @@ impl Namespace {
             Some((tier, request)) if !tier.is_paused() => self.reserve_current(&tier, request, call).await,
             _ => None,
         };
-        let state = DeviceCall { staged, order: &fenced.0, tier, fills: Semaphore::new(*MAX_FILLS), until, call };
+        let state = DeviceCall { staged, order: &fenced.0, tier, fills: fills(), until, call };
 
         let item = |(index, (item, buffer))| DeviceItem { index, item, buffer, slot: state.slot(index) };
         let in_tier =
@@ -174,7 +174,7 @@ impl Namespace {
         let places = chunk.slices(parts.iter().map(|part| part.buffer.len()));
         let items: Vec<_> = parts.iter().map(|part| part.item.clone()).collect();
         let filling = state.fills.acquire().await;
-        let mut got = chunk.lend(self.get_into_host(&items, &places, lease, &state.rest())).await?;
+        let mut got = chunk.lend(self.get_into_shared(&items, &places, lease, &state.rest())).await?;
         drop(filling);
         let hits = got.iter().zip(parts.iter().zip(&places)).filter(|(got, _)| got.is_hit());
         let hits: Vec<_> = hits
@@ -186,7 +186,10 @@ impl Namespace {
                 slot: part.slot.reserved(),
             })
             .collect();
-        let ended = chunk.copy(Direction::Load, &hits, state.order, state.tier.as_ref(), state.until).await;
+        let ended = state
+            .staged
+            .copy_chunk(&chunk, Direction::Load, &hits, state.order, state.tier.as_ref(), state.until)
+            .await;
         for (got, part) in got.iter_mut().zip(parts) {
             // The server cannot access the memory of the GPU.
             got.in_doubt = false;
@@ -209,8 +212,7 @@ impl Namespace {
         let Some(staged) = device_of(put.parts().map(|part| &part.data))? else { return Ok(Vec::new()) };
         let until = Instant::now() + self.client.shared.within(call);
         let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
-        let bytes = |block: &PutBlock<MemorySlice>| block.parts.iter().map(|part| part.data.len()).sum();
-        let chunks = chunks(put.blocks.iter().map(bytes), staged)?;
+        let chunks = chunks(put.blocks.iter().map(PutBlock::byte_count), staged)?;
         let of_block = |block| {
             let PutBlock { key, parts, .. }: &PutBlock<MemorySlice> = block;
             parts.iter().map(|part| tier_part(key, part.group, part.rank, &part.data))
@@ -219,7 +221,7 @@ impl Namespace {
             Some((tier, request)) => tier.reserve(request).await,
             None => None,
         };
-        let state = DeviceCall { staged, order: &fenced.0, tier, fills: Semaphore::new(*MAX_FILLS), until, call };
+        let state = DeviceCall { staged, order: &fenced.0, tier, fills: fills(), until, call };
         let saves: Vec<_> = chunks.iter().map(|chunk| self.save_chunk(&state, put, chunk.clone())).collect();
         let mut saved: Vec<Result<Vec<PartOutcome>>> = stream::iter(saves).buffered(MAX_CHUNKS).collect().await;
         // Several chunks at once can need more reservations than the server allows. The refused ones follow one after the other.
@@ -260,7 +262,11 @@ impl Namespace {
                 slot: state.slot(n).reserved(),
             })
             .collect();
-        match chunk.copy(Direction::Save, &copied, state.order, state.tier.as_ref(), state.until).await {
+        match state
+            .staged
+            .copy_chunk(&chunk, Direction::Save, &copied, state.order, state.tier.as_ref(), state.until)
+            .await
+        {
             Ok(CopyEnd::Copied) => {}
             Ok(CopyEnd::Refused) => {
                 return Err(Error::new(
@@ -275,18 +281,7 @@ impl Namespace {
             }
         }
         let sizes: Vec<_> = parts.iter().map(|part| part.data.len()).collect();
-        let mut places = places.into_iter();
-        let staged_block = |block: &PutBlock<MemorySlice>| PutBlock {
-            key: block.key.clone(),
-            parts: block.parts.iter().zip(&mut places).map(|(part, data)| PutPart { data, ..*part }).collect(),
-            token_ids: block.token_ids.clone(),
-        };
-        let put = Put {
-            parent: put.parent_of(blocks.start),
-            first_block: put.first_block.saturating_add(blocks.start as u32),
-            blocks: put.blocks[blocks].iter().map(staged_block).collect(),
-            ..*put
-        };
+        let put = put.staged(blocks, places);
         let outcomes = chunk.lend(self.store(&put, &state.rest())).await?;
         for (n, (outcome, bytes)) in (first_part..).zip(outcomes.iter().zip(sizes)) {
             // If the server had the part already, its bytes can differ in their last bits.
@@ -313,7 +308,7 @@ async fn load_from_tier(state: &DeviceCall<'_>, parts: &[DeviceItem<'_>]) -> Vec
     // SAFETY: the creator of a slice promises that nobody else uses its memory during a call. `owner` keeps the slots.
     let ended = unsafe { state.staged.copy(Direction::Load, copies, state.order, owner, state.until).await };
     let result = |part: &DeviceItem<'_>| match (part.slot, miss_reason(&ended)) {
-        (Slot::Stored { bytes, version, .. }, None) => GetResult::from_gpu(bytes, version),
+        (Slot::Stored { bytes, version, .. }, None) => GetResult::hit(Tier::Gpu, bytes, version),
         (_, reason) => GetResult::miss(reason.unwrap_or(MissReason::Io)),
     };
     parts.iter().map(result).collect()
@@ -354,25 +349,9 @@ fn device_of<'a>(slices: impl Iterator<Item = &'a MemorySlice>) -> Result<Option
 /// `invalid_argument` if one of them is larger than a chunk.
 fn chunks(sizes: impl Iterator<Item = u64>, staged: &StagedDevice) -> Result<Vec<Range<usize>>> {
     let chunk_bytes = staged.max_part_bytes() as u64;
-    let (mut chunks, mut used) = (Vec::<Range<usize>>::new(), 0);
-    for (n, bytes) in sizes.enumerate() {
-        if bytes > chunk_bytes {
-            return Err(Error::invalid(
-                "a block is larger than the chunks of host memory for the GPU: use larger chunks",
-            )
+    divide(sizes, chunk_bytes).map_err(|bytes| {
+        Error::invalid("a block is larger than the chunks of host memory for the GPU: use larger chunks")
             .with("bytes", bytes)
-            .with("chunk_bytes", chunk_bytes));
-        }
-        match chunks.last_mut() {
-            Some(last) if used + bytes <= chunk_bytes => {
-                last.end = n + 1;
-                used += bytes;
-            }
-            _ => {
-                chunks.push(n..n + 1);
-                used = bytes;
-            }
-        }
-    }
-    Ok(chunks)
+            .with("chunk_bytes", chunk_bytes)
+    })
 }

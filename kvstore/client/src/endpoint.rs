@@ -71,7 +71,7 @@ pub(crate) async fn dial_tcp(host: &str, port: u16) -> Result<TcpStream> {
     let host = host.trim_start_matches('[').trim_end_matches(']');
     let stream = TcpStream::connect((host, port)).await.map_err(failed)?;
     close_in_children(&stream);
-    stream.set_nodelay(true).map_err(failed)?;
+    kvkeep_wire::stream::configure_tcp(&stream).map_err(failed)?;
     Ok(stream)
 }
 

@@ -60,6 +60,7 @@ mod region_io;
 pub mod sessions;
 mod transport;
 mod unix_socket;
+mod unshared_io;
 
 /// Compiles the Rust examples of `docs/embedding.md` with the tests.
 #[cfg(doctest)]

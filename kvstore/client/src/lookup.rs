@@ -172,10 +172,16 @@ impl Namespace {
             );
         }
         let request_id = if query.request_id.as_bytes().is_empty() { &call.request_id } else { &query.request_id };
+        let key_bytes = keys.first().map_or(0, Bytes::len);
+        let is_packed = key_bytes > 0
+            && self.client.shared.hello().has("packed_keys")
+            && keys.iter().all(|key| key.len() == key_bytes);
         v1::LookupQuery {
             request_id: Bytes::copy_from_slice(request_id.as_bytes()),
             handle: self.wire_handle(),
-            keys: keys.to_vec(),
+            keys: if is_packed { Vec::new() } else { keys.to_vec() },
+            packed_keys: if is_packed { keys.concat().into() } else { Bytes::new() },
+            key_bytes: if is_packed { key_bytes as u32 } else { 0 },
             lease: query.lease.map(|ttl| v1::LeaseOptions { ttl_ms: convert::millis_to_proto(ttl) }),
             promote: query.promote,
             want_statuses: query.statuses,

@@ -190,6 +190,16 @@ impl<T> Drop for PerProcess<T> {
     }
 }
 
+/// Returns the number of processors that this process may use.
+pub(crate) fn processors() -> usize {
+    // Not a lock, which a fork could leave locked.
+    static KNOWN: AtomicU64 = AtomicU64::new(0);
+    if KNOWN.load(Ordering::Relaxed) == 0 {
+        KNOWN.store(std::thread::available_parallelism().map_or(1, usize::from) as u64, Ordering::Relaxed);
+    }
+    KNOWN.load(Ordering::Relaxed) as usize
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

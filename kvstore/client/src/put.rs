@@ -60,7 +60,7 @@ impl PutData for MemorySlice {
     }
 
     fn bytes(&self) -> Bytes {
-        self.copy_out()
+        self.to_bytes()
     }
 
     fn shared_slice(&self) -> Option<&MemorySlice> {
@@ -120,6 +120,24 @@ impl<D> Put<D> {
     }
 }
 
+impl Put<MemorySlice> {
+    /// Returns a put of some of the blocks, whose parts were copied to `places`.
+    pub(crate) fn staged(&self, blocks: Range<usize>, places: Vec<MemorySlice>) -> Self {
+        let mut places = places.into_iter();
+        let staged = |block: &PutBlock<MemorySlice>| PutBlock {
+            key: block.key.clone(),
+            parts: block.parts.iter().zip(&mut places).map(|(part, data)| PutPart { data, ..*part }).collect(),
+            token_ids: block.token_ids.clone(),
+        };
+        Self {
+            parent: self.parent_of(blocks.start),
+            first_block: self.first_block.saturating_add(blocks.start as u32),
+            blocks: self.blocks[blocks].iter().map(staged).collect(),
+            ..*self
+        }
+    }
+}
+
 /// One block with the parts that this caller has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PutBlock<D = Bytes> {
@@ -152,6 +170,11 @@ impl<D: PutData> PutBlock<D> {
     /// Returns a block with one part, for group 0 and rank 0.
     pub fn of(key: Bytes, data: D) -> Self {
         Self { key, parts: vec![PutPart { group: GroupId(0), rank: RankId(0), data }], token_ids: Vec::new() }
+    }
+
+    /// Returns the bytes of all parts.
+    pub(crate) fn byte_count(&self) -> u64 {
+        self.parts.iter().map(|part| part.data.byte_count()).sum()
     }
 
     fn to_proto(&self) -> v1::PutBlock {
@@ -235,15 +258,18 @@ impl Namespace {
     }
 
     /// Stores blocks from regions. On the Unix socket, the server copies the bytes in a single call. On other
-    /// transports, the client copies the bytes once and sends them as in [`Self::put`]. If the memory is on a GPU, all
+    /// transports, the client sends them as in [`Self::put`]. If the memory is on a GPU, all
     /// slices must be on the same one, and [`Call::order`] says when the GPU copies the blocks.
     ///
     /// # Errors
     /// See [`Self::put`].
     pub async fn put_from(&self, put: &Put<MemorySlice>, call: &Call) -> Result<Vec<PartOutcome>> {
-        match put.parts().any(|part| part.data.is_on_device()) {
-            true => self.put_from_device(put, call).await,
-            false => self.store(put, call).await,
+        if put.parts().any(|part| part.data.is_on_device()) {
+            self.put_from_device(put, call).await
+        } else if put.parts().all(|part| part.data.is_shared()) {
+            self.store(put, call).await
+        } else {
+            self.put_from_unshared(put, call).await
         }
     }
 
@@ -331,6 +357,7 @@ impl Namespace {
         let request = |from, cancel_flag| v1::PutFromRequest { reserve, from, sums: Vec::new(), cancel_flag };
         let reply = self.client.call_with_memory(borrowed, buffers.iter().copied(), left, request).await?;
         let reserved = reply.reserve.ok_or_else(|| Error::protocol("the answer to put_from has no reserve"))?;
+        self.decide_next_put(&reserved);
         state.leases.extend((reserved.lease_id != 0).then_some(reserved.lease_id));
         let (granted, mut outcomes, slots) = read_reserve(&state.put.blocks[asked], reserved)?;
         read_commit(&slots, reply.commit.unwrap_or_default(), &mut outcomes)?;

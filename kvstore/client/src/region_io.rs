@@ -18,7 +18,7 @@ use crate::get::item::{GetItem, GetResult};
 use crate::lookup::{CachedPrefix, LookupQuery};
 use crate::namespace::Namespace;
 use crate::region::cancel_flags::CallCancelFlag;
-use crate::region::mapped::{self, MappedPart};
+use crate::region::mapped::{self, MappedPart, PageTable};
 use crate::region::{MemorySlice, Region, RegionSink};
 use crate::transport::{BlockRequest, Safety, Tries, bounded};
 
@@ -47,9 +47,9 @@ impl MappedPrefix {
 impl Namespace {
     /// Reads parts into regions, one slice per item.
     ///
-    /// On the Unix socket, the server copies each part straight into its slice, or the disk writes it there. On other
-    /// transports, and for a region that [cannot be shared](Region::from_raw_parts) or is refused, the client copies the bytes from the
-    /// socket. If a slice is too small, its part is a miss with the reason `layout`. If the server is unreachable, all parts
+    /// On the Unix socket, the server copies each part straight into its slice, or the disk writes it there. Into memory that
+    /// [cannot be shared](Region::from_raw_parts), threads of the client copy the parts. On other transports, and for a region that
+    /// is refused, the client reads the bytes from the socket. If a slice is too small, its part is a miss with the reason `layout`. If the server is unreachable, all parts
     /// are misses, unless [`crate::OnUnreachable::Errors`] is configured. If the memory is on a GPU, all slices must be on the same one, and
     /// [`Call::order`] says when the GPU copies the parts.
     ///
@@ -62,30 +62,32 @@ impl Namespace {
         lease: Option<LeaseId>,
         call: &Call,
     ) -> Result<Vec<GetResult>> {
-        match buffers.iter().any(MemorySlice::is_on_device) {
-            true => self.get_into_device(items, buffers, lease, call).await,
-            false => self.get_into_host(items, buffers, lease, call).await,
+        check_buffer_count(items.len(), buffers.len())?;
+        if buffers.iter().any(MemorySlice::is_on_device) {
+            self.get_into_device(items, buffers, lease, call).await
+        } else if buffers.iter().all(MemorySlice::is_shared) {
+            self.get_into_shared(items, buffers, lease, call).await
+        } else {
+            self.get_into_unshared(items, buffers, lease, call).await
         }
     }
 
-    /// [`Self::get_into_region`] for host memory.
-    pub(crate) async fn get_into_host(
+    /// [`Self::get_into_region`] for memory that can be shared with the server.
+    pub(crate) async fn get_into_shared(
         &self,
         items: &[GetItem],
         buffers: &[MemorySlice],
         lease: Option<LeaseId>,
         call: &Call,
     ) -> Result<Vec<GetResult>> {
-        check_buffer_count(items.len(), buffers.len())?;
         let shared = &self.client.shared;
-        let all_shared = buffers.iter().all(MemorySlice::is_shared);
         let mut tries = shared.begin(call);
         let mut got = Vec::with_capacity(items.len());
         while got.len() < items.len() {
             let (rest, buffers) = (&items[got.len()..], &buffers[got.len()..]);
             let batch = self.batch_of(buffers);
             let answer = match shared.connection().await {
-                Ok(borrowed) if all_shared && borrowed.may_register() => {
+                Ok(borrowed) if borrowed.may_register() => {
                     let (items, buffers) = (&rest[..batch], &buffers[..batch]);
                     match self.get_into_once(borrowed, items, buffers, lease, &tries, call).await {
                         Err(e) if e.is_region_refused => self.fetch(items, lease, call, &mut RegionSink(buffers)).await,
@@ -208,7 +210,7 @@ impl Namespace {
             let mut result = reply.results.pop().ok_or_else(|| Error::protocol("the answer to a lookup is empty"))?;
             let mapped = result.mapped.take().unwrap_or_default();
             let found = CachedPrefix::from_proto(result, query, &shared.hello())?;
-            let parts = shared.files.read(borrowed.conn(), mapped).await?;
+            let parts = shared.files.read(borrowed.conn(), &mapped, PageTable::Filled).await?;
             Ok(MappedPrefix { found, parts })
         };
         let answer = bounded(METHOD, left, asking).await;

@@ -22,6 +22,7 @@ use crate::endpoint::Target;
 use crate::error::{Error, ErrorKind, Result};
 use crate::region::cancel_flags::CancelFlags;
 use crate::region::mapped::Files;
+use crate::region::unshared::UnsharedMemory;
 
 pub(crate) use blocks::{BlockRequest, bounded};
 pub(crate) use control::ControlRequest;
@@ -68,7 +69,8 @@ pub(crate) struct ClientInner {
     /// Held by the call that looks for a route. Other calls wait for it.
     route_lookup: tokio::sync::Mutex<()>,
     pub(crate) cancel_flags: Arc<CancelFlags>,
-    pub(crate) files: Files,
+    pub(crate) files: Arc<Files>,
+    pub(crate) unshared: UnsharedMemory,
     next: AtomicUsize,
     /// The server had parts of the last put already, or no memory for them. The next put then asks before it sends bytes.
     pub(crate) reserve_first: AtomicBool,
@@ -112,7 +114,8 @@ impl ClientInner {
             route: RwLock::new(None),
             route_lookup: tokio::sync::Mutex::new(()),
             cancel_flags: Arc::default(),
-            files: Files::default(),
+            files: Arc::default(),
+            unshared: UnsharedMemory::default(),
             bucket: Bucket::new(config.retry),
             config,
             connections,
@@ -161,6 +164,7 @@ impl ClientInner {
         let mut known = self.hello.write();
         if known.server_epoch != 0 && known.server_epoch != hello.server_epoch {
             self.counts.lock().restarts += 1;
+            self.files.unmap_unused(Duration::ZERO);
         }
         *known = hello;
     }

@@ -58,19 +58,30 @@ impl ChunkSums {
 #[derive(Clone, Debug, Default)]
 pub struct RunningSums {
     whole: Vec<u32>,
-    open: crc32fast::Hasher,
+    open: u32,
     /// Bytes in `open`.
     open_bytes: usize,
 }
 
 impl RunningSums {
     /// Adds the next bytes.
-    pub fn add(&mut self, mut bytes: &[u8]) {
-        while !bytes.is_empty() {
-            let (head, tail) = bytes.split_at(bytes.len().min(SUM_CHUNK_BYTES - self.open_bytes));
-            self.open.update(head);
-            self.open_bytes += head.len();
-            bytes = tail;
+    pub fn add(&mut self, bytes: &[u8]) {
+        self.add_with(bytes.len(), |range, crc| {
+            let mut hasher = crc32fast::Hasher::new_with_initial(crc);
+            hasher.update(&bytes[range]);
+            hasher.finalize()
+        });
+    }
+
+    /// Adds the next `len` bytes through `continued`, which gets a range of them within one chunk and the CRC-32 of that chunk so
+    /// far, and returns the CRC-32 that includes the range.
+    pub fn add_with(&mut self, len: usize, mut continued: impl FnMut(std::ops::Range<usize>, u32) -> u32) {
+        let mut at = 0;
+        while at < len {
+            let end = len.min(at + SUM_CHUNK_BYTES - self.open_bytes);
+            self.open = continued(at..end, self.open);
+            self.open_bytes += end - at;
+            at = end;
             if self.open_bytes == SUM_CHUNK_BYTES {
                 self.close();
             }
@@ -78,7 +89,7 @@ impl RunningSums {
     }
 
     fn close(&mut self) {
-        self.whole.push(std::mem::take(&mut self.open).finalize());
+        self.whole.push(std::mem::take(&mut self.open));
         self.open_bytes = 0;
     }
 

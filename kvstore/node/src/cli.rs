@@ -141,9 +141,8 @@ fn shortages(config: &Config) -> kvkeep_core::Result<Vec<String>> {
     let mut found = Vec::new();
     found.extend(machine::memory_shortage(config.dram.bytes));
     if !config.nvme.off {
-        let ours = machine::folder_bytes(&config.data_dir.join("nvme").join("segments"));
-        let room =
-            (machine::disk_free(&config.data_dir.join("nvme"))?.0 + ours).saturating_sub(config.nvme.keep_free_bytes.0);
+        let (free, ours) = config.nvme_space()?;
+        let room = free + ours;
         if config.nvme.bytes.0 > room {
             found.push(format!(
                 "nvme.bytes is {}, but the disk has only {} beyond nvme.keep_free_bytes ({})",

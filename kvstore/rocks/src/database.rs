@@ -88,6 +88,10 @@ impl<F: Family> Store<F> for Database<F> {
         self.mark.lock().set(end).map_err(|e| Error::io("mark its log as synced", &e))
     }
 
+    fn position(&self) -> Option<u64> {
+        Some(self.db.latest_sequence_number())
+    }
+
     /// Flushes all data from the log to tables, so that the next open need not read the log.
     fn close(&self) -> Result<()> {
         self.sync()?;

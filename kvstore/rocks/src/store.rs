@@ -55,6 +55,11 @@ pub trait Store<F>: Send + Sync {
     /// `Io`; it is then unknown what is durable, and the caller must not write any more.
     fn sync(&self) -> Result<()>;
 
+    /// A number that grows with every change, also across restarts. `None`: the store has no such number.
+    fn position(&self) -> Option<u64> {
+        None
+    }
+
     /// Makes everything durable, in the form in which damage is detected best. No call may follow.
     ///
     /// # Errors

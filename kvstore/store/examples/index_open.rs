@@ -2,15 +2,16 @@
 //! [entries] [folder]`.
 //!
 //! The program creates an index with this many parts (default: 10 million; 32-byte keys, 16 KiB each, in random order, as a
-//! store would write it). The segments are sparse files. It then opens the index three times as a node does: every entry is
-//! inserted into a directory, in prefixes of 64. If a folder is given, the index is kept and reused.
+//! store would write it). The segments are sparse files. It then starts three times as a node does after a kill, from
+//! the index, and each time again as after a clean stop, from the snapshot. The blocks form prefixes of 64, of which each was put in
+//! two calls. If a folder is given, the index is kept and reused.
 //!
 //! Lower bound: about 140 bytes per entry of the index, read, verified and decoded once. No segment is read.
 
 use std::fs;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Instant as Clock;
+use std::time::{Duration, Instant as Clock};
 
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::checksum::ChunkSums;
@@ -23,8 +24,9 @@ use kvkeep_core::part::PartMeta;
 use kvkeep_core::types::{Durability, PolicyKind};
 use kvkeep_core::{Group, KvLayout, Rule, SizeRule, Topology};
 use kvkeep_store::index_loader::Loader;
+use kvkeep_store::snapshot;
 use kvkeep_tiers::io::sim::Dice;
-use kvkeep_tiers::io::{DiskOptions, PreadDisk};
+use kvkeep_tiers::io::{DiskOptions, DriveSet, PreadDisk};
 use kvkeep_tiers::nvme::config::{MAX_SEGMENT_BYTES, segment_name};
 use kvkeep_tiers::nvme::header::PartShape;
 use kvkeep_tiers::nvme::{
@@ -91,7 +93,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("made an index of {entries} entries in {:.1} s", start.elapsed().as_secs_f64());
     }
 
-    for _ in 0..3 {
+    let runtime = tokio::runtime::Builder::new_current_thread().build()?;
+    for _ in 0..6 {
         let start = Clock::now();
         let index = open_index(&index_dir(&dir))?;
         let opened = start.elapsed();
@@ -100,30 +103,40 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ..NvmeConfig::new(Some(dir.clone()), segments * MAX_SEGMENT_BYTES)
         };
         let disk = PreadDisk::open(&segments_dir(&dir), DiskOptions::default())?;
-        let mut bytes = 0u64;
         let limits = DirectoryLimits { max_cold_blocks: entries as u32, ..DirectoryLimits::default() };
-        let mut loader = Loader::new(Directory::new(limits, PolicyKind::Sage), dir.clone());
-        let namespace = Arc::new(namespace());
-        let (store, report) = NvmeStore::open(config, Arc::new(disk), Arc::new(index), &mut |entry| {
-            bytes += u64::from(entry.meta.len);
+        let (directory, namespace) = (|| Directory::new(limits, PolicyKind::Sage), Arc::new(namespace()));
+        let saved = snapshot::load(&dir, directory(), LEN.into(), &|_| Some(Arc::clone(&namespace)));
+        let (mut loader, disk) = (Loader::new(directory(), dir.clone()), Arc::new(DriveSet::of(Arc::new(disk))));
+        let space = saved.as_ref().map(|(_, space)| space);
+        let (store, report) = NvmeStore::open_drives(config, disk, Arc::new(index), space, &mut |entry| {
             loader.add(entry, &namespace);
             EntryDecision::Yes
         })?;
-        let (directory, refused) = loader.finish()?;
+        let (directory, refused) = match saved.filter(|_| report.is_restored) {
+            Some((directory, _)) => (directory, Vec::new()),
+            None => loader.finish()?,
+        };
+        snapshot::remove(&dir);
         assert!(refused.is_empty(), "{} parts were refused", refused.len());
         assert_eq!(directory.totals().blocks, entries);
         assert_eq!(report.entries, entries, "{report:?}");
         println!(
-            "opened {} entries ({} GiB in {} segments) in {:.2} s: RocksDB {:.2} s, scan and free lists {:.2} s; {:.2} million a second",
+            "{}: opened {} entries ({} GiB in {} segments) in {:.2} s: RocksDB {:.2} s, scan and free lists {:.2} s; {:.2} million a second",
+            if report.is_restored { "after a clean stop" } else { "after a kill" },
             report.entries,
-            bytes >> 30,
+            directory.totals().lower_bytes >> 30,
             report.segments,
             start.elapsed().as_secs_f64(),
             opened.as_secs_f64(),
             report.took.as_secs_f64(),
             entries as f64 / start.elapsed().as_secs_f64() / 1e6,
         );
-        drop(store);
+        if !report.is_restored {
+            runtime.block_on(store.close())?;
+            let start = Clock::now();
+            snapshot::save(&dir, &store, &directory, start + Duration::from_secs(3600))?;
+            println!("wrote the snapshot in {:.2} s", start.elapsed().as_secs_f64());
+        }
     }
     Ok(())
 }
@@ -152,7 +165,7 @@ fn fill(dir: &Path, entries: u64, per_segment: u64) -> Result<()> {
             tenant: TenantId(0),
             handle,
             key: Key::new(&key)?,
-            version: Version(dice.next_u64()),
+            version: Version((1 + n / (PREFIX / 2)).wrapping_mul(0x9e37_79b9_7f4a_7c15)),
             durability: Durability::Cached,
             retained_by: kvkeep_core::types::RetainedBy::Caller,
             lifetime: kvkeep_core::Lifetime::FOREVER,

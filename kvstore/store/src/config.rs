@@ -1,11 +1,12 @@
 //! Settings of a store. The configuration file of a node has the sections `dram` and `nvme` with the same fields.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kvkeep_codec::Lossless;
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::{DirectoryLimits, PolicyKind};
+use kvkeep_tiers::nvme::segments_dir;
 use serde::{Deserialize, Serialize};
 
 /// Settings of a store. Sizes for which 0 means a default have their final value here.
@@ -56,14 +57,14 @@ impl StoreLimits {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct DramSection {
-    /// Memory for blocks, at least 64MiB. When it is full, blocks are evicted. 0: 25 % of the available memory, or of what
+    /// Memory for blocks, 64MiB to 16TiB. When it is full, blocks are evicted. 0: 25 % of the available memory, or of what
     /// the limits of the cgroup and its ancestors leave if that is less. Page cache counts as available. The start
     /// raises this default to 8 times the largest durable part.
     pub bytes: ByteSize,
     /// Folder on tmpfs or hugetlbfs for the memory of the DRAM tier. Blocks in it survive a restart of the server, but not
     /// of the machine.
     pub dir: PathBuf,
-    /// Ask the kernel for huge pages. `kvkeepctl status` shows the page size that is in use.
+    /// Use huge pages as far as the kernel has any, which needs Linux 6.1 or huge pages on the tmpfs. `kvkeepctl status` shows the page size that is in use.
     pub huge_pages: bool,
     /// Free memory that is prepared in advance, so that puts do not wait for the kernel to clear pages. At least two arena
     /// files are always prepared (0: only these). With the value of `bytes`, all memory is prepared at the start.
@@ -104,13 +105,17 @@ pub struct NvmeSection {
     /// Use no NVMe tier. Blocks are then only in memory: they survive a restart of the server, but not of the machine.
     /// Durable puts are refused, and so is a data folder that has durable blocks or token ids.
     pub off: bool,
-    /// Disk space for blocks, at least 64MiB. When it is full, blocks are evicted. 0: half of the free disk space beyond
+    /// Folders for the blocks, one on each drive, at most 64. They must exist. The index and the keys stay in `data_dir`, whose
+    /// existing segments remain in use. Empty: the blocks are in `data_dir`. See docs/sizing.md.
+    pub dirs: Vec<PathBuf>,
+    /// Disk space for blocks on all drives together, at least 64MiB. When it is full, blocks are evicted. 0: half of the free disk space beyond
     /// `keep_free_bytes`, at most 64GiB, but never less than the tier has already. With a lower size than before, the start
     /// gives disk space back, or is refused if the durable blocks do not fit.
     pub bytes: ByteSize,
-    /// Disk space to leave free on the file system. At the limit, the NVMe tier does not grow further.
+    /// Disk space to leave free on each file system. At the limit, the NVMe tier does not grow further.
     pub keep_free_bytes: ByteSize,
-    /// Size of one segment file, at least 16MiB and at most about 1/4 of `bytes`. Blocks are stored in these files.
+    /// Size of one segment file, at least 16MiB and at most about 1/4 of a drive's share of `bytes`. Blocks are stored in these files. It is raised if
+    /// the tier would need more than 65,535 of them.
     pub segment_bytes: ByteSize,
     /// Compression of parts on NVMe: `auto`, `raw`, `bf16x3`, `bf16x4`, `lz4` or `zstd-huf`. All of them return every bit. `auto` chooses
     /// by the bytes of each part, and compresses nothing if the processors would decode more slowly than the device reads.
@@ -118,7 +123,7 @@ pub struct NvmeSection {
     /// Maximum number of bytes a day that are written for parts that are neither durable nor put with `RETENTION_KEEP`. It
     /// protects the life of the device. At the limit, such parts stay in DRAM only. 0: no limit.
     pub write_budget_bytes_per_day: ByteSize,
-    /// Maximum number of concurrent reads and writes on the device, 1 to 4096. Others wait.
+    /// Maximum number of concurrent reads and writes on each drive, 1 to 4096. Others wait.
     pub max_queue_depth: u32,
     /// Use `pread` and `pwrite` even if io_uring is available.
     pub no_io_uring: bool,
@@ -126,16 +131,31 @@ pub struct NvmeSection {
     /// and not a setting of the file, because it is meant for one start.
     #[serde(skip)]
     pub forget_lost_blocks: bool,
-    /// Parts that are written to NVMe in the background at the same time, at least 1. Small parts count as one for each 256KiB.
+    /// Parts that are written to each drive in the background at the same time, at least 1. Small parts count as one for each 256KiB.
     pub write_behind_depth: u32,
     /// Speed at which the blocks that were in DRAM before a stop are loaded again after the start, in bytes per second.
     /// 0: they are loaded when they are used.
     pub warm_bytes_per_s: ByteSize,
-    /// Speed at which a background task verifies the checksums of parts on NVMe, in bytes per second. 0: no verification.
+    /// Speed at which a background task verifies the checksums of parts on NVMe, in bytes per second and drive. 0: no verification.
     pub scrub_bytes_per_s: ByteSize,
     /// Load a part into DRAM at this use, counted since it was stored or the server was started. Earlier gets read it from
     /// NVMe straight into registered memory, if the client has any. 0: never load it into DRAM.
     pub promote_at_use: u32,
+}
+
+impl NvmeSection {
+    /// The number of drives that get new segments.
+    pub fn drives(&self) -> u32 {
+        self.dirs.len().max(1) as u32
+    }
+
+    /// The folders in which new segments are created.
+    pub fn growing_folders(&self, data_dir: &Path) -> Vec<PathBuf> {
+        match &self.dirs[..] {
+            [] => vec![segments_dir(&data_dir.join("nvme"))],
+            dirs => dirs.iter().map(|dir| dir.join("kvkeep-segments")).collect(),
+        }
+    }
 }
 
 impl Default for DramSection {
@@ -143,7 +163,7 @@ impl Default for DramSection {
         Self {
             bytes: ByteSize(0),
             dir: PathBuf::from("/dev/shm"),
-            huge_pages: false,
+            huge_pages: true,
             ready_bytes: ByteSize(0),
             low_watermark_percent: 8,
             high_watermark_percent: 12,
@@ -159,6 +179,7 @@ impl Default for NvmeSection {
     fn default() -> Self {
         Self {
             off: false,
+            dirs: Vec::new(),
             bytes: ByteSize(0),
             keep_free_bytes: ByteSize::gib(4),
             segment_bytes: ByteSize::gib(1),

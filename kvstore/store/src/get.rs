@@ -241,7 +241,7 @@ impl BlockStore {
         }
     }
 
-    fn served(&self, tier: Tier, bytes: u64) {
+    pub(super) fn served(&self, tier: Tier, bytes: u64) {
         match tier {
             Tier::Gpu | Tier::Dram => self.counters.get_dram_parts.one(),
             Tier::Nvme => self.counters.get_nvme_parts.one(),

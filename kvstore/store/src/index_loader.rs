@@ -1,4 +1,4 @@
-//! Fills a directory from an NVMe index when a node starts.
+//! Fills a directory from an NVMe index when a node starts without a [snapshot](super::snapshot).
 //!
 //! ```text
 //! RocksDB scan, in the order of digests ──> sort by the time of the write ──> insert into the directory, and fold
@@ -6,43 +6,43 @@
 //! In the order of digests, no prefix would be complete before the end, and each block would need a whole entry until then. In the
 //! order of the writes, a block follows its parent, so prefixes are folded while they are loaded.
 //!
-//! Lower bound: about 140 bytes per entry are read and verified once, 95 bytes are sorted, and one directory entry is inserted.
+//! Lower bound: about 140 bytes per entry are read and verified once, 95 bytes are sorted, and one block is added to a run.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::directory::{Directory, Inserted};
-use kvkeep_core::{Error, ErrorKind, Instant, NamespaceId, PartMeta, Result};
+use kvkeep_core::directory::{Directory, FoundPart, PrefixLoader};
+use kvkeep_core::{Error, ErrorKind, Handle, Instant, NamespaceId, Result};
 use kvkeep_tiers::nvme::{IndexEntry, PartCopy};
 
 use super::index_sort::IndexSort;
 
 /// The directory is folded when it has grown by half, and by at least this many entries.
 const MIN_UNFOLDED: u32 = 1 << 16;
+/// Parts that are loaded at a time.
+pub(super) const BATCH_PARTS: usize = 2048;
 
-/// A directory that is being filled.
+/// Collects the entries of an index for a directory.
 pub struct Loader {
     directory: Directory,
     entries: IndexSort,
     namespaces: HashMap<NamespaceId, Arc<NamespaceRecord>>,
-    /// The metadata of any part. `finish` changes it for each part, so that it allocates no memory.
-    meta: Option<PartMeta>,
+    last: Option<NamespaceId>,
 }
 
 impl Loader {
     /// Starts to fill `directory`. A large index is sorted in a temporary file in `folder`.
     pub fn new(directory: Directory, folder: PathBuf) -> Self {
-        Self { directory, entries: IndexSort::new(folder), namespaces: HashMap::new(), meta: None }
+        Self { directory, entries: IndexSort::new(folder), namespaces: HashMap::new(), last: None }
     }
 
     /// Adds a part from the index. The parts of a block must follow each other, as they do there.
     pub fn add(&mut self, entry: &IndexEntry, namespace: &Arc<NamespaceRecord>) {
         // Neighbours in the index mostly have the same namespace.
-        if self.meta.as_ref().is_none_or(|meta| meta.handle != entry.meta.handle) {
+        if self.last.replace(namespace.id) != Some(namespace.id) {
             self.namespaces.insert(namespace.id, Arc::clone(namespace));
-            self.meta = Some(entry.meta.clone());
         }
         self.entries.add(entry);
     }
@@ -53,42 +53,78 @@ impl Loader {
     /// # Errors
     /// `Io` if the temporary file cannot be read. `Full` if no directory can have so many blocks.
     pub fn finish(self) -> Result<(Directory, Vec<PartCopy>)> {
-        let Self { mut directory, entries, namespaces, meta } = self;
-        let Some(mut meta) = meta else { return Ok((directory, Vec::new())) };
-        let next_fold = |directory: &Directory| {
-            let entries = directory.entries();
-            // Near its limit, the directory is folded more often, so that it needs little more memory than the limit permits.
-            let space = directory.max_entries().saturating_sub(entries);
-            entries + MIN_UNFOLDED.max(entries / 2).min((space / 2).max(entries / 16 + 1))
-        };
-        let (mut refused, mut fold_at) = (Vec::new(), next_fold(&directory));
-        let mut full = None;
-        let fold = |directory: &mut Directory| {
-            // Queued blocks cannot be folded.
-            while !directory.process_trim_queue() {}
-            directory.fold(0, u32::MAX, Instant(0))
-        };
-        let loaded = entries.finish(|row| {
-            let previous = meta.id.digest;
-            let (Some(place), Some(namespace)) = (row.read(&mut meta), namespaces.get(&meta.handle.namespace)) else {
-                return;
-            };
-            // A block must have all its parts before it is folded.
-            if directory.entries() >= fold_at && meta.id.digest != previous {
-                fold(&mut directory);
-                fold_at = next_fold(&directory);
+        let Self { directory, entries, namespaces, .. } = self;
+        let (mut filling, mut batch, mut loaded) = (Filling::new(directory), Vec::<(Handle, FoundPart)>::new(), Ok(()));
+        let mut load = |batch: &[(Handle, FoundPart)]| {
+            for parts in by_put(batch).chunk_by(|a, b| a.0 == b.0) {
+                let (namespace, found) = (&namespaces[&parts[0].0.namespace], parts.iter().map(|(_, part)| *part));
+                loaded = loaded.clone().and_then(|()| filling.add(parts[0].0, namespace, &Vec::from_iter(found)));
             }
-            meta.tenant = namespace.tenant;
-            match directory.load(&meta, &namespace.layout, place) {
-                Ok(Inserted::Stored) => {}
-                Err(error) if error.kind() == ErrorKind::Full => full = Some(error),
-                Ok(Inserted::Exists { .. }) | Err(_) => {
-                    refused.push(PartCopy { handle: meta.handle, id: meta.id, place })
-                }
+        };
+        let sorted = entries.finish(|row| {
+            let next = row.read();
+            if batch.len() >= BATCH_PARTS && batch.last().is_some_and(|last| last.1.id.digest != next.1.id.digest) {
+                load(&batch);
+                batch.clear();
             }
+            batch.push(next);
         });
-        loaded.map_err(|e| Error::new(ErrorKind::Io, "the sorted NVMe index cannot be read back").with("cause", e))?;
-        fold(&mut directory);
-        full.map_or(Ok((directory, refused)), Err)
+        sorted.map_err(|e| Error::new(ErrorKind::Io, "the sorted NVMe index cannot be read back").with("cause", e))?;
+        load(&batch);
+        loaded.map(|()| filling.finish())
+    }
+}
+
+/// Puts the blocks of each put together and in their order, which concurrent writes have mixed. The parts of a put share a version.
+fn by_put(parts: &[(Handle, FoundPart)]) -> Vec<(Handle, FoundPart)> {
+    let mut puts = HashMap::new();
+    let blocks = parts.chunk_by(|a, b| a.1.id.digest == b.1.id.digest).map(|block| {
+        let number = puts.len();
+        ((*puts.entry(block[0].1.version).or_insert(number), block[0].1.index), block)
+    });
+    let mut blocks = Vec::from_iter(blocks);
+    blocks.sort_by_key(|(order, _)| *order);
+    blocks.into_iter().flat_map(|(_, block)| block).copied().collect()
+}
+
+/// A directory that is being filled, and folded from time to time.
+pub(super) struct Filling {
+    directory: Directory,
+    fold_at: u32,
+    refused: Vec<PartCopy>,
+}
+
+impl Filling {
+    pub(super) fn new(directory: Directory) -> Self {
+        let mut filling = Self { directory, fold_at: 0, refused: Vec::new() };
+        filling.fold();
+        filling
+    }
+
+    /// Loads whole blocks of a namespace.
+    pub(super) fn add(&mut self, handle: Handle, namespace: &NamespaceRecord, parts: &[FoundPart]) -> Result<()> {
+        if self.directory.entries() >= self.fold_at {
+            self.fold();
+        }
+        let refused =
+            PrefixLoader::new(&mut self.directory, handle, namespace.tenant, &namespace.layout).load(parts)?;
+        self.refused.extend(refused.into_iter().map(|part| PartCopy { handle, id: part.id, place: part.place }));
+        Ok(())
+    }
+
+    fn fold(&mut self) {
+        // Queued blocks cannot be folded.
+        while !self.directory.process_trim_queue() {}
+        self.directory.fold(0, u32::MAX, Instant(0));
+        let entries = self.directory.entries();
+        // Near its limit, the directory is folded more often, so that it needs little more memory than the limit permits.
+        let space = self.directory.max_entries().saturating_sub(entries);
+        self.fold_at = entries + MIN_UNFOLDED.max(entries / 2).min((space / 2).max(entries / 16 + 1));
+    }
+
+    /// The directory, and the parts that it refused.
+    pub(super) fn finish(mut self) -> (Directory, Vec<PartCopy>) {
+        self.fold();
+        (self.directory, self.refused)
     }
 }

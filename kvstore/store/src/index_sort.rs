@@ -13,9 +13,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
 use bytes::{Buf as _, BufMut as _};
+use kvkeep_core::directory::FoundPart;
 use kvkeep_core::{
-    Digest, Durability, GroupId, Handle, Lifetime, NamespaceId, NvmePlace, PartId, PartMeta, RankId, RetainedBy,
-    Version, WeightsVersion,
+    Digest, Durability, GroupId, Handle, Lifetime, NamespaceId, NvmePlace, PartId, RankId, RetainedBy, Version,
+    WeightsVersion,
 };
 use kvkeep_tiers::nvme::{IndexEntry, Sequence};
 
@@ -54,21 +55,26 @@ impl IndexRow {
         (&self.0[..]).get_u64_le()
     }
 
-    /// Sets the fields of `meta` that a row has: all except tenant, key and checksums. Returns the place of the part.
-    pub(super) fn read(&self, meta: &mut PartMeta) -> Option<NvmePlace> {
+    /// Returns the handle and the part.
+    pub(super) fn read(&self) -> (Handle, FoundPart) {
         let mut row = &self.0[..];
         let [_, place, version, ends_ms, durable_ends_ms] = [(); 5].map(|()| row.get_u64_le());
         let [namespace, weights_version, index, len] = [(); 4].map(|()| row.get_u32_le());
         let (group, rank) = (GroupId(row.get_u16_le()), RankId(row.get_u16_le()));
         let [digest, parent] = [(); 2].map(|()| Digest::from_bytes(row.get_u128_le().to_le_bytes()));
         let [has_parent, is_durable, is_for_sessions] = [(); 3].map(|()| row.get_u8() != 0);
-        (meta.id, meta.parent) = (PartId { digest, group, rank }, has_parent.then_some(parent));
-        meta.handle = Handle { namespace: NamespaceId(namespace), weights_version: WeightsVersion(weights_version) };
-        (meta.version, meta.index, meta.len) = (Version(version), index, len);
-        meta.lifetime = Lifetime { ends_ms, durable_ends_ms };
-        meta.durability = if is_durable { Durability::Durable } else { Durability::Cached };
-        meta.retained_by = if is_for_sessions { RetainedBy::Sessions } else { RetainedBy::Caller };
-        NvmePlace::from_raw(place)
+        let part = FoundPart {
+            id: PartId { digest, group, rank },
+            parent: has_parent.then_some(parent),
+            index,
+            version: Version(version),
+            len,
+            durability: if is_durable { Durability::Durable } else { Durability::Cached },
+            retained_by: if is_for_sessions { RetainedBy::Sessions } else { RetainedBy::Caller },
+            lifetime: Lifetime { ends_ms, durable_ends_ms },
+            place: NvmePlace::from_raw(place).expect("the row was made from a place"),
+        };
+        (Handle { namespace: NamespaceId(namespace), weights_version: WeightsVersion(weights_version) }, part)
     }
 }
 
@@ -184,7 +190,7 @@ impl SortedChunk {
 
 #[cfg(test)]
 mod tests {
-    use kvkeep_core::{ChunkSums, Key, TenantId};
+    use kvkeep_core::{ChunkSums, Key, PartMeta, TenantId};
     use kvkeep_tiers::nvme::{Extent, Form, SegmentNo};
 
     use super::*;
@@ -220,9 +226,12 @@ mod tests {
         {
             let mut sort = IndexSort { chunk_rows: 600, ..IndexSort::new(folder) };
             (0..count).for_each(|n| sort.add(&entry(n * 677 % count)));
-            let (mut meta, mut n) = (entry(0).meta, 0);
+            let mut n = 0;
             sort.finish(|row| {
-                assert_eq!((row.read(&mut meta), &meta), (Some(entry(n).place), &entry(n).meta));
+                let IndexEntry { meta, place, .. } = entry(n);
+                let PartMeta { id, parent, index, version, len, durability, retained_by, lifetime, handle, .. } = meta;
+                let part = FoundPart { id, parent, index, version, len, durability, retained_by, lifetime, place };
+                assert_eq!(row.read(), (handle, part));
                 n += 1;
             })
             .unwrap();
@@ -240,8 +249,8 @@ mod tests {
                 sort.add(&part);
             }
         }
-        let (mut meta, mut parts) = (entry(0).meta, Vec::new());
-        sort.finish(|row| parts.extend(row.read(&mut meta).map(|_| (meta.index, meta.id.rank.0)))).unwrap();
+        let mut parts = Vec::new();
+        sort.finish(|row| parts.push((row.read().1.index, row.read().1.id.rank.0))).unwrap();
         assert_eq!(parts, (0..50).flat_map(|block| (0..3).map(move |rank| (block, rank))).collect::<Vec<_>>());
     }
 }

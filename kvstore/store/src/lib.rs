@@ -13,7 +13,7 @@
 //! |---|---|
 //! | `WriteBehind` | writes the parts of the `WriteQueue` to NVMe |
 //! | `Prefetcher`, `WarmSet` | load parts into DRAM before a get asks for them |
-//! | `Scrubber`, `IndexChecker` | verify the copies in both tiers, and the NVMe index |
+//! | `Scrubber`, `IndexChecker` | verify the copies in both tiers, and the NVMe index; `drives` notices a lost drive |
 //! | `Maintenance` | ends expired leases and reservations, and folds cold blocks |
 //! | `PolicyLearner` | fits the eviction policy, and saves what it has learned |
 //! | `NvmeWriter`, `Promoter` | copy one part from DRAM to NVMe, and back |
@@ -24,7 +24,7 @@
 //! | `Storage` | holds the directory, the arena and the device, which `Recovery` opens and fills at the start |
 //!
 //! Read in this order: `storage` -> [`put`] -> [`upload`] -> [`get`] -> [`lookup`] -> `dram_eviction` -> `write_behind` ->
-//! `nvme_writer` -> [`recovery`] -> `lifecycle`, which connects the components.
+//! `nvme_writer` -> [`recovery`] -> [`snapshot`] -> `lifecycle`, which connects the components.
 //!
 //! `kvkeep_core::directory` makes the decisions. Its lock is never held across an await, nor for more than [`SLICE_KEYS`]
 //! keys. `kvkeep_tiers` moves the bytes, outside of that lock.
@@ -39,6 +39,7 @@ mod control;
 pub mod counters;
 mod dram_eviction;
 pub mod dram_hold;
+mod drives;
 pub mod failpoint;
 pub mod files;
 pub mod get;
@@ -67,6 +68,7 @@ pub mod recovery;
 mod removal;
 pub mod reservations;
 pub mod scrub;
+pub mod snapshot;
 mod storage;
 pub mod stored_data;
 mod tasks;

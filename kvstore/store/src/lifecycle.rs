@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use kvkeep_core::Result;
+use kvkeep_tiers::nvme::NvmeStore;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use super::BlockStore;
 use super::claims::Claims;
 use super::clock::Clock;
 use super::compression::Compression;
@@ -33,6 +33,7 @@ use super::usage::RefusedBytes;
 use super::warm_set::WarmSet;
 use super::write_behind::WriteBehind;
 use super::write_queue::WriteQueue;
+use super::{BlockStore, snapshot};
 
 impl BlockStore {
     /// Opens a store. [`BlockStore::start`] starts its background work. The caller must have locked the data folder. This
@@ -60,7 +61,7 @@ impl BlockStore {
         let dram_evictor = DramEvictor::new(&storage, &clock, &quotas, &write_queue, &config.dram);
         let nvme_evictor = NvmeEvictor::new(&storage, &clock, &quotas, &remover, nvme_bytes.0);
         let nvme_writer = NvmeWriter::new(&storage, &views, &claims, &quotas, &nvme_evictor, &compression, nvme_bytes);
-        let depth = config.nvme.write_behind_depth;
+        let depth = config.nvme.write_behind_depth.saturating_mul(config.nvme.drives());
         let write_behind = WriteBehind::new(&storage, &write_queue, &claims, &nvme_writer, &dram_evictor, depth);
         let promises = Promises::new(&storage, &clock, &unsaved, &claims, &remover, &nvme_writer.refused);
         let promoter = Promoter::new(&storage, &dram_evictor);
@@ -119,9 +120,10 @@ impl BlockStore {
         self.warm_set.start(tasks);
         self.learner.start(tasks);
         self.scrubber.start();
+        tasks.spawn(super::drives::watch(Arc::clone(&self.storage), tasks.clone()));
     }
 
-    /// Stops cleanly: writes the queue until `write_until` at the latest, then the warm set, and closes the files. Call this after
+    /// Stops cleanly: writes the queue until `write_until` at the latest, then the warm set and the snapshot, and closes the files. Call this after
     /// the last client has disconnected.
     pub async fn close(&self, write_until: std::time::Instant) {
         self.write_queue.drain(write_until).await;
@@ -134,12 +136,29 @@ impl BlockStore {
             tracing::error!(%error, "the warm set and the state of the policy were not written");
         }
         self.tasks.stop().await;
-        if let Some(nvme) = &self.storage.nvme
-            && let Err(error) = nvme.close().await
-        {
-            tracing::error!(%error, "the NVMe store did not close cleanly");
+        if let Some(nvme) = &self.storage.nvme {
+            match nvme.close().await {
+                Ok(()) => self.save_snapshot(nvme.clone(), write_until).await,
+                Err(error) => tracing::error!(%error, "the NVMe store did not close cleanly"),
+            }
         }
         // With an NVMe tier, the warm set is loaded after the next start. Without one, these files are the only copies.
         self.storage.arena.close(self.storage.nvme.is_some());
+    }
+
+    async fn save_snapshot(&self, nvme: NvmeStore, until: std::time::Instant) {
+        let (storage, unsaved) = (Arc::clone(&self.storage), Arc::clone(&self.unsaved));
+        let folder = self.config.data_dir.join("nvme");
+        let save = move || {
+            // No client is left, so the lock delays nobody.
+            let directory = storage.directory.lock();
+            if !unsaved.is_empty() {
+                return Err(std::io::Error::other("the index lacks some promises"));
+            }
+            snapshot::save(&folder, &nvme, &directory, until)
+        };
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(save).await {
+            tracing::info!(%error, "no snapshot was written, so the next start reads the whole NVMe index");
+        }
     }
 }

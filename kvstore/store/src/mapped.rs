@@ -3,10 +3,10 @@
 //! continue at any time. The pinned memory is limited to `limits.max_mapped_bytes` per instance, and to half of the arena
 //! for all instances.
 
-use bytes::Bytes;
 use kvkeep_core::directory::Located;
 use kvkeep_core::{
-    Digest, Error, ErrorKind, GroupId, Key, LeaseId, MissReason, PartId, PartStatus, RankId, Result, Version,
+    Digest, Error, ErrorKind, GroupId, Handle, Key, LeaseId, MissReason, PartId, PartStatus, RankId, Result, Tier,
+    Version,
 };
 use kvkeep_tiers::dram::MappedSite;
 
@@ -61,7 +61,7 @@ impl BlockStore {
         caller: Caller,
         lease: LeaseId,
         digests: &[Digest],
-        keys: &[Bytes],
+        keys: &[&[u8]],
     ) -> Result<PartLocations> {
         let mut mapped = PartLocations { parts: Vec::with_capacity(digests.len()), sums: Vec::new() };
         for (slice, digests) in digests.chunks(SLICE_KEYS).enumerate() {
@@ -71,7 +71,7 @@ impl BlockStore {
                 let directory = self.storage.directory.lock();
                 for (n, digest) in (first..).zip(digests) {
                     let parts = directory.leased_parts(lease, digest);
-                    let key = &keys[n];
+                    let key = keys[n];
                     wanted.extend(parts.map(|p| PartToLocate { item: n as u32, id: p.id, key, found: Some(p) }));
                 }
             }
@@ -102,6 +102,39 @@ impl BlockStore {
             self.map(caller, lease, wanted, sums, &mut mapped)?;
         }
         Ok(mapped)
+    }
+
+    /// The locations and checksums of the first reads, up to one that is not a whole part in DRAM. They count as served. Their slots
+    /// are not pinned, so the reader must compare the generation after its copy.
+    pub fn locate_in_dram(&self, handle: Handle, reads: &[PartRead]) -> PartLocations {
+        let mut located = PartLocations::default();
+        for reads in reads.chunks(SLICE_KEYS) {
+            let directory = self.storage.directory.lock();
+            let find = |read: &PartRead| {
+                let found = directory.locate(&read.id.digest, read.id.group, read.id.rank)?;
+                let is_whole = (read.offset, read.length) == (0, 0);
+                found
+                    .slot
+                    .filter(|_| is_whole && found.handle == handle && read.version.is_none_or(|v| v == found.version))
+            };
+            let slots: Vec<_> = reads.iter().map_while(find).collect();
+            drop(directory);
+            let wanted = slots.into_iter().zip(reads);
+            let wanted = wanted.map(|(slot, read)| (slot, &read.id, read.key.as_ref().map_or(&[][..], Key::as_bytes)));
+            let mut pinned = self.storage.arena.pin_mapped(wanted).into_iter();
+            for PartRead { id, .. } in reads {
+                let Some((meta, site)) = pinned.next().flatten().and_then(|(pin, site)| Some((pin.meta().ok()?, site)))
+                else {
+                    return located;
+                };
+                self.served(Tier::Dram, u64::from(meta.len));
+                located.sums.extend(meta.sums.as_slice());
+                let found = Ok(ArenaLocation { site, bytes: meta.len, version: meta.version });
+                let item = located.parts.len() as u32;
+                located.parts.push(PartLocation { item, group: id.group, rank: id.rank, found });
+            }
+        }
+        located
     }
 
     /// Each slice takes the lock of the arena once and that of the directory once, whatever its length.

@@ -109,7 +109,7 @@ impl NvmeWriter {
         self.evictor.keep_nvme_quota(meta.tenant, meta.len).await?;
         let encoding = self.compression.encoding_of(meta);
         let least_bytes = if encoding == Encoding::RAW { meta.len } else { meta.len / 2 };
-        let mut tries = 0;
+        let (mut tries, mut failed_drives) = (0, 0);
         while tries < MAX_NVME_TRIES {
             let made = self.evictor.made();
             match nvme.admit(least_bytes, if durable { Durability::Durable } else { meta.durability }) {
@@ -141,6 +141,11 @@ impl NvmeWriter {
                             return Ok(place);
                         }
                         Err(e) if e.kind() == ErrorKind::Full => {}
+                        // The drive has failed, and the next attempt goes to another one.
+                        Err(e) if e.kind() == ErrorKind::Io && failed_drives + 1 < nvme.drives() => {
+                            failed_drives += 1;
+                            continue;
+                        }
                         Err(e) => return Err(e),
                     }
                 }

@@ -1,7 +1,7 @@
 //! Recovery: finds the parts that the last run has left in both tiers.
 //!
 //! ```text
-//! NVMe index into the directory -> arena files of the last run: checked slot by slot -> serving, warm set in the background
+//! NVMe index or its snapshot into the directory -> arena files of the last run: checked slot by slot -> serving, warm set in the background
 //! ```
 //! NVMe comes first: a slot in an old arena file is used only if the index has the same version, or has no entry for the
 //! part.
@@ -18,9 +18,9 @@ use kvkeep_core::{
     DigestKey, Error, ErrorKind, Handle, Instant, MissReason, PartMeta, RequestInfo, Result, SlotRef, TenantQuota,
 };
 use kvkeep_tiers::dram::{Arena, ArenaConfig, MemoryReserves};
-use kvkeep_tiers::io::{Disk, DiskOptions, FlushCoordinator, probe};
+use kvkeep_tiers::io::DriveSet;
 use kvkeep_tiers::nvme::{
-    DeviceId, EntryDecision, NvmeConfig, NvmeStore, PartCopy, PartKeys, index_dir, make_dirs, open_index, segments_dir,
+    DeviceId, EntryDecision, NvmeConfig, NvmeStore, PartCopy, PartKeys, index_dir, make_dirs, open_index,
 };
 
 use super::clock::Clock;
@@ -29,7 +29,7 @@ use super::index_loader::Loader;
 use super::namespaces::Views;
 use super::stored_data::{DurableParts, refuse_unused_device};
 use super::write_queue::WriteBehindJob;
-use super::{files, policy_state};
+use super::{drives, files, policy_state, snapshot};
 
 /// Results of opening a store.
 #[derive(Clone, Debug, Default)]
@@ -87,7 +87,7 @@ pub struct Background {
 /// The NVMe tier of a node during its start.
 struct OpenNvme {
     store: NvmeStore,
-    disk: Arc<dyn Disk>,
+    disk: Arc<DriveSet>,
     /// Parts that cannot be used, and are to be freed.
     refused: Vec<PartCopy>,
 }
@@ -162,21 +162,18 @@ impl<'a> Recovery<'a> {
     }
 
     fn open_nvme(&mut self) -> Result<(Directory, OpenNvme)> {
-        let directory = self.new_directory();
+        let (directory, for_snapshot) = (self.new_directory(), self.new_directory());
         let (config, catalogue, report) = (self.config, self.catalogue, &mut self.report);
         let start = std::time::Instant::now();
         let folder = config.data_dir.join("nvme");
-        let segments = segments_dir(&folder);
         let (known, forget) = (KnownDevice::read(&config.data_dir)?, config.nvme.forget_lost_blocks);
         if !forget {
             known.refuse_missing(&folder)?;
         }
         make_dirs(&folder)?;
-        let opened =
-            probe::open(&segments, !config.nvme.no_io_uring, DiskOptions { queue_depth: config.nvme.max_queue_depth })?;
-        report.warnings.extend(opened.disk.engine().notes.iter().map(|n| format!("nvme: {n}")));
-        report.io_engine = opened.said;
-        let disk: Arc<dyn Disk> = Arc::new(FlushCoordinator::new(opened.disk));
+        let (disk, io_engine) = drives::open(config, &mut report.warnings)?;
+        report.io_engine = io_engine;
+        let disk = Arc::new(disk);
         let index = Arc::new(open_index(&index_dir(&folder))?);
         let nvme_config = NvmeConfig {
             keep_free_bytes: config.nvme.keep_free_bytes.0,
@@ -192,7 +189,11 @@ impl<'a> Recovery<'a> {
         let mut without_key = 0u64;
         // Whether the catalogue is as new as that of the other nodes. `None`: this was not needed.
         let mut updated = None;
-        let (store, opened) = NvmeStore::open(nvme_config, Arc::clone(&disk), index, &mut |entry| {
+        let (nvme_folder, max_part_bytes) = (config.data_dir.join("nvme"), config.limits.max_part_bytes.0);
+        let load = || snapshot::load(&nvme_folder, for_snapshot, max_part_bytes, &|handle| catalogue.current(handle));
+        let saved = (!forget && no_keys.is_none()).then(load).flatten();
+        let space = saved.as_ref().map(|(_, space)| space);
+        let (store, opened) = NvmeStore::open_drives(nvme_config, Arc::clone(&disk), index, space, &mut |entry| {
             let handle = entry.meta.handle;
             let mut namespace = catalogue.current(handle);
             // After a power cut, the catalogue of a node can be older than its blocks. The other nodes have the newest one.
@@ -244,9 +245,14 @@ impl<'a> Recovery<'a> {
             .with("path", config.data_dir.display())
             .with("blocks_lost", nameless));
         }
-        known.check(&config.data_dir.join("nvme"), opened.device, forget)?;
+        snapshot::remove(&nvme_folder);
+        known.check(&nvme_folder, opened.device, forget)?;
         durable.refuse_too_large(config)?;
-        let (mut directory, mut refused) = loader.finish()?;
+        let (mut directory, mut refused) = match saved.filter(|_| opened.is_restored) {
+            Some((directory, _)) => (directory, Vec::new()),
+            None => loader.finish()?,
+        };
+        tracing::info!(parts = opened.entries, from_snapshot = opened.is_restored, "the parts on NVMe were loaded");
         for copy in &opened.retracted {
             directory.drop_place(&copy.id, copy.place, MissReason::Quarantined);
         }
@@ -295,14 +301,12 @@ impl<'a> Recovery<'a> {
         let dir = config.dram.dir.join(name);
         link_arena(&absolute, &dir);
         let arena_config = ArenaConfig {
-            dir,
-            capacity_bytes: config.dram.bytes.0,
             reserves: MemoryReserves { l3_reads: config.dram.nvme_read_reserve_bytes.0, ..MemoryReserves::default() },
             huge_pages: config.dram.huge_pages,
-            max_slot_bytes: config.limits.max_part_bytes.0,
             ready_bytes: config.dram.ready_bytes.0,
             // Without NVMe, these files are the only copies.
             expendable: !config.nvme.off,
+            ..ArenaConfig::new(dir, config.dram.bytes.0, config.limits.max_part_bytes.0)
         };
         let info = RequestInfo::default();
         let arena = Arena::open(arena_config, &mut |meta: &PartMeta, slot: SlotRef| {

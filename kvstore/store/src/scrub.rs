@@ -90,7 +90,7 @@ impl Scrubber {
             storage: Arc::clone(storage),
             tasks: tasks.clone(),
             dram_bytes_per_s: config.dram.scrub_bytes_per_s.0,
-            nvme_bytes_per_s: config.nvme.scrub_bytes_per_s.0,
+            nvme_bytes_per_s: config.nvme.scrub_bytes_per_s.0.saturating_mul(config.nvme.drives().into()),
             requested: Mutex::default(),
             thread: OnceLock::new(),
         })

@@ -27,6 +27,11 @@ impl Unsaved {
         promises.by_part.insert(*id, last);
     }
 
+    /// Whether the index has all promises.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().by_part.is_empty()
+    }
+
     /// The number of the last promise that may be missing in the index.
     pub(super) fn last(&self, id: &PartId) -> Option<u64> {
         self.0.lock().by_part.get(id).copied()

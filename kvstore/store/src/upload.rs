@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{Error, ErrorKind, Result};
-use kvkeep_tiers::copy::copy_cold;
+use kvkeep_memory::copy::copy_cold;
 
 use super::reservations::{Reservation, ReservationId};
 use super::{BlockStore, Caller};

@@ -8,7 +8,7 @@ use kvkeep_core::ids::{
     DigestKey, GroupId, Handle, Key, KeyDomain, NamespaceId, PartId, RankId, TenantId, WeightsVersion,
 };
 use kvkeep_core::{ChunkSums, Durability, PartMeta, SlotRef, Version};
-use kvkeep_tiers::copy::copy_cold;
+use kvkeep_memory::copy::copy_cold;
 use kvkeep_tiers::dram::{Arena, ArenaConfig, NoRoomReason, Purpose, Reserved};
 
 const ROUNDS: usize = 7;

@@ -11,7 +11,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sockopt,
 };
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
@@ -27,6 +27,9 @@ pub const MAX_DESCRIPTORS_WAITING: usize = 4;
 const DESCRIPTORS_PER_MESSAGE: usize = 4;
 /// Bytes per read from the socket of a TLS connection. Without a buffer, rustls reads 4 KiB at a time.
 const TLS_READ_BYTES: usize = 64 << 10;
+
+/// A TCP connection is closed when the other host has acknowledged neither data nor probes for this long.
+const MAX_TCP_SILENCE: Duration = Duration::from_secs(30);
 
 /// TLS over TCP.
 pub type Tls = TlsStream<BufReader<TcpStream>>;
@@ -49,6 +52,19 @@ pub enum WriteHalf {
     Tls(tokio::io::WriteHalf<Tls>),
     /// The Unix socket.
     Unix(unix::OwnedWriteHalf),
+}
+
+/// Sets the options of every TCP connection. Without `TCP_NODELAY`, each small reply can take 40 ms longer. Without the others, an
+/// idle connection to a host that was lost stays open for ever.
+///
+/// # Errors
+/// Errors of the socket.
+pub fn configure_tcp(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, MAX_TCP_SILENCE / 2)?;
+    sockopt::set_tcp_keepintvl(stream, MAX_TCP_SILENCE / 6)?;
+    Ok(sockopt::set_tcp_user_timeout(stream, MAX_TCP_SILENCE.as_millis() as u32)?)
 }
 
 /// Both halves of a TCP stream.
@@ -227,5 +243,20 @@ impl WriteHalf {
                 sent => return sent,
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn an_idle_connection_is_probed_before_it_is_given_up() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        configure_tcp(&stream).unwrap();
+        let given_up = Duration::from_millis(sockopt::tcp_user_timeout(&stream).unwrap().into());
+        let second_probe = sockopt::tcp_keepidle(&stream).unwrap() + sockopt::tcp_keepintvl(&stream).unwrap();
+        assert!(sockopt::socket_keepalive(&stream).unwrap() && second_probe < given_up);
     }
 }

@@ -171,12 +171,17 @@ fn huge_pages() -> Check {
     let shmem = fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled").unwrap_or_default();
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let free = meminfo.lines().find_map(|l| l.strip_prefix("HugePages_Free:")?.trim().parse::<u64>().ok());
-    judge_huge_pages(&shmem, free.unwrap_or(0))
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    judge_huge_pages(&shmem, free.unwrap_or(0), &release)
 }
 
-fn judge_huge_pages(shmem: &str, free: u64) -> Check {
+fn judge_huge_pages(shmem: &str, free: u64, release: &str) -> Check {
     let setting = shmem.split_whitespace().find_map(|w| w.strip_prefix('[')?.strip_suffix(']')).unwrap_or("unknown");
-    let is_on = free > 0 || ["always", "within_size", "advise", "force"].contains(&setting);
+    // From Linux 6.1 on, the server gets huge pages despite `never`.
+    let version = Vec::from_iter(release.split(['.', '-']).map_while(|number| number.parse::<u32>().ok()));
+    let is_on = free > 0
+        || ["always", "within_size", "advise", "force"].contains(&setting)
+        || (setting == "never" && version >= vec![6, 1]);
     let found = format!("transparent huge pages for tmpfs: {setting}; free reserved pages: {free}");
     let advice =
         "small pages slow down starts and copies: echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled";
@@ -262,10 +267,13 @@ mod tests {
 
     #[test]
     fn the_setting_of_huge_pages_is_the_word_in_brackets() {
-        assert_eq!(judge_huge_pages("always within_size [advise] never deny force\n", 0).level, Severity::Ok);
-        assert_eq!(judge_huge_pages("always within_size advise [never] deny force\n", 0).level, Severity::Warn);
-        assert_eq!(judge_huge_pages("always within_size advise [never] deny force\n", 512).level, Severity::Ok);
-        assert_eq!(judge_huge_pages("", 0).level, Severity::Warn);
+        let level = |shmem, free, release| judge_huge_pages(shmem, free, release).level;
+        assert_eq!(level("always within_size [advise] never deny force\n", 0, "5.15.0-91"), Severity::Ok);
+        assert_eq!(level("always within_size advise [never] deny force\n", 0, "5.15.0-91"), Severity::Warn);
+        assert_eq!(level("always within_size advise [never] deny force\n", 512, "5.15.0-91"), Severity::Ok);
+        assert_eq!(level("always within_size advise [never] deny force\n", 0, "6.12.1\n"), Severity::Ok);
+        assert_eq!(level("always within_size advise never [deny] force\n", 0, "6.12.1\n"), Severity::Warn);
+        assert_eq!(level("", 0, ""), Severity::Warn);
     }
 
     #[test]

@@ -34,16 +34,15 @@ impl Server {
     /// Connects to the server of the command line. Without an endpoint, connects to the default port of this host, or to the
     /// only other server of this host if nothing listens there.
     pub async fn connect(connection: &Connection, out: Output) -> Outcome<Self> {
+        let public = ClientConfig::to(&connection.endpoint).public_endpoint();
         let endpoint = match connection.endpoint.as_str() {
             // Messages and the live views quote the endpoint.
-            named if has_credentials(named) => {
+            named if named != public => {
                 let _ = writeln!(
                     std::io::stderr(),
                     "kvkeepctl: warning: the endpoint's user and password are ignored: set KVKEEP_TOKEN"
                 );
-                let (before, host) = named.rsplit_once('@').unwrap_or_default();
-                let scheme = ["http://", "https://"].into_iter().find(|scheme| before.starts_with(scheme));
-                format!("{}{host}", scheme.unwrap_or_default())
+                public
             }
             // A server that is only busy or starting accepts the connection. Then no other one may get the command.
             "" if discovery::is_port_free(DEFAULT_ENDPOINT).await => discovery::only_server(DEFAULT_ENDPOINT)?,
@@ -114,11 +113,6 @@ impl Server {
             Err(e) => Err(e.into()),
         }
     }
-}
-
-/// Whether an endpoint has the form `[SCHEME://]USER:PASSWORD@HOST`. The path of a socket or a folder can contain `@`.
-fn has_credentials(endpoint: &str) -> bool {
-    endpoint.contains('@') && !["unix:", "local:", "/"].iter().any(|start| endpoint.starts_with(start))
 }
 
 fn is_named(namespace: &proto::NamespaceInfo, name: &str) -> bool {

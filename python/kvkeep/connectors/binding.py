@@ -189,7 +189,7 @@ class Binding:
             self._warned_at = time.monotonic()
             self._say(
                 logging.WARNING,
-                f"kvkeep: no KVKeep server at {self._client.endpoint}: prompts are computed without external cache; "
+                f"kvkeep: no KVKeep server at {self._client.public_endpoint}: prompts are computed without external cache; "
                 f"retrying ({why})",
             )
         return _LOST_PAUSE

@@ -8,7 +8,7 @@ use kvkeep_client::{Call, Namespace};
 use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{found, namespace, store};
 use kvkeep_tests::cluster::Cluster;
-use kvkeep_tests::{Node, Options, layouts, payload};
+use kvkeep_tests::{Node, Options, drives, layouts, payload};
 
 pub(super) const BYTES: usize = 20_000;
 const SESSIONS: usize = 12;
@@ -87,6 +87,40 @@ async fn durable_sessions_survive_two_lost_disks_one_after_the_other() {
     drop(cluster.nodes.remove(0));
     for n in 0..SESSIONS {
         assert_eq!(found(&third, &keys_of(n), BYTES).await, BLOCKS, "{}", id(n));
+    }
+}
+
+#[tokio::test]
+async fn a_running_node_that_loses_a_drive_copies_its_sessions_to_the_other_drives() {
+    let mut cluster = Cluster::start(2, Options::default());
+    cluster.wait_for_voters(&[1, 2]).await;
+    cluster.nodes[1].terminate().await;
+    drives::use_drives(&mut cluster.nodes[1], &[0, 1, 2]);
+    cluster.nodes[1].restart();
+    cluster.wait_until_serving(2).await;
+    for n in 0..SESSIONS {
+        assert_eq!(create(&namespace_on(&cluster.nodes[0]).await, n).await, 2);
+    }
+    let node = &mut cluster.nodes[1];
+    node.terminate().await;
+    node.restart();
+    drives::lose(node, 1);
+    let (ns, began) = (namespace_on(node).await, Instant::now());
+    // Only a read shows that a drive is lost.
+    for n in 0..SESSIONS {
+        found(&ns, &keys_of(n), BYTES).await;
+    }
+    let (client, call) = (node.client().await, Call::default());
+    while client.stats(&call).await.unwrap().counters["kvkeep_repaired_bytes_total"] == 0
+        || client.admin().node(2, &call).await.unwrap().incomplete_sessions > 0
+    {
+        assert!(began.elapsed() < Duration::from_secs(60), "{}", node.log());
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    wait_for_replicas(&ns, SESSIONS, &[1, 2]).await;
+    cluster.nodes[0].kill();
+    for n in 0..SESSIONS {
+        assert_eq!(found(&ns, &keys_of(n), BYTES).await, BLOCKS, "{}", id(n));
     }
 }
 

@@ -20,6 +20,27 @@ fn write_error(reply: &v1::WriteReply) -> Option<&str> {
 }
 
 #[tokio::test]
+async fn packed_keys_find_the_same_prefix_and_must_have_whole_valid_keys() {
+    let node = Node::start(Options::default());
+    let ns = super::namespace(&node.client().await, &layouts::plain(4096)).await;
+    let keys = payload::prefix(1, 5);
+    super::store(&ns, &keys[..3], 4096, Durability::Cached).await;
+    let (mut raw, key_bytes) = (Raw::connect(&node).await, keys[0].len() as u32);
+    let handle = Some(convert::handle_to_proto(ns.handle));
+    let packed = v1::LookupQuery { handle, packed_keys: keys.concat().into(), key_bytes, ..Default::default() };
+    let queries = vec![
+        packed.clone(),
+        v1::LookupQuery { key_bytes: 0, ..packed.clone() },
+        v1::LookupQuery { key_bytes: key_bytes * 5 - 1, ..packed.clone() },
+        v1::LookupQuery { packed_keys: vec![7; 129].into(), key_bytes: 129, ..packed.clone() },
+        v1::LookupQuery { keys, ..packed },
+    ];
+    let results = raw.blocks.lookup(v1::LookupRequest { ctx: None, queries }).await.unwrap().into_inner().results;
+    assert_eq!((results[0].prefix_blocks, &results[0].error), (3, &None));
+    assert!(results[1..].iter().all(|result| result.error.as_ref().unwrap().kind == "invalid_argument"));
+}
+
+#[tokio::test]
 async fn keys_of_0_and_of_129_bytes_are_refused_by_every_call() {
     let node = Node::start(Options::default());
     let mut raw = Raw::connect(&node).await;

@@ -213,7 +213,7 @@ async fn a_region_that_is_truncated_or_closed_harms_nobody() {
     assert!(hit(block.call(get_into(ns.handle, &keys[0], whole(region.region_id), None)).await.unwrap()));
     let cut = memfd(BYTES as u64, false);
     let region = register(&mut block, Some(cut.as_fd()), 0, BYTES as u64).await.unwrap();
-    assert!(!region.mapped, "the memory could be truncated");
+    assert!(region.mapped);
     assert!(hit(block.call(get_into(ns.handle, &keys[1], whole(region.region_id), None)).await.unwrap()));
     rustix::fs::ftruncate(&cut, 4096).unwrap();
     assert!(!hit(block.call(get_into(ns.handle, &keys[1], whole(region.region_id), None)).await.unwrap()));

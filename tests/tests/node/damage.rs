@@ -68,7 +68,7 @@ fn flip(path: &Path, at: u64, bit: u8) {
 }
 
 /// Returns all places with these bytes in the files of a folder.
-fn places(folder: &Path, what: &[u8]) -> Vec<(PathBuf, u64)> {
+pub(super) fn places(folder: &Path, what: &[u8]) -> Vec<(PathBuf, u64)> {
     let mut places = Vec::new();
     for path in files(folder) {
         let data = fs::read(&path).unwrap();

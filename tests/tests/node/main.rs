@@ -2,6 +2,7 @@
 //!
 //! - `put_get`, `put_races`, `regions`, `engine`, `namespaces` and `notes` test what engines do, and `grpc` a client without the SDK.
 //! - `gpu` tests memory of GPUs, `gpu_tier` the blocks that stay there, and `regions` both kinds of memory.
+//! - `unshared_memory` tests the heap of an engine, `drives` several NVMe folders, and `snapshot` the start after a clean stop.
 //! - `access` tests roles, changes of tokens and certificates, and the audit log.
 //! - `transports`, `leases`, `tenants`, `quotas`, `events`, `capacity` and `promises` test transports, access, limits and
 //!   durability.
@@ -28,6 +29,7 @@ mod capacity;
 mod clients_die;
 mod compression;
 mod damage;
+mod drives;
 mod eio;
 mod embedded;
 mod engine;
@@ -61,12 +63,14 @@ mod settings;
 mod shared_blocks;
 mod slow_clients;
 mod smaller_tiers;
+mod snapshot;
 mod statistics;
 mod tenants;
 mod traces;
 mod traffic;
 mod transports;
 mod unreachable_server;
+mod unshared_memory;
 
 use kvkeep_core::ErrorKind;
 use kvkeep_tests::blocks::{found, namespace, put_of, store};

@@ -111,7 +111,7 @@ impl Engine {
         Ok(Description {
             process: std::process::id(),
             instance,
-            endpoint: self.config.client.endpoint.clone(),
+            endpoint: self.config.client.public_endpoint(),
             namespace: self.config.namespace.clone(),
             handle,
             status,

@@ -101,15 +101,15 @@ impl GetResult {
         }
     }
 
-    /// Returns the result of a part that was in the tier `gpu`.
-    pub(crate) fn from_gpu(bytes: u64, version: Version) -> Self {
+    /// Returns the result of a whole part that the client has copied from a tier.
+    pub(crate) fn hit(tier: Tier, bytes: u64, version: Version) -> Self {
         Self {
             status: PartStatus::Hit,
             reason: None,
             len: bytes as usize,
             part_bytes: bytes,
             version: Some(version),
-            tier: Some(Tier::Gpu),
+            tier: Some(tier),
             ..Self::miss(MissReason::Incomplete)
         }
     }

@@ -6,8 +6,10 @@
 //! compare the generation of the slot after each copy.
 
 use std::collections::HashMap;
-use std::sync::Arc;
+use std::os::fd::AsFd as _;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::{Duration, Instant};
 
 use kvkeep_core::ids::{GroupId, RankId, Version};
 use kvkeep_core::slot_seqlock::{EntryReader, is_still};
@@ -16,18 +18,30 @@ use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_wire::mapped_table::{self, Record, RecordPlace};
 use parking_lot::Mutex;
+use tokio::task::JoinHandle;
 
 use super::memory::Memory;
 use crate::block_protocol::conn::Conn;
 use crate::convert;
 use crate::error::{Error, Result};
 
-/// Maximum number of mapped files. An arena has fewer.
-const MAX_FILES: usize = 1024;
+/// A file is unmapped when it was not used for this long, because a mapping keeps the memory of a file that the server has removed.
+const MAX_IDLE: Duration = Duration::from_secs(10);
 
-/// Arena files of the server that this process has mapped, by nonce.
+/// Arena files of the server that this process has mapped.
 #[derive(Default)]
-pub(crate) struct Files(Mutex<HashMap<u64, Arc<Memory>>>);
+pub(crate) struct Files {
+    /// Each file by its nonce, with the time of its last use.
+    mapped: Mutex<HashMap<u64, (Arc<Memory>, Instant)>>,
+    expiry: OnceLock<JoinHandle<()>>,
+}
+
+/// Whether the page table of a new mapping is filled at once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PageTable {
+    Filled,
+    OnDemand,
+}
 
 /// One part.
 #[derive(Clone, Debug)]
@@ -94,6 +108,11 @@ impl MappedBytes {
         self.file.is_mapped() && is_still(self, self.generation)
     }
 
+    /// Returns the file of the part, and its offset there.
+    pub(crate) fn start(&self) -> (&Memory, usize) {
+        (&self.file, self.offset)
+    }
+
     /// Copies the bytes. Returns `false` if the part was evicted. The content of `to` is then undefined.
     ///
     /// # Panics
@@ -117,9 +136,14 @@ impl EntryReader for MappedBytes {
 
 impl Files {
     /// Reads the table of mapped parts. Opens files that are not mapped yet over the connection of the call.
-    pub(crate) async fn read(&self, conn: &mut Conn, parts: v1::MappedParts) -> Result<Vec<MappedPart>> {
-        let records = mapped_table::from_proto(&parts)
-            .ok_or_else(|| Error::protocol("the table of mapped parts is truncated"))?;
+    pub(crate) async fn read(
+        self: &Arc<Self>,
+        conn: &mut Conn,
+        parts: &v1::MappedParts,
+        table: PageTable,
+    ) -> Result<Vec<MappedPart>> {
+        let records =
+            mapped_table::from_proto(parts).ok_or_else(|| Error::protocol("the table of mapped parts is truncated"))?;
         let mut out = Vec::with_capacity(records.len());
         // The parts of one call are mostly in one file.
         let mut last: Option<(u64, Arc<Memory>)> = None;
@@ -128,7 +152,7 @@ impl Files {
                 PartStatus::Hit => {
                     let file = match last.take_if(|(nonce, _)| *nonce == location.file) {
                         Some((_, file)) => file,
-                        None => self.file(conn, location.file).await?,
+                        None => self.file(conn, location.file, table).await?,
                     };
                     last = Some((location.file, Arc::clone(&file)));
                     Some(block(file, &location)?)
@@ -140,10 +164,24 @@ impl Files {
         Ok(out)
     }
 
-    async fn file(&self, conn: &mut Conn, nonce: u64) -> Result<Arc<Memory>> {
-        let known = self.0.lock().get(&nonce).filter(|file| file.is_mapped()).cloned();
-        if let Some(file) = known {
-            return Ok(file);
+    /// Unmaps the files that nobody uses or has used within this time.
+    pub(crate) fn unmap_unused(&self, idle: Duration) {
+        self.mapped.lock().retain(|_, (file, used)| Arc::strong_count(file) > 1 || used.elapsed() < idle);
+    }
+
+    /// Unmaps idle files until the client has ended.
+    async fn expire(files: Weak<Self>) {
+        loop {
+            tokio::time::sleep(MAX_IDLE / 2).await;
+            let Some(files) = files.upgrade() else { return };
+            files.unmap_unused(MAX_IDLE);
+        }
+    }
+
+    async fn file(self: &Arc<Self>, conn: &mut Conn, nonce: u64, table: PageTable) -> Result<Arc<Memory>> {
+        if let Some((file, used)) = self.mapped.lock().get_mut(&nonce).filter(|(file, _)| file.is_mapped()) {
+            *used = Instant::now();
+            return Ok(Arc::clone(file));
         }
         let request = Message::OpenFile(v1::OpenFileRequest { file: nonce });
         let Message::OpenFileReply(reply) = conn.call("open_file", request).await? else {
@@ -155,16 +193,12 @@ impl Files {
             .ok_or_else(|| Error::protocol("the answer to open_file has no descriptor"))?;
         let bytes = usize::try_from(reply.length)
             .map_err(|_| Error::protocol("an arena file is larger than the address space"))?;
-        let mapped = Memory::map(descriptor, 0, bytes, false).and_then(Memory::exclude_from_children);
+        let mapped = Memory::map_arena(descriptor.as_fd(), bytes);
         let mapped =
             mapped.map_err(|e| Error::config("an arena file cannot be mapped").with("bytes", bytes).caused_by(e))?;
-        let mapped = Arc::new(mapped);
-        let mut files = self.0.lock();
-        if files.len() >= MAX_FILES {
-            // Unmap the files that nobody uses. They are mapped again when they are needed.
-            files.retain(|_, file| Arc::strong_count(file) > 1);
-        }
-        files.insert(nonce, Arc::clone(&mapped));
+        let mapped = Arc::new(if table == PageTable::Filled { mapped.populated() } else { mapped });
+        self.mapped.lock().insert(nonce, (Arc::clone(&mapped), Instant::now()));
+        self.expiry.get_or_init(|| tokio::spawn(Self::expire(Arc::downgrade(self))));
         Ok(mapped)
     }
 }

@@ -6,7 +6,8 @@
 //! - Its file cannot shrink. Files of this crate are sealed. For other files, the caller promises it.
 //! - Foreign memory lives as long as its owner object, which the caller promises too.
 //! - Ranges are checked before a pointer is created.
-//! - No references to the bytes are returned, except by [`Memory::slice_mut`], whose caller promises exclusive access.
+//! - No references to the bytes are returned, except by [`Memory::slice`] and [`Memory::slice_mut`], whose callers promise
+//!   that nobody else changes them.
 
 use std::any::Any;
 use std::io;
@@ -15,17 +16,13 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
 use std::sync::atomic::AtomicU32;
 
-use memmap2::{Advice, MmapOptions, MmapRaw};
+use kvkeep_core::checksum::RunningSums;
+use kvkeep_memory::mapping::SharedMapping;
+use kvkeep_memory::summed_copy::copy_summed;
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
 use rustix::mm::{MapFlags, ProtFlags};
 
 use crate::process;
-
-/// Populate memory in steps of this size, in bytes. The kernel locks the address space during each step.
-const POPULATE_STEP_BYTES: usize = 512 << 10;
-
-/// Size of a huge page, in bytes.
-const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// An object that keeps foreign memory alive. The last thread that needs the memory drops it.
 pub type MemoryOwner = Box<dyn Any + Send + Sync>;
@@ -43,8 +40,8 @@ pub(crate) struct Memory {
 /// Origin of the memory.
 #[derive(Debug)]
 enum Backing {
-    /// A mapping of a file from offset `start` on.
-    File { descriptor: OwnedFd, start: u64, mapping: ManuallyDrop<MmapRaw> },
+    /// A mapping of a file, with the descriptor and the offset if another process may get them.
+    File { mapping: ManuallyDrop<SharedMapping>, shared_as: Option<(OwnedFd, u64)> },
     /// Memory of the caller.
     Borrowed { _owner: MemoryOwner },
 }
@@ -64,43 +61,43 @@ impl Memory {
         }
         let fd = rustix::fs::memfd_create("kvkeep-region", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         rustix::fs::ftruncate(&fd, bytes as u64)?;
-        // Without huge pages, the memory has small pages.
-        let _ = allocate_huge_pages(&fd, bytes);
-        rustix::fs::fallocate(&fd, FallocateFlags::empty(), 0, bytes as u64)?;
         rustix::fs::fcntl_add_seals(&fd, SealFlags::SHRINK | SealFlags::GROW)?;
-        Self::map(fd, 0, bytes, true)
+        let mapping = map_file(fd.as_fd(), 0, bytes, true)?;
+        // Without huge pages, the memory has small pages.
+        let _ = mapping.allocate_huge_pages(fd.as_fd());
+        rustix::fs::fallocate(&fd, FallocateFlags::empty(), 0, bytes as u64)?;
+        Ok(Self::of(mapping, Some((fd, 0))).populated())
     }
 
-    /// Maps a part of a file. The file must not be truncated later: an access to missing bytes ends the process with
-    /// SIGBUS.
-    pub(crate) fn map(descriptor: OwnedFd, start: u64, bytes: usize, writable: bool) -> io::Result<Self> {
-        let size = rustix::fs::fstat(&descriptor)?.st_size;
-        let end = start.checked_add(bytes as u64).filter(|_| bytes > 0);
-        if end.is_none_or(|end| i128::from(size) < i128::from(end)) {
-            return Err(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                "the file is shorter than the region, or the region is empty",
-            ));
+    /// Maps a part of a file for reading and writing. The file must not be truncated later: an access to missing bytes ends the
+    /// process with SIGBUS.
+    pub(crate) fn map(descriptor: OwnedFd, start: u64, bytes: usize) -> io::Result<Self> {
+        let mapping = map_file(descriptor.as_fd(), start, bytes, true)?;
+        Ok(Self::of(mapping, Some((descriptor, start))).populated())
+    }
+
+    /// Maps a file of the server's arena for reading. Child processes do not get the mapping, because they could read it without a
+    /// lease.
+    pub(crate) fn map_arena(descriptor: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
+        let mapping = map_file(descriptor, 0, bytes, false)?;
+        mapping.exclude_from_children()?;
+        let mut memory = Self::of(mapping, None);
+        memory.only_in = Some(process::current());
+        Ok(memory)
+    }
+
+    fn of(mapping: SharedMapping, shared_as: Option<(OwnedFd, u64)>) -> Self {
+        let base = NonNull::new(mapping.as_ptr()).expect("a mapping has an address");
+        let len = mapping.len();
+        Self { base, len, backing: Backing::File { mapping: ManuallyDrop::new(mapping), shared_as }, only_in: None }
+    }
+
+    /// Enters all pages into the page table. If this fails (old kernel, full file system), each is entered at its first access.
+    pub(crate) fn populated(self) -> Self {
+        if let Backing::File { mapping, .. } = &self.backing {
+            let _ = mapping.populate();
         }
-        if !start.is_multiple_of(rustix::param::page_size() as u64) {
-            // The server maps the same file and cannot begin in the middle of a page.
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the offset is not a multiple of the page size"));
-        }
-        let mut options = MmapOptions::new();
-        options.offset(start).len(bytes);
-        let (mapping, advice) = match writable {
-            true => (options.map_raw(&descriptor)?, Advice::PopulateWrite),
-            false => (options.map_raw_read_only(&descriptor)?, Advice::PopulateRead),
-        };
-        for at in (0..bytes).step_by(POPULATE_STEP_BYTES) {
-            // If this fails (old kernel, full file system), pages are allocated at the first access.
-            if mapping.advise_range(advice, at, POPULATE_STEP_BYTES.min(bytes - at)).is_err() {
-                break;
-            }
-        }
-        let base = NonNull::new(mapping.as_mut_ptr()).ok_or_else(|| io::Error::other("mmap returned address 0"))?;
-        let backing = Backing::File { descriptor, start, mapping: ManuallyDrop::new(mapping) };
-        Ok(Self { base, len: bytes, backing, only_in: None })
+        self
     }
 
     /// Uses memory of the caller. A forked child has its own copy of it.
@@ -112,16 +109,7 @@ impl Memory {
         Self { base, len, backing: Backing::Borrowed { _owner: owner }, only_in: None }
     }
 
-    /// Excludes the mapping from child processes, which could otherwise read it without a lease.
-    pub(crate) fn exclude_from_children(mut self) -> io::Result<Self> {
-        if let Backing::File { mapping, .. } = &self.backing {
-            mapping.advise(Advice::DontFork)?;
-        }
-        self.only_in = Some(process::current());
-        Ok(self)
-    }
-
-    /// Whether this process has the mapping. A forked child may not have it, see [`Self::exclude_from_children`].
+    /// Whether this process has the mapping. A forked child may not have it, see [`Self::map_arena`].
     pub(crate) fn is_mapped(&self) -> bool {
         self.only_in.is_none_or(|owner| owner == process::current())
     }
@@ -150,7 +138,7 @@ impl Memory {
     /// shared.
     pub(crate) fn file(&self) -> Option<(BorrowedFd<'_>, u64)> {
         match &self.backing {
-            Backing::File { descriptor, start, .. } => Some((descriptor.as_fd(), *start)),
+            Backing::File { shared_as, .. } => shared_as.as_ref().map(|(file, start)| (file.as_fd(), *start)),
             Backing::Borrowed { .. } => None,
         }
     }
@@ -182,6 +170,27 @@ impl Memory {
         unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), self.at(offset, from.len()), from.len()) }
     }
 
+    /// Copies `len` bytes from other memory. With `sums`, the copy bypasses the cache, and its bytes are added to them.
+    ///
+    /// # Panics
+    /// If a range is outside of its memory.
+    pub(crate) fn copy_from(
+        &self,
+        offset: usize,
+        (other, at): (&Self, usize),
+        len: usize,
+        sums: Option<&mut RunningSums>,
+    ) {
+        let (to, from) = (self.at(offset, len), other.at(at, len));
+        // SAFETY: `at` checks both ranges. One of them is a mapping of the SDK that callers never get, so they do not overlap.
+        unsafe {
+            match sums {
+                Some(sums) => copy_summed(to, from, len, sums),
+                None => std::ptr::copy_nonoverlapping(from, to, len),
+            }
+        }
+    }
+
     /// Returns the 32-bit word at `offset`.
     ///
     /// # Panics
@@ -191,6 +200,18 @@ impl Memory {
         // SAFETY: `at` checks the range. The word is aligned, because mappings are page-aligned. It is mapped as long
         // as `self` is borrowed. Only atomic operations access it, because words do not overlap with other data.
         unsafe { AtomicU32::from_ptr(self.at(offset, 4).cast()) }
+    }
+
+    /// Returns a range as a slice.
+    ///
+    /// # Safety
+    /// Nobody writes to the range as long as the slice lives.
+    ///
+    /// # Panics
+    /// If the range is outside of the memory.
+    pub(crate) unsafe fn slice(&self, offset: usize, len: usize) -> &[u8] {
+        // SAFETY: `at` checks the range. It is mapped as long as `self` is borrowed. The caller promises the rest.
+        unsafe { std::slice::from_raw_parts(self.at(offset, len), len) }
     }
 
     /// Returns a range as a mutable slice.
@@ -208,37 +229,18 @@ impl Memory {
     }
 }
 
-/// Allocates an empty memfd in huge pages. The rest of it, and all that the kernel refuses, stays empty.
-///
-/// A disk request has one entry for each piece of memory that is contiguous: one for a huge page, or 512 for small pages. Virtual
-/// disks process them one after the other. On the measured machine, they read four times as fast into huge pages. The
-/// allocation is faster too. `MADV_COLLAPSE` exists since Linux 6.1. It ignores the setting for huge pages in shared
-/// memory, which is usually off.
-fn allocate_huge_pages(fd: &OwnedFd, bytes: usize) -> io::Result<()> {
-    // A huge page needs an address that is a multiple of its size. So it is mapped into a range of twice its size.
-    let reserved = MmapRaw::from(MmapOptions::new().len(2 * HUGE_PAGE_BYTES).no_reserve_swap().map_anon()?);
-    let page = reserved.as_mut_ptr().map_addr(|at| at.next_multiple_of(HUGE_PAGE_BYTES));
-    for offset in (0..bytes / HUGE_PAGE_BYTES).map(|n| n * HUGE_PAGE_BYTES) {
-        // The kernel makes no huge page for a range without any page.
-        rustix::fs::fallocate(fd, FallocateFlags::empty(), offset as u64, 1)?;
-        let access = ProtFlags::READ | ProtFlags::WRITE;
-        // SAFETY: this replaces addresses inside of `reserved`, which nothing else uses.
-        unsafe {
-            rustix::mm::mmap(
-                page.cast(),
-                HUGE_PAGE_BYTES,
-                access,
-                MapFlags::SHARED | MapFlags::FIXED,
-                fd,
-                offset as u64,
-            )?
-        };
-        // SAFETY: the range was mapped just before. The advice does not change its content.
-        if unsafe { libc::madvise(page.cast(), HUGE_PAGE_BYTES, libc::MADV_COLLAPSE) } != 0 {
-            return Err(io::Error::last_os_error());
-        }
+fn map_file(descriptor: BorrowedFd<'_>, start: u64, bytes: usize, writable: bool) -> io::Result<SharedMapping> {
+    let size = rustix::fs::fstat(descriptor)?.st_size;
+    let end = start.checked_add(bytes as u64).filter(|_| bytes > 0);
+    if end.is_none_or(|end| i128::from(size) < i128::from(end)) {
+        let message = "the file is shorter than the region, or the region is empty";
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
     }
-    Ok(())
+    if !start.is_multiple_of(rustix::param::page_size() as u64) {
+        // The server maps the same file and cannot begin in the middle of a page.
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, "the offset is not a multiple of the page size"));
+    }
+    SharedMapping::new(descriptor, start, bytes, writable)
 }
 
 impl Drop for Memory {
@@ -255,6 +257,8 @@ impl Drop for Memory {
 
 #[cfg(test)]
 mod tests {
+    use kvkeep_memory::mapping::HUGE_PAGE_BYTES;
+
     use super::*;
 
     /// The kernel may refuse huge pages, and the last bytes never fill one.
@@ -278,7 +282,7 @@ mod tests {
             let start = format!("{:x}-", at.addr());
             std::fs::read_to_string("/proc/self/maps").unwrap().lines().any(|line| line.starts_with(&start))
         };
-        let mut memory = Memory::new(4096).unwrap().exclude_from_children().unwrap();
+        let mut memory = Memory::map_arena(Memory::new(4096).unwrap().file().unwrap().0, 4096).unwrap();
         assert!(memory.is_mapped());
         // In a child, something else can be at this address.
         memory.only_in = Some(process::current() + 1);

@@ -11,15 +11,17 @@
 //! the part is a miss with [`GetResult::in_doubt`](crate::GetResult::in_doubt). Its bytes can still change until
 //! [`Client::settle`](crate::Client::settle) returns `true`.
 //!
-//! The same calls work over TCP, with memory that cannot be shared ([`Region::from_raw_parts`]), and with a region that the server
-//! refuses. The bytes are then sent over the connection.
+//! The same calls work over TCP and with a region that the server refuses, where the bytes are sent over the connection, and with
+//! memory that cannot be shared ([`Region::from_raw_parts`]), which threads of the SDK copy (`copiers`).
 //!
 //! `memory` has the mappings, `sink` writes the parts that arrive over a socket. [`geometry`] converts block ids into
 //! slices, and [`maps`] finds the file of a mapping. [`mapped`] is the opposite direction: memory of the server that
-//! clients read in place. [`device`] has the interface of a GPU, [`staging`] the host memory between it and the store,
-//! and [`gpu_tier`] the memory of a GPU that engines share.
+//! clients read in place. [`device`] has the interface of a GPU, [`staging`] the copies between it and `chunks` of shared
+//! memory, and [`gpu_tier`] the memory of a GPU that engines share.
 
 pub(crate) mod cancel_flags;
+pub(crate) mod chunks;
+pub(crate) mod copiers;
 pub mod device;
 pub mod geometry;
 pub mod gpu_tier;
@@ -28,6 +30,7 @@ pub mod maps;
 pub(crate) mod memory;
 mod sink;
 pub mod staging;
+pub(crate) mod unshared;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -39,6 +42,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use kvkeep_core::InstanceId;
+use kvkeep_core::checksum::RunningSums;
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 
@@ -115,15 +119,13 @@ impl Region {
         Memory::new(bytes).map(Self::of).map_err(failed)
     }
 
-    /// Maps memory of an engine by its descriptor. The server also maps it if it is sealed against shrinking (a memfd
-    /// with F_SEAL_SHRINK). Otherwise it uses system calls, with one more copy in the kernel. Never truncate the file,
-    /// because this process maps it.
+    /// Maps memory of an engine by its descriptor. Never truncate the file, because this process maps it.
     ///
     /// # Errors
     /// `config` if the file is too short or cannot be mapped for reading and writing.
     pub fn from_descriptor(descriptor: OwnedFd, offset: u64, bytes: usize) -> Result<Self> {
         let failed = |e| Error::config("the descriptor cannot be mapped as a region").with("bytes", bytes).caused_by(e);
-        Memory::map(descriptor, offset, bytes, true).map(Self::of).map_err(failed)
+        Memory::map(descriptor, offset, bytes).map(Self::of).map_err(failed)
     }
 
     /// Maps memory by the path of its file, such as the offload region of vLLM on tmpfs.
@@ -139,8 +141,8 @@ impl Region {
         Self::from_descriptor(file.into(), offset, bytes)
     }
 
-    /// Uses memory of this process that cannot be shared, such as heap memory. Calls with such memory send the bytes
-    /// over the connection, with one more copy. `owner` is dropped by the last thread that needs the memory.
+    /// Uses memory of this process that cannot be shared, such as heap memory. The SDK then copies the bytes itself, or sends
+    /// them over the connection. `owner` is dropped by the last thread that needs the memory.
     ///
     /// # Safety
     /// The memory is readable as long as `owner` lives, and writable if it is used for a get.
@@ -385,7 +387,49 @@ impl MemorySlice {
         })
     }
 
-    /// Copies the part, to send it over a connection.
+    /// Copies `len` bytes from other memory to the bytes from `at` on. See [`Memory::copy_from`].
+    pub(crate) fn fill(
+        &self,
+        at: u64,
+        len: u64,
+        (other, mut from): (&Memory, usize),
+        mut sums: Option<&mut RunningSums>,
+    ) {
+        for (region, offset, len) in self.pieces(at, len) {
+            region.memory().copy_from(offset, (other, from), len, sums.as_deref_mut());
+            from += len;
+        }
+    }
+
+    /// Copies `len` bytes from `at` on to other memory.
+    pub(crate) fn drain(&self, at: u64, len: u64, (other, mut to): (&Memory, usize)) {
+        for (region, offset, len) in self.pieces(at, len) {
+            other.copy_from(to, (region.memory(), offset), len, None);
+            to += len;
+        }
+    }
+
+    /// Returns the memory of the first byte, and its offset there.
+    pub(crate) fn start(&self) -> (&Memory, usize) {
+        (self.runs[0].0.memory(), self.runs[0].1.offset as usize)
+    }
+
+    /// Returns the part, to send it over a connection. Only a part in several runs is copied.
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        struct OneRun(MemorySlice);
+
+        impl AsRef<[u8]> for OneRun {
+            fn as_ref(&self) -> &[u8] {
+                let (memory, offset) = self.0.start();
+                // SAFETY: the creator of the slice promised that nobody writes to it during a put, which alone has these bytes.
+                unsafe { memory.slice(offset, self.0.bytes as usize) }
+            }
+        }
+
+        if self.run_count() == 1 { Bytes::from_owner(OneRun(self.clone())) } else { self.copy_out() }
+    }
+
+    /// Copies the part.
     pub(crate) fn copy_out(&self) -> Bytes {
         let mut out = BytesMut::zeroed(self.bytes as usize);
         let mut rest = &mut out[..];

@@ -8,18 +8,15 @@
 
 use std::any::Any;
 use std::path::Path;
-use std::pin::pin;
 use std::ptr::NonNull;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use kvkeep_core::{Error as CoreError, ErrorKind as CoreKind};
 use parking_lot::Mutex;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use super::cancel_flags::CancelFlags;
+use super::chunks::{ChunkPool, StagingChunk};
 use super::device::{CopyEnd, CopyRun, Device, DeviceCopy, DeviceEvent, Direction, Gate};
 use super::gpu_tier::{GpuTierClient, Reservation, agent_socket};
 use super::{MemoryOwner, MemorySlice, Region};
@@ -30,58 +27,18 @@ use crate::process;
 pub const STAGING_BYTES: usize = 256 << 20;
 /// Size of a chunk of it.
 pub const CHUNK_BYTES: usize = 16 << 20;
-/// Time between two checks of chunks that a server may still write to, while a call waits for a chunk.
-const SETTLE_PERIOD: Duration = Duration::from_millis(5);
 
 /// The memory of a GPU, with host memory through which its blocks pass.
 #[derive(Debug)]
 pub struct StagedDevice {
     device: Arc<dyn Device>,
-    /// It is dropped before `region`.
+    /// It is dropped before `chunks`.
     _registration: Option<Box<dyn Any + Send + Sync>>,
-    region: Region,
-    chunk_bytes: usize,
+    chunks: Arc<ChunkPool>,
     /// The process that made it. A forked child has the same memory, and would change the chunks of its parent.
     process: u64,
-    /// One permit per chunk.
-    chunks: Arc<Semaphore>,
-    /// Saves use at most half of the chunks, so that loads never wait for them.
-    chunks_for_saves: Arc<Semaphore>,
-    state: Mutex<ChunkState>,
     /// The tier `gpu` of each server.
     tiers: Mutex<Vec<Arc<GpuTierClient>>>,
-}
-
-#[derive(Debug, Default)]
-struct ChunkState {
-    /// Offsets of the free chunks.
-    free: Vec<usize>,
-    in_doubt: Vec<ChunkInDoubt>,
-}
-
-/// A chunk that a server may still write to.
-struct ChunkInDoubt {
-    offset: usize,
-    flags: Arc<CancelFlags>,
-    _permits: Permits,
-}
-
-impl std::fmt::Debug for ChunkInDoubt {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ChunkInDoubt").field("offset", &self.offset).finish_non_exhaustive()
-    }
-}
-
-type Permits = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
-
-/// A chunk of host memory that belongs to one call. It is free again when the call and its copies have ended.
-pub(crate) struct StagingChunk {
-    staged: Arc<StagedDevice>,
-    offset: usize,
-    flags: Arc<CancelFlags>,
-    /// Whether a server may write to the chunk.
-    is_in_use: AtomicBool,
-    permits: Option<Permits>,
 }
 
 /// The place of a call in the work of a GPU. Each call needs its own.
@@ -131,22 +88,18 @@ impl StagedDevice {
                 .with("bytes", bytes)
                 .with("chunk_bytes", chunk_bytes));
         }
-        let region = Region::new(count * chunk_bytes)?;
+        let chunks = ChunkPool::new(count, chunk_bytes)?;
+        let region = &chunks.region;
         let base = NonNull::new(region.as_ptr()).ok_or_else(|| Error::config("the memory has no address"))?;
         let registration = device.register(base, region.len());
         if let Err(error) = &registration {
             tracing::warn!(%error, "host memory is not registered with the GPU, so copies are slow");
         }
-        let free = (0..count).map(|chunk| chunk * chunk_bytes).collect();
         Ok(Arc::new(Self {
             device,
             _registration: registration.ok(),
-            region,
-            chunk_bytes,
+            chunks,
             process: process::current(),
-            chunks: Arc::new(Semaphore::new(count)),
-            chunks_for_saves: Arc::new(Semaphore::new(count / 2)),
-            state: Mutex::new(ChunkState { free, in_doubt: Vec::new() }),
             tiers: Mutex::default(),
         }))
     }
@@ -163,12 +116,12 @@ impl StagedDevice {
 
     /// Returns the host memory through which blocks pass.
     pub(crate) fn host_memory(&self) -> &Region {
-        &self.region
+        &self.chunks.region
     }
 
     /// Returns the largest part that can be copied.
     pub fn max_part_bytes(&self) -> usize {
-        self.chunk_bytes
+        self.chunks.chunk_bytes
     }
 
     /// Returns the tier `gpu` of this GPU whose agent belongs to the server with this socket. `None`: this is a forked child.
@@ -220,73 +173,18 @@ impl StagedDevice {
     ///
     /// # Errors
     /// `config` in a forked child.
-    pub(crate) async fn take(self: &Arc<Self>, direction: Direction, flags: &Arc<CancelFlags>) -> Result<StagingChunk> {
+    pub(crate) async fn take(&self, direction: Direction, flags: &Arc<CancelFlags>) -> Result<StagingChunk> {
         // This comes first, because the parent may have held a lock during the fork.
         if process::current() != self.process {
             return Err(Error::config("a GPU cannot be used in a forked child: open it in the process that uses it"));
         }
-        let closed = |_| Error::config("the memory between the store and a GPU was freed");
-        let for_saves = match direction {
-            Direction::Load => None,
-            Direction::Save => Some(Arc::clone(&self.chunks_for_saves).acquire_owned().await.map_err(closed)?),
-        };
-        let mut acquiring = pin!(Arc::clone(&self.chunks).acquire_owned());
-        let permit = loop {
-            self.settle();
-            if let Ok(permit) = tokio::time::timeout(SETTLE_PERIOD, acquiring.as_mut()).await {
-                break permit.map_err(closed)?;
-            }
-        };
-        let offset = self.state.lock().free.pop().ok_or_else(|| Error::config("a free chunk is missing"))?;
-        Ok(StagingChunk {
-            staged: Arc::clone(self),
-            offset,
-            flags: Arc::clone(flags),
-            is_in_use: AtomicBool::new(false),
-            permits: Some((permit, for_saves)),
-        })
+        self.chunks.take(direction, flags).await
     }
 
-    /// Frees the chunks that no server can write to any more.
-    fn settle(&self) {
-        let mut state = self.state.lock();
-        let (settled, in_doubt): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut state.in_doubt).into_iter().partition(|chunk| chunk.flags.settle() == 0);
-        state.in_doubt = in_doubt;
-        state.free.extend(settled.iter().map(|chunk| chunk.offset));
-        // The permits return after their chunks.
-        drop(state);
-    }
-}
-
-impl StagingChunk {
-    /// Returns one slice after the other, with these sizes.
-    pub(crate) fn slices(&self, sizes: impl Iterator<Item = u64>) -> Vec<MemorySlice> {
-        let mut offset = self.offset;
-        let slice = |bytes: u64| {
-            let bytes = bytes as usize;
-            assert!(offset + bytes <= self.offset + self.staged.chunk_bytes, "the parts do not fit into a chunk");
-            // SAFETY: the chunk belongs to one call, whose steps use the slices one after the other.
-            let slice = unsafe { self.staged.region.slice(offset, bytes) };
-            offset += bytes;
-            slice
-        };
-        sizes.map(slice).collect()
-    }
-
-    /// Runs a call in which a server accesses the chunk.
-    pub(crate) async fn lend<T>(&self, call: impl Future<Output = T>) -> T {
-        // If the call is dropped, this remains set.
-        self.is_in_use.store(true, Ordering::SeqCst);
-        let result = call.await;
-        // A stopped server may still access the memory of a call that has ended.
-        self.is_in_use.store(self.flags.settle() > 0, Ordering::SeqCst);
-        result
-    }
-
-    /// Copies parts between the chunk and the GPU, and waits for the end. Also copies parts to their slots in the tier `gpu`.
-    pub(crate) async fn copy(
+    /// Copies parts between a chunk and the GPU, and waits for the end. Also copies parts to their slots in the tier `gpu`.
+    pub(crate) async fn copy_chunk(
         self: &Arc<Self>,
+        chunk: &Arc<StagingChunk>,
         direction: Direction,
         parts: &[StagedPart<'_>],
         order: &DeviceOrder,
@@ -296,9 +194,9 @@ impl StagingChunk {
         let here = parts.iter().flat_map(|part| runs(direction, part.on_device, part.here, part.bytes));
         let slots = parts.iter().filter_map(|part| Some((part, part.slot?)));
         let to_tier = slots.flat_map(|(part, slot)| runs(Direction::Save, part.on_device, slot, part.bytes));
-        let owner = Box::new((Arc::clone(self), tier.cloned()));
+        let owner = Box::new((Arc::clone(chunk), Arc::clone(self), tier.cloned()));
         // SAFETY: the creator of a slice promises that nobody else uses its memory during a call. `owner` keeps the chunk and the slots.
-        unsafe { self.staged.copy(direction, here.chain(to_tier).collect(), order, owner, until).await }
+        unsafe { self.copy(direction, here.chain(to_tier).collect(), order, owner, until).await }
     }
 }
 
@@ -322,21 +220,4 @@ pub(crate) fn runs(direction: Direction, on_device: &MemorySlice, mut other: u64
         CopyRun { to, from, bytes }
     };
     on_device.pieces(0, bytes).map(run).collect()
-}
-
-impl Drop for StagingChunk {
-    fn drop(&mut self) {
-        let mut state = self.staged.state.lock();
-        match self.permits.take() {
-            Some(permits) if self.is_in_use.load(Ordering::SeqCst) => {
-                let flags = Arc::clone(&self.flags);
-                state.in_doubt.push(ChunkInDoubt { offset: self.offset, flags, _permits: permits });
-            }
-            permits => {
-                state.free.push(self.offset);
-                drop(state);
-                drop(permits);
-            }
-        }
-    }
 }

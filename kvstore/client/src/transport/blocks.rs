@@ -65,6 +65,7 @@ methods! {
     "reserve": Reserve(ReserveRequest) -> ReserveReply;
     "commit": Commit(CommitRequest) -> CommitReply;
     "get_into": GetInto(GetIntoRequest) -> GetIntoReply;
+    "locate": Locate(LocateRequest) -> LocateReply;
     "put_from": PutFrom(PutFromRequest) -> PutFromReply;
     "unregister_region": UnregisterRegion(UnregisterRegionRequest) -> UnregisterRegionReply;
 }
@@ -202,6 +203,7 @@ impl ClientInner {
         if error.kind() == ErrorKind::Unreachable {
             self.pool.breaker.lost(Instant::now());
             self.pool.drop_idle();
+            self.files.unmap_unused(Duration::ZERO);
             self.connections.iter().for_each(GrpcConnection::doubt);
             self.forget_route();
         }

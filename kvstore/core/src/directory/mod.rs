@@ -8,6 +8,8 @@
 //!  ├ folding.rs          which cold blocks lose their entries
 //!  ├ run.rs, cold.rs     such blocks in about 14 bytes each, and the table that finds them
 //!  ├ short_lists.rs      the memory of that table
+//!  ├ loading.rs          fills a directory at the start, straight into runs
+//!  ├ saving.rs           the lower level as bytes, for the next start
 //!  ├ namespace_layout.rs data that all entries of a handle share
 //!  ├ boundary.rs         where the cached prefix ends
 //!  ├ prefix_lookup.rs    lookup of the longest cached prefix, with a lease
@@ -42,6 +44,7 @@ mod garbage;
 mod lease_table;
 mod leasing;
 mod list;
+mod loading;
 mod maintenance;
 mod namespace_layout;
 mod policy;
@@ -49,6 +52,7 @@ mod prefix_lookup;
 mod promises;
 mod quotas;
 mod run;
+mod saving;
 mod sessions;
 mod short_lists;
 mod slab;
@@ -77,12 +81,14 @@ pub use coldest::{ColdEnd, PrefixBlock, PrefixSlice};
 pub use entry::{Level, MAX_QUOTAS};
 pub use garbage::{Marks, SessionSlice};
 pub use lease_table::{LeaseInfo, LeaseLimits, LeaseRequest};
+pub use loading::{FoundPart, PrefixLoader};
 pub use maintenance::{BlockView, StaleSlice};
 pub use namespace_layout::Usage;
 pub use policy::sage::fit::{Fit, Fitted};
 pub use prefix_lookup::{LookupOutcome, PrefixLookup, SLICE};
 pub use promises::Promised;
 pub use quotas::TenantQuota;
+pub use saving::SavedPrefix;
 pub use sessions::PartDurability;
 
 use entry::{DirectoryEntry, EntryId, MAX_ENTRIES, ORDERS, ParentLink, TrackedPart};
@@ -105,7 +111,7 @@ const HIGHEST_LIMIT: u32 = MAX_ENTRIES / 2;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirectoryLimits {
     /// No block is added if there are this many entries, also those without parts. Folded blocks do not count.
-    /// [`Directory::load`] and the unfolding of blocks can exceed it.
+    /// [`PrefixLoader`] and the unfolding of blocks can exceed it.
     pub max_blocks: u32,
     /// Most folded blocks.
     pub max_cold_blocks: u32,
@@ -286,7 +292,7 @@ impl Directory {
     ///
     /// # Errors
     /// As [`Self::insert`], but `Full` only at the highest limit that a directory can have.
-    pub fn load(&mut self, meta: &PartMeta, kv_layout: &KvLayout, place: NvmePlace) -> Result<Inserted> {
+    fn load(&mut self, meta: &PartMeta, kv_layout: &KvLayout, place: NvmePlace) -> Result<Inserted> {
         debug_assert!(self.slab.cold().find(&meta.id.digest).is_none(), "a loaded block was folded before");
         let max_blocks = std::mem::replace(&mut self.limits.max_blocks, HIGHEST_LIMIT);
         let opened = self.open_or_make(meta, kv_layout, Instant(0), |slab, digest| slab.find(digest));

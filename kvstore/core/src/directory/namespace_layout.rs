@@ -13,6 +13,11 @@ use super::entry::{Level, TrackedPart};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LayoutId(u32);
 
+impl LayoutId {
+    /// For an entry that is only encoded or decoded, and never enters a directory.
+    pub(crate) const UNUSED: Self = Self(0);
+}
+
 /// The blocks of a prefix that one group needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct GroupRules {

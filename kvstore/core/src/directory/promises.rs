@@ -41,11 +41,11 @@ impl Lifetimes {
     }
 
     /// Converts from the wall clock. Promises that have ended already are due at once.
-    fn own(&self, lifetime: Lifetime) -> Lifetime {
+    pub(super) fn own(&self, lifetime: Lifetime) -> Lifetime {
         each_end(lifetime, |ms| ms.saturating_sub(self.zero_unix_ms).max(1))
     }
 
-    fn unix(&self, lifetime: Lifetime) -> Lifetime {
+    pub(super) fn unix(&self, lifetime: Lifetime) -> Lifetime {
         each_end(lifetime, |ms| ms.saturating_add(self.zero_unix_ms))
     }
 

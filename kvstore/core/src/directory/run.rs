@@ -9,6 +9,8 @@
 //! part  = changes 1, unless it is the first one | the fields that have changed | difference of its place
 //! ```
 //! The number after a field is its size in bytes. The other numbers are variable-length integers. A part is compared with the one at the same position in the block before.
+//!
+//! Runs are also [saved](super::saving), so a change of this encoding needs a new [`SavedPrefix::FORMAT`](super::SavedPrefix::FORMAT).
 
 use crate::ids::{Digest, GroupId, Instant, RankId, Version};
 use crate::part::NvmePlace;
@@ -82,6 +84,16 @@ impl RunBytes {
     /// The number of blocks. 0: this is not a run.
     pub(super) fn len(&self) -> usize {
         self.0.first().map_or(0, |len| usize::from(*len))
+    }
+
+    /// The encoding.
+    pub(super) fn as_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    /// Takes an encoding back. Any other bytes make [`Self::decode`] panic.
+    pub(super) fn from_bytes(bytes: &[u8]) -> Self {
+        Self(bytes.into())
     }
 
     /// The size of the encoding.

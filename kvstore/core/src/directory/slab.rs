@@ -148,6 +148,12 @@ impl Slab {
         self[child].parent = ParentLink::to_run(self.cold.insert(blocks, parent, child));
     }
 
+    /// Puts blocks that have no entries between `child` and its parent, which must not be folded.
+    pub(super) fn insert_run(&mut self, child: EntryId, blocks: &[DirectoryEntry]) {
+        let parent = self[child].parent.entry().unwrap_or(EntryId::NONE);
+        self[child].parent = ParentLink::to_run(self.cold.insert(RunBytes::encode(blocks.iter()), parent, child));
+    }
+
     fn unfold(&mut self, run: RunId) {
         let run = self.cold.remove(run);
         let mut parent = ParentLink::to_entry(run.parent);

@@ -32,6 +32,7 @@ impl Api {
                 .nvme
                 .as_ref()
                 .map_or(0, |nvme| nvme.codecs.iter().map(|codec| codec.part_bytes).sum()),
+            nvme_failed_drives: usage.nvme.as_ref().map_or(0, |nvme| nvme.failed_drives as u64),
             nvme_buffer_bytes: usage.nvme.as_ref().map_or(0, |nvme| nvme.buffer_bytes),
             certificate_expires_timestamp_seconds: self
                 .clients

@@ -32,8 +32,8 @@ use crate::cluster::stored_part;
 use crate::read::{ReadPath, ReadPlan, WantedParts};
 use crate::telemetry::Telemetry;
 
-/// Maximum number of parts that are read at the same time.
-pub const MAX_PARTS_AHEAD: usize = 64;
+/// Maximum number of parts that a get reads from each drive at the same time.
+const MAX_PARTS_AHEAD: usize = 64;
 /// How long a get holds memory of the arena while its client reads nothing.
 const MAX_HELD: Duration = Duration::from_millis(500);
 
@@ -63,6 +63,11 @@ pub struct Get {
 }
 
 impl Api {
+    /// Maximum number of parts that a get reads at the same time.
+    pub fn parts_ahead(&self) -> usize {
+        MAX_PARTS_AHEAD * self.config.nvme.drives() as usize
+    }
+
     /// Checks a get.
     pub fn get(&self, call: ApiCall, request: v1::GetRequest) -> Result<Get> {
         self.keys_within(request.items.len())?;
@@ -127,6 +132,12 @@ impl Get {
     pub fn plan(&self, reads: &ReadPath) -> ReadPlan {
         let wanted = WantedParts { handle: self.handle, lease: self.lease, reads: &self.reads };
         reads.plan(self.call.read(), wanted, &self.namespace.layout)
+    }
+
+    /// The budgets for the parts of this get.
+    pub fn budget(&self, api: &Api) -> ReadBudget {
+        let rank = self.reads.first().map_or(RankId(0), |read| read.id.rank);
+        api.clients.read_budgets.of(self.call.caller.instance, rank, self.call.caller.tenant)
     }
 
     /// Counts an access to each block.
@@ -270,7 +281,7 @@ impl PartSender {
             get.count(&api.blocks);
         }
         let plan = get.plan(&api.reads);
-        let budget = api.clients.read_budgets.of(get.call.caller.instance, get.call.caller.tenant);
+        let budget = get.budget(api);
         let source = Arc::new(Source { api: Arc::clone(api), budget, get, plan });
         let transfer = Some(api.clients.admission.begin(source.get.call.caller.tenant));
         Self { source, next: 0, rest: None, transfer, ahead: None, client_wait: Duration::ZERO, moved: 0 }
@@ -292,7 +303,7 @@ impl PartSender {
             let (source, rest) = (Arc::clone(&fetching), rest.take());
             async move { source.fetch(item, rest, charge).await }
         };
-        stream::iter(self.next..self.total()).then(charge).map(fetch).buffered(MAX_PARTS_AHEAD).boxed()
+        stream::iter(self.next..self.total()).then(charge).map(fetch).buffered(self.source.api.parts_ahead()).boxed()
     }
 
     /// Returns the next part when the transport accepts it. The future can be dropped and the function called again.

@@ -62,6 +62,8 @@ impl Api {
             features: [
                 ("blocks", true),
                 ("whole_put", true),
+                ("packed_keys", true),
+                ("locate", true),
                 ("archive", self.archive.is_some()),
                 ("encryption", self.namespaces.keys.is_some()),
             ]

@@ -41,6 +41,7 @@ pub struct LoadMeter {
     is_complete: bool,
     began: Instant,
     client_wait: Duration,
+    later_copy: Duration,
     /// The slowest tier that was needed.
     slowest: Tier,
 }
@@ -80,6 +81,7 @@ impl LoadMeter {
             is_complete: false,
             began: Instant::now(),
             client_wait: Duration::ZERO,
+            later_copy: Duration::ZERO,
             slowest: Tier::Dram,
         }
     }
@@ -87,6 +89,12 @@ impl LoadMeter {
     /// Counts the time until the returned value is dropped as waiting for the client.
     pub fn wait_for_client(&mut self) -> ClientWait<'_> {
         ClientWait { sum: &mut self.client_wait, began: Instant::now() }
+    }
+
+    /// Adds the time that the client will need to copy the parts itself. `None`: it is unknown, so the get has no speed.
+    pub fn expect_copy(&mut self, time: Option<Duration>) {
+        self.is_complete &= time.is_some();
+        self.later_copy = sending_time(time.unwrap_or_default(), self.bytes);
     }
 
     /// Counts a reply. Only the first one of a part has its size.
@@ -137,7 +145,7 @@ impl Drop for LoadMeter {
         let took = meter.elapsed();
         meter.waits.client = self.client_wait;
         let read = took.saturating_sub(self.client_wait);
-        self.record_rate(read);
+        self.record_rate(read + self.later_copy);
         match self.slowest {
             // While parts are in DRAM, a get waits for the client only.
             Tier::Gpu | Tier::Dram => {}
@@ -164,7 +172,7 @@ impl Drop for LoadMeter {
             unix_ms: Clock::unix_ms(),
         });
         if self.bytes > 0 && context.is_counted() {
-            telemetry.count_load(&self.namespace, context.compute_us_per_token, self.tokens, took);
+            telemetry.count_load(&self.namespace, context.compute_us_per_token, self.tokens, took + self.later_copy);
             let loaded = Loaded { tokens: self.tokens.sum(), bytes: self.bytes };
             telemetry.top_labels.add(self.call.caller.tenant, &context.label, loaded);
         }

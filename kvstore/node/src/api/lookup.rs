@@ -28,6 +28,28 @@ use crate::telemetry::traffic::split;
 /// it.
 pub const MAX_INLINE_KEYS: usize = 1024;
 
+/// The number of blocks in a query.
+pub fn block_count(query: &v1::LookupQuery) -> usize {
+    query.keys.len() + query.packed_keys.len() / query.key_bytes.max(1) as usize + query.digests.len() / 16
+}
+
+/// The keys of a query, in whichever form it has them.
+fn keys_of(query: &v1::LookupQuery) -> impl Iterator<Item = &[u8]> {
+    query.keys.iter().map(|key| &key[..]).chain(query.packed_keys.chunks(query.key_bytes.max(1) as usize))
+}
+
+fn check_packed_keys(query: &v1::LookupQuery) -> Result<()> {
+    let (bytes, key_bytes) = (query.packed_keys.len(), query.key_bytes as usize);
+    if bytes == 0 {
+        return Ok(());
+    }
+    if !query.keys.is_empty() || !bytes.is_multiple_of(key_bytes) {
+        let message = "packed_keys must be a multiple of key_bytes long, and cannot be combined with keys";
+        return Err(Error::new(ErrorKind::InvalidArgument, message).with("bytes", bytes).with("key_bytes", key_bytes));
+    }
+    Key::new(&query.packed_keys[..key_bytes]).map(drop)
+}
+
 /// A query that must wait for a slower tier.
 struct WaitingLookup {
     query: v1::LookupQuery,
@@ -45,7 +67,7 @@ impl Api {
     ) -> Result<v1::LookupReply> {
         let began = Instant::now();
         within("limits.max_lookup_queries", queries.len(), self.config.limits.max_lookup_queries)?;
-        let keys = queries.iter().map(|q| q.keys.len() + q.digests.len() / 16).sum();
+        let keys = queries.iter().map(block_count).sum();
         within("limits.max_prompt_keys", keys, self.max_prompt_keys())?;
         let api = Arc::clone(self);
         let look = move || {
@@ -106,8 +128,9 @@ impl Api {
             self.end_leases(call, &[lease], &[]);
         }
         check_keys(&query.keys)?;
+        check_packed_keys(&query)?;
         let handle = convert::handle_from_proto(query.handle)?;
-        self.admit_lookup(call, handle, query.keys.len())?;
+        self.admit_lookup(call, handle, block_count(&query))?;
         let request_id = if query.request_id.is_empty() {
             call.context.request_id.clone()
         } else {
@@ -121,7 +144,7 @@ impl Api {
         }
         let digests = match call.is_node {
             true => digests_from_proto(&query.digests)?,
-            false => self.blocks.digests(call.caller, handle, query.keys.iter().map(|k| &k[..])),
+            false => self.blocks.digests(call.caller, handle, keys_of(&query)),
         };
         let lookup = Lookup {
             request_id,
@@ -187,7 +210,7 @@ impl Api {
             None => None,
             Some((lease, _)) => {
                 let digests = &lookup.digests[..local_blocks];
-                let parts = self.blocks.map_blocks(call.caller, lease, digests, &query.keys)?;
+                let parts = self.blocks.map_blocks(call.caller, lease, digests, &Vec::from_iter(keys_of(query)))?;
                 if found.outcome.lower_bytes == 0 {
                     // The client reads all of these blocks in place, without a get.
                     if call.context.is_counted() {
@@ -236,7 +259,7 @@ impl Api {
     }
 
     fn log_lookup(&self, call: &ApiCall, query: &v1::LookupQuery, lookup: &Lookup, found: &LookupResult) -> Result<()> {
-        let miss = found.outcome.reason.zip(query.keys.get(found.outcome.prefix_blocks as usize));
+        let miss = found.outcome.reason.zip(keys_of(query).nth(found.outcome.prefix_blocks as usize));
         let miss = miss.map(|(reason, key)| Ok::<_, Error>((Key::new(key)?, reason))).transpose()?;
         self.log(call, "lookup", lookup, lookup.digests.len() as u32, found.outcome.prefix_blocks, miss);
         Ok(())

@@ -59,6 +59,7 @@ roles! {
         // Only in the block protocol:
         GetInto: GetIntoRequest,
         Map: MapRequest,
+        Locate: LocateRequest,
         OpenFile: OpenFileRequest,
         RegisterRegion: RegisterRegionRequest,
         UnregisterRegion: UnregisterRegionRequest,

@@ -51,7 +51,10 @@ pub(super) struct Flags {
     #[arg(long, env = "KVKEEP_NO_NVME", global = true)]
     #[arg(value_parser = FlagValue(values::boolean), help_heading = STORAGE)]
     no_nvme: bool,
-    /// Disk space to leave free on the file system [default: 4GiB].
+    /// Folders for the blocks, one on each drive, separated by commas [default: the data folder].
+    #[arg(long, env = "KVKEEP_NVME_DIRS", global = true, value_name = "FOLDERS", value_delimiter = ',', help_heading = STORAGE)]
+    nvme_dirs: Option<Vec<PathBuf>>,
+    /// Disk space to leave free on each file system [default: 4GiB].
     #[arg(long, env = "KVKEEP_KEEP_FREE_BYTES", global = true)]
     #[arg(value_name = "SIZE", value_parser = FlagValue(ByteSize::from_str), help_heading = STORAGE)]
     keep_free_bytes: Option<ByteSize>,
@@ -184,6 +187,7 @@ impl Flags {
             dram_bytes => dram.bytes,
             dram_dir => dram.dir,
             nvme_bytes => nvme.bytes,
+            nvme_dirs => nvme.dirs,
             keep_free_bytes => nvme.keep_free_bytes,
             policy => policy,
             policy_clock => policy_clock,

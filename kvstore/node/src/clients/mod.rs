@@ -67,7 +67,11 @@ impl Clients {
             reload_failures: Arc::default(),
             admission: Admission::new(config.limits.max_transfers),
             regions: Arc::default(),
-            read_budgets: ReadBudgets::new(config.dram.bytes.0, config.limits.get_read_ahead_bytes.0),
+            read_budgets: ReadBudgets::new(
+                config.dram.bytes.0,
+                config.limits.get_read_ahead_bytes.0,
+                config.nvme.drives(),
+            ),
             unsent_replies: Arc::default(),
             watchers: Mutex::default(),
         })

@@ -8,15 +8,17 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use kvkeep_core::{InstanceId, TenantId};
+use kvkeep_core::{InstanceId, RankId, TenantId};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// All gets together can hold this share of the arena: 1/8.
 const ARENA_SHARE: u64 = 8;
-/// Most bytes that one instance reads at the same time from NVMe straight into its memory. They are not in the arena, but other
+/// Most bytes that one rank of an instance reads at the same time from each drive straight into its memory. They are not in the arena, but other
 /// instances need the device too.
 const DIRECT_READ_BYTES: u64 = 32 << 20;
+/// Most ranks of an instance with a budget of their own, which is as many GPUs as a host has.
+const MAX_RANKS: u16 = 16;
 /// Number of bytes in one permit.
 const PERMIT_BYTES: u64 = 4096;
 
@@ -79,27 +81,36 @@ impl ReadBudget {
     }
 }
 
+/// The budget of an instance in the arena, and those of its ranks for direct reads.
+type InstanceBudgets = (ByteBudget, HashMap<RankId, ByteBudget>);
+
 /// The budgets of all instances.
 #[derive(Debug)]
 pub struct ReadBudgets {
     all: ByteBudget,
     bytes_per_instance: u64,
-    /// The budget of each instance in the arena, and that for direct reads.
-    instances: Mutex<HashMap<InstanceId, [ByteBudget; 2]>>,
+    direct_bytes: u64,
+    instances: Mutex<HashMap<InstanceId, InstanceBudgets>>,
     tenants: Mutex<HashMap<TenantId, ByteBudget>>,
 }
 
 impl ReadBudgets {
     /// Makes the budgets for an arena of `dram_bytes`.
-    pub fn new(dram_bytes: u64, bytes_per_instance: u64) -> Self {
+    pub fn new(dram_bytes: u64, bytes_per_instance: u64, drives: u32) -> Self {
+        let direct_bytes = DIRECT_READ_BYTES * u64::from(drives);
         let all = ByteBudget::new(dram_bytes / ARENA_SHARE);
-        Self { all, bytes_per_instance, instances: Mutex::default(), tenants: Mutex::default() }
+        Self { all, bytes_per_instance, direct_bytes, instances: Mutex::default(), tenants: Mutex::default() }
     }
 
-    /// Returns the budgets of an instance.
-    pub fn of(&self, instance: InstanceId, tenant: TenantId) -> ReadBudget {
-        let new = || [self.bytes_per_instance, DIRECT_READ_BYTES].map(ByteBudget::new);
-        let [own, direct] = self.instances.lock().entry(instance).or_insert_with(new).clone();
+    /// Returns the budgets for a get of an instance whose first part has this rank.
+    pub fn of(&self, instance: InstanceId, rank: RankId, tenant: TenantId) -> ReadBudget {
+        let (own, direct) = {
+            let mut instances = self.instances.lock();
+            let new = || (ByteBudget::new(self.bytes_per_instance), HashMap::new());
+            let (own, ranks) = instances.entry(instance).or_insert_with(new);
+            let direct = ranks.entry(RankId(rank.0 % MAX_RANKS)).or_insert_with(|| ByteBudget::new(self.direct_bytes));
+            (own.clone(), direct.clone())
+        };
         let new = || ByteBudget::new(TenantId::max_share(self.all.bytes()));
         let of_tenant = self.tenants.lock().entry(tenant).or_insert_with(new).clone();
         ReadBudget { arena: [own, of_tenant, self.all.clone()], direct }
@@ -127,9 +138,9 @@ mod tests {
 
     #[test]
     fn all_gets_of_an_instance_share_a_budget_and_leave_some_to_the_others() {
-        let budgets = ReadBudgets::new(64 * MIB, 2 * MIB);
+        let budgets = ReadBudgets::new(64 * MIB, 2 * MIB, 1);
         let (one, other) = (InstanceId([1; 16]), InstanceId([2; 16]));
-        let charge = |instance, bytes| budgets.of(instance, TENANT).charge(bytes).now_or_never();
+        let charge = |instance, bytes| budgets.of(instance, RankId(0), TENANT).charge(bytes).now_or_never();
         let held: Vec<_> = std::iter::from_fn(|| charge(one, MIB)).collect();
         assert_eq!(held.len(), 2);
         let whole = charge(other, 100 * MIB);
@@ -141,22 +152,23 @@ mod tests {
 
     #[test]
     fn direct_reads_use_no_memory_of_the_arena_and_each_instance_has_its_own_limit() {
-        let budgets = ReadBudgets::new(64 * MIB, 2 * MIB);
+        let budgets = ReadBudgets::new(64 * MIB, 2 * MIB, 1);
         let (one, other) = (InstanceId([1; 16]), InstanceId([2; 16]));
-        let direct = |instance| budgets.of(instance, TENANT).charge_direct(MIB).now_or_never();
+        let direct = |instance| budgets.of(instance, RankId(0), TENANT).charge_direct(MIB).now_or_never();
         let reading: Vec<_> = std::iter::from_fn(|| direct(one)).collect();
         assert_eq!(reading.len() as u64 * MIB, DIRECT_READ_BYTES);
-        assert!(direct(other).is_some() && budgets.of(one, TENANT).charge(2 * MIB).now_or_never().is_some());
+        assert!(direct(other).is_some() && budgets.of(one, RankId(0), TENANT).charge(2 * MIB).now_or_never().is_some());
+        assert!(budgets.of(one, RankId(1), TENANT).charge_direct(MIB).now_or_never().is_some());
         drop(reading);
         assert!(direct(one).is_some());
     }
 
     #[test]
     fn the_gets_of_a_tenant_leave_memory_to_other_tenants_and_all_hold_a_share_of_the_arena() {
-        let budgets = ReadBudgets::new(64 * MIB, 2 * MIB);
+        let budgets = ReadBudgets::new(64 * MIB, 2 * MIB, 1);
         let hold = |tenant: u8| {
             let charge = |n: u8| {
-                let budget = budgets.of(InstanceId([n; 16]), TenantId(tenant.into()));
+                let budget = budgets.of(InstanceId([n; 16]), RankId(0), TenantId(tenant.into()));
                 budget.charge(2 * MIB).now_or_never()
             };
             (tenant * 16..).map_while(charge).collect::<Vec<_>>()

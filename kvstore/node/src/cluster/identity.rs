@@ -164,7 +164,7 @@ impl Identity {
 
     async fn connect(&self, address: &str, timeout: Duration) -> io::Result<CallConnection> {
         let tcp = TcpStream::connect(address).await?;
-        tcp.set_nodelay(true)?;
+        kvkeep_wire::stream::configure_tcp(&tcp)?;
         close_when_silent(&tcp)?;
         let (read, write) = match &self.tls {
             None => stream::tcp(tcp),

@@ -38,8 +38,10 @@ use super::RemoteNode;
 use super::remote::RemoteBlocks;
 use crate::telemetry::traces::CallSpan;
 
-/// Maximum number of connections that read parts for one tenant from one node.
-const MAX_CONNECTIONS: usize = 4;
+/// Maximum number of connections that read parts for one tenant from one node. Each can keep a processor busy.
+fn max_connections() -> usize {
+    (crate::config::machine::cores() / 8).clamp(4, 16)
+}
 /// Maximum number of parts in one get.
 pub(super) const MAX_PARTS: usize = 16;
 /// Longest time in which nothing arrives during a get. The other node sends a heartbeat every 40 ms.
@@ -83,7 +85,7 @@ impl Transfers {
         let mut queues = self.0.lock();
         let queue = queues.entry(tenant).or_default();
         queue.waiting.push_back(part);
-        let more = queue.connections < MAX_CONNECTIONS;
+        let more = queue.connections < max_connections();
         queue.connections += usize::from(more);
         more
     }

@@ -146,6 +146,11 @@ fn convert(name: &str, written: &DeValue<'_>, default: &Value) -> Result<Value, 
     let check = |value: Value| unflatten([(name.to_owned(), value.clone())]).map(|_| value);
     match default {
         Value::Bool(_) => values::boolean(&scalar(written)?).map(Value::from),
+        // Names of folders can contain spaces, and those in a list also commas.
+        Value::Array(_) if name == "nvme.dirs" => match written {
+            DeValue::Array(items) => items.iter().map(|item| scalar(item.get_ref()).map(Value::from)).collect(),
+            single => Ok(scalar(single)?.split(',').map(str::trim).filter(|dir| !dir.is_empty()).collect()),
+        },
         Value::Array(_) => {
             let text = match written {
                 DeValue::Array(items) => {

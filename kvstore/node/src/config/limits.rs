@@ -69,7 +69,8 @@ pub struct LimitsSection {
     /// Maximum number of parts that are being prefetched or wait for it. More are refused.
     pub max_prefetch_queue: u32,
     /// Memory for the parts that the gets of one engine instance have read and its client has not received yet, at most
-    /// 1/32 of `dram.bytes`. At the limit, the server reads the next part when the client has received an earlier one.
+    /// 1/32 of `dram.bytes`. At the limit, the server reads the next part when the client has received an earlier one. 0: 32MiB
+    /// for each drive, or for every 8 processors if that is more.
     pub get_read_ahead_bytes: ByteSize,
     /// Maximum memory that one engine instance can register. More fails with `too_large`, and the SDK then sends the blocks through
     /// the socket. 0: the total memory of the host.
@@ -116,7 +117,7 @@ impl Default for LimitsSection {
             max_watchers: 64,
             max_history: 65_536,
             max_prefetch_queue: 4_096,
-            get_read_ahead_bytes: ByteSize::mib(32),
+            get_read_ahead_bytes: ByteSize(0),
             max_region_bytes: ByteSize(0),
             max_regions: 64,
             max_runs: 65_536,

@@ -56,6 +56,16 @@ pub fn disk_free(path: &Path) -> Result<ByteSize> {
     }
 }
 
+/// Returns the free space of each file system that has one of these paths.
+pub fn free_on_file_systems(paths: &[std::path::PathBuf]) -> Result<Vec<u64>> {
+    let mut free = std::collections::BTreeMap::new();
+    for path in paths {
+        let device = path.ancestors().find_map(|path| rustix::fs::stat(path).ok()).map(|stat| stat.st_dev);
+        free.insert(device, disk_free(path)?.0);
+    }
+    Ok(free.into_values().collect())
+}
+
 /// Returns the total size of the files in a folder, 0 if it does not exist.
 pub fn folder_bytes(path: &Path) -> u64 {
     fs::read_dir(path)

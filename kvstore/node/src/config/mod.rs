@@ -23,7 +23,9 @@ use kvkeep_core::layout::MAX_PART_BYTES;
 use kvkeep_core::{DirectoryLimits, Error, ErrorKind, LeaseLimits, PolicyKind, Result};
 use kvkeep_crypto::EncryptionSection;
 use kvkeep_store::config::{DramSection, NvmeSection, StoreConfig, StoreLimits};
-use kvkeep_tiers::nvme::PAGE_BYTES;
+use kvkeep_tiers::io::MAX_DRIVES;
+use kvkeep_tiers::nvme::place::MAX_SEGMENTS;
+use kvkeep_tiers::nvme::{PAGE_BYTES, segments_dir};
 use serde::{Deserialize, Serialize};
 
 use crate::size::ByteSize;
@@ -277,6 +279,8 @@ fn default_dram_bytes(available_bytes: u64) -> ByteSize {
 
 /// Smallest DRAM tier: one arena file with its tables, and space to evict in advance.
 const MIN_ARENA_BYTES: u64 = 64 << 20;
+/// Largest DRAM tier.
+const MAX_ARENA_BYTES: u64 = 16 << 40;
 /// Smallest NVMe tier.
 const MIN_NVME_BYTES: u64 = 64 << 20;
 /// Smallest [`Listen::exit_when_idle_ms`]: a client that has just started the server needs time to connect.
@@ -285,6 +289,9 @@ const MIN_EXIT_WHEN_IDLE_MS: u32 = 100;
 const MAX_EXIT_WHEN_IDLE_MS: u32 = 30 * 24 * 3_600_000;
 /// Default of `limits.max_transfers` for each processor. With more transfers at the same time, each only takes longer.
 const TRANSFERS_PER_CORE: u32 = 4;
+/// Default of `limits.get_read_ahead_bytes` for each drive, or for this many processors if that is more.
+const READ_AHEAD_BYTES: u64 = 32 << 20;
+const CORES_PER_READ_AHEAD: u64 = 8;
 /// Largest default of `nvme.bytes`.
 const MAX_NVME_BYTES_DEFAULT: u64 = 64 << 30;
 
@@ -317,6 +324,15 @@ impl Config {
         default
     }
 
+    /// Returns the disk space for new segments beyond `nvme.keep_free_bytes`, and the bytes of the existing ones.
+    pub(crate) fn nvme_space(&self) -> Result<(u64, u64)> {
+        let mut folders = self.nvme.growing_folders(&self.data_dir);
+        let free = machine::free_on_file_systems(&folders)?;
+        let free = free.into_iter().map(|free| free.saturating_sub(self.nvme.keep_free_bytes.0)).sum();
+        folders.extend((!self.nvme.dirs.is_empty()).then(|| segments_dir(&self.data_dir.join("nvme"))));
+        Ok((free, folders.iter().map(|folder| machine::folder_bytes(folder)).sum()))
+    }
+
     /// Replaces each 0 that means "default" by the value for this machine, and `auto` by a path. Then checks all settings.
     pub fn resolve(mut self) -> Result<Self> {
         self.listen.unix = address::unix_socket(&self.listen.unix, &self.data_dir);
@@ -343,13 +359,15 @@ impl Config {
             self.limits.max_transfers = machine::cores() as u32 * TRANSFERS_PER_CORE;
         }
         if !self.nvme.off && self.nvme.bytes.0 == 0 {
-            let segments = self.data_dir.join("nvme").join("segments");
-            let free = machine::disk_free(&segments)?.0.saturating_sub(self.nvme.keep_free_bytes.0);
             // Segment files of an earlier run are used again, and only a size that the operator has set makes them shrink.
-            let ours = machine::folder_bytes(&segments);
+            let (free, ours) = self.nvme_space()?;
             let least = if ours == 0 { 0 } else { ours.max(MIN_NVME_BYTES) };
             let half = ((free + ours) / 2).min(MAX_NVME_BYTES_DEFAULT) / (1 << 20) * (1 << 20);
             self.nvme.bytes = ByteSize(half.max(least));
+        }
+        if self.limits.get_read_ahead_bytes.0 == 0 {
+            let shares = u64::from(self.nvme.drives()).max(machine::cores() as u64 / CORES_PER_READ_AHEAD);
+            self.limits.get_read_ahead_bytes = ByteSize(shares * READ_AHEAD_BYTES);
         }
         // All gets together can use 1/8 of the memory. So four instances that do not read their parts leave half of it.
         self.limits.get_read_ahead_bytes = ByteSize(self.limits.get_read_ahead_bytes.0.min(self.dram.bytes.0 / 32));
@@ -357,7 +375,9 @@ impl Config {
         self.limits.max_part_bytes = ByteSize(self.limits.max_part_bytes.0.min((self.dram.bytes.0 / 8).max(1 << 20)));
         self.limits.max_reserve_bytes = ByteSize(self.limits.max_reserve_bytes.0.min(self.limits.max_reserved_bytes.0));
         // Space is freed by whole segments. A small tier has smaller ones, so that one segment is never most of it.
-        let segment = self.nvme.segment_bytes.0.min((self.nvme.bytes.0 / 4).next_multiple_of(1 << 20)).max(16 << 20);
+        let of_drive = self.nvme.bytes.0 / u64::from(self.nvme.drives());
+        let segment = self.nvme.segment_bytes.0.min((of_drive / 4).next_multiple_of(1 << 20)).max(16 << 20);
+        let segment = segment.max(self.nvme.bytes.0.div_ceil(MAX_SEGMENTS.into()));
         // A decimal size such as 100MB is no multiple of a page.
         self.nvme.segment_bytes = ByteSize(segment.next_multiple_of(PAGE_BYTES as u64));
         self.check()?;
@@ -416,6 +436,11 @@ impl Config {
             nvme.bytes,
             nvme.keep_free_bytes
         );
+        require!(
+            nvme.dirs.len() <= MAX_DRIVES && nvme.dirs.iter().all(|dir| !dir.as_os_str().is_empty()),
+            "nvme.dirs must have at most 64 folders, and no empty name"
+        );
+        require!(arena <= MAX_ARENA_BYTES, "dram.bytes must be at most 16TiB", dram.bytes);
         require!(
             nvme.off || (1..=4096).contains(&nvme.max_queue_depth) && nvme.write_behind_depth > 0,
             "nvme.max_queue_depth must be 1 to 4096, and nvme.write_behind_depth at least 1",
@@ -482,6 +507,7 @@ impl Config {
             "archive.write_bytes_per_s must be at least 64KiB",
             archive.write_bytes_per_s
         );
+        self.archive.check()?;
         self.traces.check()?;
         self.record.check()?;
         self.check_listeners()
@@ -686,6 +712,17 @@ mod tests {
         assert!(c.check().unwrap_err().to_string().contains("TLS"));
         c.listen.insecure_off_loopback = true;
         c.check().unwrap();
+    }
+
+    #[test]
+    fn a_wrong_url_is_refused_without_its_password() {
+        let (mut archived, mut traced) = (resolved(), resolved());
+        archived.archive.url = Some("s3://key:hunter2@bucket/path".into());
+        traced.traces.otlp_endpoint = Some("me:hunter2@collector:4317".into());
+        for (config, setting) in [(archived, "archive.url"), (traced, "traces.otlp_endpoint")] {
+            let error = config.check().unwrap_err().to_string();
+            assert!(error.contains(setting) && !error.contains("hunter2"), "{error}");
+        }
     }
 
     /// Sets one wrong value at a time. The error must name the setting.

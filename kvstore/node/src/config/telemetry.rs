@@ -40,7 +40,8 @@ impl TracesSection {
     pub(crate) fn check(&self) -> Result<()> {
         let Some(url) = &self.otlp_endpoint else { return Ok(()) };
         let is_secure = url.starts_with("https://");
-        let bad = |message| Err(Error::new(ErrorKind::Config, message).with("traces.otlp_endpoint", url));
+        // The URL can contain a password, so the errors do not quote it.
+        let bad = |message| Err(Error::new(ErrorKind::Config, message));
         if !(is_secure || url.starts_with("http://")) || Endpoint::from_shared(url.clone()).is_err() {
             return bad("traces.otlp_endpoint (--otlp-endpoint) must be a URL such as http://127.0.0.1:4317");
         }

@@ -59,7 +59,7 @@ async fn accept(
     tls: Option<TlsAcceptor>,
     acceptor: Acceptor,
 ) -> io::Result<()> {
-    tcp.set_nodelay(true)?;
+    kvkeep_wire::stream::configure_tcp(&tcp)?;
     close_when_silent(&tcp)?;
     let greeting = async {
         let (read, write) = match tls {

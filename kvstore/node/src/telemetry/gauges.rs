@@ -45,6 +45,8 @@ gauges! {
     nvme_uncompressed_bytes => "kvkeep_nvme_uncompressed_bytes",
     /// Memory for compressed and small parts that are being read from NVMe or written to it.
     nvme_buffer_bytes => "kvkeep_nvme_buffer_bytes",
+    /// Drives of `nvme.dirs` that have failed and get no more writes.
+    nvme_failed_drives => "kvkeep_nvme_failed_drives",
     /// When the TLS certificate expires, in seconds since 1970. 0: there is none.
     certificate_expires_timestamp_seconds => "kvkeep_certificate_expires_timestamp_seconds",
     /// Evicted blocks that the eviction policy remembers, to learn from their next use.

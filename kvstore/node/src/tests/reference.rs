@@ -134,6 +134,7 @@ fn kind(setting: &Setting) -> &'static str {
         "String" | "Option<String>" | "Lossless" | "PolicyKind" | "PolicyClock" | "VerifyDram" => "text",
         "PathBuf" | "Option<PathBuf>" => "path",
         "TcpListen" | "BlockListen" | "Option<SocketAddr>" => "address and port",
+        "Vec<PathBuf>" => "list of paths",
         "BTreeSet<u32>" => "list of user ids",
         "ByteSize" if has("_per_s") => "size per second",
         "ByteSize" if has("_per_day") => "size per day",

@@ -1,87 +1,92 @@
 //! The mapping of a client's memory, and all `unsafe` code for it.
 //!
-//! This is safe for two reasons. The file cannot shrink, so no access inside of the mapping faults: the caller checks
-//! F_SEAL_SHRINK, which cannot be removed. And this module never creates a reference to the bytes. It uses only copies through
+//! This is safe for two reasons. No access inside of the mapping ends the process, because the file is sealed against shrinking or
+//! the mapping has a [`TruncationGuard`]. And this module never creates a reference to the bytes. It uses only copies through
 //! raw pointers, atomic integers, and [`IoBuf`]s that the kernel fills. If the client writes at the same time, this changes
 //! only which bytes are copied.
 
 use std::any::Any;
 use std::fs::File;
 use std::io;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
 use kvkeep_core::cancel_flag::SharedWord;
 use kvkeep_core::checksum::RunningSums;
-use memmap2::{MmapOptions, MmapRaw};
+use kvkeep_memory::copy::copy_cold_raw;
+use kvkeep_memory::mapping::SharedMapping;
+use kvkeep_memory::summed_copy::copy_summed;
+use kvkeep_memory::truncation::TruncationGuard;
 
-use crate::copy::{copy_cold, copy_cold_raw};
 use crate::io::buf::IoBuf;
-use crate::shared_memory::populate;
-
-/// A region is read in chunks of this many bytes, which fit into the CPU cache.
-const PAGE_BYTES: usize = 4096;
-
-/// A chunk, aligned for fast copies.
-#[repr(align(64))]
-struct Page([u8; PAGE_BYTES]);
 
 /// A mapped region. It is unmapped when the last reference is dropped.
 #[derive(Debug)]
-pub(super) struct RegionMapping(MmapRaw);
+pub(super) struct RegionMapping {
+    /// `None`: the file is sealed. This field is dropped before the memory.
+    guard: Option<TruncationGuard>,
+    memory: SharedMapping,
+}
 
 impl RegionMapping {
-    /// Maps `length` bytes of `file` from `offset` on. The kernel creates all page-table entries now, because a page fault
-    /// costs more than the copy of a page.
-    pub(super) fn new(file: &File, offset: u64, length: u64) -> io::Result<Self> {
+    /// Maps `length` bytes of `file` from `offset` on, with all their page-table entries.
+    pub(super) fn new(file: &File, offset: u64, length: u64, is_sealed: bool) -> io::Result<Self> {
         let len = usize::try_from(length).map_err(io::Error::other)?;
-        let mapping = MmapOptions::new().offset(offset).len(len).map_raw(file)?;
-        match populate(&mapping) {
+        let memory = SharedMapping::new(file.as_fd(), offset, len, true)?;
+        match memory.populate() {
             // Kernels before 5.14 do not support the advice. The page faults then happen during the copies.
-            Err(e) if e.kind() != io::ErrorKind::InvalidInput => Err(e),
-            _ => Ok(Self(mapping)),
+            Err(e) if e.kind() != io::ErrorKind::InvalidInput => return Err(e),
+            _ => {}
         }
+        // SAFETY: the guard is dropped first, and users of the bytes ask `is_intact` afterwards.
+        let guard =
+            || unsafe { TruncationGuard::new(&memory) }.ok_or_else(|| io::Error::other("too many mapped files"));
+        Ok(Self { guard: (!is_sealed).then(guard).transpose()?, memory })
+    }
+
+    pub(super) fn is_sealed(&self) -> bool {
+        self.guard.is_none()
+    }
+
+    /// Whether all accesses so far have reached the file.
+    pub(super) fn is_intact(&self) -> bool {
+        self.guard.as_ref().is_none_or(TruncationGuard::is_intact)
     }
 
     fn at(&self, offset: usize, len: usize) -> *mut u8 {
         assert!(
-            offset.checked_add(len).is_some_and(|end| end <= self.0.len()),
+            offset.checked_add(len).is_some_and(|end| end <= self.memory.len()),
             "{offset}+{len} is outside of {}",
-            self.0.len()
+            self.memory.len()
         );
         // SAFETY: the assertion above has checked that the range is inside of the mapping.
-        unsafe { self.0.as_mut_ptr().add(offset) }
+        unsafe { self.memory.as_ptr().add(offset) }
     }
 
-    /// Copies `from` into the region.
+    /// Copies `from` into the region, and adds it to `sums`.
     ///
     /// # Panics
     /// If the range is outside of the region.
-    pub(super) fn write(&self, offset: usize, from: &[u8]) {
+    pub(super) fn write(&self, offset: usize, from: &[u8], sums: Option<&mut RunningSums>) {
+        let to = self.at(offset, from.len());
         // SAFETY: `at` checks the range. `from` is memory of this process and does not overlap the mapping. There is no
         // reference into the mapping.
-        unsafe { copy_cold_raw(self.at(offset, from.len()), from.as_ptr(), from.len()) }
+        unsafe {
+            match sums {
+                Some(sums) => copy_summed(to, from.as_ptr(), from.len(), sums),
+                None => copy_cold_raw(to, from.as_ptr(), from.len()),
+            }
+        }
     }
 
-    /// Copies bytes out of the region and computes their checksums, with one pass over the client's memory. Each chunk is first
-    /// copied into a buffer of this process. So the client cannot change it between the checksum and the copy, and it stays in
-    /// the CPU cache. If the checksums were computed at the destination, the bytes would be read from memory again: 235 us
-    /// instead of 188 us for 1 MiB on the measured machine.
+    /// Copies bytes out of the region, and adds the copied bytes to `sums`.
     ///
     /// # Panics
     /// If the range is outside of the region.
     pub(super) fn read(&self, offset: usize, to: &mut [u8], sums: &mut RunningSums) {
-        let mut page = Page([0; PAGE_BYTES]);
-        for (n, to) in to.chunks_mut(PAGE_BYTES).enumerate() {
-            let page = &mut page.0[..to.len()];
-            // SAFETY: `at` checks the range. `page` is memory of this thread and does not overlap the mapping. There is no
-            // reference into the mapping.
-            unsafe {
-                std::ptr::copy_nonoverlapping(self.at(offset + n * PAGE_BYTES, to.len()), page.as_mut_ptr(), to.len())
-            };
-            sums.add(page);
-            copy_cold(to, page);
-        }
+        // SAFETY: as in `write`, in the other direction.
+        unsafe { copy_summed(to.as_mut_ptr(), self.at(offset, to.len()), to.len(), sums) }
     }
 
     /// Returns a range of the region as an I/O buffer.

@@ -1,8 +1,8 @@
 //! Memory of clients that the server reads and writes. A client registers it by sending a file descriptor.
 //!
-//! If the file cannot shrink (a memfd with F_SEAL_SHRINK), it is mapped. Bytes are then copied without the CPU cache, or
-//! transferred by the disk's DMA. Any other file may be truncated at any time, and a copy into a missing page would raise
-//! SIGBUS. So such a region is accessed with `pread` and `pwrite`, which return an error instead.
+//! The file is mapped, so bytes are copied without the CPU cache, or transferred by the disk's DMA. Unless it is sealed against
+//! shrinking, the client may truncate it at any time, which fails the running copies (`kvkeep_memory::truncation`). From then on
+//! the region is accessed with `pread` and `pwrite`, as is an unsealed file that cannot be mapped.
 //!
 //! The client may change the bytes of a region at any time, so two reads can return different bytes. This module therefore
 //! copies the bytes first, and computes the checksums of the copy.
@@ -22,16 +22,13 @@ use std::sync::Arc;
 use kvkeep_core::cancel_flag::CANCEL_FLAG_BYTES;
 use kvkeep_core::checksum::{RunningSums, SUM_CHUNK_BYTES};
 use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_memory::mapping::{HUGETLBFS_MAGIC, TMPFS_MAGIC};
 use rustix::fs::{FileType, OFlags, SealFlags};
 
 pub use memory::CancelFlag;
 use memory::RegionMapping;
 
 use crate::io::buf::{IO_ALIGN, IoBuf};
-use crate::shared_memory::TMPFS_MAGIC;
-
-/// The file system of huge pages. Its pool of pages may be empty. An access then raises SIGBUS, even if the file is sealed.
-const HUGETLBFS_MAGIC: i64 = 0x9584_58f6;
 
 /// Several ranges of a region with the same length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,13 +97,15 @@ impl ClientRegion {
         if !huge && kind != TMPFS_MAGIC {
             return Err(bad("a region must be a memfd or a file on tmpfs"));
         }
+        // The pool of huge pages may be empty. An access then raises SIGBUS, even if the file is sealed.
         if huge && !trusted {
             return Err(bad("only the user of the server may register huge pages: use a plain memfd"));
         }
         let file = File::from(descriptor);
+        // Missing pages would be allocated with the mapping, and would count as memory of the server.
+        let is_allocated = huge || u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512) >= length;
         let mapping = if seals.contains(SealFlags::SHRINK) {
-            // Missing pages would be allocated here, and would count as memory of the server.
-            if !huge && u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512) < length {
+            if !is_allocated {
                 return Err(bad(
                     "the region's memory is not allocated: call fallocate, or write to it, before you register it",
                 ));
@@ -114,21 +113,26 @@ impl ClientRegion {
             if !offset.is_multiple_of(IO_ALIGN as u64) {
                 return Err(bad("a mapped region must start at a page of 4 KiB").with("offset", offset));
             }
-            let map = RegionMapping::new(&file, offset, length).map_err(|e| {
+            let map = RegionMapping::new(&file, offset, length, true).map_err(|e| {
                 Error::new(ErrorKind::Full, "the region's memory cannot be mapped")
                     .with("bytes", length)
                     .with("cause", e)
             })?;
-            Some(Arc::new(map))
+            Some(map)
         } else {
-            None
+            is_allocated.then(|| RegionMapping::new(&file, offset, length, false).ok()).flatten()
         };
-        Ok(Self { file, start: offset, len: length, mapping })
+        Ok(Self { file, start: offset, len: length, mapping: mapping.map(Arc::new) })
     }
 
-    /// Whether the region is mapped. If not, it is accessed with system calls.
+    fn intact_mapping(&self) -> Option<&Arc<RegionMapping>> {
+        self.mapping.as_ref().filter(|mapping| mapping.is_intact())
+    }
+
+    /// Whether the region is mapped. If not, it is accessed with system calls. A truncation of the file ends the mapping, so
+    /// the bytes in an [`IoBuf`] have reached the client only if this is still true afterwards.
     pub fn is_mapped(&self) -> bool {
-        self.mapping.is_some()
+        self.intact_mapping().is_some()
     }
 
     /// Length in bytes.
@@ -167,15 +171,19 @@ impl ClientRegion {
         }
     }
 
-    /// Copies bytes into the region.
+    /// Copies bytes into the region, and adds them to `sums`.
     ///
     /// # Errors
     /// `InvalidArgument` if the range is outside of the region; `Io` if the file was truncated or its device fails.
-    pub fn write(&self, offset: u64, from: &[u8]) -> Result<()> {
+    pub fn write(&self, offset: u64, from: &[u8], sums: Option<&mut RunningSums>) -> Result<()> {
         self.inside(offset, from.len())?;
-        match &self.mapping {
-            Some(mapping) => mapping.write(offset as usize, from),
+        match self.intact_mapping() {
+            Some(mapping) => {
+                mapping.write(offset as usize, from, sums);
+                check_intact(mapping)?;
+            }
             None => {
+                sums.into_iter().for_each(|sums| sums.add(from));
                 // If the client has truncated the file, `pwrite` would extend it again.
                 self.still_whole()?;
                 self.file.write_all_at(from, self.start + offset).map_err(|e| gone(&e))?;
@@ -191,8 +199,11 @@ impl ClientRegion {
     /// As [`Self::write`].
     pub fn read(&self, offset: u64, to: &mut [u8], sums: &mut RunningSums) -> Result<()> {
         self.inside(offset, to.len())?;
-        match &self.mapping {
-            Some(mapping) => mapping.read(offset as usize, to, sums),
+        match self.intact_mapping() {
+            Some(mapping) => {
+                mapping.read(offset as usize, to, sums);
+                check_intact(mapping)?;
+            }
             None => {
                 // Read in chunks that are still in the CPU cache when their checksums are computed.
                 let mut at = self.start + offset;
@@ -217,13 +228,17 @@ impl ClientRegion {
     /// Returns the cancel flag at this offset.
     ///
     /// # Errors
-    /// `InvalidArgument` if it is outside of the region or not aligned, or if the region is not mapped.
+    /// `InvalidArgument` if it is outside of the region or not aligned, or if the region is not sealed.
     pub fn word(&self, offset: u64) -> Result<CancelFlag> {
         self.inside(offset, CANCEL_FLAG_BYTES)?;
-        let mapping = self.mapping.as_ref().filter(|_| offset.is_multiple_of(CANCEL_FLAG_BYTES as u64));
+        let mapping =
+            self.mapping.as_ref().filter(|m| m.is_sealed() && offset.is_multiple_of(CANCEL_FLAG_BYTES as u64));
         mapping.map(|m| CancelFlag::new(m, offset as usize)).ok_or_else(|| {
-            Error::new(ErrorKind::InvalidArgument, "a cancel flag must be 4-byte aligned in a mapped region")
-                .with("offset", offset)
+            Error::new(
+                ErrorKind::InvalidArgument,
+                "a cancel flag must be 4-byte aligned in a mapped region that is sealed against shrinking",
+            )
+            .with("offset", offset)
         })
     }
 
@@ -232,8 +247,12 @@ impl ClientRegion {
     pub fn io_buf(&self, offset: u64, len: usize) -> Option<IoBuf> {
         self.inside(offset, len).ok()?;
         let whole = offset.is_multiple_of(IO_ALIGN as u64) && len.is_multiple_of(IO_ALIGN) && len > 0;
-        self.mapping.as_ref().filter(|_| whole).map(|m| RegionMapping::io_buf(m, offset as usize, len))
+        self.intact_mapping().filter(|_| whole).map(|m| RegionMapping::io_buf(m, offset as usize, len))
     }
+}
+
+fn check_intact(mapping: &RegionMapping) -> Result<()> {
+    if mapping.is_intact() { Ok(()) } else { Err(gone(&io::ErrorKind::UnexpectedEof.into())) }
 }
 
 fn gone(error: &io::Error) -> Error {

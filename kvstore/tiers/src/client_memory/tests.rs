@@ -43,30 +43,43 @@ fn what_is_no_memory_is_refused_by_name() {
 
 #[test]
 fn bytes_go_in_and_come_out_mapped_and_not() {
-    for seal in [SealFlags::SHRINK, SealFlags::empty()] {
-        let region = ClientRegion::new(memfd(BYTES, true, seal), 4096, BYTES - 4096, false).unwrap();
-        assert_eq!(region.is_mapped(), seal.contains(SealFlags::SHRINK));
+    for (seal, allocate) in [(SealFlags::SHRINK, true), (SealFlags::empty(), true), (SealFlags::empty(), false)] {
+        let region = ClientRegion::new(memfd(BYTES, allocate, seal), 4096, BYTES - 4096, false).unwrap();
+        assert_eq!(region.is_mapped(), allocate);
         let bytes: Vec<u8> = (0..100_000u32).map(|n| n as u8 ^ 0x5a).collect();
-        region.write(777, &bytes).unwrap();
+        let mut written = RunningSums::default();
+        region.write(777, &bytes, Some(&mut written)).unwrap();
+        assert_eq!(written.finish(), ChunkSums::of(&bytes));
         let mut back = vec![0; bytes.len()];
         let mut sums = RunningSums::default();
         region.read(777, &mut back, &mut sums).unwrap();
         assert!(back == bytes);
         assert_eq!(sums.finish(), ChunkSums::of(&bytes));
-        assert!(region.write(BYTES - 4096 - 10, &bytes).is_err());
+        assert!(region.write(BYTES - 4096 - 10, &bytes, None).is_err());
         assert!(region.read(u64::MAX - 3, &mut back, &mut RunningSums::default()).is_err());
     }
 }
 
-/// The descriptor is not sealed, so the client can truncate the file. System calls then return an error, and the server gets no
-/// signal.
 #[test]
-fn a_region_that_was_truncated_is_an_error() {
-    let fd = memfd(BYTES, true, SealFlags::empty());
-    let region = ClientRegion::new(fd.as_fd().try_clone_to_owned().unwrap(), 0, BYTES, false).unwrap();
-    ftruncate(&fd, 4096).unwrap();
-    assert_eq!(region.read(8192, &mut [0; 4096], &mut RunningSums::default()).unwrap_err().kind(), ErrorKind::Io);
-    assert_eq!(region.write(8192, &[1; 4096]).unwrap_err().kind(), ErrorKind::Io);
+fn a_truncated_region_is_an_error_and_works_again_when_its_file_has_grown() {
+    for writes_first in [true, false] {
+        let fd = memfd(BYTES, true, SealFlags::empty());
+        let region = ClientRegion::new(fd.as_fd().try_clone_to_owned().unwrap(), 0, BYTES, false).unwrap();
+        ftruncate(&fd, 4096).unwrap();
+        for writes in [writes_first, !writes_first] {
+            let result = match writes {
+                true => region.write(8192, &[1; 4096], None),
+                false => region.read(8192, &mut [0; 4096], &mut RunningSums::default()),
+            };
+            assert_eq!(result.unwrap_err().kind(), ErrorKind::Io);
+        }
+        assert!(!region.is_mapped() && region.io_buf(0, 4096).is_none());
+        ftruncate(&fd, BYTES).unwrap();
+        region.write(8192, &[7], None).unwrap();
+        let mut seen = [0];
+        File::from(fd).read_exact_at(&mut seen, 8192).unwrap();
+        assert_eq!(seen, [7]);
+    }
 }
 
 #[test]
@@ -101,8 +114,8 @@ fn a_word_is_shared_with_whoever_has_the_memory() {
     assert!(is_settled(&theirs));
     let region = ClientRegion::new(memfd(BYTES, true, SealFlags::SHRINK), 0, BYTES, false).unwrap();
     assert!(region.word(2).is_err() && region.word(BYTES).is_err() && region.word(BYTES - 2).is_err());
-    let unmapped = ClientRegion::new(memfd(BYTES, true, SealFlags::empty()), 0, BYTES, false).unwrap();
-    assert!(unmapped.word(0).is_err());
+    let unsealed = ClientRegion::new(memfd(BYTES, true, SealFlags::empty()), 0, BYTES, false).unwrap();
+    assert!(unsealed.word(0).is_err());
 }
 
 #[test]

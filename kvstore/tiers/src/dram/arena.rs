@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use kvkeep_core::checksum::SUM_CHUNK_BYTES;
 use kvkeep_core::ids::{PartId, TenantId};
 use kvkeep_core::{ChunkSums, Error, ErrorKind, PartMeta, Result, SlotRef};
+use kvkeep_memory::mapping::{HUGETLBFS_MAGIC, TMPFS_MAGIC};
 use parking_lot::{Condvar, Mutex};
 
 use super::file::SlotState;
@@ -27,15 +28,14 @@ use super::state::{AllocatorState, FileEntry};
 use super::usage::{self, ArenaUsage};
 use super::{ArenaConfig, NoRoom, pages, reclaim};
 use crate::io::disk::Registrar;
-use crate::shared_memory::TMPFS_MAGIC;
 
 /// How long closing waits for a file that is being created. Creating 1 GiB takes only a fraction of this.
 const CLOSE_WAIT: Duration = Duration::from_secs(20);
 
-/// Stops the provisioner when the last [`Arena`] is dropped.
+/// Stops the provisioners when the last [`Arena`] is dropped.
 struct ArenaInner {
     shared: Arc<ArenaShared>,
-    provisioner: Option<JoinHandle<()>>,
+    provisioners: Vec<JoinHandle<()>>,
     adoption: AdoptionReport,
 }
 
@@ -43,7 +43,7 @@ impl Drop for ArenaInner {
     fn drop(&mut self) {
         self.shared.state.lock().closed = true;
         self.shared.wake.notify_all();
-        if let Some(provisioner) = self.provisioner.take() {
+        for provisioner in self.provisioners.drain(..) {
             // The thread has logged its errors. The folder stays locked until it has ended.
             let _ = provisioner.join();
         }
@@ -64,12 +64,15 @@ impl Arena {
     /// # Errors
     /// `Config` if the settings contradict each other, or a newer release has written a file; `Conflict` if this or another process has the folder open; `Denied`
     /// if the folder belongs to another user; `Io` for errors of the file system.
-    pub fn open(config: ArenaConfig, adopt: &mut dyn FnMut(&PartMeta, SlotRef) -> bool) -> Result<Self> {
+    pub fn open(mut config: ArenaConfig, adopt: &mut dyn FnMut(&PartMeta, SlotRef) -> bool) -> Result<Self> {
         config.validate()?;
         let lock = Arc::new(FolderLock::take(&config.dir, config.expendable)?);
         let file_system = rustix::fs::statfs(&config.dir)
             .map_err(|e| io_error("cannot read the type of the arena's file system", &config.dir, &e.into()))?;
-        if file_system.f_type != TMPFS_MAGIC {
+        if file_system.f_type == HUGETLBFS_MAGIC {
+            (config.file_unit_bytes, config.huge_pages) = (file_system.f_bsize as u64, true);
+            config.validate().map_err(|e| e.with("page_bytes", config.file_unit_bytes))?;
+        } else if file_system.f_type != TMPFS_MAGIC {
             tracing::warn!(dir = %config.dir.display(), "the arena's folder is not on tmpfs: the kernel will write its pages to a disk");
         }
         let shared = Arc::new(ArenaShared {
@@ -85,8 +88,11 @@ impl Arena {
         if adoption.files_adopted == 0 {
             provision::first_file(&shared)?;
         }
-        let provisioner = provision::spawn(Arc::clone(&shared))?;
-        Ok(Self(Arc::new(ArenaInner { shared, provisioner: Some(provisioner), adoption })))
+        let mut inner = ArenaInner { shared, provisioners: Vec::new(), adoption };
+        for _ in 0..provision::threads() {
+            inner.provisioners.push(provision::spawn(Arc::clone(&inner.shared))?);
+        }
+        Ok(Self(Arc::new(inner)))
     }
 
     fn shared(&self) -> &Arc<ArenaShared> {
@@ -111,9 +117,9 @@ impl Arena {
         let shared = self.shared();
         let now = Instant::now();
         let mut state = shared.state.lock();
-        let spares = state.spares.len();
+        let spares = (state.spares.len(), state.wanted_spares);
         let granted = state.allocate(&shared.config, tenant, len, purpose, now);
-        let grow = state.spares.len() != spares || !state.retired.is_empty();
+        let grow = (state.spares.len(), state.wanted_spares) != spares || !state.retired.is_empty();
         let file = granted.as_ref().ok().and_then(|g| state.file(g.at.file));
         let file = file.map(|f| (Arc::clone(&f.mapping), f.nonce));
         drop(state);

@@ -2,17 +2,15 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions, TryLockError};
 use std::io;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use kvkeep_core::{Error, ErrorKind, Result};
 use rustix::process::geteuid;
 
-/// Name of the lock file.
+/// Name of the lock file. It is empty unless the arena may be removed after its server has ended.
 const LOCK_FILE: &str = "lock";
-/// Contents of the lock file if the arena may be removed after its server has ended. Otherwise the file is empty.
-const EXPENDABLE: &[u8] = b"expendable\n";
 /// Longest wait for a lock. Another server may hold it while it checks whether the arena is abandoned.
 const LOCK_WAIT: Duration = Duration::from_secs(2);
 /// Pause between two attempts.
@@ -57,8 +55,8 @@ impl FolderLock {
     }
 
     fn mark(&self, expendable: bool) -> io::Result<()> {
-        self.file.set_len(0)?;
-        if expendable { self.file.write_all_at(EXPENDABLE, 0) } else { Ok(()) }
+        // hugetlbfs has no `write`, and its files have whole pages. The page is never allocated.
+        self.file.set_len(if expendable { self.file.metadata()?.blksize() } else { 0 })
     }
 
     /// `None`: another process holds the lock.
@@ -114,5 +112,5 @@ pub(super) fn path_of(dir: &Path, index: u16) -> PathBuf {
 /// Index of the file with this name.
 pub(super) fn index_of(name: &str) -> Option<u16> {
     let digits = name.strip_prefix("arena-")?.strip_suffix(".slots")?;
-    (digits.len() == 4).then(|| digits.parse().ok())?
+    digits.parse().ok().filter(|index| format!("{index:04}") == digits)
 }

@@ -13,17 +13,17 @@ use std::any::Any;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
+use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
 
 use kvkeep_core::slot_seqlock;
-use memmap2::{Advice, MmapOptions, MmapRaw};
+use kvkeep_memory::mapping::{SharedMapping, TMPFS_MAGIC};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::{Errno, retry_on_intr};
 
 use crate::io::buf::{BufferRegion, FixedBuf, IO_ALIGN, IoBuf};
-use crate::io::disk::Registrar;
-use crate::shared_memory::populate;
+use crate::io::disk::{MAX_REGISTERED_BUFFERS, Registrar};
 
 /// Size of a unit in bytes. Slots have whole units, because O_DIRECT requires whole pages.
 pub const UNIT_BYTES: usize = IO_ALIGN;
@@ -33,28 +33,38 @@ const ALLOCATE_STEP_BYTES: usize = 64 << 20;
 
 /// A mapped arena file. It is unmapped when the last reference is dropped.
 pub(super) struct ArenaMapping {
-    memory: MmapRaw,
+    memory: SharedMapping,
     /// One bit per unit. It is set as long as a [`Taken`] has the unit.
     taken: Box<[AtomicU64]>,
     /// Index of the file, and of its buffer in the I/O engine's table.
     pub(super) index: u16,
     /// Whether the engine has registered this mapping.
     registered: AtomicBool,
+    may_have_huge_pages: bool,
     /// A value that must exist longer than the memory: the lock of the folder.
     _keep: Arc<dyn Any + Send + Sync>,
 }
 
 impl ArenaMapping {
     /// Registers the mapping with an engine. If this succeeds, new I/O buffers have the index of the registration.
+    ///
+    /// Huge pages are cheap to pin for each request, whereas their registration compares each of them with all registered memory.
     pub(super) fn register(self: &Arc<Self>, registrar: &dyn Registrar) {
+        if self.may_have_huge_pages || self.index >= MAX_REGISTERED_BUFFERS {
+            return;
+        }
         let owner: Arc<dyn Any + Send + Sync> = Arc::<Self>::clone(self);
         // SAFETY: the memory is mapped as long as `owner` exists, because `owner` is this mapping.
         let region = unsafe { BufferRegion::new(self.as_ptr(), self.len(), owner) };
         self.registered.store(registrar.register(self.index, region), Ordering::Release);
     }
 
+    pub(super) fn is_registered(&self) -> bool {
+        self.registered.load(Ordering::Acquire)
+    }
+
     /// Maps `file`, which has `len` bytes. The kernel allocates all pages now, because a missing page would raise SIGBUS during
-    /// a copy. With `huge`, huge pages are requested before that: pages that exist already stay small.
+    /// a copy. With `huge`, an empty file gets huge pages if the kernel has any.
     pub(super) fn new(
         file: &File,
         len: usize,
@@ -62,27 +72,31 @@ impl ArenaMapping {
         huge: bool,
         keep: Arc<dyn Any + Send + Sync>,
     ) -> io::Result<Arc<Self>> {
-        let memory = MmapOptions::new().len(len).map_raw(file)?;
+        let memory = SharedMapping::new(file.as_fd(), 0, len, true)?;
         let words = (len / UNIT_BYTES).div_ceil(64);
-        let mapping = Self {
+        let mut mapping = Self {
             memory,
             taken: (0..words).map(|_| AtomicU64::new(0)).collect(),
             index,
             registered: AtomicBool::new(false),
+            may_have_huge_pages: huge,
             _keep: keep,
         };
-        if huge {
+        if huge && rustix::fs::fstat(file)?.st_blocks == 0 {
             // If the kernel refuses, the pages are small. Module `pages` reports the actual size.
-            let _ = mapping.memory.advise(Advice::HugePage);
-        } else {
-            // Allocate the pages with fallocate, which does not lock the address space. If the file system does not support it,
-            // `populate` allocates them.
-            match allocate(file, len) {
-                Err(Errno::OPNOTSUPP) => {}
-                done => done?,
+            let is_tmpfs = rustix::fs::fstatfs(file)?.f_type == TMPFS_MAGIC;
+            let is_unsupported = |e: io::Error| e.kind() == io::ErrorKind::InvalidInput;
+            if is_tmpfs && mapping.memory.allocate_huge_pages(file.as_fd()).is_err_and(is_unsupported) {
+                mapping.may_have_huge_pages = false;
             }
         }
-        match populate(&mapping.memory) {
+        // Allocate the pages with fallocate, which does not lock the address space. If the file system does not support it,
+        // `populate` allocates them.
+        match allocate(file, len) {
+            Err(Errno::OPNOTSUPP) => {}
+            done => done?,
+        }
+        match mapping.memory.populate() {
             // Kernels before 5.14 do not support the advice. Then fallocate allocates the pages, but creates no page-table
             // entries.
             Err(e) if e.kind() == io::ErrorKind::InvalidInput => allocate(file, len)?,
@@ -100,7 +114,7 @@ impl ArenaMapping {
     }
 
     pub(super) fn as_ptr(&self) -> *mut u8 {
-        self.memory.as_mut_ptr()
+        self.memory.as_ptr()
     }
 
     /// Takes the units `from..from + units`. `None` if one of them is taken already, or is outside of the file.
@@ -176,7 +190,7 @@ impl Taken {
     }
 
     fn fixed(&self) -> Option<FixedBuf> {
-        self.mapping.registered.load(Ordering::Acquire).then_some(FixedBuf { index: self.mapping.index })
+        self.mapping.is_registered().then_some(FixedBuf { index: self.mapping.index })
     }
 }
 

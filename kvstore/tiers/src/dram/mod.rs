@@ -16,9 +16,9 @@
 //! before a slot is reserved. Then come the payload, the entry, a fence, and the state `published`. To free a slot, its
 //! state is set to empty first.
 //!
-//! **Growth.** One thread creates the files on demand, up to the capacity. It keeps two spare files ready. They are
-//! populated, and registered if the engine supports it. So an idle server uses little memory, a reservation never waits
-//! until the kernel has cleared memory, and no copy meets a missing page. If reservations are faster than this thread, they
+//! **Growth.** Threads create the files on demand, up to the capacity. They keep two spare files ready, and one for each thread
+//! once reservations have had to wait. These are populated, and registered with the engine if their pages are small. So an idle server uses little memory, a reservation never waits
+//! until the kernel has cleared memory, and no copy meets a missing page. If reservations are faster than these threads, they
 //! fail with [`NoRoomReason::Growing`]: retry after some milliseconds.
 
 mod abandoned;
@@ -94,8 +94,7 @@ impl MemoryReserves {
     }
 }
 
-/// Size of a huge page of shared memory, in bytes.
-const HUGE_PAGE_BYTES: u64 = 2 << 20;
+const HUGE_PAGE_BYTES: u64 = kvkeep_memory::mapping::HUGE_PAGE_BYTES as u64;
 
 /// Settings of an arena.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,6 +114,8 @@ pub struct ArenaConfig {
     /// All parts are also stored elsewhere, or may be lost. If the server was killed and does not start again, another
     /// server may remove the files ([`Abandoned`]).
     pub expendable: bool,
+    /// The size of each file is a multiple of this. [`Arena::open`] raises it to the page size of a folder on hugetlbfs.
+    pub file_unit_bytes: u64,
 }
 
 impl ArenaConfig {
@@ -128,6 +129,7 @@ impl ArenaConfig {
             max_slot_bytes,
             ready_bytes: 0,
             expendable: false,
+            file_unit_bytes: UNIT_BYTES as u64,
         }
     }
 
@@ -139,7 +141,8 @@ impl ArenaConfig {
         let bytes = rule.min(self.capacity_bytes / MIN_FILES);
         // Use whole huge pages, unless the arena is tiny.
         let step = if bytes >= 8 * HUGE_PAGE_BYTES { HUGE_PAGE_BYTES } else { UNIT_BYTES as u64 };
-        (bytes / step * step).max(one)
+        let step = step.max(self.file_unit_bytes);
+        (bytes / step * step).max(one.next_multiple_of(self.file_unit_bytes))
     }
 
     /// Checks how the settings fit together. The error names the wrong ones.
@@ -150,7 +153,7 @@ impl ArenaConfig {
             return bad("the largest slot and its table must fit into a file of 1 GiB")
                 .map_err(|e| e.with("max_slot_bytes", self.max_slot_bytes));
         }
-        if one > self.capacity_bytes {
+        if one.next_multiple_of(self.file_unit_bytes) > self.capacity_bytes {
             return bad("the arena is smaller than its largest slot; make it larger or allow only smaller parts")
                 .map_err(|e| e.with("max_slot_bytes", self.max_slot_bytes));
         }
@@ -158,8 +161,8 @@ impl ArenaConfig {
             return bad("the reserves exceed half of the arena")
                 .map_err(|e| e.with("reserves_bytes", self.reserves.total()));
         }
-        if self.capacity_bytes / self.file_bytes() >= slot_ref::MAX_FILES as u64 {
-            return bad("the arena would have more than 1,024 files");
+        if self.capacity_bytes / self.file_bytes() > slot_ref::MAX_FILES as u64 {
+            return bad("dram.bytes must be at most 16TiB");
         }
         Ok(())
     }

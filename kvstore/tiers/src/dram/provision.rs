@@ -1,11 +1,11 @@
-//! The thread that creates spare files and removes empty ones.
+//! The threads that create spare files and remove empty ones.
 
 use std::fs::{self, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
@@ -15,8 +15,19 @@ use super::file::ArenaFile;
 use super::folder::{io_error, path_of};
 use super::memory::{ArenaMapping, UNIT_BYTES};
 use super::shared::ArenaShared;
-use super::state::{AllocatorState, FileEntry, GROW_RETRY};
+use super::state::{AllocatorState, FileEntry, GROW_RETRY, SPARE_FILES};
 use crate::io::disk::Registrar;
+
+/// Most threads that create files.
+const MAX_THREADS: usize = 16;
+
+/// The number of threads. The kernel clears memory on one processor more slowly than clients fill it on several.
+pub(super) fn threads() -> usize {
+    static THREADS: LazyLock<usize> = LazyLock::new(|| {
+        (std::thread::available_parallelism().map_or(1, usize::from) / 4).clamp(SPARE_FILES, MAX_THREADS)
+    });
+    *THREADS
+}
 
 pub(super) fn set_registrar(shared: &ArenaShared, registrar: Arc<dyn Registrar>) {
     let mut slot = shared.registrar.lock();
@@ -61,6 +72,7 @@ fn next_job(state: &mut AllocatorState, shared: &ArenaShared) -> Option<Provisio
 
 fn begin(state: &mut AllocatorState, index: u16, bytes: u64) {
     state.file_bytes += bytes;
+    state.coming_spares += 1;
     while state.files.len() <= usize::from(index) {
         state.files.push(FileEntry::Absent);
     }
@@ -74,7 +86,9 @@ fn make(shared: &ArenaShared, index: u16, bytes: u64) -> Result<()> {
             if let Some(registrar) = &*registrar {
                 file.mapping.register(&**registrar);
             }
-            shared.state.lock().install(file);
+            let mut state = shared.state.lock();
+            state.coming_spares -= 1;
+            state.install(file);
             Ok(())
         }
         Err(error) => {
@@ -84,6 +98,7 @@ fn make(shared: &ArenaShared, index: u16, bytes: u64) -> Result<()> {
             let mut state = shared.state.lock();
             state.files[usize::from(index)] = FileEntry::Absent;
             state.file_bytes -= bytes;
+            state.coming_spares -= 1;
             state.grow_failed = Some(Instant::now());
             state.grow_failures += 1;
             Err(io_error("cannot get memory for an arena file", &path, &error).with("file_bytes", bytes))
@@ -103,7 +118,7 @@ fn build(shared: &ArenaShared, index: u16, bytes: u64) -> io::Result<Box<ArenaFi
 
 fn remove(shared: &ArenaShared, file: Box<ArenaFile>) {
     let (index, bytes, path) = (file.mapping.index, file.bytes(), file.path.clone());
-    if let Some(registrar) = &*shared.registrar.lock() {
+    if let Some(registrar) = shared.registrar.lock().as_ref().filter(|_| file.mapping.is_registered()) {
         registrar.unregister(index);
     }
     if let Err(error) = fs::remove_file(&path) {
@@ -127,7 +142,7 @@ pub(super) fn first_file(shared: &ArenaShared) -> Result<()> {
     make(shared, index, bytes)
 }
 
-/// Starts the thread. It ends when the state is closed.
+/// Starts a thread. It ends when the state is closed.
 pub(super) fn spawn(shared: Arc<ArenaShared>) -> Result<JoinHandle<()>> {
     std::thread::Builder::new()
         .name("kvkeep-arena".into())
@@ -154,6 +169,8 @@ fn run(shared: &ArenaShared) {
             }
         };
         drop(state);
+        // There may be work for a further thread.
+        shared.wake.notify_one();
         match job {
             ProvisionTask::Remove(file) => remove(shared, file),
             ProvisionTask::Make(index, bytes) => match make(shared, index, bytes) {

@@ -25,10 +25,10 @@ impl Purpose {
 /// The location of a slot, unpacked from a [`SlotRef`].
 ///
 /// ```text
-/// bits 54..64 file | 36..54 first unit of the slot in the file | 0..36 generation, never 0
+/// bits 50..64 file | 32..50 first unit of the slot in the file, never 0 | 0..32 low bits of the generation
 /// ```
-/// Generations count the reservations since the arena was opened. After 2^36 of them, they begin again at 1. An old
-/// reference could only be wrong if the same slot were reserved exactly that many reservations later.
+/// Generations count the reservations of the arena. An old reference could only be wrong if the same slot were reserved exactly
+/// 2^32 reservations later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SlotAt {
     pub(super) file: u16,
@@ -37,18 +37,19 @@ pub(super) struct SlotAt {
 }
 
 const UNIT_BITS: u32 = 18;
-const GENERATION_BITS: u32 = 36;
-/// Most files of an arena: 10 bits.
+const GENERATION_BITS: u32 = 32;
+/// Most files of an arena.
 pub(super) const MAX_FILES: usize = 1 << (64 - UNIT_BITS - GENERATION_BITS);
-/// Largest generation.
-pub(super) const MAX_GENERATION: u64 = (1 << GENERATION_BITS) - 1;
+/// Largest generation in the entry of a slot. The next one is 1.
+pub(super) const MAX_GENERATION: u64 = (1 << 36) - 1;
+const GENERATION_MASK: u64 = (1 << GENERATION_BITS) - 1;
 
 impl SlotAt {
     pub(super) fn pack(self) -> SlotRef {
         let raw = u64::from(self.file) << (UNIT_BITS + GENERATION_BITS)
             | u64::from(self.unit) << GENERATION_BITS
-            | self.generation;
-        SlotRef::from_raw(raw).expect("a generation is never 0")
+            | self.generation & GENERATION_MASK;
+        SlotRef::from_raw(raw).expect("unit 0 has the header of the file")
     }
 
     pub(super) fn unpack(slot: SlotRef) -> Self {
@@ -56,7 +57,7 @@ impl SlotAt {
         Self {
             file: (raw >> (UNIT_BITS + GENERATION_BITS)) as u16,
             unit: (raw >> GENERATION_BITS) as u32 & ((1 << UNIT_BITS) - 1),
-            generation: raw & MAX_GENERATION,
+            generation: raw & GENERATION_MASK,
         }
     }
 }

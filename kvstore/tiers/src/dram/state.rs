@@ -79,6 +79,9 @@ pub(super) struct AllocatorState {
     pub(super) files: Vec<FileEntry>,
     pub(super) domains: HashMap<TenantId, Domain>,
     pub(super) spares: Vec<u16>,
+    /// Spare files to keep ready, and the files that are being created.
+    pub(super) wanted_spares: usize,
+    pub(super) coming_spares: usize,
     /// Spare files that were made by emptying a file for these tenants.
     pub(super) spare_promises: Vec<(TenantId, Instant)>,
     /// Files without a slot in use, to be replaced by new ones.
@@ -110,6 +113,8 @@ impl AllocatorState {
             files: Vec::new(),
             domains: HashMap::new(),
             spares: Vec::new(),
+            wanted_spares: SPARE_FILES,
+            coming_spares: 0,
             spare_promises: Vec::new(),
             retired: Vec::new(),
             next_generation: 1,
@@ -146,7 +151,7 @@ impl AllocatorState {
     pub(super) fn published(&mut self, at: SlotAt) -> Option<(&mut SlotExtent, u32, ReadableUnits<SlotEnd>)> {
         let (extent, slot) = self.file_mut(at.file)?.slot_mut(at.unit)?;
         match &extent.cells[slot as usize] {
-            SlotState::Published(memory) if memory.end().at == at => {
+            SlotState::Published(memory) if memory.end().at.pack() == at.pack() => {
                 let memory = memory.clone();
                 Some((extent, slot, memory))
             }
@@ -180,7 +185,8 @@ impl AllocatorState {
         if self.closed || self.grow_failed.is_some_and(|at| now.duration_since(at) < GROW_RETRY) {
             return None;
         }
-        let left = config.capacity_bytes.saturating_sub(self.file_bytes) / UNIT_BYTES as u64 * UNIT_BYTES as u64;
+        let left =
+            config.capacity_bytes.saturating_sub(self.file_bytes) / config.file_unit_bytes * config.file_unit_bytes;
         let whole = config.file_bytes();
         // The rest of the capacity becomes a shorter file, unless it is too small.
         let bytes = if left >= whole { whole } else { left };
@@ -193,8 +199,8 @@ impl AllocatorState {
 
     /// Whether another spare file is needed.
     pub(super) fn wants_spare(&self, config: &ArenaConfig) -> bool {
-        let spares = self.spares.len();
-        spares < SPARE_FILES || (spares as u64).saturating_mul(config.file_bytes()) < config.ready_bytes
+        let spares = self.spares.len() + self.coming_spares;
+        spares < self.wanted_spares || (spares as u64).saturating_mul(config.file_bytes()) < config.ready_bytes
     }
 
     /// Whether new spare memory is being prepared.
@@ -413,6 +419,9 @@ impl AllocatorState {
             self.retire_empty_file(tenant, now);
         }
         if self.is_growing(config, now) {
+            if self.coming_spares >= self.wanted_spares {
+                self.wanted_spares = (self.wanted_spares + 1).min(super::provision::threads());
+            }
             return NoRoom { reason: NoRoomReason::Growing, short_bytes: want, hint: None };
         }
         self.pressed = Some(self.window);

@@ -30,18 +30,26 @@ pub const MAX_REGISTERED_BUFFERS: u16 = 1024;
 
 /// An open file of one [`Disk`]. The id is never used for another file of that disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct DiskFileId(NonZeroU32);
+pub struct DiskFileId {
+    number: NonZeroU32,
+    /// Its drive in a [`DriveSet`](super::DriveSet). Any other disk has only drive 0.
+    pub(crate) drive: u8,
+}
 
 impl DiskFileId {
     /// The `n`-th file that a disk has opened, from 0.
     pub(crate) fn nth(n: u32) -> Option<Self> {
-        NonZeroU32::new(n.checked_add(1)?).map(Self)
+        NonZeroU32::new(n.checked_add(1)?).map(|number| Self { number, drive: 0 })
+    }
+
+    pub(super) fn on(self, drive: usize) -> Self {
+        Self { drive: drive as u8, ..self }
     }
 }
 
 impl fmt::Display for DiskFileId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "file-{}", self.0)
+        write!(f, "file-{}", self.number)
     }
 }
 

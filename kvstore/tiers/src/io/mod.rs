@@ -8,12 +8,14 @@
 //! - [`uring`], the engine on io_uring, and [`pread`], the engine for hosts that refuse it; [`probe`] chooses one at the
 //!   start;
 //! - [`flush`]: one coordinator per device, around any engine: it shares flushes, and ends all writing after a failed one;
+//! - [`drives`]: several disks as one, of which some may fail;
 //! - [`sim`]: a simulated disk with faults, for tests.
 //!
-//! The segment store uses only a `FlushCoordinator`.
+//! The segment store uses only a `DriveSet` of `FlushCoordinator`s.
 
 pub mod buf;
 pub mod disk;
+pub mod drives;
 mod file;
 pub mod flush;
 pub(crate) mod huge_pages;
@@ -32,6 +34,7 @@ pub use disk::{
     Disk, DiskFileId, DiskOptions, DiskSpace, EngineInfo, Flush, Io2, IoFuture, IoKind, MAX_REGISTERED_BUFFERS,
     Registrar, Submitted,
 };
+pub use drives::{Drive, DriveSet, MAX_DRIVES};
 pub use flush::FlushCoordinator;
 pub use pread::PreadDisk;
 pub use sim::SimDisk;

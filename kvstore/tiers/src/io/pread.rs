@@ -16,8 +16,9 @@ use super::file::Folder;
 use super::request::{DiskEngine, EngineBase, IoRequest, RequestQueue};
 use super::transfer::Transfer;
 
-/// Most threads for system calls. With a smaller queue depth there are fewer. Each thread runs one operation at a time.
-pub const MAX_PREAD_THREADS: u32 = 16;
+/// Threads for system calls, or one for each processor if that is more, but no more than the queue depth. Each runs one operation at
+/// a time.
+const MIN_THREADS: usize = 16;
 
 /// The engine with plain system calls. Dropping it finishes all queued operations, then joins its threads.
 pub struct PreadDisk {
@@ -50,7 +51,8 @@ impl PreadDisk {
         let base = EngineBase::new(folder, options)?;
         let shared = Arc::new(PreadShared { base, queue: Mutex::default(), work: Condvar::new() });
         let mut disk = Self { shared, threads: Vec::new() };
-        for n in 0..options.queue_depth.min(MAX_PREAD_THREADS) {
+        let processors = std::thread::available_parallelism().map_or(1, usize::from);
+        for n in 0..processors.max(MIN_THREADS).min(options.queue_depth as usize) {
             let shared = Arc::clone(&disk.shared);
             let thread = std::thread::Builder::new().name(format!("kvkeep-pread-{n}")).spawn(move || shared.run());
             let thread = thread

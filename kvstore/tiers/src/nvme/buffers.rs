@@ -8,23 +8,26 @@ use super::place::PAGE_BYTES;
 use crate::io::IoBuf;
 use crate::io::huge_pages::HugePages;
 
-/// Most bytes of the buffers of one pool that are in use. A larger buffer waits until it is the only one.
+/// Most bytes of the buffers of one pool that are in use, for each drive. A larger buffer counts as this many.
 pub const MAX_BUFFER_BYTES: usize = 128 << 20;
-/// Most bytes that a pool keeps for reuse. Further buffers come from the heap.
+/// Most bytes that a pool keeps for reuse, for each drive. Further buffers come from the heap.
 const MAX_REUSED_BYTES: usize = 32 << 20;
 
 /// A pool of page-aligned buffers. Their bytes are those of earlier records.
 pub(crate) struct BufferPool {
     /// One permit for each page in use.
     pages: Arc<Semaphore>,
+    max_bytes: usize,
     reused: Option<Arc<HugePages>>,
 }
 
 impl BufferPool {
-    pub fn new() -> Self {
+    pub fn new(drives: usize) -> Self {
+        let max_bytes = drives * MAX_BUFFER_BYTES;
         Self {
-            pages: Arc::new(Semaphore::new(MAX_BUFFER_BYTES / PAGE_BYTES)),
-            reused: HugePages::new(MAX_REUSED_BYTES),
+            max_bytes,
+            pages: Arc::new(Semaphore::new(max_bytes / PAGE_BYTES)),
+            reused: HugePages::new(drives * MAX_REUSED_BYTES),
         }
     }
 
@@ -41,7 +44,7 @@ impl BufferPool {
 
     /// Bytes of the buffers that [`Self::take`] has returned and that are in use.
     pub fn used_bytes(&self) -> u64 {
-        (MAX_BUFFER_BYTES - self.pages.available_permits() * PAGE_BYTES) as u64
+        (self.max_bytes - self.pages.available_permits() * PAGE_BYTES) as u64
     }
 
     fn buffer(&self, len: usize, permit: Option<OwnedSemaphorePermit>) -> IoBuf {

@@ -38,8 +38,8 @@ const UNBOUND: usize = GROUPS;
 #[derive(Debug)]
 pub(crate) struct Extents {
     segments: BTreeMap<SegmentNo, Segment>,
-    /// The whole pages of the free runs: one set per size group, and one for empty segments.
-    by_size: [BTreeSet<FreePages>; GROUPS + 1],
+    /// The whole pages of the free runs. Each drive has one set per size group, and one for empty segments.
+    by_size: Vec<[BTreeSet<FreePages>; GROUPS + 1]>,
     /// First units of quarantined extents.
     quarantined: HashSet<(SegmentNo, u32)>,
     /// Extents that are being read, by first unit. Limited by the number of running reads.
@@ -59,6 +59,7 @@ pub(crate) struct UnitCounts {
 
 #[derive(Debug)]
 struct Segment {
+    drive: usize,
     group: usize,
     units: u32,
     /// Units that are not free.
@@ -92,10 +93,10 @@ fn group_of(units: u32) -> usize {
 }
 
 impl Extents {
-    pub fn new() -> Self {
+    pub fn new(drives: usize) -> Self {
         Self {
             segments: BTreeMap::new(),
-            by_size: std::array::from_fn(|_| BTreeSet::new()),
+            by_size: vec![Default::default(); drives],
             quarantined: HashSet::new(),
             reads: HashMap::new(),
             counts: UnitCounts::default(),
@@ -119,20 +120,26 @@ impl Extents {
         self.segments.contains_key(&no)
     }
 
-    /// Units of the most contiguous free pages.
-    pub fn largest_free(&self) -> u32 {
-        self.by_size.iter().filter_map(|set| set.last()).map(|&(units, ..)| units).max().unwrap_or(0)
+    /// Units of the most contiguous free pages on a drive.
+    pub fn largest_free(&self, drive: usize) -> u32 {
+        self.by_size[drive].iter().filter_map(|set| set.last()).map(|&(units, ..)| units).max().unwrap_or(0)
+    }
+
+    /// Free units on a drive.
+    pub fn free_units(&self, drive: usize) -> u64 {
+        self.segments.values().filter(|s| s.drive == drive).map(|s| u64::from(s.units - s.busy)).sum()
     }
 
     /// Adds a segment in which all units are free.
-    pub fn add_segment(&mut self, no: SegmentNo, units: u32) {
-        self.add_unsorted_segment(no, units);
-        self.by_size[UNBOUND].insert((units, no, 0));
+    pub fn add_segment(&mut self, drive: usize, no: SegmentNo, units: u32) {
+        self.add_unsorted_segment(drive, no, units);
+        self.by_size[drive][UNBOUND].insert((units, no, 0));
     }
 
     /// Adds a segment whose extents are claimed next. [`Self::settle`] then finds its free runs.
-    pub fn add_unsorted_segment(&mut self, no: SegmentNo, units: u32) {
-        let segment = Segment { group: UNBOUND, units, busy: 0, runs: FreeRuns::new(0, units), claimed: Vec::new() };
+    pub fn add_unsorted_segment(&mut self, drive: usize, no: SegmentNo, units: u32) {
+        let segment =
+            Segment { drive, group: UNBOUND, units, busy: 0, runs: FreeRuns::new(0, units), claimed: Vec::new() };
         let before = self.segments.insert(no, segment);
         debug_assert!(before.is_none(), "segment {no} added twice");
         self.counts.total += u64::from(units);
@@ -155,9 +162,21 @@ impl Extents {
         claimed.push((e.unit, e.units));
     }
 
+    /// The size group of a segment, and its free runs as (first unit, units).
+    pub fn describe(&self, no: SegmentNo) -> (usize, Vec<(u32, u32)>) {
+        (self.segments[&no].group, self.segments[&no].runs.iter().collect())
+    }
+
+    /// Claims all units of a segment that [`Self::describe`] did not return as free.
+    pub fn claim_all_but(&mut self, no: SegmentNo, group: usize, free: &[(u32, u32)]) {
+        let segment = self.segments.get_mut(&no).expect("the segment was added");
+        segment.group = group.min(UNBOUND);
+        segment.claimed = FreeRuns::except(segment.units, free.iter().copied()).iter().collect();
+    }
+
     /// Finds the free runs after all extents were claimed. Returns the extents that overlap others. They count as free.
     pub fn settle(&mut self) -> Vec<Extent> {
-        let mut all: [Vec<FreePages>; GROUPS + 1] = std::array::from_fn(|_| Vec::new());
+        let mut all: Vec<[Vec<FreePages>; GROUPS + 1]> = vec![Default::default(); self.by_size.len()];
         let mut overlapping = Vec::new();
         for (&no, segment) in &mut self.segments {
             let mut claimed = std::mem::take(&mut segment.claimed);
@@ -176,20 +195,22 @@ impl Extents {
             segment.runs = FreeRuns::except(segment.units, alone);
             self.counts.free -= u64::from(segment.busy);
             self.counts.used += u64::from(segment.busy);
-            all[segment.group].extend(segment.runs.iter().filter_map(|run| pages_of(no, run)));
+            all[segment.drive][segment.group].extend(segment.runs.iter().filter_map(|run| pages_of(no, run)));
         }
         // Building a tree from a whole list is several times faster than single inserts.
-        self.by_size = all.map(|runs| runs.into_iter().collect());
+        self.by_size = all.into_iter().map(|groups| groups.map(BTreeSet::from_iter)).collect();
         overlapping
     }
 
-    /// Allocates whole contiguous pages with this many units. Without `anywhere`, only in its own size group and in empty segments.
-    pub fn alloc(&mut self, units: u32, anywhere: bool) -> Option<Extent> {
+    /// Allocates whole contiguous pages with this many units on a drive. Without `anywhere`, only in its own size group and in empty
+    /// segments.
+    pub fn alloc(&mut self, drive: usize, units: u32, anywhere: bool) -> Option<Extent> {
         debug_assert!(units.is_multiple_of(PAGE_UNITS));
         let fit = |set: &BTreeSet<FreePages>| set.range((units, SegmentNo(0), 0)..).next().copied();
-        let (_, segment, unit) = fit(&self.by_size[group_of(units)])
-            .or_else(|| fit(&self.by_size[UNBOUND]))
-            .or_else(|| if anywhere { self.by_size.iter().filter_map(fit).min() } else { None })?;
+        let by_size = &self.by_size[drive];
+        let (_, segment, unit) = fit(&by_size[group_of(units)])
+            .or_else(|| fit(&by_size[UNBOUND]))
+            .or_else(|| if anywhere { by_size.iter().filter_map(fit).min() } else { None })?;
         let extent = Extent { segment, unit, units };
         assert!(self.take(extent), "the two lists of free runs agree");
         Some(extent)
@@ -204,7 +225,7 @@ impl Extents {
             return false;
         }
         if let Some(pages) = pages_of(e.segment, (first, units)) {
-            self.by_size[s.group].remove(&pages);
+            self.by_size[s.drive][s.group].remove(&pages);
         }
         if s.group == UNBOUND {
             // This run was the whole segment.
@@ -212,7 +233,7 @@ impl Extents {
         }
         s.busy += e.units;
         let left = [(first, e.unit - first), (end, first + units - end)];
-        self.by_size[s.group].extend(left.into_iter().filter_map(|run| pages_of(e.segment, run)));
+        self.by_size[s.drive][s.group].extend(left.into_iter().filter_map(|run| pages_of(e.segment, run)));
         self.counts.free -= u64::from(e.units);
         self.counts.used += u64::from(e.units);
         true
@@ -285,13 +306,13 @@ impl Extents {
         let (before, after) = s.runs.free(e.unit, end);
         // The runs beside it are now a part of the new one.
         for pages in [(e.unit - before, before), (end, after)].into_iter().filter_map(|run| pages_of(e.segment, run)) {
-            self.by_size[s.group].remove(&pages);
+            self.by_size[s.drive][s.group].remove(&pages);
         }
         s.busy -= e.units;
         if s.busy == 0 {
             s.group = UNBOUND;
         }
-        self.by_size[s.group].extend(pages_of(e.segment, (e.unit - before, before + e.units + after)));
+        self.by_size[s.drive][s.group].extend(pages_of(e.segment, (e.unit - before, before + e.units + after)));
         self.counts.free += u64::from(e.units);
     }
 
@@ -309,13 +330,13 @@ impl Extents {
                 return Err(format!("segment {no}: {free} free and {} busy units, group {}", s.busy, s.group));
             }
             let pages = || s.runs.iter().filter_map(|run| pages_of(no, run));
-            if let Some((units, _, unit)) = pages().find(|pages| !self.by_size[s.group].contains(pages)) {
+            if let Some((units, _, unit)) = pages().find(|pages| !self.by_size[s.drive][s.group].contains(pages)) {
                 return Err(format!("run {unit}+{units} of segment {no} is not in its size list"));
             }
             listed += pages().count();
             all_free += u64::from(free);
         }
-        if all_free != c.free || listed != self.by_size.iter().map(BTreeSet::len).sum::<usize>() {
+        if all_free != c.free || listed != self.by_size.iter().flatten().map(BTreeSet::len).sum::<usize>() {
             return Err(format!("{listed} free runs have {all_free} units, counted {}", c.free));
         }
         Ok(())
@@ -336,82 +357,82 @@ mod tests {
     }
 
     fn with_pages(pages: u32) -> Extents {
-        let mut x = Extents::new();
-        x.add_segment(S, pages * P);
+        let mut x = Extents::new(1);
+        x.add_segment(0, S, pages * P);
         x
     }
 
     #[test]
     fn a_freed_hole_is_taken_by_the_next_block_of_its_size() {
         let mut x = with_pages(100);
-        let e: Vec<_> = (0..10).map(|_| x.alloc(10 * P, false).unwrap()).collect();
-        assert_eq!(x.alloc(P, true), None);
+        let e: Vec<_> = (0..10).map(|_| x.alloc(0, 10 * P, false).unwrap()).collect();
+        assert_eq!(x.alloc(0, P, true), None);
         x.release(e[3]);
         x.release(e[7]);
-        assert_eq!(x.alloc(11 * P, true), None);
-        assert_eq!(x.alloc(10 * P, false), Some(e[3]));
+        assert_eq!(x.alloc(0, 11 * P, true), None);
+        assert_eq!(x.alloc(0, 10 * P, false), Some(e[3]));
         x.release(e[6]);
-        assert_eq!(x.largest_free(), 20 * P);
-        assert_eq!(x.alloc(20 * P, true), Some(extent(60 * P, 20 * P)));
+        assert_eq!(x.largest_free(0), 20 * P);
+        assert_eq!(x.alloc(0, 20 * P, true), Some(extent(60 * P, 20 * P)));
     }
 
     #[test]
     fn a_page_is_used_again_only_after_its_last_record() {
         let mut x = with_pages(2);
-        x.alloc(2 * P, false).unwrap();
+        x.alloc(0, 2 * P, false).unwrap();
         x.release(extent(10, P));
-        assert_eq!((x.alloc(P, true), x.counts().free), (None, u64::from(P)));
+        assert_eq!((x.alloc(0, P, true), x.counts().free), (None, u64::from(P)));
         x.release(extent(0, 10));
-        assert_eq!(x.alloc(P, true), Some(extent(0, P)));
+        assert_eq!(x.alloc(0, P, true), Some(extent(0, P)));
         x.check().unwrap();
     }
 
     #[test]
     fn small_blocks_go_to_a_large_groups_segment_only_as_the_last_resort() {
         let mut x = with_pages(1000);
-        x.alloc(400 * P, false).unwrap();
-        assert_eq!(x.alloc(P, false), None);
-        assert_eq!(x.alloc(P, true), Some(extent(400 * P, P)));
+        x.alloc(0, 400 * P, false).unwrap();
+        assert_eq!(x.alloc(0, P, false), None);
+        assert_eq!(x.alloc(0, P, true), Some(extent(400 * P, P)));
     }
 
     #[test]
     fn an_emptied_segment_takes_any_size_again() {
         let mut x = with_pages(1000);
-        let e = x.alloc(P, false).unwrap();
+        let e = x.alloc(0, P, false).unwrap();
         x.release(e);
-        assert!(x.alloc(1000 * P, false).is_some());
+        assert!(x.alloc(0, 1000 * P, false).is_some());
     }
 
     #[test]
     fn an_extent_being_read_is_not_given_away() {
         let mut x = with_pages(8);
-        let e = x.alloc(8 * P, false).unwrap();
+        let e = x.alloc(0, 8 * P, false).unwrap();
         assert_eq!((x.begin_read(S, 0), x.begin_read(S, 0)), (Some(8 * P), Some(8 * P)));
         x.release(e);
         assert_eq!(x.begin_read(S, 0), None);
-        assert_eq!((x.alloc(P, true), x.counts().leaving), (None, u64::from(8 * P)));
+        assert_eq!((x.alloc(0, P, true), x.counts().leaving), (None, u64::from(8 * P)));
         x.end_read(S, 0);
-        assert_eq!(x.alloc(P, true), None);
+        assert_eq!(x.alloc(0, P, true), None);
         x.end_read(S, 0);
-        assert_eq!(x.alloc(8 * P, true), Some(e));
+        assert_eq!(x.alloc(0, 8 * P, true), Some(e));
         x.check().unwrap();
     }
 
     #[test]
     fn a_quarantined_extent_is_not_given_away() {
         let mut x = with_pages(8);
-        let e = x.alloc(8 * P, false).unwrap();
+        let e = x.alloc(0, 8 * P, false).unwrap();
         x.quarantine(e);
-        assert_eq!((x.alloc(P, true), x.begin_read(S, 0)), (None, None));
+        assert_eq!((x.alloc(0, P, true), x.begin_read(S, 0)), (None, None));
         x.unquarantine(e);
-        assert_eq!(x.alloc(8 * P, true), Some(e));
+        assert_eq!(x.alloc(0, 8 * P, true), Some(e));
         x.check().unwrap();
     }
 
     #[test]
     fn what_the_index_says_is_taken_over_unless_it_overlaps_or_lies_outside() {
-        let mut x = Extents::new();
-        x.add_unsorted_segment(S, 2 * P);
+        let mut x = Extents::new(1);
+        x.add_unsorted_segment(0, S, 2 * P);
         let outside =
             [extent(127, 2), extent(u32::MAX, 2), extent(5, 0), Extent { segment: SegmentNo(2), ..extent(0, 1) }];
         assert!(outside.into_iter().all(|e| !x.is_inside(e)));
@@ -420,7 +441,7 @@ mod tests {
         assert_eq!(x.settle(), overlapping);
         assert!(x.take(overlapping[1]) && !x.take(overlapping[0]) && !x.take(overlapping[2]));
         x.check().unwrap();
-        assert_eq!((x.counts().free, x.largest_free()), (u64::from(P) + 10, P));
+        assert_eq!((x.counts().free, x.largest_free(0)), (u64::from(P) + 10, P));
     }
 
     proptest! {
@@ -430,7 +451,7 @@ mod tests {
         fn extents_never_overlap_and_units_add_up(
             ops in prop::collection::vec((0u8..6, 1u32..400, any::<prop::sample::Index>()), 1..200),
         ) {
-            let mut x = Extents::new();
+            let mut x = Extents::new(1);
             let mut live: Vec<Extent> = Vec::new();
             let mut reading: Vec<Extent> = Vec::new();
             let mut next_segment = 1;
@@ -438,11 +459,11 @@ mod tests {
                 let units = pages * P;
                 match op {
                     0 if next_segment < 5 => {
-                        x.add_segment(SegmentNo(next_segment), 650 * P);
+                        x.add_segment(0, SegmentNo(next_segment), 650 * P);
                         next_segment += 1;
                     }
                     0..=2 => {
-                        if let Some(e) = x.alloc(units, op == 2) {
+                        if let Some(e) = x.alloc(0, units, op == 2) {
                             prop_assert_eq!((e.units, e.unit % P), (units, 0));
                             for l in live.iter().chain(&reading) {
                                 prop_assert!(l.segment != e.segment || l.unit + l.units <= e.unit || e.unit + e.units <= l.unit);
@@ -451,7 +472,7 @@ mod tests {
                             let first = 1 + pick.index(units as usize - 1) as u32;
                             live.extend([Extent { units: first, ..e }, Extent { unit: e.unit + first, units: units - first, ..e }]);
                         } else if op == 2 {
-                            prop_assert!(x.largest_free() < units);
+                            prop_assert!(x.largest_free(0) < units);
                         }
                     }
                     3 if !live.is_empty() => {
@@ -475,9 +496,9 @@ mod tests {
             for e in reading {
                 x.end_read(e.segment, e.unit);
             }
-            let mut again = Extents::new();
+            let mut again = Extents::new(1);
             for (&no, s) in &x.segments {
-                again.add_unsorted_segment(no, s.units);
+                again.add_unsorted_segment(0, no, s.units);
             }
             live.iter().for_each(|e| again.claim(*e));
             prop_assert_eq!(again.settle(), []);

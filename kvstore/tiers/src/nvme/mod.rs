@@ -3,7 +3,7 @@
 //! Read in this order: [`place`](mod@place) (segments, units, extents) -> [`record`] and [`header`] (the two forms of a stored part)
 //! -> [`entry`] and `device_entries` (the contents of the index) -> [`index`] -> `extents` (free space) -> `shared` -> [`config`] -> `writer`
 //! (the only thread that changes the index) -> [`store`] (put and free; `grow` creates segments, `budget` limits the bytes written)
-//! -> `write` (compression and packs; `pack_queue`, `buffers`, `encryption`) -> [`read`](mod@read) -> [`open`] -> [`scrub`]
+//! -> `write` (compression and packs; `pack_queue`, `buffers`, `encryption`) -> [`read`](mod@read) -> [`open`], `saved_space` -> [`scrub`], `lost_drives`
 //! -> `shrink_plan` and `shrink` (a lower capacity) -> `release_0_1` (the device of the first release).
 //!
 //! [`NvmeStore`] describes the order of the steps. After a power cut, every acknowledged durable part is there, and no part
@@ -19,12 +19,14 @@ mod extents;
 mod grow;
 pub mod header;
 pub mod index;
+mod lost_drives;
 pub mod open;
 mod pack_queue;
 pub mod place;
 pub mod read;
 pub mod record;
 mod release_0_1;
+mod saved_space;
 pub mod scrub;
 mod shared;
 mod shrink;
@@ -39,10 +41,12 @@ pub use config::{NvmeConfig, StoreClock, index_dir, make_dir, make_dirs, segment
 pub use encryption::PartKeys;
 pub use entry::{IndexEntry, PartCopy};
 pub use index::{IndexChange, IndexFamily, MemIndex, PartIndex, RocksIndex, open_index};
+pub use lost_drives::LostSegments;
 pub use open::{EntryDecision, OpenReport};
 pub use pack_queue::PACK_BYTES;
 pub use place::{DeviceId, Extent, Form, PAGE_BYTES, SegmentNo, Sequence, UNIT_BYTES};
 pub use read::NvmeCopy;
+pub use saved_space::SavedSpace;
 pub use scrub::{ScrubCursor, ScrubFault, ScrubReport};
 pub use shared::CodecUsage;
 pub use shrink::ShrinkReport;

@@ -19,10 +19,11 @@ use super::extents::Extents;
 use super::index::{IndexChange, IndexFamily, PartIndex};
 use super::place::{DeviceId, Extent, MAX_SEGMENT_UNITS, PAGE_UNITS, SegmentNo, Sequence, UNIT_BYTES};
 use super::release_0_1;
+use super::saved_space::SavedSpace;
 use super::shared::{IndexTotals, NvmeShared, SegmentSpace};
 use super::store::NvmeStore;
 use super::writer::IndexWriter;
-use crate::io::{Disk, DiskFileId};
+use crate::io::{Disk, DiskFileId, DriveSet};
 
 /// Entries that are dropped at the open are deleted in batches of this size.
 const DROP_BATCH: usize = 4096;
@@ -71,6 +72,8 @@ pub struct OpenReport {
     /// Parts that the visitor has kept, but that then lost against a newer one with an overlapping extent. The caller must
     /// remove them.
     pub retracted: Vec<PartCopy>,
+    /// Whether the saved space was valid, so that the index was not scanned.
+    pub is_restored: bool,
     /// Duration of the open.
     pub took: Duration,
 }
@@ -90,6 +93,20 @@ impl NvmeStore {
         index: Arc<dyn Store<IndexFamily>>,
         visit: &mut dyn FnMut(&IndexEntry) -> EntryDecision,
     ) -> Result<(Self, OpenReport)> {
+        Self::open_drives(config, Arc::new(DriveSet::of(disk)), index, None, visit)
+    }
+
+    /// [`Self::open`] for segments on several drives. If `saved` is still valid, no part is visited ([`OpenReport::is_restored`]).
+    ///
+    /// # Errors
+    /// The same.
+    pub fn open_drives(
+        config: NvmeConfig,
+        disk: Arc<DriveSet>,
+        index: Arc<dyn Store<IndexFamily>>,
+        saved: Option<&SavedSpace>,
+        visit: &mut dyn FnMut(&IndexEntry) -> EntryDecision,
+    ) -> Result<(Self, OpenReport)> {
         let (start, index) = (Instant::now(), PartIndex(index));
         config.check()?;
         let lock = config.dir.as_deref().map(lock_folder).transpose()?;
@@ -106,7 +123,7 @@ impl NvmeStore {
         let mut opening = Opening {
             index: &index,
             visit,
-            extents: Extents::new(),
+            extents: Extents::new(disk.count()),
             parts: IndexTotals::default(),
             last: record.mark,
             forget_lost: config.forget_lost_blocks,
@@ -116,7 +133,11 @@ impl NvmeStore {
         };
         let (files, empty) = opening.segments(&*disk, record.device)?;
         let quarantined = opening.quarantined()?;
-        opening.entries()?;
+        let saved = saved.filter(|_| quarantined.iter().all(|extent| opening.extents.is_inside(*extent)));
+        match saved.and_then(|saved| saved.restore(&index, &mut opening.extents)) {
+            Some(parts) => (opening.parts, opening.report.is_restored) = (parts, true),
+            None => opening.entries()?,
+        }
         opening.refuse_lost(record.device)?;
         // These segments are empty, and their numbers can be reused.
         empty.iter().try_for_each(|name| disk.remove(name))?;
@@ -136,7 +157,8 @@ impl NvmeStore {
         report.entries = parts.total().parts;
         report.segments = files.len();
         report.took = start.elapsed();
-        let space = SegmentSpace { extents, files, parts, growth_refused: None };
+        let (growth_refused, unreadable) = (vec![None; disk.count()], BTreeSet::new());
+        let space = SegmentSpace { extents, files, parts, growth_refused, unreadable };
         let shared = Arc::new(NvmeShared::new(config, disk, index, space, record, lock));
         let writer = Arc::new(IndexWriter::start(Arc::clone(&shared))?);
         Ok((Self { writer, shared }, report))
@@ -211,7 +233,7 @@ impl Opening<'_> {
                 empty.push(name);
                 continue;
             }
-            self.extents.add_unsorted_segment(no, units);
+            self.extents.add_unsorted_segment(file.drive.into(), no, units);
             files.insert(no, file);
         }
         Ok((files, empty))
@@ -227,7 +249,8 @@ impl Opening<'_> {
     }
 
     fn quarantine(&mut self, extent: Extent) {
-        if self.extents.is_inside(extent) && self.extents.take(extent) {
+        // Restored space has the extent in use already.
+        if self.report.is_restored || self.extents.is_inside(extent) && self.extents.take(extent) {
             self.extents.quarantine(extent);
             self.report.quarantined += 1;
         } else {
@@ -306,8 +329,8 @@ impl Opening<'_> {
         let names: Vec<_> = self.lost.keys().take(MAX_NAMED).map(|&no| segment_name(device, no)).collect();
         Err(Error::new(
             ErrorKind::Corrupt,
-            "segments of this nvme device are missing or too short: mount the disk that has them, or start once with \
-             --forget-lost-blocks to give their blocks up",
+            "segments of this nvme device are missing or too short: mount the disk that has them (a further drive must be in nvme.dirs), or \
+             start once with --forget-lost-blocks to give their blocks up",
         )
         .with("segments", names.join(" "))
         .with("segments_lost", self.lost.len())

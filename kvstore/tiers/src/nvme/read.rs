@@ -19,7 +19,7 @@ use super::shared::NvmeShared;
 use super::store::{NvmeStore, padded};
 use super::write::compute;
 use super::writer::IndexOp;
-use crate::io::{DiskFileId, IoBuf};
+use crate::io::{Disk as _, DiskFileId, IoBuf};
 use crate::source::{Corruption, ExpectedPart, ReadResult};
 
 /// If a read returns wrong bytes, it is repeated once before the part is given up for good. The second read can be right if

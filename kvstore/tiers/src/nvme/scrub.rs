@@ -76,6 +76,9 @@ impl NvmeStore {
             ..ScrubReport::default()
         };
         for entry in entries {
+            if self.shared.space.lock().unreadable.contains(&entry.extent().segment) {
+                continue;
+            }
             let copy = entry.copy();
             let meta = entry.meta;
             let expect = ExpectedPart {

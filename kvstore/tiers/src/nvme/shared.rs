@@ -1,6 +1,6 @@
 //! The shared state of an open store: the device, the index, the free space, the sequence, and whether it is poisoned.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::sync::Arc;
 use std::sync::OnceLock;
@@ -20,14 +20,14 @@ use super::extents::Extents;
 use super::index::PartIndex;
 use super::pack_queue::PackQueue;
 use super::place::{SegmentNo, Sequence, UNIT_BYTES};
-use crate::io::{Disk, DiskFileId};
+use crate::io::{Disk as _, DiskFileId, DriveSet};
 
 /// Most puts that run at the same time.
 pub(crate) const MAX_PUTS: u32 = 1024;
 
 pub(crate) struct NvmeShared {
     pub config: NvmeConfig,
-    pub disk: Arc<dyn Disk>,
+    pub disk: Arc<DriveSet>,
     pub index: PartIndex,
     pub space: Mutex<SegmentSpace>,
     pub budget: Option<Mutex<WriteBudget>>,
@@ -56,8 +56,10 @@ pub(crate) struct SegmentSpace {
     pub extents: Extents,
     pub files: BTreeMap<SegmentNo, DiskFileId>,
     pub parts: IndexTotals,
-    /// When the file system last had no space for a segment, on the clock of the store.
-    pub growth_refused: Option<std::time::Duration>,
+    /// When the file system of each drive last had no space for a segment, on the clock of the store.
+    pub growth_refused: Vec<Option<std::time::Duration>>,
+    /// The segments of drives that cannot be read any more.
+    pub unreadable: BTreeSet<SegmentNo>,
 }
 
 /// The stored parts that have one codec.
@@ -109,7 +111,7 @@ impl IndexTotals {
 impl NvmeShared {
     pub fn new(
         config: NvmeConfig,
-        disk: Arc<dyn Disk>,
+        disk: Arc<DriveSet>,
         index: PartIndex,
         space: SegmentSpace,
         opened: DeviceRecord,
@@ -118,12 +120,12 @@ impl NvmeShared {
         let now = (config.clock)();
         Self {
             budget: config.write_budget_bytes_per_day.map(|bytes| Mutex::new(WriteBudget::new(bytes, now))),
+            read_buffers: BufferPool::new(disk.count()),
+            write_buffers: BufferPool::new(disk.count()),
             config,
             disk,
             index,
             space: Mutex::new(space),
-            read_buffers: BufferPool::new(),
-            write_buffers: BufferPool::new(),
             pack_queues: Default::default(),
             puts: Arc::new(Semaphore::new(MAX_PUTS as usize)),
             growth: Semaphore::new(1),

@@ -23,7 +23,7 @@ use super::index::{IndexChange, IndexFamily};
 use super::place::{Extent, Form, PAGE_BYTES, PlaceFields, UNIT_BYTES};
 use super::shrink_plan::{DeviceMap, Move, Occupant, SegmentSizes, ShrinkPlan};
 use super::store::NvmeStore;
-use crate::io::IoBuf;
+use crate::io::{Disk as _, IoBuf};
 
 /// Most changes of the index in one batch.
 const MAX_BATCH: usize = 1 << 16;

@@ -16,7 +16,7 @@ use super::entry::{IndexEntry, PartCopy, index_key};
 use super::place::{Extent, PAGE_BYTES, SegmentNo, UNIT_BYTES, whole_pages};
 use super::shared::{CodecUsage, MAX_PUTS, NvmeShared};
 use super::writer::{IndexInsert, IndexOp, IndexWriter};
-use crate::io::IoBuf;
+use crate::io::{Disk as _, IoBuf};
 
 /// One NVMe device: parts in segment files, with an index. Clones share the same store.
 ///
@@ -48,7 +48,7 @@ pub struct NvmeUsage {
     pub segment_bytes: u64,
     /// Number of segments.
     pub segments: usize,
-    /// Free bytes in the existing segments.
+    /// Free bytes in the existing segments, without those on failed drives.
     pub free_bytes: u64,
     /// Bytes of the segments that can still be created, up to the capacity and to the space that the file system has.
     pub growable_bytes: u64,
@@ -74,6 +74,8 @@ pub struct NvmeUsage {
     pub budget_left_bytes: Option<u64>,
     /// Whether a failed flush or sync has ended all writing.
     pub poisoned: bool,
+    /// Drives that get no more writes, if there are several.
+    pub failed_drives: usize,
 }
 
 /// Whether a part may be written now.
@@ -159,7 +161,10 @@ impl NvmeStore {
     pub(crate) async fn flush_segment(&self, segment: SegmentNo) -> Result<()> {
         let file = self.shared.file(segment)?;
         self.shared.disk.flush(file).await.map_err(|e| {
-            self.shared.poison("device flush", &e);
+            match self.shared.disk.count() {
+                1 => self.shared.poison("device flush", &e),
+                _ => self.shared.disk.fail(file.drive.into(), &e),
+            }
             Error::new(ErrorKind::Io, "the device could not flush").with("segment", segment).with("cause", e)
         })
     }
@@ -213,8 +218,13 @@ impl NvmeStore {
     async fn sync_all(&self, clean: bool) -> Result<()> {
         if self.shared.config.skipped_sync != Some(SyncReason::AllFlush) {
             let segments: Vec<SegmentNo> = self.shared.space.lock().files.keys().copied().collect();
+            let mut flushed = Ok(());
             for segment in segments {
-                self.flush_segment(segment).await?;
+                // A failed drive must not keep the others from being flushed.
+                flushed = flushed.and(self.flush_segment(segment).await);
+            }
+            if flushed.is_err() {
+                return flushed.and(self.writer.ask(|done| IndexOp::Sync { clean: false, done }).await);
             }
         }
         self.writer.ask(|done| IndexOp::Sync { clean, done }).await
@@ -236,17 +246,18 @@ impl NvmeStore {
     pub fn usage(&self) -> NvmeUsage {
         let now = (self.shared.config.clock)();
         let budget_left_bytes = self.shared.budget.as_ref().map(|b| b.lock().left(now));
-        // Without an answer, only the capacity counts.
-        let on_disk = self.shared.disk.space().map_or(u64::MAX, |space| space.free);
+        let (usable, disk) = (self.shared.usable_bytes(), &self.shared.disk);
+        let failed = Vec::from_iter((0..disk.count()).filter(|drive| disk.has_failed(*drive)));
         let space = self.shared.space.lock();
         let (counts, parts) = (space.extents.counts(), space.parts.total());
         NvmeUsage {
             capacity_bytes: self.shared.config.capacity_bytes,
             segment_bytes: space.segment_bytes(),
             segments: space.extents.segment_count(),
-            free_bytes: counts.free * UNIT_BYTES,
-            growable_bytes: self.shared.growable_bytes(&space, on_disk),
-            largest_free_bytes: u64::from(space.extents.largest_free()) * UNIT_BYTES,
+            free_bytes: (counts.free - failed.iter().map(|drive| space.extents.free_units(*drive)).sum::<u64>())
+                * UNIT_BYTES,
+            growable_bytes: self.shared.growable_bytes(&space, &usable),
+            largest_free_bytes: u64::from(self.shared.largest_free(&space)) * UNIT_BYTES,
             used_bytes: counts.used * UNIT_BYTES,
             leaving_bytes: counts.leaving * UNIT_BYTES,
             quarantined_bytes: counts.quarantined * UNIT_BYTES,
@@ -257,6 +268,7 @@ impl NvmeStore {
             buffer_bytes: self.shared.read_buffers.used_bytes() + self.shared.write_buffers.used_bytes(),
             budget_left_bytes,
             poisoned: self.shared.is_poisoned(),
+            failed_drives: failed.len(),
         }
     }
 
@@ -282,7 +294,8 @@ impl NvmeStore {
         }
         let units = whole_pages(len as usize + 1);
         let space = self.shared.space.lock();
-        if space.extents.largest_free() >= units || self.shared.next_segment_units(&space).is_some_and(|n| n >= units) {
+        let can_grow = |drive| self.shared.next_segment_units(&space, drive).is_some_and(|n| n >= units);
+        if self.shared.largest_free(&space) >= units || self.shared.disk.writable().any(can_grow) {
             return Admission::Yes;
         }
         Admission::Full

@@ -23,7 +23,7 @@ use super::place::{Extent, Form, PAGE_BYTES, PAGE_UNITS, Sequence, UNIT_BYTES, w
 use super::record::{RecordHeader, largest_record};
 use super::store::NvmeStore;
 use super::writer::IndexOp;
-use crate::io::{IoBuf, IoKind};
+use crate::io::{Disk as _, IoBuf, IoKind};
 
 /// A larger part that does not compress gets whole pages. Its header page is then about 4 % of it.
 pub const MAX_SMALL_PART_BYTES: u32 = 96 * 1024;
@@ -145,7 +145,7 @@ impl NvmeStore {
             Err(e) if matches!(e.kind(), ErrorKind::Full | ErrorKind::TooLarge) => e,
             other => return (records.len(), other),
         };
-        let largest = self.shared.space.lock().extents.largest_free();
+        let largest = self.shared.largest_free(&self.shared.space.lock());
         // If there is no space for all, the pack gets the records that fit into the largest free run.
         match ends.partition_point(|end| *end <= largest) {
             0 if refused.kind() == ErrorKind::Full => (records.len(), Err(refused)),

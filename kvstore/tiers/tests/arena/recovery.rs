@@ -333,3 +333,18 @@ fn a_close_that_removes_leaves_nothing_to_adopt() {
     drop((pinned, arena));
     open_empty(&config);
 }
+
+#[test]
+fn an_arena_can_have_16_tib_and_finds_the_parts_of_its_last_file() {
+    let dir = folder();
+    let (small, arena) = (config(dir.path()), open_empty(&config(dir.path())));
+    put(&arena, TenantId(1), 5, 70_000).unwrap();
+    drop(arena);
+    for (n, file) in files(&small).into_iter().enumerate() {
+        std::fs::rename(&file, file.with_file_name(format!("arena-{}.slots", 16_383 - n))).unwrap();
+    }
+    let (arena, parts) = adopt_all(&small);
+    assert_holds(&arena, parts[0].1, TenantId(1), 5, 70_000);
+    let of = |capacity_bytes| ArenaConfig { capacity_bytes, ..small.clone() }.validate().is_ok();
+    assert!(of(2 << 40) && of(16 << 40) && !of(17 << 40));
+}

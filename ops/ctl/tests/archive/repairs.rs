@@ -5,7 +5,7 @@ use std::fs;
 use kvkeep_client::Call;
 use kvkeep_client::sessions::OpenSession;
 use kvkeep_tests::cluster::Cluster;
-use kvkeep_tests::{Node, Options};
+use kvkeep_tests::{Node, Options, drives};
 
 use crate::support::*;
 
@@ -60,6 +60,31 @@ async fn the_server_repairs_durable_cached_forked_and_private_sessions_by_itself
     assert!(has_tokens(&ns, "cached", 2, 4).await);
     let (private, ..) = ns.sessions().open_private("private", &durable(), &call).await.unwrap();
     assert_session(&private, "private", &[(3, 0..4)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_server_repairs_the_sessions_of_one_lost_drive() {
+    let vault = Vault::new();
+    let mut node = Node::new(vault.options());
+    drives::use_drives(&mut node, &[0, 1, 2]);
+    node.restart();
+    let ns = engine(&node).await;
+    session(&ns, "a", 1, 1).await;
+    for block in 1..12 {
+        extend(&ns, "a", 1, block..block + 1).await.unwrap();
+    }
+    archived(&node).await;
+    node.terminate().await;
+    drives::lose(&node, 1);
+    drives::use_drives(&mut node, &[0, 2]);
+    node.options_mut().arguments.push("--forget-lost-blocks".into());
+    node.restart();
+    eventually(&node, "it is repaired", async || copies(&node) == ["a current 12"] && ctl(&node, "fsck").0 == 0).await;
+
+    node.kill();
+    node.options_mut().sections.clear();
+    node.restart();
+    assert_session(&engine(&node).await, "a", &[(1, 0..12)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

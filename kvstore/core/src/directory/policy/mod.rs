@@ -95,6 +95,9 @@ pub(crate) trait Policy: Send {
     /// Leased entries that were first in an order.
     fn leased(&mut self, order: usize) -> &mut LastResort;
 
+    /// `count` blocks were loaded straight into a run, each with the class and the last access of `like`.
+    fn on_run_loaded(&mut self, _like: &DirectoryEntry, _count: u32) {}
+
     /// `id` has become resident on `level`.
     fn on_insert(&mut self, slab: &mut Slab, id: EntryId, level: Level);
 

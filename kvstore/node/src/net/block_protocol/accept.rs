@@ -120,13 +120,13 @@ impl Acceptor {
         }
     }
 
-    /// The next connection of a TCP port; `None`: the node stops. It sets `TCP_NODELAY`: without it, each small reply can take
-    /// 40 ms longer. Connections over the limit are closed at once, so that clients get an error and do not wait.
+    /// The next connection of a TCP port; `None`: the node stops. Connections over the limit are closed at once, so
+    /// that clients get an error and do not wait.
     async fn next_tcp(&self, listener: &TcpListener) -> Option<(TcpStream, Arc<Connection>)> {
         loop {
             let (stream, peer) = self.next(|| listener.accept()).await?;
-            if let Err(error) = stream.set_nodelay(true) {
-                debug!(%peer, %error, "cannot set TCP_NODELAY");
+            if let Err(error) = stream::configure_tcp(&stream) {
+                debug!(%peer, %error, "cannot set the options of a TCP connection");
             }
             if let Some(connection) = self.instances.admit(Via::Tcp(peer)) {
                 return Some((stream, connection));

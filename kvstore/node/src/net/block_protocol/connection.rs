@@ -21,8 +21,8 @@ use tokio_util::sync::CancellationToken;
 use super::payload::OpenWrites;
 use super::peer::{Peer, RunningCall, last_frame};
 use super::whole_put::WholePut;
-use super::{FRAME_TIMEOUT, MAX_FRAME, MAX_HELLO_BYTES, MAX_HELLOS, get_into, payload, put_from};
-use crate::api::lookup::{MAX_INLINE_KEYS, mapped_to_proto};
+use super::{FRAME_TIMEOUT, MAX_FRAME, MAX_HELLO_BYTES, MAX_HELLOS, get_into, locate, payload, put_from};
+use crate::api::lookup::{MAX_INLINE_KEYS, block_count, mapped_to_proto};
 use crate::api::roles::role_of;
 use crate::api::{Api, ApiCall, digests_from_proto};
 use crate::clients::connection::{ClientHello, Connection, Via};
@@ -269,14 +269,14 @@ impl ConnectionReader {
                 Ok(Some(Message::LatestEventReply(api.latest_event(&open(&mut m.ctx)?, m)?)))
             }
             Message::Map(mut m) => Ok(Some(Message::MapReply(map(&api, open(&mut m.ctx)?, m, may_map)?))),
+            Message::Locate(m) if may_map => Ok(Some(Message::LocateReply(locate::serve(&api, hello, m)?))),
+            Message::Locate(_) => Err(may_not_map()),
             Message::OpenFile(m) => self.open_file(number, hello, m.file).await,
             Message::Lookup(mut m) => {
                 let call = open(&mut m.ctx)?;
                 // A lookup can wait for another node.
                 let is_local = api.cluster.is_none() || hello.is_node;
-                if is_local
-                    && m.queries.iter().map(|q| q.keys.len() + q.digests.len() / 16).sum::<usize>() <= MAX_INLINE_KEYS
-                {
+                if is_local && m.queries.iter().map(block_count).sum::<usize>() <= MAX_INLINE_KEYS {
                     return Ok(Some(Message::LookupReply(api.lookup(call, m.queries, may_map).await?)));
                 }
                 let running = start(&call)?;

@@ -1,13 +1,14 @@
 //! Get into registered memory: the server copies from the slot into the memory of the client, or the NVMe device writes there.
 //!
-//! Lower bound for a part of 1 MiB: one pass of non-temporal copies (1 MiB read, 1 MiB written), a share of a checksum pass
-//! as `dram.verify_dram` sets it, and no system call except for the two messages. From NVMe: a DMA transfer into the region,
+//! Lower bound for a part of 1 MiB: one pass of non-temporal copies (1 MiB read, 1 MiB written), which also computes the
+//! checksums, and no system call except for the two messages. From NVMe: a DMA transfer into the region,
 //! and one pass for the checksums.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use kvkeep_core::cancel_flag::{begin_copy, end_copy};
+use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{Error, ErrorKind, MissReason, PartMeta, Result, Tier};
 use kvkeep_proto::v1;
 use kvkeep_store::config::VerifyDram;
@@ -18,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::scatter::{Copied, Scatter, cancel_flag, side_by_side};
 use crate::api::Api;
-use crate::api::get::{Get, MAX_PARTS_AHEAD, hit_reply, miss, no_hit};
+use crate::api::get::{Get, hit_reply, miss, no_hit};
 use crate::clients::connection::ClientHello;
 use crate::clients::read_budget::ReadBudget;
 use crate::config::machine::cores;
@@ -61,7 +62,7 @@ impl GetInto {
             compare,
             want_sums: request.want_sums,
             plan,
-            budget: api.clients.read_budgets.of(hello.instance, hello.tenant),
+            budget: get.budget(api),
             next: AtomicUsize::new(0),
             api: Arc::clone(api),
             get,
@@ -76,7 +77,7 @@ impl GetInto {
             self.get.count(&self.api.blocks);
         }
         // Copies need processors. Reads from the device only wait, so more of them can run at the same time.
-        let tasks = if self.plan.all_in_dram { cores() } else { MAX_PARTS_AHEAD.max(cores()) };
+        let tasks = if self.plan.all_in_dram { cores() } else { self.api.parts_ahead().max(cores()) };
         let (tasks, this) = (tasks.min(self.get.reads.len()), Arc::new(self));
         let mut items = Vec::with_capacity(this.get.reads.len());
         // All tasks have ended here, so nothing is copied after the reply.
@@ -126,8 +127,15 @@ impl GetInto {
             };
             _charge = Some(charge);
         }
-        let fetched = self.api.reads.fetch(&self.plan, read.clone(), self.compare).await;
-        self.copy(item, fetched).await
+        // A whole part is verified during its copy. If it is damaged, a verifying fetch quarantines it and tries the other tier.
+        let mut verify_copy = self.compare == Compare::All && (read.offset, read.length) == (0, 0);
+        loop {
+            let compare = if verify_copy { Compare::None } else { self.compare };
+            let fetched = self.api.reads.fetch(&self.plan, read.clone(), compare).await;
+            if let Some(reply) = self.copy(item, fetched, std::mem::take(&mut verify_copy)).await? {
+                return Ok(reply);
+            }
+        }
     }
 
     /// Lets the device write a part into the region. `None`: the part must be read in another way.
@@ -147,30 +155,37 @@ impl GetInto {
         if self.cancel_flag.as_ref().is_some_and(|cancel_flag| !end_copy(cancel_flag)) {
             return Some(self.revoked(item));
         }
-        let meta = meta?;
+        let meta = meta.filter(|_| self.into[item].is_mapped())?;
         Some(self.hit(item, &meta, Tier::Nvme, 0))
     }
 
-    async fn copy(self: &Arc<Self>, item: usize, fetched: Fetched) -> Result<v1::GetReply> {
+    /// Copies a part into the region. `None`: `verify` was set, and the part is damaged.
+    async fn copy(self: &Arc<Self>, item: usize, fetched: Fetched, verify: bool) -> Result<Option<v1::GetReply>> {
         let (part, meta, range, tier) = match fetched {
-            Fetched::No(status, reason) => return Ok(no_hit(item, status, reason)),
+            Fetched::No(status, reason) => return Ok(Some(no_hit(item, status, reason))),
             Fetched::Bad(error) => return Err(error),
             Fetched::Hit { part, meta, range, tier, .. } => (part, meta, range, tier),
         };
         if range.len() as u64 > self.into[item].bytes() {
-            return Ok(miss(item, MissReason::Layout));
+            return Ok(Some(miss(item, MissReason::Layout)));
         }
         let (this, start) = (Arc::clone(self), range.start);
-        let write = move || this.into[item].write(&part[range], this.cancel_flag.as_ref());
+        let write = move || {
+            let mut sums = verify.then(RunningSums::default);
+            let copied = this.into[item].write(&part[range], sums.as_mut(), this.cancel_flag.as_ref())?;
+            Ok((copied, sums.map(RunningSums::finish)))
+        };
         let copied = self.into[item].copy(write).await;
         failpoint::at("get_into.copied");
         Ok(match copied {
-            Ok(Copied::Yes) => self.hit(item, &meta, tier, start),
-            Ok(Copied::Revoked) => self.revoked(item),
+            Ok((Copied::Yes, sums)) => {
+                sums.is_none_or(|sums| sums == meta.sums).then(|| self.hit(item, &meta, tier, start))
+            }
+            Ok((Copied::Revoked, _)) => Some(self.revoked(item)),
             // The memory of the client has failed. Only this part is a miss.
             Err(error) => {
                 tracing::debug!(%error, "cannot write to registered memory");
-                miss(item, MissReason::Io)
+                Some(miss(item, MissReason::Io))
             }
         })
     }

@@ -60,9 +60,14 @@ impl Scatter {
         self.bytes
     }
 
+    /// Whether all runs are in mapped memory.
+    pub fn is_mapped(&self) -> bool {
+        self.runs.iter().all(|(region, _)| region.is_mapped())
+    }
+
     /// Runs a copy from or to these runs. Without mapped memory it needs system calls, which run on a thread that can block.
     pub async fn copy<T: Send + 'static>(&self, copy: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-        if self.runs.iter().all(|(region, _)| region.is_mapped()) {
+        if self.is_mapped() {
             return copy();
         }
         tokio::task::spawn_blocking(copy).await.map_err(|_| cut_short())?
@@ -78,8 +83,13 @@ impl Scatter {
         }
     }
 
-    /// Copies `from` into the first bytes of the runs.
-    pub fn write(&self, mut from: &[u8], cancel_flag: Option<&CancelFlag>) -> Result<Copied> {
+    /// Copies `from` into the first bytes of the runs, and adds it to `sums`.
+    pub fn write(
+        &self,
+        mut from: &[u8],
+        mut sums: Option<&mut RunningSums>,
+        cancel_flag: Option<&CancelFlag>,
+    ) -> Result<Copied> {
         self.guarded(cancel_flag, |scatter| {
             for (region, runs) in &scatter.runs {
                 for (offset, bytes) in runs.each() {
@@ -87,7 +97,7 @@ impl Scatter {
                     if head.is_empty() {
                         return Ok(());
                     }
-                    region.write(offset, head)?;
+                    region.write(offset, head, sums.as_deref_mut())?;
                     from = tail;
                 }
             }

@@ -219,6 +219,11 @@ impl Policy for Sage {
         &mut self.orders[order].leased
     }
 
+    fn on_run_loaded(&mut self, like: &DirectoryEntry, count: u32) {
+        self.hazards.requests.accesses += f64::from(count);
+        self.calendar.add(ClassId(like.eviction_class), like.last_access, count);
+    }
+
     fn on_insert(&mut self, slab: &mut Slab, id: EntryId, level: Level) {
         if let Some(parent) = slab.parent(id) {
             // It is not a leaf any more.

@@ -1,0 +1,140 @@
+//! Threads that copy between the memory of an engine and shared memory. They wait on locks of the standard library, unlike those of
+//! tokio's blocking pool, so a fork cannot leave a lock behind that the child needs.
+
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+
+use kvkeep_core::SUM_CHUNK_BYTES;
+use tokio::sync::oneshot;
+
+use crate::process::{lock, processors};
+
+/// More threads than this only compete for the bandwidth of the memory.
+const MAX_THREADS: usize = 16;
+/// A thread copies at most this much at a time. No more than this is faster on the calling thread than after waking another.
+const PIECE_BYTES: u64 = 16 * SUM_CHUNK_BYTES as u64;
+
+/// The threads of one client. They start with its first large copy, and end with it.
+#[derive(Default)]
+pub(crate) struct Copiers(OnceLock<(Sender<Arc<CopyJob>>, usize)>);
+
+/// Copies a range of the part with this index.
+type CopyPiece = dyn Fn(usize, Range<u64>) + Send + Sync;
+
+/// The copies of one call, which several threads share.
+struct CopyJob {
+    pieces: Vec<(usize, Range<u64>)>,
+    next: AtomicUsize,
+    /// Locked for reading during each copy. `None` after the call has ended.
+    copy: Arc<RwLock<Option<Box<CopyPiece>>>>,
+    unfinished: AtomicUsize,
+    /// Gets the number of unfinished pieces when all threads have left the job.
+    done: Option<oneshot::Sender<usize>>,
+}
+
+impl Drop for CopyJob {
+    fn drop(&mut self) {
+        // This fails if the call has ended.
+        let _ = self.done.take().map(|done| done.send(*self.unfinished.get_mut()));
+    }
+}
+
+/// Waits for the running pieces and prevents further ones, so that the memory belongs to the engine again.
+struct EndOfCopies(Arc<RwLock<Option<Box<CopyPiece>>>>);
+
+impl Drop for EndOfCopies {
+    fn drop(&mut self) {
+        *self.0.write().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+}
+
+impl CopyJob {
+    fn work(&self) {
+        while let Some((part, range)) = self.pieces.get(self.next.fetch_add(1, Ordering::Relaxed)) {
+            let Some(copy) = &*self.copy.read().unwrap_or_else(PoisonError::into_inner) else { return };
+            copy(*part, range.clone());
+            self.unfinished.fetch_sub(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Copiers {
+    /// Calls `copy` for all pieces of parts with these sizes. Pieces begin at multiples of [`SUM_CHUNK_BYTES`]. If the future is
+    /// dropped, no copy runs afterwards.
+    pub(crate) async fn run(&self, sizes: Vec<u64>, copy: impl Fn(usize, Range<u64>) + Send + Sync + 'static) {
+        let of_part = |(part, &bytes): (usize, &u64)| {
+            (0..bytes).step_by(PIECE_BYTES as usize).map(move |at| (part, at..bytes.min(at + PIECE_BYTES)))
+        };
+        let pieces: Vec<_> = sizes.iter().enumerate().flat_map(of_part).collect();
+        let wanted = sizes.iter().sum::<u64>().div_ceil(PIECE_BYTES) as usize;
+        let end = EndOfCopies(Arc::new(RwLock::new(Some(Box::new(copy)))));
+        let ((sender, done), unfinished) = (oneshot::channel(), AtomicUsize::new(pieces.len()));
+        let (next, copy) = (AtomicUsize::new(0), Arc::clone(&end.0));
+        let job = Arc::new(CopyJob { pieces, next, copy, unfinished, done: Some(sender) });
+        let mut is_sent = false;
+        if wanted > 1 {
+            let (jobs, threads) = self.0.get_or_init(start);
+            (0..wanted.min(*threads)).for_each(|_| is_sent |= jobs.send(Arc::clone(&job)).is_ok());
+        }
+        if !is_sent {
+            job.work();
+        }
+        drop(job);
+        // A copy that has panicked must not pass for a finished one.
+        assert_eq!(done.await, Ok(0), "a thread of the SDK has panicked during a copy");
+    }
+}
+
+/// Starts the threads, and returns their queue and their number. The queue has at most one entry per thread for each running call.
+fn start() -> (Sender<Arc<CopyJob>>, usize) {
+    let (jobs, queue) = channel();
+    let queue = Arc::new(Mutex::new(queue));
+    let spawn = |_: &usize| {
+        let queue = Arc::clone(&queue);
+        std::thread::Builder::new().name("kvkeep-copy".into()).spawn(move || serve(&queue)).is_ok()
+    };
+    (jobs, (0..processors().min(MAX_THREADS)).filter(spawn).count())
+}
+
+fn serve(queue: &Mutex<Receiver<Arc<CopyJob>>>) {
+    loop {
+        let Ok(job) = lock(queue).recv() else { return };
+        job.work();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn every_byte_is_copied_once() {
+        for sizes in [vec![], vec![7], vec![PIECE_BYTES, 0, 5 * PIECE_BYTES + 1, 3]] {
+            let copied = Arc::new(Mutex::new(vec![0; sizes.len()]));
+            let counts = Arc::clone(&copied);
+            Copiers::default()
+                .run(sizes.clone(), move |part, range| lock(&counts)[part] += range.end - range.start)
+                .await;
+            assert_eq!(*lock(&copied), sizes);
+        }
+    }
+
+    #[tokio::test]
+    async fn no_copy_runs_after_its_call_was_dropped() {
+        let (copiers, steps) = (Copiers::default(), Arc::new(AtomicUsize::new(0)));
+        let counted = Arc::clone(&steps);
+        let copy = move |_, _| {
+            std::thread::sleep(Duration::from_millis(2));
+            counted.fetch_add(1, Ordering::SeqCst);
+        };
+        let copying = copiers.run(vec![100_000 * PIECE_BYTES], copy);
+        assert!(tokio::time::timeout(Duration::from_millis(20), copying).await.is_err());
+        let at_the_end = steps.load(Ordering::SeqCst);
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        assert_eq!(steps.load(Ordering::SeqCst), at_the_end);
+    }
+}

@@ -1,0 +1,20 @@
+//! The threads and chunks of a client, which its calls with memory that cannot be shared have in common.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+
+use super::chunks::ChunkPool;
+use super::copiers::Copiers;
+
+/// What a client needs for memory that the server cannot access.
+#[derive(Default)]
+pub(crate) struct UnsharedMemory {
+    pub(crate) copiers: Copiers,
+    /// The chunks of each size, which is a power of two. `None`: they could not be allocated.
+    pub(crate) pools: tokio::sync::Mutex<BTreeMap<u64, Option<Arc<ChunkPool>>>>,
+    /// The speed of the last copies from the arena.
+    pub(crate) bytes_per_s: AtomicU64,
+    /// The server does not give its files to this process.
+    pub(crate) cannot_map: AtomicBool,
+}

@@ -1,0 +1,9 @@
+//! Memory that the server and its clients share.
+//!
+//! Read in this order: [`mapping`] (a mapped file, and its huge pages) -> [`truncation`] (a mapping whose file may shrink) ->
+//! [`copy`] (copies that bypass the cache) -> [`summed_copy`] (the same, with checksums in the same pass).
+
+pub mod copy;
+pub mod mapping;
+pub mod summed_copy;
+pub mod truncation;

@@ -1,0 +1,144 @@
+//! Gets and puts with memory that the server cannot access, which the SDK copies itself.
+
+use std::os::unix::fs::FileExt as _;
+use std::ptr::NonNull;
+
+use bytes::Bytes;
+use kvkeep_client::{Call, GetItem, GetResult, MemorySlice, Namespace, Put, PutBlock, Region};
+use kvkeep_core::{Durability, MissReason, Tier};
+use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+
+/// Not a multiple of a page or of a checksum's chunk.
+const BYTES: usize = (3 << 19) + 77;
+const BLOCKS: usize = 20;
+
+fn heap(bytes: usize) -> Region {
+    let mut memory = vec![0xee_u8; bytes];
+    // SAFETY: the region owns the vector.
+    unsafe { Region::from_raw_parts(NonNull::new(memory.as_mut_ptr()).unwrap(), bytes, Box::new(memory)) }
+}
+
+/// The memory of each block. Every other one has two runs.
+fn slices(region: &Region, blocks: usize) -> Vec<MemorySlice> {
+    // SAFETY: the tests make one call at a time.
+    let slice = |n: usize| unsafe {
+        let head = if n % 2 == 1 { 70_001 } else { return region.slice(n * BYTES, BYTES) };
+        region.slice(n * BYTES, head).and(region.slice(n * BYTES + head, BYTES - head))
+    };
+    (0..blocks).map(slice).collect()
+}
+
+/// Gets blocks into the heap, and compares the bytes of each hit.
+async fn get(ns: &Namespace, keys: &[Bytes]) -> Vec<GetResult> {
+    let (into, items) = (heap(keys.len() * BYTES), Vec::from_iter(keys.iter().cloned().map(GetItem::of)));
+    let got = ns.get_into_region(&items, &slices(&into, keys.len()), None, &Call::default()).await.unwrap();
+    for (n, key) in keys.iter().enumerate().filter(|(n, _)| got[*n].is_hit()) {
+        let mut bytes = vec![0; BYTES];
+        into.read(n * BYTES, &mut bytes);
+        assert!(got[n].len == BYTES && bytes == payload::block(key, BYTES), "block {n}");
+    }
+    got
+}
+
+fn tiers(got: &[GetResult]) -> Vec<Option<Tier>> {
+    got.iter().map(|got| got.tier.filter(|_| got.is_hit())).collect()
+}
+
+/// Whether this process has mapped memory of the node.
+fn maps_arena(node: &Node) -> bool {
+    std::fs::read_to_string("/proc/self/maps").unwrap().contains(node.dram_dir().to_str().unwrap())
+}
+
+#[tokio::test]
+async fn blocks_go_from_the_heap_to_the_heap_through_both_tiers() {
+    let options = Options { dram_bytes: 256 << 20, nvme: "warm_bytes_per_s = 0".into(), ..Options::default() };
+    let mut node = Node::start(options);
+    let client = node.client().await;
+    let ns = super::namespace(&client, &layouts::any_size(BYTES as u64)).await;
+    let (mut keys, from) = (payload::prefix(1, BLOCKS as u64), heap(BLOCKS * BYTES));
+    keys.iter().enumerate().for_each(|(n, key)| from.write(n * BYTES, &payload::block(key, BYTES)));
+    let blocks = keys.iter().cloned().zip(slices(&from, BLOCKS)).map(|(key, slice)| PutBlock::of(key, slice));
+    let put = Put { blocks: blocks.collect(), retention: kvkeep_client::Retention::Keep, ..Put::default() };
+    // The second and third put find the parts present, with a copy and without one.
+    for _ in 0..3 {
+        let outcomes = ns.put_from(&put, &Call::default()).await.unwrap();
+        assert!(outcomes.len() == BLOCKS && outcomes.iter().all(|outcome| outcome.is_kept()), "{outcomes:?}");
+    }
+    assert_eq!(tiers(&get(&ns, &keys).await), [Some(Tier::Dram); BLOCKS]);
+    assert_eq!(maps_arena(&node), client.route().unwrap().mapped);
+    assert_eq!(client.stats(&Call::default()).await.unwrap().counters["kvkeep_get_dram_parts_total"], BLOCKS as u64);
+
+    node.terminate().await;
+    assert!(get(&ns, &keys[..2]).await.iter().all(|got| !got.is_hit()));
+    assert!(!maps_arena(&node), "the client keeps the memory of a server that has ended");
+    node.restart();
+    let ns = super::namespace(&node.client().await, &layouts::any_size(BYTES as u64)).await;
+    assert_eq!(super::found(&ns, &keys[..3], BYTES).await, 3);
+    keys[11] = payload::key(9, 9);
+    let got = get(&ns, &keys).await;
+    let tier = |n| (n != 11).then_some(if n < 3 { Tier::Dram } else { Tier::Nvme });
+    assert_eq!(tiers(&got), Vec::from_iter((0..BLOCKS).map(tier)));
+    assert_eq!(got[11].reason, Some(MissReason::NeverStored));
+}
+
+#[tokio::test]
+async fn a_buffer_that_is_too_small_is_a_miss_and_keeps_its_bytes() {
+    let node = Node::start(Options::default());
+    let ns = super::namespace(&node.client().await, &layouts::any_size(BYTES as u64)).await;
+    let (keys, into) = (payload::prefix(1, 1), heap(BYTES));
+    super::store(&ns, &keys, BYTES, Durability::Cached).await;
+    // SAFETY: nothing else uses the region.
+    let short = [unsafe { into.slice(0, BYTES - 1) }];
+    let got = ns.get_into_region(&[GetItem::of(keys[0].clone())], &short, None, &Call::default()).await.unwrap();
+    let mut last = [0];
+    into.read(BYTES - 1, &mut last);
+    assert_eq!((got[0].reason, last), (Some(MissReason::Layout), [0xee]));
+}
+
+#[tokio::test]
+async fn a_damaged_slot_is_replaced_from_nvme_for_both_kinds_of_memory() {
+    let node = Node::start(Options { arena: "scrub_bytes_per_s = 0".into(), ..Options::default() });
+    let client = node.client().await;
+    let ns = super::namespace(&client, &layouts::any_size(BYTES as u64)).await;
+    let keys = payload::prefix(1, 3);
+    super::store(&ns, &keys, BYTES, Durability::Durable).await;
+    for key in &keys[1..] {
+        let [(path, at)] = &super::damage::places(node.dram_dir(), &payload::block(key, BYTES)[BYTES - 40..])[..]
+        else {
+            panic!("a block has one slot");
+        };
+        std::fs::File::options().write(true).open(path).unwrap().write_all_at(b"damage", *at).unwrap();
+    }
+    assert_eq!(tiers(&get(&ns, &keys[..2]).await), [Some(Tier::Dram), Some(Tier::Nvme)]);
+
+    let (shared, mut bytes) = (Region::new(BYTES).unwrap(), vec![0; BYTES]);
+    let (items, into) = ([GetItem::of(keys[2].clone())], slices(&shared, 1));
+    assert_eq!(tiers(&ns.get_into_region(&items, &into, None, &Call::default()).await.unwrap()), [Some(Tier::Nvme)]);
+    shared.read(0, &mut bytes);
+    assert!(bytes == payload::block(&keys[2], BYTES));
+    leaks::eventually(&client, "both copies count as damaged", |stats| {
+        stats.counters["kvkeep_corrupt_copies_total"] == 2
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slots_that_are_reused_during_a_get_never_give_wrong_bytes() {
+    let node = Node::start(Options { dram_bytes: 64 << 20, arguments: vec!["--no-nvme".into()], ..Options::default() });
+    let ns = super::namespace(&node.client().await, &layouts::any_size(BYTES as u64)).await;
+    let (keys, writer) = (payload::prefix(1, 12), ns.clone());
+    let removed = keys.clone();
+    let writing = tokio::spawn(async move {
+        for round in 2..40 {
+            super::store(&writer, &removed, BYTES, Durability::Cached).await;
+            writer.remove(&removed, &Call::default()).await.unwrap();
+            super::store(&writer, &payload::prefix(round, 2), BYTES, Durability::Cached).await;
+        }
+    });
+    let mut hits = 0;
+    while !writing.is_finished() {
+        hits += get(&ns, &keys).await.iter().filter(|got| got.is_hit()).count();
+    }
+    writing.await.unwrap();
+    assert!(hits > 0);
+}

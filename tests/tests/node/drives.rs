@@ -59,7 +59,7 @@ async fn drives_can_be_added_to_a_data_folder_and_segments_moved_between_them() 
     node.terminate().await;
     use_drives(&mut node, &[0, 1]);
     node.restart();
-    super::store(&namespace(&node).await, &keys, BYTES, Durability::Durable).await;
+    super::store(&namespace(&node).await, &keys[20..], BYTES, Durability::Durable).await;
     assert_eq!([segments(&node, 0).len(), segments(&node, 1).len(), leaks::names(&node.segments_dir()).len()], [1; 3]);
 
     let mut other = Node::new(Options { nvme: node.options().nvme.clone(), ..Options::default() });
@@ -115,7 +115,7 @@ async fn durable_puts_succeed_although_one_drive_fails_its_writes_or_flushes() {
         let (ns, keys) = (namespace(&node).await, payload::prefix(1, 30));
         super::store(&ns, &keys[..10], BYTES, Durability::Durable).await;
         power.fail(fails, true);
-        super::store(&ns, &keys, BYTES, Durability::Durable).await;
+        super::store(&ns, &keys[10..], BYTES, Durability::Durable).await;
         assert!(node.log().contains("a drive has failed"));
         node.kill();
         power.fail(fails, false);

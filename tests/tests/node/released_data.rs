@@ -315,7 +315,7 @@ async fn a_kill_or_a_power_cut_during_the_migration_loses_nothing() {
 async fn an_unfinished_copy_of_an_arena_file_is_made_again() {
     let mut fixture = Fixture::unpack("0.1.0/memory-only");
     fixture.restore_dram();
-    let (first, copy) = (fixture.arena().join("arena-0000.slots"), fixture.arena().join("arena-9999.slots"));
+    let (first, copy) = (fixture.arena().join("arena-0000.slots"), fixture.arena().join("arena-65535.slots"));
     fs::copy(first, &copy).unwrap();
     fixture.start();
     fixture.compare().await;

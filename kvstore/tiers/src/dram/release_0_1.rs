@@ -21,7 +21,7 @@ pub(super) const LAYOUT_VERSION: u32 = 1;
 /// Size of its entries without their checksums, in bytes.
 const ENTRY_FIXED_BYTES: usize = 216;
 /// The index of the unfinished copy. No arena uses it, so a start removes what a crash has left.
-const COPY_INDEX: u16 = 9999;
+const COPY_INDEX: u16 = u16::MAX;
 
 /// Replaces a file by one of the current layout, of the same size. Nothing is changed if there is no memory for the copy.
 pub(super) fn convert(shared: &ArenaShared, path: &Path, header: &ArenaFileHeader) -> Result<()> {

@@ -69,7 +69,8 @@ async fn blocks_go_from_the_heap_to_the_heap_through_both_tiers() {
     assert_eq!(client.stats(&Call::default()).await.unwrap().counters["kvkeep_get_dram_parts_total"], BLOCKS as u64);
 
     node.terminate().await;
-    assert!(get(&ns, &keys[..2]).await.iter().all(|got| !got.is_hit()));
+    let (items, into) = ([GetItem::of(keys[0].clone())], slices(&from, 1));
+    assert!(ns.get_into_region(&items, &into, None, &Call::default()).await.is_err());
     assert!(!maps_arena(&node), "the client keeps the memory of a server that has ended");
     node.restart();
     let ns = super::namespace(&node.client().await, &layouts::any_size(BYTES as u64)).await;
@@ -100,24 +101,26 @@ async fn a_damaged_slot_is_replaced_from_nvme_for_both_kinds_of_memory() {
     let node = Node::start(Options { arena: "scrub_bytes_per_s = 0".into(), ..Options::default() });
     let client = node.client().await;
     let ns = super::namespace(&client, &layouts::any_size(BYTES as u64)).await;
-    let keys = payload::prefix(1, 3);
+    let keys = payload::prefix(1, 4);
     super::store(&ns, &keys, BYTES, Durability::Durable).await;
-    for key in &keys[1..] {
-        let [(path, at)] = &super::damage::places(node.dram_dir(), &payload::block(key, BYTES)[BYTES - 40..])[..]
-        else {
+    for (key, at) in keys[1..].iter().zip([1000, 1000, BYTES - 40]) {
+        let [(path, at)] = &super::damage::places(node.dram_dir(), &payload::block(key, BYTES)[at..at + 40])[..] else {
             panic!("a block has one slot");
         };
         std::fs::File::options().write(true).open(path).unwrap().write_all_at(b"damage", *at).unwrap();
     }
     assert_eq!(tiers(&get(&ns, &keys[..2]).await), [Some(Tier::Dram), Some(Tier::Nvme)]);
+    // The socket has sent the first frames when it meets damage in the last one, so only the next get can use the other copy.
+    assert_eq!(tiers(&get(&ns, &keys[3..]).await), [None]);
+    assert_eq!(tiers(&get(&ns, &keys[3..]).await), [Some(Tier::Nvme)]);
 
     let (shared, mut bytes) = (Region::new(BYTES).unwrap(), vec![0; BYTES]);
     let (items, into) = ([GetItem::of(keys[2].clone())], slices(&shared, 1));
     assert_eq!(tiers(&ns.get_into_region(&items, &into, None, &Call::default()).await.unwrap()), [Some(Tier::Nvme)]);
     shared.read(0, &mut bytes);
     assert!(bytes == payload::block(&keys[2], BYTES));
-    leaks::eventually(&client, "both copies count as damaged", |stats| {
-        stats.counters["kvkeep_corrupt_copies_total"] == 2
+    leaks::eventually(&client, "the copies count as damaged", |stats| {
+        stats.counters["kvkeep_corrupt_copies_total"] == 3
     })
     .await;
 }

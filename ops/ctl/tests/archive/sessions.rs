@@ -19,15 +19,19 @@ async fn a_new_node_restores_a_session_with_its_properties_after_appends_and_a_t
     // This needs two objects.
     session(&ns, "a", 1, 1000).await;
     archived(&old).await;
+    let first_objects = vault.files("");
     extend(&ns, "a", 1, 1000..1010).await.unwrap();
     archived(&old).await;
+    // An upload can begin between any two calls, so the number of objects varies.
+    let orphans = Vec::from_iter(vault.files("").into_iter().filter(|object| !first_objects.contains(object)));
+    assert!(!orphans.is_empty());
     ns.sessions().truncate("a", 900, false, &call).await.unwrap();
     extend(&ns, "a", 2, 900..905).await.unwrap();
     let before = ns.sessions().close("a", &call).await.unwrap();
     archived(&old).await;
     let written = ask(&old, "archive status")["written_bytes"].as_u64().unwrap();
     assert!(written < 1030 * BLOCK_BYTES as u64, "no block is uploaded twice: {written}");
-    eventually(&old, "the orphans are deleted", async || vault.files("").len() == 3).await;
+    eventually(&old, "the orphans are deleted", async || orphans.iter().all(|object| !object.exists())).await;
     drop(old);
 
     // The session is larger than the queue for NVMe.

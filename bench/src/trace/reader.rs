@@ -117,7 +117,10 @@ fn read_text(
         }
     }
     let advice = match is_log {
-        true => "For prompts in its log, vLLM needs --enable-log-requests and VLLM_LOGGING_LEVEL=DEBUG",
+        true => {
+            "For prompts in its log, vLLM needs --enable-log-requests and VLLM_LOGGING_LEVEL=DEBUG. Convert the text log of \
+             another program to JSON or CSV: see docs/traces.md"
+        }
         false => {
             "A trace is JSON with an object for each request, CSV with a header such as timestamp,input_length (--field reads \
              other names), or a log of vLLM: see docs/traces.md"

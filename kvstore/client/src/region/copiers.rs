@@ -1,10 +1,11 @@
 //! Threads that copy between the memory of an engine and shared memory. They wait on locks of the standard library, unlike those of
 //! tokio's blocking pool, so a fork cannot leave a lock behind that the child needs.
 
+use std::collections::VecDeque;
 use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, Condvar, Mutex, OnceLock, PoisonError, RwLock};
 
 use kvkeep_core::SUM_CHUNK_BYTES;
 use tokio::sync::oneshot;
@@ -18,7 +19,35 @@ const PIECE_BYTES: u64 = 16 * SUM_CHUNK_BYTES as u64;
 
 /// The threads of one client. They start with its first large copy, and end with it.
 #[derive(Default)]
-pub(crate) struct Copiers(OnceLock<(Sender<Arc<CopyJob>>, usize)>);
+pub(crate) struct Copiers(OnceLock<(Arc<JobQueue>, usize)>);
+
+impl Drop for Copiers {
+    fn drop(&mut self) {
+        if let Some((queue, threads)) = self.0.get() {
+            queue.push(None, *threads);
+        }
+    }
+}
+
+/// At most one entry per thread for each running call. `None` ends a thread.
+#[derive(Default)]
+struct JobQueue {
+    entries: Mutex<VecDeque<Option<Arc<CopyJob>>>>,
+    is_filled: Condvar,
+}
+
+impl JobQueue {
+    /// Wakes all threads with one system call, because the first of them can take the processor of the caller.
+    fn push(&self, entry: Option<Arc<CopyJob>>, threads: usize) {
+        lock(&self.entries).extend(std::iter::repeat_n(entry, threads));
+        self.is_filled.notify_all();
+    }
+
+    fn pop(&self) -> Option<Arc<CopyJob>> {
+        let entries = self.is_filled.wait_while(lock(&self.entries), |entries| entries.is_empty());
+        entries.unwrap_or_else(PoisonError::into_inner).pop_front().flatten()
+    }
+}
 
 /// Copies a range of the part with this index.
 type CopyPiece = dyn Fn(usize, Range<u64>) + Send + Sync;
@@ -73,35 +102,46 @@ impl Copiers {
         let ((sender, done), unfinished) = (oneshot::channel(), AtomicUsize::new(pieces.len()));
         let (next, copy) = (AtomicUsize::new(0), Arc::clone(&end.0));
         let job = Arc::new(CopyJob { pieces, next, copy, unfinished, done: Some(sender) });
-        let mut is_sent = false;
-        if wanted > 1 {
-            let (jobs, threads) = self.0.get_or_init(start);
-            (0..wanted.min(*threads)).for_each(|_| is_sent |= jobs.send(Arc::clone(&job)).is_ok());
-        }
-        if !is_sent {
+        if let Some((queue, threads @ 1..)) = (wanted > 1).then(|| self.0.get_or_init(start)) {
+            queue.push(Some(job), wanted.min(*threads));
+        } else {
             job.work();
+            drop(job);
         }
-        drop(job);
         // A copy that has panicked must not pass for a finished one.
         assert_eq!(done.await, Ok(0), "a thread of the SDK has panicked during a copy");
     }
 }
 
-/// Starts the threads, and returns their queue and their number. The queue has at most one entry per thread for each running call.
-fn start() -> (Sender<Arc<CopyJob>>, usize) {
-    let (jobs, queue) = channel();
-    let queue = Arc::new(Mutex::new(queue));
-    let spawn = |_: &usize| {
+/// Starts the threads, and returns their queue and their number.
+fn start() -> (Arc<JobQueue>, usize) {
+    let (queue, threads) = (Arc::new(JobQueue::default()), processors().min(MAX_THREADS));
+    let spawn = |&thread: &usize| {
         let queue = Arc::clone(&queue);
-        std::thread::Builder::new().name("kvkeep-copy".into()).spawn(move || serve(&queue)).is_ok()
+        let run = move || {
+            keep_to_share(thread, threads);
+            while let Some(job) = queue.pop() {
+                // The call reports a panic, and later calls need the thread.
+                let _ = catch_unwind(AssertUnwindSafe(|| job.work()));
+            }
+        };
+        std::thread::Builder::new().name("kvkeep-copy".into()).spawn(run).is_ok()
     };
-    (jobs, (0..processors().min(MAX_THREADS)).filter(spawn).count())
+    let started = (0..threads).filter(spawn).count();
+    (queue, started)
 }
 
-fn serve(queue: &Mutex<Receiver<Arc<CopyJob>>>) {
-    loop {
-        let Ok(job) = lock(queue).recv() else { return };
-        job.work();
+/// Restricts this thread to its share of the processors that it may use. Threads that are woken together otherwise often get the same
+/// processor, and the scheduler separates them only after most copies have ended. A failure only costs speed.
+fn keep_to_share(share: usize, shares: usize) {
+    // SAFETY: a set is plain bits, all indices are below its size, and the calls get its size in bytes.
+    unsafe {
+        let [mut allowed, mut own] = std::mem::zeroed::<[libc::cpu_set_t; 2]>();
+        libc::sched_getaffinity(0, size_of_val(&allowed), &raw mut allowed);
+        let allowed = (0..libc::CPU_SETSIZE as usize).filter(|processor| libc::CPU_ISSET(*processor, &allowed));
+        allowed.skip(share).step_by(shares).for_each(|processor| libc::CPU_SET(processor, &mut own));
+        // The kernel refuses an empty set.
+        libc::sched_setaffinity(0, size_of_val(&own), &raw const own);
     }
 }
 
@@ -121,6 +161,20 @@ mod tests {
                 .await;
             assert_eq!(*lock(&copied), sizes);
         }
+    }
+
+    #[test]
+    fn no_two_threads_may_use_the_same_processor() {
+        let allowed = |share: Option<usize>| {
+            let read = move || {
+                share.inspect(|share| keep_to_share(*share, processors()));
+                let status = std::fs::read_to_string("/proc/thread-self/status").unwrap();
+                let mask = status.lines().find_map(|line| line.strip_prefix("Cpus_allowed:")).unwrap();
+                mask.chars().filter_map(|digit| digit.to_digit(16)).map(u32::count_ones).sum::<u32>()
+            };
+            std::thread::spawn(read).join().unwrap()
+        };
+        assert_eq!((0..processors()).map(|share| allowed(Some(share))).sum::<u32>(), allowed(None));
     }
 
     #[tokio::test]

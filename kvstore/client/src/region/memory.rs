@@ -17,6 +17,7 @@ use std::ptr::NonNull;
 use std::sync::atomic::AtomicU32;
 
 use kvkeep_core::checksum::RunningSums;
+use kvkeep_memory::copy::copy_cold_raw;
 use kvkeep_memory::mapping::SharedMapping;
 use kvkeep_memory::summed_copy::copy_summed;
 use rustix::fs::{FallocateFlags, MemfdFlags, SealFlags};
@@ -170,7 +171,7 @@ impl Memory {
         unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), self.at(offset, from.len()), from.len()) }
     }
 
-    /// Copies `len` bytes from other memory. With `sums`, the copy bypasses the cache, and its bytes are added to them.
+    /// Copies `len` bytes from other memory, past the cache, and adds them to `sums`.
     ///
     /// # Panics
     /// If a range is outside of its memory.
@@ -186,7 +187,7 @@ impl Memory {
         unsafe {
             match sums {
                 Some(sums) => copy_summed(to, from, len, sums),
-                None => std::ptr::copy_nonoverlapping(from, to, len),
+                None => copy_cold_raw(to, from, len),
             }
         }
     }

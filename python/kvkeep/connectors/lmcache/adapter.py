@@ -142,7 +142,7 @@ class KVKeepAdapter(L2AdapterInterface):
 
     def _store(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> L2StoreResult:
         fresh = []
-        spaces = [self._spaces.of_object(key, obj) for key, obj in zip(keys, objects, strict=True)]
+        spaces = self._spaces.of_objects(keys, objects)
         whole = None not in spaces
         for space, items in _grouped(keys, spaces):
             namespace = space.usable(self._options.max_save_seconds)
@@ -208,17 +208,19 @@ class KVKeepAdapter(L2AdapterInterface):
 
     def _lookup(self, keys: list[ObjectKey], layouts: dict[int, MemoryLayoutDesc]) -> Bitmap:
         found = Bitmap(len(keys))
-        spaces = [self._spaces.of_lookup(key, layouts) for key in keys]
+        spaces = self._spaces.of_lookups(keys, layouts)
         for space, items in _grouped(keys, spaces):
             space.wait_for_probe(self._options.max_lookup_seconds)
             if (namespace := space.usable(self._options.max_lookup_seconds)) is None:
                 continue
             # A block is a hit if the objects of all ranks are stored, so one lookup is enough for all ranks.
-            blocks = list(dict.fromkeys(space.block_of(keys[n]) for n in items))
+            block_of = {n: space.block_of(keys[n]) for n in items}
+            blocks = list(dict.fromkeys(block_of.values()))
             call = self._call(self._options.max_lookup_seconds, keys[items[0]])
-            there, lease = look_up(namespace, blocks, self._options.lease_seconds, call)
+            # LMCache loads at once what it has found, so a copy in the server's DRAM would only be a detour.
+            there, lease = look_up(namespace, blocks, self._options.lease_seconds, call, promote=False)
             here = {block for block, is_there in zip(blocks, there) if is_there}
-            locked = [n for n in items if space.block_of(keys[n]) in here]
+            locked = [n for n in items if block_of[n] in here]
             if lease is None or not locked:
                 continue
             space.hold(lease, [keys[n] for n in locked])
@@ -250,7 +252,7 @@ class KVKeepAdapter(L2AdapterInterface):
     def _load(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> Bitmap:
         loaded = Bitmap(len(keys))
         done = []
-        spaces = [self._spaces.of_object(key, obj) for key, obj in zip(keys, objects, strict=True)]
+        spaces = self._spaces.of_objects(keys, objects)
         for space, items in _grouped(keys, spaces):
             if (namespace := space.usable(self._options.max_lookup_seconds)) is None:
                 continue

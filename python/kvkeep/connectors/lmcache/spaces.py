@@ -15,11 +15,12 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import itertools
 import logging
 import os
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 import torch
@@ -87,6 +88,19 @@ class Kind:
             engine,
             salt.weights if salt else PRIVATE,
         )
+
+
+def _kind_fields(key: ObjectKey) -> tuple[str, str, int, int]:
+    """Returns what `Kind.of` reads, which is much faster than to make the kind."""
+    return key.model_name, key.cache_salt, key.object_group_id, ObjectKey.WorldSizeFromKVRank(key.kv_rank)
+
+
+def _for_each(traits: Iterable[object], find: Callable[[int], Space | None]) -> list[Space | None]:
+    """Returns a namespace for each item. `find` gets the index of the first of all neighbours with equal traits."""
+    spaces: list[Space | None] = []
+    for _, neighbours in itertools.groupby(traits):
+        spaces += [find(len(spaces))] * len(list(neighbours))
+    return spaces
 
 
 @functools.lru_cache(maxsize=1024)
@@ -218,6 +232,16 @@ class Spaces:
         # LMCache passes the layout of the object before it is serialized.
         is_serialized = layout.is_known and latest is not None and not latest.is_known
         return self._space(kind, latest if is_serialized else layout)
+
+    def of_objects(self, keys: Sequence[ObjectKey], objects: Sequence[MemoryObj]) -> list[Space | None]:
+        """`of_object` for each key."""
+        layouts = ((obj.meta.shapes, obj.meta.dtypes, obj.meta.shape, obj.meta.dtype) for obj in objects)
+        traits = zip(map(_kind_fields, keys), layouts, strict=True)
+        return _for_each(traits, lambda n: self.of_object(keys[n], objects[n]))
+
+    def of_lookups(self, keys: Sequence[ObjectKey], layouts: Mapping[int, MemoryLayoutDesc]) -> list[Space | None]:
+        """`of_lookup` for each key."""
+        return _for_each(map(_kind_fields, keys), lambda n: self.of_lookup(keys[n], layouts))
 
     def _named(self) -> Layout | None:
         return Layout(self._options.layout, MAX_OBJECT_BYTES, is_fixed=False) if self._options.layout else None

@@ -225,8 +225,11 @@ impl DramEvictor {
                 self.write_queue.write_before_drop(&self.storage.arena, &victim.parts);
             }
             let is_dirty = |p: &Located| p.place.is_none() && self.write_queue.is_dirty(&p.id, p.version);
-            if blocked == Blocked::Wait && victim.parts.iter().any(is_dirty) {
-                break;
+            if victim.parts.iter().any(is_dirty) {
+                self.write_queue.hurry();
+                if blocked == Blocked::Wait {
+                    break;
+                }
             }
             if !victim.parts.iter().all(|part| self.may_drop(part, true)) {
                 self.storage.directory.lock().defer(&victim.digest, Level::Upper);

@@ -154,6 +154,7 @@ impl PartRead {
 impl BlockStore {
     /// The size of each part of a get in bytes (0 for a part that is not stored), and whether all stored parts are in DRAM.
     pub fn sizes(&self, reads: &[PartRead]) -> (Vec<u32>, bool) {
+        self.write_queue.note_transfer();
         let (mut sizes, mut in_dram) = (Vec::with_capacity(reads.len()), true);
         for slice in reads.chunks(SLICE_KEYS) {
             let directory = self.storage.directory.lock();

@@ -79,6 +79,7 @@ pub mod upload;
 mod usage;
 mod warm_set;
 mod write_behind;
+mod write_pacing;
 mod write_queue;
 
 use std::sync::Arc;

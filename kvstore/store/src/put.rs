@@ -459,6 +459,7 @@ impl BlockStore {
             }
             claim = Some(ours);
         } else if self.storage.nvme.is_some() {
+            self.write_queue.note_transfer();
             dirty = Some(self.write_queue.keep_in_dram(meta));
         }
         let now = self.clock.policy();

@@ -78,6 +78,7 @@ impl WriteBehind {
                 () = tasks.stopping().cancelled() => None,
             };
             let Some(job) = job else { return };
+            self.queue.wait_until_due(&job).await;
             let Ok(turn) = Arc::clone(&depth).acquire_many_owned(job.meta.len.div_ceil(UNIT as u32).min(pack)).await
             else {
                 return;

@@ -13,8 +13,12 @@ use kvkeep_tiers::dram::Arena;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
+use super::write_pacing::WritePacing;
+
 /// Bytes per permit of the semaphore, which counts in u32.
 pub(super) const UNIT: u64 = 4096;
+/// How often the first part of the queue checks whether it is due.
+const PACING_TICK: Duration = Duration::from_millis(5);
 
 /// A part to be written.
 pub(super) struct WriteBehindJob {
@@ -23,6 +27,7 @@ pub(super) struct WriteBehindJob {
     pub(super) keep: bool,
     /// The part is the next one to evict from DRAM: drop it after the attempt to write it.
     pub(super) then_drop: bool,
+    queued: Instant,
     _bytes: OwnedSemaphorePermit,
     _dirty: DirtyPart,
 }
@@ -49,6 +54,7 @@ pub(super) struct WriteQueue {
     max_bytes: u64,
     queue: mpsc::UnboundedSender<WriteBehindJob>,
     dirty: DirtyParts,
+    pacing: Mutex<WritePacing>,
 }
 
 impl WriteQueue {
@@ -62,6 +68,7 @@ impl WriteQueue {
             max_bytes: permits as u64 * UNIT,
             queue,
             dirty: Arc::default(),
+            pacing: Mutex::default(),
         };
         (Arc::new(behind), jobs)
     }
@@ -84,6 +91,23 @@ impl WriteQueue {
         self.max_bytes.saturating_sub(self.bytes.available_permits() as u64 * UNIT)
     }
 
+    /// Notes that a client puts or gets blocks.
+    pub(super) fn note_transfer(&self) {
+        self.pacing.lock().note_transfer(Instant::now());
+    }
+
+    /// Writes the queued parts without waiting for a pause.
+    pub(super) fn hurry(&self) {
+        self.pacing.lock().hurry(Instant::now());
+    }
+
+    /// Waits until a job is due, or until half of the queue is full, so that the rest of a long burst has room.
+    pub(super) async fn wait_until_due(&self, job: &WriteBehindJob) {
+        while 2 * self.dirty_bytes() < self.max_bytes && !self.pacing.lock().is_due(job.queued, Instant::now()) {
+            tokio::time::sleep(PACING_TICK).await;
+        }
+    }
+
     fn permits(&self, len: u32) -> u32 {
         u32::try_from(u64::from(len).div_ceil(UNIT).min(self.max_bytes / UNIT).max(1)).unwrap_or(u32::MAX)
     }
@@ -95,7 +119,8 @@ impl WriteQueue {
         let permit =
             if keep { room.acquire_many_owned(permits).await.ok() } else { room.try_acquire_many_owned(permits).ok() };
         permit.is_some_and(|bytes| {
-            let job = WriteBehindJob { meta: meta.clone(), slot, keep, then_drop: false, _bytes: bytes, _dirty: dirty };
+            let (meta, queued) = (meta.clone(), Instant::now());
+            let job = WriteBehindJob { meta, slot, keep, then_drop: false, queued, _bytes: bytes, _dirty: dirty };
             self.queue.send(job).is_ok()
         })
     }
@@ -110,8 +135,8 @@ impl WriteQueue {
             let Some(meta) = arena.pin(slot).and_then(|pinned| pinned.meta().ok()) else { continue };
             let permits = self.permits(meta.len);
             let Ok(bytes) = Arc::clone(&self.bytes).try_acquire_many_owned(permits) else { return };
-            let dirty = self.keep_in_dram(&meta);
-            let job = WriteBehindJob { meta, slot, keep: false, then_drop: true, _bytes: bytes, _dirty: dirty };
+            let (dirty, queued) = (self.keep_in_dram(&meta), Instant::now());
+            let job = WriteBehindJob { meta, slot, keep: false, then_drop: true, queued, _bytes: bytes, _dirty: dirty };
             // If the node is stopping, nothing is written any more.
             let _ = self.queue.send(job);
         }
@@ -120,6 +145,7 @@ impl WriteQueue {
     /// Waits until the queue for NVMe is empty, for a clean stop.
     pub(super) async fn drain(&self, until: Instant) {
         while self.dirty_bytes() > 0 && Instant::now() < until {
+            self.hurry();
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         if self.dirty_bytes() > 0 {

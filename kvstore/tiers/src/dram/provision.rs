@@ -50,7 +50,7 @@ enum ProvisionTask {
     Remove(Box<ArenaFile>),
 }
 
-fn next_job(state: &mut AllocatorState, shared: &ArenaShared) -> Option<ProvisionTask> {
+fn next_job(state: &mut AllocatorState, shared: &ArenaShared, now: Instant) -> Option<ProvisionTask> {
     while let Some(index) = state.retired.pop() {
         let place = &mut state.files[usize::from(index)];
         match std::mem::replace(place, FileEntry::Absent) {
@@ -62,10 +62,10 @@ fn next_job(state: &mut AllocatorState, shared: &ArenaShared) -> Option<Provisio
             other => *place = other,
         }
     }
-    if !state.wants_spare(&shared.config) {
+    if !state.wants_spare(&shared.config) || state.next_spare_waits(now).is_some() {
         return None;
     }
-    let (index, bytes) = state.next_file(&shared.config, Instant::now())?;
+    let (index, bytes) = state.next_file(&shared.config, now)?;
     begin(state, index, bytes);
     Some(ProvisionTask::Make(index, bytes))
 }
@@ -158,12 +158,15 @@ fn run(shared: &ArenaShared) {
                 shared.settled.notify_all();
                 return;
             }
-            if let Some(job) = next_job(&mut state, shared) {
+            let now = Instant::now();
+            if let Some(job) = next_job(&mut state, shared, now) {
                 break job;
             }
             shared.settled.notify_all();
             if state.grow_failed.is_some() {
                 shared.wake.wait_for(&mut state, GROW_RETRY);
+            } else if let Some(until) = state.next_spare_waits(now) {
+                shared.wake.wait_until(&mut state, until);
             } else {
                 shared.wake.wait(&mut state);
             }

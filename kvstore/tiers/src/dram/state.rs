@@ -20,6 +20,8 @@ use super::{ArenaConfig, NoRoom, NoRoomReason, ReclaimHint};
 
 /// Spare files that are kept ready, so that a reservation never waits for memory from the kernel.
 pub(super) const SPARE_FILES: usize = 2;
+/// A burst of puts has ended when it has claimed no spare file for this long.
+const END_OF_BURST: Duration = Duration::from_secs(1);
 /// How much larger than requested a slot may be if no other one is free, in percent. The difference counts as stranded.
 pub(super) const LARGER_SLOT_PERCENT: u32 = 25;
 /// Length of the windows in which activity and unused slots are measured.
@@ -82,6 +84,8 @@ pub(super) struct AllocatorState {
     /// Spare files to keep ready, and the files that are being created.
     pub(super) wanted_spares: usize,
     pub(super) coming_spares: usize,
+    /// When a tenant last got a spare file.
+    spare_claimed: Option<Instant>,
     /// Spare files that were made by emptying a file for these tenants.
     pub(super) spare_promises: Vec<(TenantId, Instant)>,
     /// Files without a slot in use, to be replaced by new ones.
@@ -115,6 +119,7 @@ impl AllocatorState {
             spares: Vec::new(),
             wanted_spares: SPARE_FILES,
             coming_spares: 0,
+            spare_claimed: None,
             spare_promises: Vec::new(),
             retired: Vec::new(),
             next_generation: 1,
@@ -201,6 +206,13 @@ impl AllocatorState {
     pub(super) fn wants_spare(&self, config: &ArenaConfig) -> bool {
         let spares = self.spares.len() + self.coming_spares;
         spares < self.wanted_spares || (spares as u64).saturating_mul(config.file_bytes()) < config.ready_bytes
+    }
+
+    /// The time until which the next spare file can wait. During a burst of puts, only the files that it needs next are worth the
+    /// processors.
+    pub(super) fn next_spare_waits(&self, now: Instant) -> Option<Instant> {
+        let has_enough = self.spares.len() + self.coming_spares >= self.wanted_spares;
+        self.spare_claimed.map(|claimed| claimed + END_OF_BURST).filter(|until| has_enough && now < *until)
     }
 
     /// Whether new spare memory is being prepared.
@@ -381,6 +393,7 @@ impl AllocatorState {
         let fits = |file: &ArenaFile| file.holes.iter().any(|(_, hole)| slots_that_fit(hole, units) > 0);
         let Some(at) = self.spares.iter().position(|index| self.file(*index).is_some_and(fits)) else { return false };
         let index = self.spares.swap_remove(at);
+        self.spare_claimed = Some(now);
         let Some(file) = self.file_mut(index) else { return false };
         file.claim(tenant);
         self.domains.entry(tenant).or_default().files.push(index);

@@ -217,8 +217,13 @@ bench-archive: build ## Measure the archive with a real S3 server (installs MinI
 	@tests/with-s3 --start $(BIN)/kvkeep-bench archive --bucket kvkeep $(ARGS)
 
 .PHONY: bench
-bench: build ## Compare KVKeep with gRPC and other stores, and measure single crates (needs fio)
-	@command -v fio >/dev/null || { printf 'kvkeep: the disk benchmark needs fio: install the package fio\n' >&2; exit 1; }
+bench: build wheel ## Compare KVKeep with other stores, also in the engines, and measure single crates (installs 7 GB, needs fio and Redis)
+	@for program in fio redis-server; do \
+	  command -v $$program >/dev/null || { printf 'kvkeep: the benchmarks need the package %s\n' $$program >&2; exit 1; }; \
+	done
+	@tests/engines/run bench_interfaces.py
+	@for size in 4KiB 16KiB 1MiB; do $(BIN)/kvkeep-bench device --mib 256 --part-bytes $$size; done
+	@if [[ $$(id -u) == 0 ]]; then bench/drives; else printf 'kvkeep: bench/drives is left out, because it needs root\n' >&2; fi
 	@$(BIN)/kvkeep-bench grpc
 	@$(BIN)/kvkeep-bench lookup
 	@$(BIN)/kvkeep-bench peers

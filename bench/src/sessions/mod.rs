@@ -37,7 +37,7 @@ pub struct SessionsCommand {
     /// Number of clients that make durable puts of 8 x 1 MiB meanwhile
     #[arg(long, default_value_t = 4, help_heading = "Appends")]
     writers: u32,
-    /// Do not prepare the memory of the node before. This is the default of a node (`dram.ready_bytes`)
+    /// Do not prepare the memory of the node before (`dram.ready_bytes = 0`)
     #[arg(long, help_heading = "Restore")]
     cold_memory: bool,
     /// Number of blocks, 16 tokens each

@@ -67,9 +67,9 @@ pub struct DramSection {
     /// Use huge pages as far as the kernel has any, which needs Linux 6.1 or huge pages on the tmpfs. `kvkeepctl status` shows the page size that is in use.
     pub huge_pages: bool,
     /// Free memory that is prepared in advance, so that puts do not wait for the kernel to clear pages. At least two arena
-    /// files are always prepared, and the rest is replaced once no put has needed a new file for a second. With the value of
-    /// `bytes`, all memory is prepared at the start. 0: 1/8 of `bytes`, at most 1GiB.
-    pub ready_bytes: ByteSize,
+    /// files are always prepared (0: only these), and the rest is replaced once no put has needed a new file for a second. With the value of
+    /// `bytes`, all memory is prepared at the start. Not set: 1/8 of `bytes`, at most 1GiB.
+    pub ready_bytes: Option<ByteSize>,
     /// Free share of the DRAM tier below which the background eviction starts, in percent.
     pub low_watermark_percent: u8,
     /// Free share of the DRAM tier at which the background eviction stops, in percent, at most 75.
@@ -165,7 +165,7 @@ impl Default for DramSection {
             bytes: ByteSize(0),
             dir: PathBuf::from("/dev/shm"),
             huge_pages: true,
-            ready_bytes: ByteSize(0),
+            ready_bytes: None,
             low_watermark_percent: 8,
             high_watermark_percent: 12,
             max_dirty_bytes: ByteSize(0),

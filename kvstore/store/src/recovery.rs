@@ -303,7 +303,7 @@ impl<'a> Recovery<'a> {
         let arena_config = ArenaConfig {
             reserves: MemoryReserves { l3_reads: config.dram.nvme_read_reserve_bytes.0, ..MemoryReserves::default() },
             huge_pages: config.dram.huge_pages,
-            ready_bytes: config.dram.ready_bytes.0,
+            ready_bytes: config.dram.ready_bytes.map_or(0, |ready| ready.0),
             // Without NVMe, these files are the only copies.
             expendable: !config.nvme.off,
             ..ArenaConfig::new(dir, config.dram.bytes.0, config.limits.max_part_bytes.0)

@@ -46,12 +46,10 @@ impl Config {
             dram.low_watermark_percent,
             dram.high_watermark_percent
         );
-        require!(
-            dram.ready_bytes <= dram.bytes,
-            "dram.ready_bytes must be at most dram.bytes",
-            dram.ready_bytes,
-            dram.bytes
-        );
+        if let Some(ready) = dram.ready_bytes.filter(|ready| *ready > dram.bytes) {
+            let error = Error::new(ErrorKind::Config, "dram.ready_bytes must be at most dram.bytes");
+            return Err(error.with("dram.ready_bytes", ready).with("dram.bytes", dram.bytes));
+        }
         require!(
             dram.max_dirty_bytes <= dram.bytes,
             "dram.max_dirty_bytes must be at most dram.bytes",

@@ -329,9 +329,7 @@ impl Config {
         if self.dram.bytes.0 == 0 {
             self.dram.bytes = default_dram_bytes(machine::memory()?.available);
         }
-        if self.dram.ready_bytes.0 == 0 {
-            self.dram.ready_bytes = ByteSize((self.dram.bytes.0 / 8).min(MAX_READY_BYTES_DEFAULT));
-        }
+        self.dram.ready_bytes.get_or_insert(ByteSize((self.dram.bytes.0 / 8).min(MAX_READY_BYTES_DEFAULT)));
         if self.dram.max_dirty_bytes.0 == 0 {
             self.dram.max_dirty_bytes = ByteSize(self.dram.bytes.0 / 4);
         }
@@ -456,6 +454,16 @@ mod tests {
         c.listen.grpc = Listen::default().grpc;
         c.listen.unix = PathBuf::new();
         assert_eq!(Config::from_toml(&c.to_toml()).unwrap().resolve().unwrap(), c, "a socket that is off stays off");
+    }
+
+    #[test]
+    fn the_memory_that_is_kept_ready_follows_the_dram_unless_it_is_set() {
+        let ready = |dram: &str| {
+            let config = Config::from_toml(&format!("[nvme]\noff = true\n[dram]\n{dram}")).unwrap();
+            config.resolve().unwrap().dram.ready_bytes.unwrap().0 >> 20
+        };
+        let settings = ["bytes = '2GiB'", "bytes = '1TiB'", "bytes = '2GiB'\nready_bytes = 0"];
+        assert_eq!(settings.map(ready), [256, 1024, 0]);
     }
 
     #[test]

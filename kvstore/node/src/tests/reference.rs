@@ -20,7 +20,7 @@ use crate::size::ByteSize;
 /// Length of the lines in docs/kvkeep.toml.
 const LINE_BYTES: usize = 110;
 /// Values in docs/kvkeep.toml for settings that are not set by default.
-const EXAMPLES: [(&str, &str); 17] = [
+const EXAMPLES: [(&str, &str); 18] = [
     ("url", "s3://bucket/kvkeep"),
     ("key_file", "/etc/kvkeep/master-key"),
     ("key_env", "MASTER_KEY"),
@@ -34,6 +34,7 @@ const EXAMPLES: [(&str, &str); 17] = [
     ("zone", "rack-2"),
     ("host", "machine-17"),
     ("metrics", "127.0.0.1:7072"),
+    ("ready_bytes", "1GiB"),
     ("tls_cert", "/etc/kvkeep/cert.pem"),
     ("tls_key", "/etc/kvkeep/key.pem"),
     ("tokens_file", "/etc/kvkeep/tokens"),
@@ -138,7 +139,7 @@ fn kind(setting: &Setting) -> &'static str {
         "BTreeSet<u32>" => "list of user ids",
         "ByteSize" if has("_per_s") => "size per second",
         "ByteSize" if has("_per_day") => "size per day",
-        "ByteSize" => "size",
+        "ByteSize" | "Option<ByteSize>" => "size",
         "u8" | "u32" | "u64" if has("_ms") => "milliseconds",
         "u8" | "u32" | "u64" if has("_percent") => "percent",
         "u8" | "u32" | "u64" if has("_bytes") => "bytes",
@@ -256,6 +257,7 @@ fn the_sample_configuration_has_all_settings_with_their_defaults() {
     assert!(config.cluster.zone.take().is_some() && config.cluster.host.take().is_some());
     assert!(config.traces.otlp_endpoint.take().is_some() && config.traces.ca_file.take().is_some());
     assert!(config.archive.url.take().is_some() && std::mem::take(&mut config.encryption).key_command.is_some());
+    assert!(config.dram.ready_bytes.take().is_some());
     assert_eq!(config, Config::default());
     check_page("kvkeep.toml", |_| sample);
 }

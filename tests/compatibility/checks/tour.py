@@ -152,6 +152,8 @@ class Tour:
             found = self.host.start(*self.ctl_command, *line.split(), ready=r".*\n", KVKEEP_ENDPOINT=self.endpoint)
             self.printed[f"kvkeepctl {line}"].append(document := json.loads(found[0]))
         assert re.match(r"<!doctype html", fetch(document["url"]), re.IGNORECASE)
+        # The server publishes its gauges at intervals.
+        wait_until(lambda: "kvkeep_tenant_quota_bytes{" in fetch(f"http://{metrics}/metrics"), "the metrics of a quota")
         self.scraped = fetch(f"http://{metrics}/metrics")
         self.bench("replay", f"--endpoint={self.endpoint}", "--sessions=4", "--part-bytes=4KiB", "--deadline-ms=60000")
         self.ctl("namespace remove model --yes --force")

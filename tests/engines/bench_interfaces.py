@@ -1,4 +1,4 @@
-"""Compares KVKeep with other stores at the storage interfaces of LMCache, vLLM and SGLang. It needs redis-server, and takes 15 minutes.
+"""Compares KVKeep with other stores at the storage interfaces of LMCache, vLLM and SGLang. It needs redis-server, and takes 10 minutes.
 
     tests/engines/run bench_interfaces.py [--rounds N] [--mooncake VENV] [WORD ...]      the cases with all these words in their names
 

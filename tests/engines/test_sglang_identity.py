@@ -15,9 +15,10 @@ from kvkeep.connectors.sglang import engine as watched
 from kvkeep.connectors.sglang import settings
 from kvkeep.connectors.sglang.sharing import Sharing
 from kvkeep.connectors.store import Calls
-from pools import config, indices, made, mha_pool, mla_pool, page_keys, server  # noqa: F401 (fixtures)
+from pools import config, fill, indices, made, mha_pool, mla_pool, page_keys, same, server  # noqa: F401 (fixtures)
 from quick_sglang import QuickSGLang, ask, control, describe, flush, wait_ready
 from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
+from sglang.srt.mem_cache.memory_pool_host import DeepSeekV4PagedHostPool, LogicalHostPool
 from sglang.srt.mem_cache.storage import StorageBackendFactory
 from sglang.srt.runtime_context import get_context, get_flags, restore_context, snapshot_context
 from sglang.srt.server_args import ServerArgs
@@ -215,6 +216,42 @@ def test_bytes_are_stored_under_the_type_that_sglang_has_chosen(made, arguments)
     first.batch_set_v2([PoolTransfer(name=PoolName.DEEPSEEK_V4_C4, host_indices=indices(side, range(4)), keys=keys)])
     wanted = [PoolTransfer(name=PoolName.DEEPSEEK_V4_C4, keys=keys)]
     assert [start(chosen).batch_exists_v2(keys, wanted).kv_hit_pages for chosen in ("fp8_e4m3", "fp8_e5m2")] == [4, 0]
+
+
+@pytest.mark.parametrize("layout", ["page_first", "layer_first"])
+@pytest.mark.parametrize("cp", [1, 2], ids=["tp", "cp"])
+def test_deepseek_v4_has_hits_with_the_default_settings(server, request, arguments, cp, layout):  # noqa: F811
+    """The model's own pool has no memory. All pages are in side pools of bytes, which the first rank stores."""
+    arguments()
+    get_context().override("test", kv_cache_dtype="fp8_e4m3")
+    keys, names = page_keys(4), (PoolName.SWA, PoolName.DEEPSEEK_V4_C4, PoolName.DEEPSEEK_V4_C128)
+
+    def start(rank):
+        anchor = LogicalHostPool(16 * 256, 256, layout)
+        described = config(server.endpoint, rank=rank, ranks=2, cp=cp, mla=True, namespace=f"v4-{cp}-{layout}")
+        described = dataclasses.replace(described, attn_cp_rank=rank % cp)
+        store = StorageBackendFactory.create_backend("dynamic", described, anchor)
+        request.addfinalizer(store.close)
+        store.register_mem_pool_host(anchor)
+        sides = {}
+        for name, size in zip(names, (8192, 4096, 1024), strict=True):
+            layers = [torch.zeros(2, size, dtype=torch.uint8) for _ in range(3)]
+            sides[name] = DeepSeekV4PagedHostPool(str(name), layers, size, 16, 256, layout, pin_memory=False)
+            store.register_mem_host_pool_v2(sides[name], name)
+        assert store.wait_ready(30)
+        return store, sides
+
+    def transfers(sides, pages):
+        return [PoolTransfer(name=name, host_indices=indices(side, pages), keys=keys) for name, side in sides.items()]
+
+    (writer, written), (reader, read) = start(0), start(1)
+    for seed, side in enumerate(written.values()):
+        fill(side, seed)
+    done = {name: [True] * 4 for name in names}
+    assert writer.batch_set_v2(transfers(written, range(4))) == done
+    assert reader.batch_exists_v2(keys, [PoolTransfer(name=name) for name in names]).kv_hit_pages == 4
+    assert reader.batch_get_v2(transfers(read, range(8, 12))) == done
+    assert all(same(written[name], range(4), read[name], range(8, 12)) for name in names)
 
 
 def test_a_retrained_draft_model_loses_only_its_own_pages(made, arguments, tmp_path):  # noqa: F811

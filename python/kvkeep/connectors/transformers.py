@@ -32,6 +32,7 @@ from .option_values import microseconds, seconds
 from .store import Calls
 from .transformers_inputs import Prompt, Unsupported
 from .transformers_probe import Probe, sketch_of
+from .transformers_sessions import Conversation, SessionNotSaved
 from .transformers_sharing import Admission, Sharing, Target
 from .transformers_watcher import Watcher, mark
 
@@ -70,12 +71,14 @@ class PrefixStore:
         any_version: bool = False,
         tolerance: float | None = None,
         prefill_us_per_token: int | str = 0,
+        durable_sessions: bool = False,
     ):
         """Times are seconds, or texts such as "500ms". `endpoint` None: `KVKEEP_ENDPOINT`, else a server on this host. `weights_id`: digest of the weights. None: computed
         at first use from the parameters in memory, and again when they change. `dtype` None: the model's. `salt`: caches that
         were saved with another salt are not found. `liveness_timeout`: time without a sign of life after which the server counts as
         unreachable. `tolerance`: by how much the KV cache may differ from the stored one. None: by the rounding of its type.
         `prefill_us_per_token`: the time to compute a token, for `kvkeepctl status`, until the store has measured it.
+        `durable_sessions`: sessions and their blocks are durable. Unlike with `durability`, other blocks can be evicted.
 
         Raises Unsupported if the cache of the model does not have keys and values of every token, ValueError for a configuration without
         `weights_id` and `dtype`, and versions.UnknownVersion.
@@ -91,6 +94,7 @@ class PrefixStore:
         else:
             weights_id, dtype = weights_id or None, dtype or model.dtype
         self._dtype, self._block_tokens, self._durability = dtype, block_tokens, durability
+        self._durable_sessions = durable_sessions or durability == "durable"
         self._layers, self._heads, self._dim = _shape(self._config)
         self._block_bytes = self._layers * 2 * self._heads * block_tokens * self._dim * dtype.itemsize
         self._seed = hashlib.sha256(b"kvkeep-transformers" + salt.encode()).digest()
@@ -196,57 +200,42 @@ class PrefixStore:
         *,
         session: str = "",
         inputs: Mapping[str, Any] | None = None,
+        replace: bool = False,
+        check: bool = False,
     ) -> int:
         """Stores the whole blocks of a cache that the server does not have yet. Returns how many tokens from the start are stored now.
 
         `token_ids`: the tokens from which the cache was computed. Further tokens at the end are allowed. `inputs`: as for `restore`.
+        `session`: also stores all token ids and the blocks in this session, before the call returns. `replace`: a conversation from
+        which this one diverges is not kept as a branch. `check`: raise SessionNotSaved instead of logging it.
         Raises Unsupported if the cache belongs to another model.
         """
         ids, sharing = _ids(token_ids), self._open()
+        if (replace or check) and not session:
+            raise ValueError("replace and check apply to a session: also pass session")
         held = self._check(cache)
         if held > len(ids):
             raise ValueError(f"the cache has {held} tokens, but only {len(ids)} are named in token_ids")
         prompt = sharing.watcher.inputs.of_prompt(ids, inputs)
         with self._lock:
-            if held < self._block_tokens or (admission := sharing.admit()) is None:
-                return 0
-            origin = sharing.origin_of(cache, admission.state)
-            limits = [(held, ""), (prompt.shared, prompt.why)]
-            if origin.regular is not None:
-                limits.append((origin.regular, origin.why))
-            if origin.has_media and not prompt.media:
-                limits.append((0, "a cache with further inputs but without placeholder tokens is not saved"))
-            tokens, why = min(limits)
-            if why:
-                sharing.say_once(why)
-            namespace = admission.namespace
-            keys = self._keys(ids, tokens // self._block_tokens, admission.suffix, prompt)
-            if not keys:
-                return 0
-            here = namespace.lookup(keys, call=self._call(session).uncounted()).prefix_blocks
-            if not self._probe.allows(namespace):
-                return 0
-            is_due = here * self._block_tokens > origin.restored and self._probe.wants_block(not admission.suffix)
-            if is_due and not self._matches(admission, keys[:here], cache, session):
-                return 0
-            if here < len(keys):
-                staging = self._staging_memory(cache.layers[0].keys.device, len(keys) - here)
-            while here < len(keys):
-                count = min(staging.blocks, len(keys) - here)
-                self._fill(staging.view(self, count), cache, here * self._block_tokens)
-                stored = namespace.put_from(
-                    keys[here : here + count],
-                    staging.geometry,
-                    list(range(count)),
-                    parent=keys[here - 1] if here else None,
-                    first_block=here,
-                    durability=self._durability,
-                    call=self._call(session, staging.order()),
-                )
-                here += stored.kept
-                if stored.kept < count:
-                    break
-        return here * self._block_tokens
+            admission = sharing.admit() if session or held >= self._block_tokens else None
+            keys, stored = self._save_blocks(sharing, admission, ids, prompt, cache, session) if admission else ([], 0)
+            # If the blocks cannot be shared, the session still gets the token ids.
+            namespace = sharing.usable() if session else None
+
+        def put_from(first: int) -> None:
+            with self._lock:
+                self._put(namespace, keys[:stored], first, cache, session)
+
+        if session:
+            conversation = Conversation(session, ids, keys, stored, self._durable_sessions, replace)
+            try:
+                conversation.save(namespace, lambda: self._call(session), put_from)
+            except SessionNotSaved as e:
+                if check:
+                    raise
+                log.warning("kvkeep: %s", e)
+        return stored * self._block_tokens
 
     def close(self) -> None:
         """Closes the connection. Idempotent."""
@@ -271,6 +260,54 @@ class PrefixStore:
         self._staging, self._lock = None, threading.Lock()
         if self._sharing is not None:
             self._sharing.has_waited = False
+
+    def _save_blocks(
+        self, sharing: Sharing, admission: Admission, ids: list[int], prompt: Prompt, cache: Cache, session: str
+    ) -> tuple[list[bytes], int]:
+        """Returns the keys of the blocks that may be shared, and how many of them are stored now."""
+        origin = sharing.origin_of(cache, admission.state)
+        limits = [(cache.get_seq_length(), ""), (prompt.shared, prompt.why)]
+        if origin.regular is not None:
+            limits.append((origin.regular, origin.why))
+        if origin.has_media and not prompt.media:
+            limits.append((0, "a cache with further inputs but without placeholder tokens is not saved"))
+        tokens, why = min(limits)
+        if why:
+            sharing.say_once(why)
+        namespace = admission.namespace
+        keys = self._keys(ids, tokens // self._block_tokens, admission.suffix, prompt)
+        if not keys:
+            return [], 0
+        here = namespace.lookup(keys, call=self._call(session).uncounted()).prefix_blocks
+        if not self._probe.allows(namespace):
+            return [] if self.mismatches else keys, 0
+        is_due = here * self._block_tokens > origin.restored and self._probe.wants_block(not admission.suffix)
+        if is_due and not self._matches(admission, keys[:here], cache, session):
+            return [], 0
+        return keys, self._put(namespace, keys, here, cache, session)
+
+    def _put(self, namespace: kvkeep.Namespace, keys: list[bytes], here: int, cache: Cache, session: str) -> int:
+        """Puts the blocks from `here` on. Returns the number of the first one that was not stored."""
+        if here < len(keys):
+            staging = self._staging_memory(cache.layers[0].keys.device, len(keys) - here)
+        while here < len(keys):
+            count = min(staging.blocks, len(keys) - here)
+            self._fill(staging.view(self, count), cache, here * self._block_tokens)
+            stored = namespace.put_from(
+                keys[here : here + count],
+                staging.geometry,
+                list(range(count)),
+                parent=keys[here - 1] if here else None,
+                first_block=here,
+                durability=self._durability,
+                # The blocks must last until the session names them, which makes them durable.
+                keep=bool(session) and self._durable_sessions,
+                call=self._call(session, staging.order()),
+            )
+            here += stored.kept
+            if stored.kept < count:
+                break
+        return here
 
     def _matches(self, admission: Admission, keys: list[bytes], cache: Cache, session: str) -> bool:
         """Compares the last of these blocks with the stored one."""

@@ -136,6 +136,12 @@ class Sharing:
         )
         return Admission(namespace, state, digest_of([identity, state.structure, autocast]).encode())
 
+    def usable(self) -> kvkeep.Namespace | None:
+        """Returns the namespace for token ids, which need no admission. None: there is none at the moment."""
+        if self._bound is None:
+            self._identify(self.watcher.look())
+        return None if self._bound is None else self._usable(self._bound.binding)
+
     def origin_of(self, cache: Cache, state: State) -> Origin:
         """Returns the origin of a cache. Its regular tokens are what the model computes in this state."""
         origin = self.watcher.origin_of(cache, state)

@@ -11,6 +11,8 @@ use super::group::{GROUP_BYTES, RawGroup, VALUES, escape_mask, packed_bytes, pla
 const HALF: usize = VALUES / 2;
 /// Groups whose escapes are handled together.
 const BATCH: usize = 32;
+/// A disk has written the input, and the output belongs to an engine, so neither is in the cache.
+const PREFETCH_BYTES: usize = 2048;
 /// Most groups have fewer escapes than this.
 const USUAL_ESCAPES: usize = 5;
 
@@ -115,6 +117,10 @@ pub(super) fn decode<const K: usize>(
     for (batch, packed) in groups.chunks_mut(BATCH).zip(packed.chunks(BATCH * packed_bytes(K))) {
         for (number, (group, packed)) in batch.iter_mut().zip(packed.chunks_exact(packed_bytes(K))).enumerate() {
             let planes = planes::<K>(packed);
+            for lines in [group.as_ptr(), packed.as_ptr()] {
+                _mm_prefetch::<_MM_HINT_T0>(lines.wrapping_add(PREFETCH_BYTES).cast());
+                _mm_prefetch::<_MM_HINT_T0>(lines.wrapping_add(PREFETCH_BYTES + 64).cast());
+            }
             for half in 0..2 {
                 let mut codes = _mm256_setzero_si256();
                 for plane in planes.into_iter().rev() {

@@ -222,6 +222,8 @@ bench: build wheel ## Compare KVKeep with other stores, also in the engines, and
 	  command -v $$program >/dev/null || { printf 'kvkeep: the benchmarks need the package %s\n' $$program >&2; exit 1; }; \
 	done
 	@tests/engines/run bench_interfaces.py
+	@if [[ -n $${KVKEEP_TRACES:-} ]]; then tests/engines/run bench_first_token.py; \
+	  else printf 'kvkeep: the time to first token is left out, because KVKEEP_TRACES names no folder with the public traces\n' >&2; fi
 	@for size in 4KiB 16KiB 1MiB; do $(BIN)/kvkeep-bench device --mib 256 --part-bytes $$size; done
 	@if [[ $$(id -u) == 0 ]]; then bench/drives; else printf 'kvkeep: bench/drives is left out, because it needs root\n' >&2; fi
 	@$(BIN)/kvkeep-bench grpc

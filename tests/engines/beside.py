@@ -11,6 +11,7 @@ evictions.
 from __future__ import annotations
 
 import json
+import math
 import os
 import random
 import shutil
@@ -23,16 +24,13 @@ from pathlib import Path
 from harness import BLOCK, ENVIRONMENT, VOCABULARY, Engine, Server, connector, wait_until
 from public_traces import public_trace
 
-HOURS, BEFORE, LONGEST, REQUESTS = (1, 3, 5, 7), 0, 131_072, 100
-"""Start times of the pieces in the trace, and of one that is only used for statistics; the longest prompt; the requests per piece."""
+HOURS, BEFORE, REQUESTS = (1, 3, 5, 7), 0, 100
+"""Start times of the pieces in the trace, and of one that is only used for statistics; the requests per piece."""
 TRACE_BLOCK = 512
 SHARED_BLOCKS = 24
 """Blocks of the system prompt, which all sessions share. The trace does not show this."""
 RAW = Path(__file__).resolve().parents[2] / "target" / "engines"
 """File with the results of each request and the counters of the server, to find reasons."""
-MODEL, KV_BYTES_PER_TOKEN = "small", 8192
-ENGINE_BLOCKS = 576
-"""Size of the engine's own cache: two of the longest prompts."""
 AT_ONCE = 2
 DRAM_SHARE, DISK_SHARE, AMPLE_DISK_SHARE = 1 / 3, 1 / 2, 5 / 4
 """Shares of all different blocks."""
@@ -40,12 +38,32 @@ MIB = 1 << 20
 
 
 @dataclass(frozen=True)
+class Model:
+    name: str | Path
+    dtype: str
+    kv_bytes_per_token: int
+    max_prompt_tokens: int
+    """Sessions with a longer prompt are left out."""
+
+    @property
+    def engine_blocks(self) -> int:
+        """Size of the engine's own cache: two of the longest prompts."""
+        return AT_ONCE * self.max_prompt_tokens // BLOCK + 64
+
+
+MODEL = Model("small", "bfloat16", 8192, 8192)
+
+
+@dataclass(frozen=True)
 class Workload:
+    model: Model
     source: str
     requests: list[dict]
     sessions: int
     unique_blocks: int
     disk_share: float = DISK_SHARE
+    restarts: int = 0
+    """How often the engine is killed and started again, after equal numbers of requests."""
 
     @property
     def dram_bytes(self) -> int:
@@ -56,7 +74,7 @@ class Workload:
         return self._part(self.disk_share)
 
     def _part(self, share: float) -> int:
-        return int(share * self.unique_blocks * BLOCK * KV_BYTES_PER_TOKEN) // (2 * MIB) * 2 * MIB
+        return int(share * self.unique_blocks * BLOCK * self.model.kv_bytes_per_token) // (2 * MIB) * 2 * MIB
 
     def describe(self) -> dict:
         lengths = sorted(len(r["prompt"]) for r in self.requests)
@@ -68,19 +86,20 @@ class Workload:
             "prompt_tokens_median": lengths[len(lengths) // 2],
             "max_prompt_tokens": lengths[-1],
             "generated_tokens": sum(r["max_tokens"] for r in self.requests),
-            "unique_bytes": self.unique_blocks * BLOCK * KV_BYTES_PER_TOKEN,
-            "engine_bytes": ENGINE_BLOCKS * BLOCK * KV_BYTES_PER_TOKEN,
+            "unique_bytes": self.unique_blocks * BLOCK * self.model.kv_bytes_per_token,
+            "engine_bytes": self.model.engine_blocks * BLOCK * self.model.kv_bytes_per_token,
             "dram_bytes": self.dram_bytes,
             "disk_bytes": self.disk_bytes,
             "at_once": AT_ONCE,
         }
 
 
-def workloads(hours: tuple[int, ...]) -> list[Workload]:
-    return [_workload(f"agentic_coding, hour {hour}", rows) for hour, rows in zip(hours, _of_trace(hours), strict=True)]
+def workloads(hours: tuple[int, ...], model: Model = MODEL, requests: int = REQUESTS) -> list[Workload]:
+    pieces = zip(hours, _of_trace(hours, model.max_prompt_tokens * TRACE_BLOCK // BLOCK), strict=True)
+    return [_workload(model, f"agentic_coding, hour {hour}", rows[:requests]) for hour, rows in pieces]
 
 
-def _workload(source: str, rows: list[dict]) -> Workload:
+def _workload(model: Model, source: str, rows: list[dict]) -> Workload:
     requests = []
     for row in rows:
         tokens = [token for index, block in enumerate(row["blocks"]) for token in _tokens(index, block)]
@@ -90,7 +109,7 @@ def _workload(source: str, rows: list[dict]) -> Workload:
     different = {
         b if n >= SHARED_BLOCKS else n - SHARED_BLOCKS for row in rows for n, b in enumerate(row["blocks"][:-1])
     }
-    return Workload(source, requests, len({r["session"] for r in requests}), len(different))
+    return Workload(model, source, requests, len({r["session"] for r in requests}), len(different))
 
 
 def _tokens(index: int, block: int) -> list[int]:
@@ -98,14 +117,14 @@ def _tokens(index: int, block: int) -> list[int]:
     return [rng.randrange(16, VOCABULARY - 16) for _ in range(BLOCK)]
 
 
-def _of_trace(hours: tuple[int, ...]) -> list[list[dict]]:
+def _of_trace(hours: tuple[int, ...], max_tokens: int) -> list[list[dict]]:
     text = subprocess.run(["zstd", "-dc", public_trace("agentic_coding")], capture_output=True, check=True, text=True).stdout
     all_rows = [json.loads(line) for line in text.splitlines()]
     longest: dict[int, int] = {}
     for row in all_rows:
         longest[row["session"]] = max(longest.get(row["session"], 0), row["input_length"])
-    rows = [row for row in all_rows if longest[row["session"]] <= LONGEST]
-    pieces = ([row for row in rows if row["timestamp"] >= hour * 3_600_000][:REQUESTS] for hour in hours)
+    rows = [row for row in all_rows if longest[row["session"]] <= max_tokens]
+    pieces = ([row for row in rows if row["timestamp"] >= hour * 3_600_000] for hour in hours)
     return [[_scaled(row) for row in piece] for piece in pieces]
 
 
@@ -221,37 +240,31 @@ def measure(w: Workload, name: str, root: Path) -> dict:
     subject = SUBJECTS[name](w, folder)
     (folder / "files").mkdir()
     engine = Engine(
-        MODEL,
+        w.model.name,
         subject.kv,
         log=root / f"{name}.log",
         environment=subject.environment,
-        num_gpu_blocks_override=ENGINE_BLOCKS,
-        max_model_len=LONGEST // (TRACE_BLOCK // BLOCK) + 64,
-        dtype="bfloat16",
+        num_gpu_blocks_override=w.model.engine_blocks,
+        max_model_len=w.model.max_prompt_tokens + 64,
+        dtype=w.model.dtype,
         max_num_batched_tokens=512,
         **subject.settings,
     )
     try:
-        engine.start()
-        if subject.server:
-            engine.warm_up()
-        else:
-            engine.generate(w.requests[0]["prompt"][-200:], 8)
-        engine.reset()
-        before, load = _written(engine, subject), os.getloadavg()[0]
-        processes = {"engine": engine} | ({"kvkeepd": subject.server} if subject.server else {})
-        used = {name: -process.cpu_seconds() for name, process in processes.items()}
-        said = engine.replay(w.requests, AT_ONCE)
-        used = {name: round(used[name] + process.cpu_seconds(), 1) for name, process in processes.items()}
-        written = _settled(engine, subject) - before
+        load, per_life = os.getloadavg()[0], math.ceil(len(w.requests) / (w.restarts + 1))
+        lives = []
+        for first in range(0, len(w.requests), per_life):
+            if lives:
+                engine.kill()
+            lives.append(_start_and_replay(engine, subject, w.requests[first : first + per_life]))
         result = {
             "what": subject.what,
-            "seconds": round(said["seconds"], 1),
+            "seconds": round(sum(life["seconds"] for life in lives), 1),
             "prompt_tokens": sum(len(r["prompt"]) for r in w.requests),
-            "outputs": said["outputs"],
-            "disk_bytes_written": written,
+            "outputs": [output for life in lives for output in life["outputs"]],
+            "disk_bytes_written": sum(life["written"] for life in lives),
             "disk_bytes_used": sum(f.stat().st_blocks * 512 for f in folder.rglob("*") if f.is_file()),
-            "cpu_seconds": used,
+            "cpu_seconds": {name: sum(life["used"][name] for life in lives) for name in lives[0]["used"]},
             "load_average": [round(load, 1), round(os.getloadavg()[0], 1)],
         }
         if subject.server:
@@ -265,6 +278,20 @@ def measure(w: Workload, name: str, root: Path) -> dict:
         if subject.server:
             subject.server.close()
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def _start_and_replay(engine: Engine, subject: Subject, requests: list[dict]) -> dict:
+    engine.start()
+    if subject.server:
+        engine.warm_up()
+    engine.generate(requests[0]["prompt"][-200:], 8)
+    engine.reset()
+    before = _written(engine, subject)
+    processes = {"engine": engine} | ({"kvkeepd": subject.server} if subject.server else {})
+    used = {name: -process.cpu_seconds() for name, process in processes.items()}
+    said = engine.replay(requests, AT_ONCE)
+    used = {name: round(used[name] + process.cpu_seconds(), 1) for name, process in processes.items()}
+    return said | {"used": used, "written": _settled(engine, subject) - before}
 
 
 def _figures(runs: list[dict]) -> dict:
@@ -311,7 +338,7 @@ def _counters(engine: Engine, server: Server) -> dict:
     return out | {k: v for k, v in status.items() if v and isinstance(v, (int, float))}
 
 
-def _compare(title: str, pieces: list[Workload], names: list[str], root: Path) -> dict:
+def compare(title: str, pieces: list[Workload], names: list[str], root: Path) -> dict:
     """Runs each store with each piece. The order of the stores changes from piece to piece."""
     runs: dict[str, list[dict]] = {name: [] for name in names}
     for n, w in enumerate(pieces):
@@ -347,12 +374,12 @@ def beside(root: Path) -> dict:
     pieces, asked = workloads(HOURS), os.environ.get("KVKEEP_BESIDE", "")
     if asked:
         some = replace(pieces[0], requests=pieces[0].requests[:30])
-        _compare("some", [some], asked.split(","), root)
+        compare("some", [some], asked.split(","), root)
         sys.exit(f"engines: beside: only some of it: nothing is written but {RAW}/beside-some.json")
     measure(workloads((BEFORE,))[0], "kvkeep_learned", root)
     ample = replace(pieces[-1], disk_share=AMPLE_DISK_SHARE)
     return {
-        "model": MODEL,
-        "tight": _compare("tight", pieces, list(SUBJECTS), root),
-        "ample": _compare("ample", [ample, ample], [n for n in SUBJECTS if n not in TIGHT_ONLY], root),
+        "model": MODEL.name,
+        "tight": compare("tight", pieces, list(SUBJECTS), root),
+        "ample": compare("ample", [ample, ample], [n for n in SUBJECTS if n not in TIGHT_ONLY], root),
     }

@@ -1,10 +1,10 @@
-"""`python -m kvkeep doctor [ENDPOINT]`. Exits with 1 if the server does not reply."""
+"""The command `kvkeep`, which is also `python -m kvkeep`. `doctor` exits with 1 if the server does not reply."""
 
 import argparse
 import sys
 from typing import NoReturn
 
-from . import _native, doctor
+from . import _native, _serve, doctor
 
 
 class _Parser(argparse.ArgumentParser):
@@ -22,12 +22,29 @@ def _seconds(text: str) -> float:
 
 def main() -> int:
     """Runs the command line."""
-    parser = _Parser(prog="python -m kvkeep", description="KVKeep for Python.")
+    parser = _Parser(prog="kvkeep", description="Runs vLLM with KVKeep, and checks the installation.")
+    parser.add_argument("--version", action="version", version=f"kvkeep {_native.__version__}")
     commands = parser.add_subparsers(dest="command", required=True)
     check = commands.add_parser("doctor", help="check the installation and the server, and print the next step")
     check.add_argument("endpoint", nargs="?", help="default: KVKEEP_ENDPOINT, else http://127.0.0.1:7070")
     check.add_argument("--timeout", type=_seconds, default=5.0, help="time to wait for a server, such as 30s (default: 5s)")
-    args = parser.parse_args()
+    serve = commands.add_parser(
+        "serve",
+        help="start vLLM with KVKeep",
+        usage="kvkeep serve MODEL [flags] [flags of vllm serve]",
+        description=_serve.ABOUT,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,
+    )
+    _serve.add_flags(serve)
+    args, others = parser.parse_known_args()
+    if args.command == "serve":
+        try:
+            _serve.serve(args, others)
+        except _serve.ServeError as e:
+            sys.exit(f"kvkeep serve: {_native._printable(str(e))}")
+    if others:
+        parser.error(f"unrecognized arguments: {' '.join(others)}")
     return 0 if doctor(args.endpoint, timeout=args.timeout) else 1
 
 

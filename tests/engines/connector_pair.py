@@ -10,9 +10,10 @@ import kvkeep
 from harness import wait_until
 from kvkeep.connectors.identity import Identity, Named, digest_of
 from kvkeep.connectors.vllm import contact
-from kvkeep.connectors.vllm.layout import Shape
+from kvkeep.connectors.vllm.layout import Shape, StoredGroup
 from kvkeep.connectors.vllm.options import Options
-from kvkeep.connectors.vllm.scheduler import SchedulerSide
+from kvkeep.connectors.vllm.placement import Placement
+from kvkeep.connectors.vllm.scheduler import QUEUES, SchedulerSide
 from kvkeep.connectors.vllm.worker import WorkerSide
 from vllm import SamplingParams
 from vllm.v1.request import Request
@@ -42,18 +43,17 @@ class ConnectorPair:
             hash_algorithm="test",
             tokens_per_block=tokens_per_block,
         )
-        shape = Shape(layout, tokens_per_block, (tokens_per_block,), (None,), (part_bytes,), False, tokens_per_block)
+        group = StoredGroup(0, "all", tokens_per_block, 1, (part_bytes,), 1)
+        shape = Shape(layout, tokens_per_block, 1, (group,), tokens_per_block)
         identity = Identity(digest_of("a pair"), (Named(WEIGHTS),))
         bind = functools.partial(contact.bind, options, NAMESPACE, layout, identity, lambda: WEIGHTS, "engine")
-        config = SimpleNamespace(
-            parallel_config=SimpleNamespace(tensor_parallel_size=1), kv_events_config=None, lora_config=None
-        )
-        self.scheduler = SchedulerSide(options, shape, bind("scheduler"), None, config)
+        config = SimpleNamespace(kv_events_config=None, lora_config=None)
+        self.scheduler = SchedulerSide(options, shape, bind("scheduler", queues=QUEUES), None, config)
         self.worker = WorkerSide(options, shape, functools.partial(bind, "worker"), 0)
         # Block 0 is vLLM's placeholder.
         region = kvkeep.Region((max_blocks + 1) * part_bytes)
         memory = kvkeep.Geometry([(region.slice(0, part_bytes), part_bytes)], max_blocks + 1)
-        self.worker.register([memory], region, None)
+        self.worker.register(Placement([memory], [region]))
         self._bindings = (self.scheduler._binding, self.worker._binding)
         wait_until(lambda: all(each.is_ready for each in self._bindings), _SECONDS, "both sides are registered")
 
@@ -78,7 +78,8 @@ class ConnectorPair:
                 num_scheduled_tokens=scheduled,
                 # The connector does not measure the speed of this engine.
                 total_num_scheduled_tokens=0,
-                kv_connector_block_state=SimpleNamespace(resolve_block_ids=lambda _: ids),
+                kv_connector_block_state=SimpleNamespace(resolve_block_ids=lambda _: ids, boundary_state_offloads={}),
+                kv_cache_block_copies=None,
             )
         )
         self.worker.start_saves(step)

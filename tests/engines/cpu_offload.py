@@ -31,10 +31,10 @@ def install():
 
 
 class CopyingWorker(OffloadingWorker):
-    """Copies in the calling thread. Supports one KV-cache group."""
+    """Copies in the calling thread."""
 
     def __init__(self, caches, blocks_per_chunk: int, region: SharedOffloadRegion):
-        assert len(caches.group_data_refs) == 1
+        self._groups = caches.group_data_refs
         self._per_chunk, self._region, self._over = blocks_per_chunk, region, []
         # For each tensor, the engine's blocks and their memory in the chunks of the host.
         self._pairs = [
@@ -50,16 +50,22 @@ class CopyingWorker(OffloadingWorker):
 
     def _copy(self, job_id, engine, host, to_host: bool) -> bool:
         started, copied = time.perf_counter(), 0
-        first = engine.block_indices[0] % self._per_chunk
-        for n, block in enumerate(engine.block_ids, start=first):
-            chunk, within = int(host.block_ids[n // self._per_chunk]), n % self._per_chunk
-            for blocks, chunks, page in self._pairs:
-                a, b = blocks[int(block)], chunks[chunk, within * page : (within + 1) * page]
-                if to_host:
-                    b.copy_(a)
-                else:
-                    a.copy_(b)
-                copied += page
+        engine_ids, host_ids = list(engine.block_ids), list(host.block_ids)
+        for layers, count, index in zip(self._groups, engine.group_sizes, engine.block_indices, strict=True):
+            if not count:
+                continue
+            first = index % self._per_chunk
+            for n, block in enumerate(engine_ids[:count], start=first):
+                chunk, within = int(host_ids[n // self._per_chunk]), n % self._per_chunk
+                for layer in layers:
+                    (blocks, chunks, page), used = self._pairs[layer.tensor_idx], layer.page_size_bytes
+                    a, b = blocks[int(block), :used], chunks[chunk, within * page :][:used]
+                    if to_host:
+                        b.copy_(a)
+                    else:
+                        a.copy_(b)
+                    copied += used
+            del engine_ids[:count], host_ids[: -(-(first + count) // self._per_chunk)]
         self._over.append(TransferResult(job_id, True, copied, time.perf_counter() - started))
         return True
 

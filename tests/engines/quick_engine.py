@@ -81,14 +81,17 @@ class QuickEngine:
         self._process.start()
         theirs.close()
         try:
-            self.start_seconds = self._answer()
+            self.start_seconds = self.receive()
         except BaseException:
             self.kill()
             raise
 
     def call(self, function, *arguments, **more):
+        self.send(function, *arguments, **more)
+        return self.receive()
+
+    def send(self, function, *arguments, **more):
         self._pipe.send(functools.partial(_call, function, arguments, more))
-        return self._answer()
 
     def kill(self):
         import psutil
@@ -109,7 +112,7 @@ class QuickEngine:
     def __exit__(self, *_):
         self.kill()
 
-    def _answer(self):
+    def receive(self):
         assert self._pipe.poll(_SECONDS), f"the engine does not answer; its log is {self.log}"
         error, result = self._pipe.recv()
         assert error is None, f"{error}\nthe engine's log is {self.log}"

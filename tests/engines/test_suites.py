@@ -47,15 +47,18 @@ def test_lmcaches_tests_of_an_l2_adapter(server, tmp_path, params):
     run_suite(test, "lmcache_l2", tmp_path, KVKEEP_TEST_PARAMS=json.dumps(params))
 
 
-@pytest.mark.parametrize("version", versions.TESTED["vllm"])
-def test_vllms_tests_of_a_tier(server, tmp_path, version):
-    """With vLLM's own code of each release, which needs no compiled module here."""
-    source = source_of("vllm", version)
-    test = source / "tests/v1/kv_offload/tiering/test_fs_tier.py"
+def run_with_vllm(version: str, test: Path, plug_in: str, folder: Path, server) -> None:
+    """Runs a suite with vLLM's own code of a release, which needs no compiled module here."""
     # Python needs minutes to import vLLM without its compiled bytecode.
     bytecode = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": str(KEPT / "bytecode")}
     how = {"KVKEEP_TEST_ENDPOINT": server.endpoint, "VLLM_TARGET_DEVICE": "cpu"} | bytecode
-    run_suite(test, "vllm_tier", tmp_path, source, **how)
+    run_suite(test, plug_in, folder, source_of("vllm", version), **how)
+
+
+@pytest.mark.parametrize("version", versions.TESTED["vllm"])
+def test_vllms_tests_of_a_tier(server, tmp_path, version):
+    test = source_of("vllm", version) / "tests/v1/kv_offload/tiering/test_fs_tier.py"
+    run_with_vllm(version, test, "vllm_tier", tmp_path, server)
 
 
 @pytest.mark.parametrize("is_private", [False, True], ids=["running server", "private server"])

@@ -7,6 +7,7 @@ from kvkeep.connectors.hints import SessionHints
 from kvkeep.connectors.vllm import worker as module
 from kvkeep.connectors.vllm.messages import Blocks, Load, Save
 from kvkeep.connectors.vllm.options import Options
+from kvkeep.connectors.vllm.placement import Placement
 from kvkeep.connectors.vllm_tier import layout_of
 
 
@@ -58,8 +59,8 @@ class Namespace:
 def test_sleep_mode_does_not_remove_memory_that_is_in_use(monkeypatch, can_cancel):
     monkeypatch.setattr(module, "_TAKEN_BACK_WAIT", 0.05)
     binding = SimpleNamespace(namespace=Namespace(can_cancel))
-    worker = module.WorkerSide(Options(), SimpleNamespace(replicated=False), lambda **_: binding, 0)
-    worker.register([], None, None)
+    worker = module.WorkerSide(Options(), SimpleNamespace(workers_per_stage=1, lanes=[]), lambda **_: binding, 0)
+    worker.register(Placement([], []))
     blocks = Blocks(b"k" * 32, 32, ([3],))
     # The tickets are the numbers of the queues.
     worker._gets[module.LOADS] = module._Get(Load("a", blocks, 32, "", 0), [3], 0.0)

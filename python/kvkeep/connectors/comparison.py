@@ -69,8 +69,11 @@ class Sketch:
         return cls(np.array(sums), np.array(norms))
 
     def __add__(self, other: Sketch) -> Sketch:
-        """Returns the sketch of the values of two ranks."""
-        return Sketch(self.sums + other.sums, np.hypot(self.norms, other.norms))
+        """Returns the sketch of the values of two ranks. Those of different pipeline stages can differ in their bands."""
+        longer, shorter = (self, other) if len(self.norms) >= len(other.norms) else (other, self)
+        missing = len(longer.norms) - len(shorter.norms)
+        sums, norms = np.pad(shorter.sums, ((0, missing), (0, 0))), np.pad(shorter.norms, (0, missing))
+        return Sketch(longer.sums + sums, np.hypot(longer.norms, norms))
 
     def distance(self, other: Sketch) -> float:
         """Estimates the relative difference (L2) of the band that differs most."""

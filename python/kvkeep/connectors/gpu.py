@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Iterable
 
 import torch
 
@@ -32,10 +33,11 @@ def _open(number: int, chunk_bytes: int) -> kvkeep.Gpu:
 class GpuMemory:
     """Memory of blocks on a GPU. It must stay allocated as long as this object."""
 
-    def __init__(self, number: int, address: int, size: int, block_bytes: int):
+    def __init__(self, number: int, allocations: Iterable[tuple[int, int]], block_bytes: int):
+        """`allocations`: addresses and sizes."""
         self._number, self._gpu = number, _open(number, max(_CHUNK_BYTES, block_bytes))
-        # Slices of this memory find the region by its address, as long as it exists.
-        self.region = self._gpu.region(address, size)
+        # Slices of this memory find their region by its address, as long as it exists.
+        self.regions = [self._gpu.region(address, size) for address, size in allocations]
 
     def order(self) -> kvkeep.GpuOrder:
         """Returns the order of a call whose copies start after all work that PyTorch has submitted so far."""

@@ -39,12 +39,12 @@ USES = {
             "attention_config mamba_config lora_config speculative_config compilation_config instance_id",
             "vllm.config.CompilationConfig": "static_forward_context",
             "vllm.config.CacheConfig": "enable_prefix_caching prefix_caching_hash_algo cache_dtype kv_cache_layout kv_cache_dtype_skip_layers",
-            "vllm.config.KVTransferConfig": "kv_connector_extra_config engine_id kv_load_failure_policy",
+            "vllm.config.KVTransferConfig": "kv_connector_extra_config engine_id kv_load_failure_policy kv_role",
             "vllm.config.LoadConfig": "load_format download_dir",
             "vllm.config.ModelConfig": "model model_weights revision dtype enable_sleep_mode hf_config multimodal_config quantization "
             "seed max_model_len runner_type trust_remote_code is_hybrid get_vocab_size",
             "vllm.config.ParallelConfig": "rank tensor_parallel_size pipeline_parallel_size prefill_context_parallel_size "
-            "decode_context_parallel_size enable_eplb",
+            "decode_context_parallel_size enable_eplb distributed_executor_backend world_size",
             "vllm.lora.request.LoRARequest": "lora_name lora_int_id lora_path load_inplace",
             "vllm.multimodal.inputs.MultiModalFeatureSpec": "identifier",
             "vllm.sampling_params.SamplingParams": "detokenize skip_reading_prefix_cache",
@@ -53,21 +53,23 @@ USES = {
             "vllm.v1.engine.core.EngineCore": "vllm_config model_executor request_block_hasher collective_rpc "
             "reset_prefix_cache wake_up add_lora remove_lora",
             "vllm.v1.executor.abstract.Executor": "collective_rpc is_sleeping",
-            "vllm.v1.worker.worker_base.WorkerBase": "vllm_config get_model",
+            "vllm.v1.worker.worker_base.WorkerBase": "vllm_config get_model model_runner",
             "vllm.distributed.kv_events.BlockStored": "block_hashes parent_block_hash token_ids block_size lora_id medium lora_name "
             "ownership",
             "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1": "_vllm_config _kv_transfer_config _kv_cache_config "
             "_connector_metadata _role _cache_hit_source",
             "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorTransferResults": "finished_recving failed_recving",
+            "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector.MultiConnector": "_connectors",
+            "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector.MultiKVConnectorMetadata": "metadata",
             "vllm.v1.core.block_pool.BlockPool": "blocks touch free_blocks",
             "vllm.v1.core.kv_cache_manager.KVCacheBlocks": "get_block_ids",
             "vllm.v1.core.sched.output.CachedRequestData": "req_ids new_block_ids",
-            "vllm.v1.core.sched.output.KVConnectorBlockState": "resolve_block_ids",
+            "vllm.v1.core.sched.output.KVConnectorBlockState": "resolve_block_ids boundary_state_offloads",
             "vllm.v1.core.sched.output.SchedulerOutput": "scheduled_cached_reqs num_scheduled_tokens total_num_scheduled_tokens "
-            "kv_connector_block_state",
-            "vllm.v1.kv_cache_interface.KVCacheConfig": "num_blocks kv_cache_tensors kv_cache_groups kv_cache_layout kv_tp_replicas "
+            "kv_connector_block_state kv_connector_metadata kv_cache_block_copies",
+            "vllm.v1.kv_cache_interface.KVCacheConfig": "num_blocks kv_cache_tensors kv_cache_groups kv_cache_layout "
             "prefix_cacheable_group_ids needs_kv_cache_zeroing",
-            "vllm.v1.kv_cache_interface.KVCacheTensor": "size layers layer_stride block_stride offset",
+            "vllm.v1.kv_cache_interface.KVCacheTensor": "size layers block_stride",
             "vllm.v1.kv_offload.base.OffloadingEvent": "keys medium removed locality ownership",
             "vllm.v1.kv_offload.base.OffloadingSpec": "config kv_events_config",
             "vllm.v1.kv_offload.base.ReqContext": "req_id kv_transfer_params set_state get_state get_offload_key_position "

@@ -422,8 +422,8 @@ class _Staging:
             self._bytes = torch.frombuffer(memoryview(region), dtype=torch.uint8)
         else:
             self._bytes = torch.empty(size, dtype=torch.uint8, device=device)
-            self._memory = gpu.GpuMemory(gpu.number_of(device), self._bytes.data_ptr(), size, block_bytes)
-            region = self._memory.region
+            self._memory = gpu.GpuMemory(gpu.number_of(device), [(self._bytes.data_ptr(), size)], block_bytes)
+            (region,) = self._memory.regions
         self.geometry = kvkeep.Geometry([(region.slice(0, block_bytes), block_bytes)], self.blocks)
 
     def order(self) -> kvkeep.GpuOrder | None:

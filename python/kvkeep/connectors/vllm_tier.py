@@ -484,6 +484,10 @@ def _bind(
     if engine is not None and not engine.is_on_one_host():
         log.warning("kvkeep: nothing is cached: a tier sees only the ranks of one host. Use KVKeepConnector for this engine")
         return None
+    if engine is not None and not engine.has_equal_stages():
+        # Each worker divides the pool by the size of its own blocks, so a chunk as the tier sees it has bytes of other chunks.
+        log.warning("kvkeep: nothing is cached: vLLM's host pool mixes up the blocks of unequal pipeline stages. Use KVKeepConnector for this engine")
+        return None
     model_id = functools.partial(former_id_of, engine and engine.config, weights_id)
     return Binding(
         client,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import logging
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 from vllm.distributed.kv_events import BlockStored
@@ -15,7 +15,6 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorTransferResults,
     SupportsHMA,
 )
-from vllm.platforms import current_platform
 from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 import kvkeep
@@ -23,13 +22,14 @@ import kvkeep
 from .. import versions
 from ..binding import unknown_weights
 from ..identity import Unknown
-from . import contact, layout, values
+from . import contact, layout, placement, values
 from .engine import Engine
 from .identity import former_id_of, identity_of
 from .messages import Step, WorkerReport
 from .metrics import PromMetrics, Stats
 from .options import Options
-from .scheduler import SchedulerSide
+from .releases import Unsupported
+from .scheduler import QUEUES, SchedulerSide
 from .worker import WorkerSide
 
 log = logging.getLogger("vllm.kvkeep")
@@ -83,33 +83,41 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
         self._compute_what_cannot_be_loaded(role)
         self._logged, self._spent = 0, 0.0
         self._side: SchedulerSide | WorkerSide | None = None
-        self._share = options.share_memory
+        self._options, self._kv_caches, self._problem = options, {}, None
+        self.stage = layout.stage_of(kv_cache_config)
         scheduler = role == KVConnectorRole.SCHEDULER
         engine = Engine.find() if scheduler else None
         try:
-            identity = engine.identity(options.weights_id) if engine else identity_of(vllm_config, options.weights_id)
+            self._identity = engine.identity(options.weights_id) if engine else identity_of(vllm_config, options.weights_id)
+            if scheduler:
+                self._begin_scheduler(engine)
         except Unknown as e:
+            self._identity, self._problem = None, str(e)
             if scheduler:
                 log.warning("%s", unknown_weights(e))
-            return
-        default_name = vllm_config.model_config.model + ("/near" if options.near else "")
+        except Unsupported as e:
+            log.warning("kvkeep: this engine runs without external cache: %s", e)
+
+    def _open(self, stages: Sequence[layout.Stage]):
+        """Returns the shape, and a function that binds its namespace. Raises Unsupported."""
+        config, options = self._vllm_config, self._options
+        default_name = config.model_config.model + ("/near" if options.near else "")
         name = versions.name_for_release("vllm", options.namespace or default_name)
-        self._shape = layout.shape_of(vllm_config, kv_cache_config, name, options.prefill_us_per_token, options.near)
-        bind = functools.partial(
-            contact.bind,
-            options,
-            name,
-            self._shape.layout,
-            identity,
-            functools.partial(former_id_of, vllm_config, options.weights_id),
-            self._kv_transfer_config.engine_id or "",
-            role.name.lower(),
-        )
-        if scheduler:
-            _check_endpoint(options, engine)
-            self._side = SchedulerSide(options, self._shape, bind(), engine, vllm_config)
-        else:
-            self._side = WorkerSide(options, self._shape, bind, vllm_config.parallel_config.rank)
+        shape = layout.shape_of(config, self._kv_cache_config, stages, name, options.prefill_us_per_token, options.near)
+        former_id = functools.partial(former_id_of, config, options.weights_id)
+        engine_id, role = self._kv_transfer_config.engine_id or "", self._role.name.lower()
+        return shape, functools.partial(contact.bind, options, name, shape.layout, self._identity, former_id, engine_id, role)
+
+    def _begin_scheduler(self, engine: Engine | None) -> None:
+        if engine is None and self._kv_cache_config.needs_kv_cache_zeroing:
+            raise Unsupported("vLLM's engine was not found, so it could overwrite blocks that are being saved")
+        workers = engine and engine.workers(self._kv_transfer_config.kv_connector_extra_config)
+        stages = workers.stages() if workers else [self.stage]
+        shape, bind = self._open(stages)
+        if workers:
+            workers.begin(stages)
+        _check_endpoint(self._options, engine)
+        self._side = SchedulerSide(self._options, shape, bind(queues=QUEUES), engine, self._vllm_config)
 
     def _compute_what_cannot_be_loaded(self, role: KVConnectorRole) -> None:
         """By default, vLLM fails a request whose blocks cannot be loaded. Its scheduler reads this setting after it has created the connector."""
@@ -163,9 +171,8 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
 
     @_safely(lambda: (False, None))
     def request_finished_all_groups(self, request, block_ids) -> tuple[bool, dict[str, Any] | None]:
-        self._side.finished(request)
         # vLLM can reuse the blocks while they are saved: see `saves`.
-        return False, None
+        return False, self._side.finished(request)
 
     def request_finished(self, request, block_ids) -> tuple[bool, dict[str, Any] | None]:
         return self.request_finished_all_groups(request, (block_ids,))
@@ -178,19 +185,41 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
     # These methods run on the thread of a worker.
 
     def register_kv_caches(self, kv_caches) -> None:
-        if self._side is None:
+        self._kv_caches = dict(kv_caches)
+        if self._side is not None:
+            self._register()
+        elif self._vllm_config.parallel_config.pipeline_parallel_size == 1:
+            self.begin_worker([self.stage])
+
+    def begin_worker(self, stages: Sequence[layout.Stage]) -> str | None:
+        """Returns why this worker cannot use the cache, or None. Only the scheduler knows the stages of a pipeline, so it calls this too."""
+        if self._side is None and self._problem is None:
+            try:
+                self._shape, bind = self._open(stages)
+            except Unsupported as e:
+                self._problem = str(e)
+            else:
+                self._side = WorkerSide(self._options, self._shape, bind, self._vllm_config.parallel_config.rank)
+                self._register()
+        return self._problem
+
+    def _register(self) -> None:
+        config = (self._vllm_config, self._kv_cache_config, self._kv_caches)
+        try:
+            placed = placement.placement_of(*config, self._shape, self._options.share_memory)
+        except (ValueError, kvkeep.Error) as e:
+            self._problem = str(e)
+            self._side.close()
+            log.warning("kvkeep: this worker neither loads nor saves: %s", e)
             return
-        # Errors here are permanent, so they are raised when the engine starts.
-        geometries, region, memory = layout.geometries(
-            self._vllm_config, self._kv_cache_config, kv_caches, self._shape, self._share
-        )
-        shared = region is not None and all(g.is_shared for g in geometries)
-        pages = functools.partial(values.pages, self._vllm_config, self._kv_cache_config, dict(kv_caches))
-        self._side.register(geometries, region, memory, pages)
-        if memory is not None:
+        self._side.register(placed, functools.partial(values.pages, *config))
+        geometries = [each for each in placed.geometries if each is not None]
+        if placed.memory is not None:
             path = "reads and writes host memory, from and to which the GPU copies it"
+        elif placed.regions and all(each.is_shared for each in geometries):
+            path = "reads and writes it directly"
         else:
-            path = "reads and writes it directly" if shared else "reads and writes it through its socket"
+            path = "reads and writes it through its socket"
         log.info(
             "kvkeep: this worker's KV memory has %d groups; a KVKeep server on this host %s", len(geometries), path
         )
@@ -209,11 +238,6 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
     def _prepare(self, step: Step) -> None:
         if self._role == KVConnectorRole.WORKER:
             self._side.prepare_loads(step)
-
-    @classmethod
-    def get_required_kvcache_layout(cls, vllm_config) -> str | None:
-        """On a GPU, each block is contiguous: copies of small pieces are several times slower."""
-        return "BLHNC" if current_platform.is_cuda() else None
 
     @_safely(lambda: None)
     def handle_preemptions(self, kv_connector_metadata: Step) -> None:

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 
 import torch
 from vllm import SamplingParams
+from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.v1.core.sched.interface import SchedulerInterface
 from vllm.v1.engine.core import EngineCore
 from vllm.v1.request import Request
@@ -25,6 +26,7 @@ from ..identity import Identity, Unknown, digest_of
 from ..speed import Speed
 from .identity import identity_of
 from .values import value_types_of
+from .workers import Workers
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -88,8 +90,15 @@ class Engine:
         """Returns the types in the KV cache. Only workers know them, because layers can choose their own."""
         return set().union(*self._core.model_executor.collective_rpc(_value_types_of_worker))
 
+    def workers(self, options: dict[str, Any]) -> Workers:
+        return Workers(self._core.model_executor.collective_rpc, options)
+
     def is_on_one_host(self) -> bool:
         return len(set(self._core.model_executor.collective_rpc(_host_of_worker))) == 1
+
+    def has_equal_stages(self) -> bool:
+        """Returns whether all workers have KV caches of the same size."""
+        return len(set(self._core.model_executor.collective_rpc(_cache_bytes_of_worker))) == 1
 
     def request(self, request_id: str) -> Request | None:
         return self._arriving.get(request_id) or self._scheduler.requests.get(request_id)
@@ -212,6 +221,10 @@ def _identity_of_worker(worker: Any, weights_id: str | None) -> Identity | Unkno
 
 def _value_types_of_worker(worker: Any) -> set[torch.dtype | None]:
     return set(value_types_of(worker.vllm_config).values())
+
+
+def _cache_bytes_of_worker(worker: Any) -> int:
+    return max((int(placed.size) for placed in get_kv_transfer_group()._kv_cache_config.kv_cache_tensors), default=0)
 
 
 def _host_of_worker(worker: Any) -> str:

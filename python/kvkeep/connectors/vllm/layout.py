@@ -1,35 +1,83 @@
-"""The layout of vLLM's KV cache, and its memory.
+"""The layout of vLLM's KV cache, which the scheduler and all workers derive alike. `placement` finds its memory.
 
 | vLLM | KVKeep |
 |---|---|
-| tokens of one hash | tokens per block |
-| KV cache group | group, in vLLM's order: `all` for full attention, `window` for a sliding window |
-| tensor-parallel rank | rank; one for all if every rank has the same bytes (MLA) |
-| block of a group, all its layers | one part: the pages of the layers one after the other, in the order of the group |
+| the tokens after which a block of every group ends | block |
+| KV cache group whose prefixes vLLM caches | group: `all` for full attention, `window` for a sliding window, `state` for recurrent state |
+| block of a group on one worker | one part: the pages of the worker's layers one after the other, in the order of the group |
+| pipeline stage, worker of the stage, and block of the group within KVKeep's block | rank, counted in this order |
+
+If all workers of a stage have the same bytes (MLA), only the first one stores them.
 """
 
 from __future__ import annotations
 
-import ctypes
-import fcntl
 import math
-import mmap
 import os
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from vllm.utils.hashing import get_hash_fn_by_name
 from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes, resolve_none_hash_seed
-from vllm.v1.kv_cache_interface import MLAAttentionSpec
 
 import kvkeep
 
-from .. import gpu
-from .releases import CAN_SLEEP, Unsupported, layer_specs, window_of
+from ..identity import digest_of
+from .releases import Unsupported, layer_specs, rule_of, sizing_of
 
-MIN_SHARE = 64 << 20
-"""Smaller memory is not shared with the server but copied through the socket. Allocators put only larger allocations on their own pages, and only
-whole pages can be shared."""
-_MAP_FIXED = 0x10
+NULL_BLOCK = 0
+"""vLLM's placeholder for a block that a group does not need."""
+
+
+class Pages(NamedTuple):
+    """The layers that one pipeline stage has of a group."""
+
+    bytes: int
+    """Bytes of one block on one worker. 0: the stage has no such layer."""
+    is_replicated: bool
+
+
+Stage = tuple[Pages, ...]
+"""By vLLM's number of the group."""
+
+
+def stage_of(kv_cache_config) -> Stage:
+    """Describes the stage of a worker. The scheduler's configuration lacks the other stages, and the sizes of unequal layers."""
+    return tuple(
+        Pages(sum(spec.page_size_bytes for spec in specs), all(getattr(spec, "max_tp_shards", None) == 1 for spec in specs))
+        for specs in map(layer_specs, kv_cache_config.kv_cache_groups)
+    )
+
+
+@dataclass(frozen=True)
+class StoredGroup:
+    """A KV cache group whose blocks are stored."""
+
+    number: int
+    """vLLM's number of the group."""
+    rule: str | tuple[str, int]
+    block_tokens: int
+    """Tokens of one of vLLM's blocks, on all context-parallel workers together."""
+    pieces: int
+    """How many of vLLM's blocks are stored with one block of KVKeep. Of a short window, these are only the last ones."""
+    stage_bytes: tuple[int, ...]
+    copies: int
+    """Number of workers in a stage that store their own parts."""
+
+    @property
+    def ranks(self) -> int:
+        return sum(map(bool, self.stage_bytes)) * self.copies * self.pieces
+
+    def rank_of(self, stage: int, worker: int, piece: int) -> int:
+        return (sum(map(bool, self.stage_bytes[:stage])) * self.copies + worker % self.copies) * self.pieces + piece
+
+    def first_needed(self, tokens: int) -> int:
+        """Returns the index of the first of vLLM's blocks that is needed to continue after this number of tokens."""
+        if self.rule == "all":
+            return 0
+        reach = 1 if self.rule == "state" else self.rule[1] - 1
+        return max(0, tokens - reach) // self.block_tokens
 
 
 @dataclass(frozen=True)
@@ -38,74 +86,122 @@ class Shape:
 
     layout: kvkeep.KvLayout
     tokens_per_block: int
-    tokens_per_part: tuple[int, ...]
-    """Per group."""
-    window: tuple[int | None, ...]
-    """Per group: tokens of its window. None: the group needs all tokens."""
-    part_bytes: tuple[int, ...]
-    """Per group: bytes of the part of one rank."""
-    replicated: bool
-    """Every tensor-parallel rank has the same bytes. The first one stores them."""
+    hashes_per_block: int
+    groups: tuple[StoredGroup, ...]
     aligned_to: int
     """Loaded prefixes end at a multiple of this number of tokens."""
+    stages: int = 1
+    workers_per_stage: int = 1
 
     @property
-    def groups(self) -> int:
-        return len(self.tokens_per_part)
+    def lanes(self) -> list[tuple[int, int]]:
+        """The index in `groups` and the piece, for each list of ids in `messages.Blocks`."""
+        return [(index, piece) for index, group in enumerate(self.groups) for piece in range(group.pieces)]
+
+    @property
+    def has_states(self) -> bool:
+        return any(group.rule == "state" for group in self.groups)
+
+    def ids_to_load(self, tables: Sequence[list[int]], first: int, end: int) -> tuple[list[int], ...]:
+        """Returns, for each lane, vLLM's ids of the blocks `first` to `end - 1`. `tables`: those of the request, by group."""
+        return self._ids(tables, first, end, [group.first_needed(end * self.tokens_per_block) for group in self.groups])
+
+    def ids_to_save(self, tables: Sequence[list[int]], first: int, end: int) -> tuple[list[int], ...]:
+        """As `ids_to_load`, but without states: a table does not show for which tokens they are valid."""
+        return self._ids(tables, first, end, [math.inf if group.rule == "state" else 0 for group in self.groups])
+
+    def _ids(self, tables: Sequence[list[int]], first: int, end: int, firsts: list[float]) -> tuple[list[int], ...]:
+        out = []
+        for index, piece in self.lanes:
+            group, row = self.groups[index], []
+            table = tables[group.number]
+            for tokens in range((first + 1) * self.tokens_per_block, (end + 1) * self.tokens_per_block, self.tokens_per_block):
+                at = tokens // group.block_tokens - group.pieces + piece
+                is_there = tokens % group.block_tokens == 0 and firsts[index] <= at < len(table) and table[at] != NULL_BLOCK
+                row.append(table[at] if is_there else -1)
+            out.append(row)
+        return tuple(out)
+
+    def bytes_of(self, ids: tuple[list[int], ...], blocks: int) -> int:
+        """Returns the bytes that all workers store of the first blocks."""
+        sizes = (sum(self.groups[index].stage_bytes) * self.groups[index].copies for index, _ in self.lanes)
+        return sum(size * (blocks - row[:blocks].count(-1)) for size, row in zip(sizes, ids))
 
 
-def shape_of(vllm_config, kv_cache_config, name: str, prefill_us_per_token: int, near: bool) -> Shape:
+def shape_of(vllm_config, kv_cache_config, stages: Sequence[Stage], name: str, prefill_us_per_token: int, near: bool) -> Shape:
     """Raises Unsupported with the reason if the connector does not support this configuration."""
     parallel, cache = vllm_config.parallel_config, vllm_config.cache_config
-    for what, size in (
-        ("pipeline", parallel.pipeline_parallel_size),
-        ("prefill context", parallel.prefill_context_parallel_size),
-        ("decode context", parallel.decode_context_parallel_size),
-    ):
-        if size > 1:
-            raise Unsupported(f"{what} parallelism is not supported")
-    if not cache.enable_prefix_caching:
-        raise Unsupported("blocks have no keys without prefix caching (--enable-prefix-caching)")
-    groups = kv_cache_config.kv_cache_groups
-    if kv_cache_config.prefix_cacheable_group_ids != tuple(range(len(groups))):
-        raise Unsupported("vLLM does not cache the prefixes of a KV cache group, or does not open it to connectors")
-    _, tokens_per_block = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
-    tp, replicas = parallel.tensor_parallel_size, kv_cache_config.kv_tp_replicas
-    specs = [layer_specs(group) for group in groups]
-    replicated = tp > 1 and replicas == tp and all(isinstance(s, MLAAttentionSpec) for group in specs for s in group)
-    ranks = 1 if replicated else tp
-    windows = tuple(window_of(group) for group in groups)
-    part_bytes = tuple(sum(spec.page_size_bytes for spec in group) for group in specs)
-    tokens_per_part = tuple(group[0].block_size for group in specs)
-    declared = [
-        kvkeep.Group(tokens, size, rule=("window", window) if window else "all", ranks=ranks, replicated=replicated)
-        for tokens, size, window in zip(tokens_per_part, part_bytes, windows)
-    ]
+    _check(vllm_config, kv_cache_config, stages)
+    tp, dcp, pcp = parallel.tensor_parallel_size, parallel.decode_context_parallel_size, parallel.prefill_context_parallel_size
+    aligned_to, hash_tokens = resolve_kv_cache_block_sizes(kv_cache_config, vllm_config)
+    found = {number: kv_cache_config.kv_cache_groups[number] for number in kv_cache_config.prefix_cacheable_group_ids}
+    rules = {number: rule_of(group) for number, group in found.items()}
+    sizes = {number: sizing_of(group).block_size * (dcp if sizing_of(group).dcp_sharded else 1) for number, group in found.items()}
+    # Stored namespaces of these engines have a key for each of vLLM's smallest blocks.
+    has_small_blocks = (
+        vllm_config.device_config.device_type == "cpu"
+        and (len(stages), len(found), hash_tokens) == (1, len(kv_cache_config.kv_cache_groups), min(sizes.values()))
+        and "state" not in rules.values()
+    )
+    tokens_per_block = hash_tokens if has_small_blocks else aligned_to
+    groups, declared = [], []
+    for number, rule in rules.items():
+        pages, size = [stage[number] for stage in stages], sizes[number]
+        reach = tokens_per_block if rule == "all" else 1 if rule == "state" else min(rule[1] - 1, tokens_per_block)
+        copies = 1 if dcp == pcp == 1 and all(each.is_replicated for each in pages) else tp * pcp
+        group = StoredGroup(number, rule, size, max(1, math.ceil(reach / size)), tuple(each.bytes for each in pages), copies)
+        largest, is_exact = max(group.stage_bytes), len(set(group.stage_bytes) - {0}) == 1
+        groups.append(group)
+        declared.append(
+            kvkeep.Group(
+                max(size, tokens_per_block),
+                largest if is_exact else ("up_to", largest),
+                rule=rule,
+                ranks=group.ranks,
+                replicated=tp > 1 and group.ranks == 1,
+            )
+        )
     algorithm = cache.prefix_caching_hash_algo
-    if algorithm.startswith("xxhash") and "PYTHONHASHSEED" not in os.environ:
-        raise Unsupported(f"keys made by {algorithm} differ from process to process: set PYTHONHASHSEED, or use sha256")
     dtype = vllm_config.model_config.dtype if cache.cache_dtype == "auto" else cache.cache_dtype
-    layout = kv_cache_config.kv_cache_layout or cache.kv_cache_layout or "unknown"
-    return Shape(
-        layout=kvkeep.KvLayout(
+    order = kv_cache_config.kv_cache_layout or cache.kv_cache_layout or "unknown"
+    # Only the largest part of a group is declared, which does not tell how the layers are divided.
+    division = f"-{digest_of([list(group.stage_bytes) for group in groups])[:16]}" if len(stages) > 1 else ""
+    if near and (len(stages) > 1 or "state" in rules.values() or kv_cache_config.needs_kv_cache_zeroing):
+        raise Unsupported("the option near needs one pipeline stage, and attention of one precision in all layers")
+    try:
+        layout = kvkeep.KvLayout(
             name,
             declared,
             dtype=str(dtype).removeprefix("torch."),
-            memory_layout=f"vllm-{vllm_config.device_config.device_type}-{layout}",
+            memory_layout=f"vllm-{vllm_config.device_config.device_type}-{order}{division}",
             hash_algorithm=algorithm,
             hash_seed=resolve_none_hash_seed(get_hash_fn_by_name(algorithm)),
             tokens_per_block=tokens_per_block,
             tp=tp,
+            pp=len(stages),
+            cp=dcp * pcp,
             prefill_us_per_token=prefill_us_per_token,
-            near_row_values=_row_values(specs, str(dtype), str(layout)) if near else 0,
-        ),
-        tokens_per_block=tokens_per_block,
-        tokens_per_part=tokens_per_part,
-        window=windows,
-        part_bytes=part_bytes,
-        replicated=replicated,
-        aligned_to=math.lcm(tokens_per_block, *tokens_per_part),
-    )
+            near_row_values=_row_values(list(map(layer_specs, found.values())), str(dtype), str(order)) if near else 0,
+        )
+    except (kvkeep.Error, ValueError) as e:
+        raise Unsupported(str(e)) from e
+    return Shape(layout, tokens_per_block, tokens_per_block // hash_tokens, tuple(groups), aligned_to, len(stages), tp * pcp)
+
+
+def _check(vllm_config, kv_cache_config, stages: Sequence[Stage]) -> None:
+    parallel, algorithm = vllm_config.parallel_config, vllm_config.cache_config.prefix_caching_hash_algo
+    if not vllm_config.cache_config.enable_prefix_caching:
+        raise Unsupported("blocks have no keys without prefix caching (--enable-prefix-caching)")
+    if algorithm.startswith("xxhash") and "PYTHONHASHSEED" not in os.environ:
+        raise Unsupported(f"keys made by {algorithm} differ from process to process: set PYTHONHASHSEED, or use sha256")
+    if parallel.distributed_executor_backend == "external_launcher" and parallel.world_size > 1:
+        raise Unsupported("with an external launcher, each rank has its own scheduler, and their hits could differ")
+    if len(stages) != parallel.pipeline_parallel_size:
+        raise Unsupported("vLLM's engine was not found, so the layers of the other pipeline stages are unknown")
+    if any(group.host_resident or not group.enable_kv_transfer for group in kv_cache_config.kv_cache_groups):
+        raise Unsupported("a part of the KV cache is in host memory (HiSparse), or closed to connectors")
+    if not kv_cache_config.prefix_cacheable_group_ids:
+        raise Unsupported("vLLM caches no prefixes for this model")
 
 
 def _row_values(specs: list, dtype: str, layout: str) -> int:
@@ -116,139 +212,3 @@ def _row_values(specs: list, dtype: str, layout: str) -> int:
     if len(rows) > 1:
         raise Unsupported("the option near needs layers whose heads have the same size")
     return rows.pop()
-
-
-def geometries(vllm_config, kv_cache_config, kv_caches: dict, shape: Shape, share: bool):
-    """Returns the memory of the blocks of each group, the region to register before the first transfer, or None, and the memory on a GPU, or None.
-    `kv_caches`: the tensors by layer, as vLLM passes them.
-
-    Raises Unsupported if the KV cache is on another device, or is not placed as the configuration says.
-    """
-    base, size, device = _allocation(kv_cache_config, kv_caches)
-    number, region, memory = gpu.number_of(device), None, None
-    if number is not None:
-        _check_gpu(vllm_config, kv_cache_config)
-        memory = gpu.GpuMemory(number, base, size, sum(shape.part_bytes))
-        region = memory.region
-    elif device.type != "cpu":
-        raise Unsupported(
-            f"the connector does not support a KV cache on {device.type}: use vLLM's OffloadingConnector with "
-            "kvkeep.connectors.vllm_tier (docs/engines/vllm.md)"
-        )
-    elif share and size >= MIN_SHARE:
-        region = shared(base, size)
-    out = []
-    for group, expected in zip(kv_cache_config.kv_cache_groups, shape.part_bytes):
-        pages = {layer: spec.page_size_bytes for layer, spec in zip(group.layer_names, layer_specs(group))}
-        areas, at = [], 0
-        for first, count, page, placed in _runs(kv_cache_config, group.layer_names, pages):
-            buffer = kvkeep.MemorySlice((base, size), first, page, stride=placed.layer_stride, count=count)
-            areas.append((buffer, placed.block_stride))
-            at += page * count
-        if at != expected:
-            raise Unsupported(f"a block has {at} bytes, not {expected}")
-        out.append(kvkeep.Geometry(areas, kv_cache_config.num_blocks))
-    return out, region, memory
-
-
-def _check_gpu(vllm_config, kv_cache_config) -> None:
-    """Raises Unsupported if blocks of this configuration cannot be copied from and to a GPU."""
-    if vllm_config.model_config.enable_sleep_mode and not CAN_SLEEP:
-        raise Unsupported(
-            "sleep mode removes the KV cache from the GPU while blocks are copied: install vLLM 0.33 or newer, or start without "
-            "--enable-sleep-mode"
-        )
-    if kv_cache_config.needs_kv_cache_zeroing:
-        raise Unsupported("vLLM overwrites new blocks of this model before a running save has ended")
-    if len({layer_specs(group)[0].block_size for group in kv_cache_config.kv_cache_groups}) > 1:
-        raise Unsupported("groups with different block sizes are not supported on a GPU")
-
-
-def _allocation(kv_cache_config, kv_caches: dict):
-    """Returns the address, size and device of the one allocation that has the whole KV cache."""
-    bases = set()
-    for placed in kv_cache_config.kv_cache_tensors:
-        for n, layer in enumerate(placed.layers):
-            tensor = kv_caches.get(layer)
-            if tensor is None:
-                raise Unsupported(f"layer {layer} has no KV")
-            bases.add((tensor.data_ptr() - placed.offset - n * placed.layer_stride, placed.size, tensor.device))
-    if len(bases) != 1:
-        raise Unsupported("the KV cache is not in one allocation, as the configuration says")
-    return bases.pop()
-
-
-def _runs(kv_cache_config, layers: list[str], pages: dict[str, int]):
-    """Yields (offset of the first page of block 0, number of pages, bytes of a page, placement), so that as few runs as possible cover all layers in
-    order."""
-    buffers = {
-        layer: (placed, n) for placed in kv_cache_config.kv_cache_tensors for n, layer in enumerate(placed.layers)
-    }
-    run = None
-    for layer in layers:
-        placed, n = buffers[layer]
-        if run and run[3] is placed and n == run[4] and pages[layer] == run[2]:
-            run[1] += 1
-            run[4] += 1
-            continue
-        if run:
-            yield run[0], run[1], run[2], run[3]
-        run = [placed.offset + n * placed.layer_stride, 1, pages[layer], placed, n + 1]
-    if run:
-        yield run[0], run[1], run[2], run[3]
-
-
-_shared: dict[int, kvkeep.Region] = {}
-
-
-def shared(address: int, size: int) -> kvkeep.Region | None:
-    """Moves memory of this process into a file that the server can map, without changing its address. None: this is not possible.
-
-    The pages are copied into a sealed memfd, which is then mapped at the same address. So the tensors of the engine keep their address and
-    content. Only whole pages can be mapped, so the memory must be an allocation with its own pages, as large allocations are. Nobody may write to
-    it during this call.
-    """
-    page = mmap.PAGESIZE
-    first, end = address // page * page, -(-(address + size) // page) * page
-    if region := _shared.get(first):
-        # Another connector of this worker has shared it already.
-        return region
-    if not _is_private_memory(first, end):
-        return None
-    fd = os.memfd_create("kvkeep-kv", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING)
-    try:
-        os.posix_fallocate(fd, 0, end - first)
-        fcntl.fcntl(fd, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK | fcntl.F_SEAL_GROW)
-        old = memoryview((ctypes.c_char * (end - first)).from_address(first)).cast("B")
-        done = 0
-        while done < end - first:
-            done += os.pwrite(fd, old[done : done + (64 << 20)], done)
-        libc = ctypes.CDLL(None, use_errno=True)
-        libc.mmap.restype = ctypes.c_void_p
-        libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long]
-        there = libc.mmap(first, end - first, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED | _MAP_FIXED, fd, 0)
-        if there != first:
-            return None
-        _shared[first] = kvkeep.Region.from_fd(fd, 0, end - first, also_at=first)
-        return _shared[first]
-    except OSError:
-        return None
-    finally:
-        os.close(fd)
-
-
-def _is_private_memory(first: int, end: int) -> bool:
-    """Returns whether all pages from `first` to `end` are private writable memory without a file."""
-    at = first
-    with open("/proc/self/maps") as maps:
-        for line in maps:
-            span, rights, _, _, inode = line.split()[:5]
-            low, high = (int(x, 16) for x in span.split("-"))
-            if high <= at or at < low:
-                continue
-            if rights != "rw-p" or inode != "0":
-                return False
-            at = high
-            if at >= end:
-                return True
-    return False

@@ -15,8 +15,8 @@ from ..hints import SessionHints
 class Blocks:
     """Blocks of a prefix, and where they are in vLLM's KV memory.
 
-    `keys`: keys of `key_len` bytes, one after the other. `ids`: for each group, vLLM's block id per key. -1: the group has no block that ends there
-    (its blocks are larger), or has dropped it (it is outside of the sliding window).
+    `keys`: keys of `key_len` bytes, one after the other. `ids`: for each of `Shape.lanes`, vLLM's block id per key. -1: the group has no
+    block that ends there (its blocks are larger), or the block is not needed (it is outside of the sliding window, or an older state).
     """
 
     keys: bytes
@@ -52,6 +52,8 @@ class Save:
     input_tokens: int
     hints: SessionHints
     traceparent: str = ""
+    is_state: bool = False
+    """These are the recurrent states at the end of one block, whose other parts are in another save."""
 
 
 @dataclass(slots=True)
@@ -66,8 +68,8 @@ class Step(KVConnectorMetadata):
     """Nothing is computed in this step, so a worker can wait for running transfers."""
     timed: int | None = None
     """A number that the workers report with the result of this step. None: the step is not timed."""
-    probe: tuple[int, ...] | None = None
-    """For each group, the id of the last block of the probe, which this step completes."""
+    probe: dict[int, int] | None = None
+    """By vLLM's number of each group with attention, the id of the last block of the probe, which this step completes."""
     fail_loads: bool = False
     """The weights have changed, so running loads bring blocks of the former ones."""
 

@@ -21,6 +21,8 @@ COUNTERS = {
     "unshared_requests": "Requests that were computed without a lookup: their adapter or images are unknown, or the probe has not passed.",
     "resets": "Resets and changes of the weights, after which the engine shares no blocks until it is restarted.",
     "probe_mismatches": "Probes whose KV cache differs from that of the namespace; the engine neither loads nor saves.",
+    "handovers": "Requests that found all blocks which a prefill engine had promised.",
+    "handovers_lost": "Requests that did not find them in time; the missing tokens were computed.",
     "loads": "Requests whose KV was loaded.",
     "load_blocks": "Blocks loaded.",
     "load_bytes": "Bytes loaded.",

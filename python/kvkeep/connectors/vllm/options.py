@@ -19,3 +19,7 @@ class Options(ConnectorOptions):
     """Shorter prefixes are computed instead of loaded."""
     near: bool = False
     """Accept blocks whose values were rounded to 8 bits. Such engines share blocks only with each other."""
+    durable_sessions: bool = False
+    """Sessions and their blocks are durable. Unlike with `durability`, the blocks of other requests can be evicted."""
+    handover_seconds: float = 5.0
+    """How long a decode engine waits for the blocks of a prefill engine, and how long that one protects them from eviction."""

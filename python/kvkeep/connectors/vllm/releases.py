@@ -50,29 +50,44 @@ def layer_specs(group) -> list:
     return [spec] * len(group.layer_names)
 
 
-def window_of(group) -> int | None:
-    """Returns how many of the last tokens the attention of this group needs. None: all tokens.
+def sizing_of(group):
+    """Returns the object with the `block_size` and `dcp_sharded` of a group, which can be without layers on this pipeline stage."""
+    # Until 0.34, only the spec has them.
+    return group if hasattr(group, "block_size") else group.kv_cache_spec
+
+
+def rule_of(group) -> str | tuple[str, int]:
+    """Returns which blocks of a prefix this group needs, as `kvkeep.Group` takes it.
 
     Raises Unsupported for groups that need something else.
     """
-    spec = layer_specs(group)[0]
-    if isinstance(spec, MambaSpec):
-        # Only the scheduler knows for which tokens vLLM keeps the states.
-        raise Unsupported("models with recurrent state are not supported")
     if hasattr(group, "manager_config"):
         manager, params = group.manager_config.manager_cls, group.manager_config.params
-        if manager is managers.SlidingWindowManager:
-            return params.sliding_window + params.extra_retained_tokens
+        if issubclass(manager, managers.MambaManager):
+            return _state_rule(params.enable_prefix_caching)
+        if issubclass(manager, managers.SlidingWindowManager):
+            return "window", params.sliding_window + params.extra_retained_tokens
         if manager is managers.ChunkedLocalAttentionManager:
-            return params.attention_chunk_size
+            return "window", params.attention_chunk_size
         if manager is managers.FullAttentionManager:
-            return None
+            return "all"
         raise Unsupported(f"KV with the {manager.__name__} is not supported")
     # Until 0.34, the spec has the kind of attention.
+    spec = group.kv_cache_spec
+    if isinstance(spec, kv_cache_interface.UniformTypeKVCacheSpecs):
+        spec = next(iter(spec.kv_cache_specs.values()))
+    if isinstance(spec, MambaSpec):
+        return _state_rule(spec.mamba_cache_mode == "align")
     if isinstance(spec, kv_cache_interface.SlidingWindowSpec):
-        return spec.sliding_window + spec.extra_retained_tokens
+        return "window", spec.sliding_window + spec.extra_retained_tokens
     if isinstance(spec, kv_cache_interface.ChunkedLocalAttentionSpec):
-        return spec.attention_chunk_size
+        return "window", spec.attention_chunk_size
     if isinstance(spec, kv_cache_interface.FullAttentionSpec):
-        return None
+        return "all"
     raise Unsupported(f"KV of kind {type(spec).__name__} is not supported")
+
+
+def _state_rule(has_checkpoints: bool) -> str:
+    if not has_checkpoints:
+        raise Unsupported("vLLM offers no recurrent state to connectors in this mode (until vLLM 0.34, use --mamba-cache-mode align)")
+    return "state"

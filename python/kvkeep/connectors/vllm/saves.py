@@ -1,9 +1,10 @@
 """The blocks that are being saved. A save continues while the engine computes the next steps, also after its request has ended. vLLM can reuse the
-blocks at any time. So a step that reuses one must first wait until the save has ended or is cancelled. This is called a fence."""
+blocks at any time. So a step that reuses one must first wait until the save has ended or is cancelled. This is called a fence. Only
+the blocks of a handover are held instead, because a decode engine waits for them."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from .messages import Save, WorkerReport
 
@@ -17,6 +18,8 @@ class _Job:
     stored: int
     """Number of blocks from the first one on that all workers have stored so far."""
     abandoned: bool = False
+    held: list = field(default_factory=list)
+    """Blocks of vLLM's pool that are not reused before the job has ended."""
 
 
 @dataclass(slots=True)
@@ -25,7 +28,7 @@ class Ended:
 
     save: Save
     request: object
-    """vLLM's request, which may have finished in the meantime."""
+    """The scheduler's state of the request, which may have finished in the meantime."""
     stored: int
     abandoned: bool
 
@@ -38,6 +41,7 @@ class Saves:
         self._jobs: dict[int, _Job] = {}
         self._job_of: dict[int, set[int]] = {}
         self._next = 0
+        self.pool = None
 
     def __bool__(self) -> bool:
         return bool(self._jobs)
@@ -47,8 +51,11 @@ class Saves:
         self._next += 1
         return self._next
 
-    def begin(self, save: Save, request) -> None:
-        self._jobs[save.job] = _Job(save, request, self._workers, len(save.blocks))
+    def begin(self, save: Save, request, hold: bool = False) -> None:
+        job = self._jobs[save.job] = _Job(save, request, self._workers, len(save.blocks))
+        if hold and self.pool is not None:
+            job.held = [self.pool.blocks[block] for block in self._blocks(save)]
+            self.pool.touch(job.held)
         for block in self._blocks(save):
             self._job_of.setdefault(block, set()).add(save.job)
 
@@ -74,6 +81,9 @@ class Saves:
                 job.abandoned |= end.abandoned
             if job.workers <= 0:
                 del self._jobs[number]
+                if job.held:
+                    # vLLM evicts the blocks in the order in which they are freed.
+                    self.pool.free_blocks(job.held[::-1])
                 for block in self._blocks(job.save):
                     readers = self._job_of.get(block)
                     if readers is not None:

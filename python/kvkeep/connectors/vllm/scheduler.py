@@ -17,6 +17,7 @@ from ..hints import HintReader, SessionHints
 from ..speed import Speed
 from .adapters import Adapters
 from .engine import Engine
+from .handover import Handovers, Promise
 from .layout import Shape
 from .lookups import Found, Lookups, answer_within
 from .messages import Blocks, Load, Save, Step, WorkerReport
@@ -30,8 +31,8 @@ from .sharing import Share, Sharing
 
 log = logging.getLogger("vllm.kvkeep")
 
-NULL_BLOCK = 0
-"""vLLM's placeholder for a block that a group does not need."""
+QUEUES = 2
+"""One for lookups, and one for handovers."""
 _LOAD_TRIES = 2
 """A request is computed after this number of failed loads."""
 
@@ -57,6 +58,14 @@ class _Request:
     load_to: int = 0
     saved: int = 0
     """Number of blocks that are stored or being saved."""
+    with_state: int = 0
+    """Number of blocks up to the last one whose recurrent state is stored or being saved."""
+    saving: int = 0
+    """Number of running saves."""
+    hands_over: bool = False
+    """A decode engine continues this request."""
+    promise: Promise | None = None
+    """A prefill engine has computed this prompt."""
     asked_before: bool = False
     failures: int = 0
 
@@ -68,7 +77,11 @@ class SchedulerSide:
         self._options, self._shape, self._binding = options, shape, binding
         self.stats = Stats()
         self._lookups = Lookups(binding, self.stats, options.lease_seconds)
-        self._saves = Saves(vllm_config.parallel_config.tensor_parallel_size)
+        self._saves = Saves(shape.stages * shape.workers_per_stage)
+        self._handovers = Handovers(binding, options.handover_seconds, self.stats.count)
+        # Among several connectors, another one usually hands over.
+        is_alone = engine is None or engine.config.kv_transfer_config is vllm_config.kv_transfer_config
+        self._may_hand_over = options.save and (is_alone or vllm_config.kv_transfer_config.kv_role == "kv_producer")
         self._requests: dict[str, _Request] = {}
         self._hints = HintReader(log)
         self._step = Step()
@@ -76,11 +89,11 @@ class SchedulerSide:
         self._events: list[BlockStored] = []
         events = vllm_config.kv_events_config
         self._tell_events = bool(events and events.enable_kv_cache_events)
-        self._pool = None
         self._doubts: dict[int, int] = {}
         self._speed = Speed()
+        durability = "durable" if options.durable_sessions else options.durability
         self._conversations = Conversations(
-            lambda: binding.usable, self.stats.count, log, durability=options.durability, max_save_seconds=options.max_save_seconds
+            lambda: binding.usable, self.stats.count, log, durability=durability, max_save_seconds=options.max_save_seconds
         )
         named = options.adapter_weights_ids
 
@@ -105,8 +118,11 @@ class SchedulerSide:
         state = _Request(request, self._sharing.admit(request), hints, 0, limit, traceparent)
         self._requests[request.request_id] = state
         state.info = hints.info(request.num_tokens)
-        if self._options.load and may_load(request) and self._binding.usable is not None:
-            self._ask(state)
+        state.hands_over = self._may_hand_over and params.get("do_remote_decode") is True
+        if self._options.load and may_load(request):
+            state.promise = self._handovers.read(params)
+            if state.promise is None and self._binding.usable is not None:
+                self._ask(state)
 
     def matched_tokens(self, request, local_tokens: int) -> tuple[int | None, bool]:
         state = self._requests.get(request.request_id)
@@ -121,6 +137,8 @@ class SchedulerSide:
         if self._binding.usable is None or self._sharing.suffix(state.share) is None:
             self._count_unshared(state)
             return 0, False
+        if self._awaits_handover(state):
+            return None, False
         found = self._lookups.answer(request.request_id, wait=not state.asked_before)
         state.asked_before = True
         if found is not None and time.monotonic() - found.asked_at > self._options.lease_seconds / 2:
@@ -137,8 +155,8 @@ class SchedulerSide:
         if state is None:
             return
         ids = blocks.get_block_ids()
-        first_new = [state.local_tokens // size for size in self._shape.tokens_per_part]
-        self._fence(block for group, first in zip(ids, first_new) for block in group[first:])
+        first_new = {group.number: state.local_tokens // group.block_tokens for group in self._shape.groups}
+        self._fence(block for number, table in enumerate(ids) for block in table[first_new.get(number, 0) :])
         if external_tokens > 0 and state.load_from is not None:
             first, end = (
                 state.load_from,
@@ -147,7 +165,7 @@ class SchedulerSide:
             self._step.loads.append(
                 Load(
                     request.request_id,
-                    self._blocks(state, ids, first, end),
+                    self._blocks(state, first, end, self._shape.ids_to_load(ids, first, end)),
                     state.request.num_prompt_tokens,
                     state.hints,
                     self._speed.for_call(self._options.prefill_us_per_token),
@@ -166,6 +184,7 @@ class SchedulerSide:
         for request_id, new in zip(cached.req_ids, cached.new_block_ids):
             if new is not None and request_id not in resumed:
                 self._fence(block for group in new for block in group)
+        self._fence(copy.dst_block_id for copy in out.kv_cache_block_copies or ())
         if out.kv_connector_block_state is not None:
             block_ids = out.kv_connector_block_state.resolve_block_ids
             for request_id, tokens in out.num_scheduled_tokens.items():
@@ -173,11 +192,15 @@ class SchedulerSide:
                     self._read_probe(request_id, tokens, block_ids)
                 elif self._options.save:
                     self._save(request_id, tokens, block_ids)
+            for request_id, offers in out.kv_connector_block_state.boundary_state_offloads.items():
+                if self._options.save and not self._probe.is_request(request_id):
+                    self._save_states(request_id, offers)
         step, self._step = self._step, Step()
         step.fences, self._fences = sorted(self._fences), set()
         step.idle = out.total_num_scheduled_tokens == 0
         step.timed = self._speed.begin(out.total_num_scheduled_tokens)
         self._lookups.poll(step.idle)
+        self._handovers.after_step(step.idle)
         self._probe.after_step(step.idle)
         return step
 
@@ -185,7 +208,7 @@ class SchedulerSide:
         for request_id in output.failed_recving or ():
             if state := self._requests.get(request_id):
                 state.failures += 1
-                state.saved = 0
+                state.saved = state.with_state = 0
                 self.stats.count("load_failures")
         for request_id in output.finished_recving or ():
             # The lease is not needed after the load.
@@ -201,17 +224,21 @@ class SchedulerSide:
                 self._saved(ended)
             self._doubt(report)
 
-    def finished(self, request) -> None:
+    def finished(self, request) -> dict | None:
+        """Returns the `kv_transfer_params` of the answer."""
         state = self._requests.pop(request.request_id, None)
         if state is None:
-            return
+            return None
         self._lookups.forget(request.request_id)
         self._sharing.finish(state.share)
+        blocks = self._usable_blocks(state) if self._sharing.is_public(state.share) else 0
         if state.hints.session and (self._options.save or state.saved):
             # If no other engine can find the blocks, the session still gets the token ids.
-            blocks = state.saved if self._sharing.is_public(state.share) else 0
-            keys = bytes(state.keys[: blocks * state.key_len])
-            self._conversations.append(state.hints, request.all_token_ids, keys, state.key_len)
+            self._conversations.append(state.hints, request.all_token_ids, self._keys(state, 0, blocks), state.key_len)
+        if not state.hands_over:
+            return None
+        self._protect(state)
+        return self._handovers.promise(blocks * self._shape.tokens_per_block)
 
     def take_events(self) -> list[BlockStored]:
         events, self._events = self._events, []
@@ -230,7 +257,7 @@ class SchedulerSide:
         return bool(self._saves)
 
     def bind_pool(self, pool) -> None:
-        self._pool = pool
+        self._saves.pool = pool
 
     def close(self) -> None:
         self._sharing.close()
@@ -244,29 +271,45 @@ class SchedulerSide:
         suffix = self._sharing.suffix(state.share)
         if suffix is None:
             return False
-        hashes = state.request.block_hashes
-        have = len(state.keys) // state.key_len if state.key_len else 0
-        if have < len(hashes):
-            for block_hash in hashes[have:]:
-                state.keys += block_hash
-                state.keys += suffix
-            state.key_len = len(state.keys) // len(hashes)
+        have, every = len(state.keys) // state.key_len if state.key_len else 0, self._shape.hashes_per_block
+        for block_hash in state.request.block_hashes[(have + 1) * every - 1 :: every]:
+            state.keys += block_hash
+            state.keys += suffix
+            state.key_len = len(block_hash) + len(suffix)
         return True
 
-    def _key(self, state: _Request, index: int) -> bytes:
-        return bytes(state.keys[index * state.key_len : (index + 1) * state.key_len])
+    def _keys(self, state: _Request, first: int, end: int) -> bytes:
+        return bytes(state.keys[first * state.key_len : end * state.key_len])
+
+    def _blocks(self, state: _Request, first: int, end: int, ids: tuple[list[int], ...]) -> Blocks:
+        return Blocks(self._keys(state, first, end), state.key_len, ids)
+
+    def _whole_blocks(self, state: _Request, tokens: int) -> int:
+        """Returns how many blocks within these tokens have a key."""
+        return min(tokens // self._shape.tokens_per_block, len(state.request.block_hashes) // self._shape.hashes_per_block)
 
     # Loading.
 
     def _ask(self, state: _Request) -> bool:
         # The engine must compute at least one token.
-        blocks = min(len(state.request.block_hashes), (state.request.num_tokens - 1) // self._shape.tokens_per_block)
+        blocks = self._whole_blocks(state, state.request.num_tokens - 1)
         if blocks <= 0 or not self._extend_keys(state):
             return False
-        keys = bytes(state.keys[: blocks * state.key_len])
+        keys = self._keys(state, 0, blocks)
         tokens = blocks * self._shape.tokens_per_block
-        within = answer_within(tokens, self._speed.us_per_token, self._options.max_lookup_seconds)
+        us_per_token = None if state.promise else self._speed.us_per_token
+        within = answer_within(tokens, us_per_token, self._options.max_lookup_seconds)
         return self._lookups.ask(state.request.request_id, keys, state.key_len, state.info, within, state.traceparent)
+
+    def _awaits_handover(self, state: _Request) -> bool:
+        promise = state.promise
+        if promise is None or promise.is_over or not self._extend_keys(state):
+            return False
+        blocks = self._whole_blocks(state, promise.tokens)
+        promise.tokens = blocks * self._shape.tokens_per_block
+        if min(promise.tokens, state.request.num_tokens - 1) <= state.local_tokens:
+            return False
+        return self._handovers.must_wait(promise, self._keys(state, 0, blocks), state.key_len)
 
     def _count_unshared(self, state: _Request) -> None:
         # Requests that were refused when they arrived are counted already.
@@ -287,9 +330,12 @@ class SchedulerSide:
         tokens = max(0, end - state.local_tokens)
         state.saved = max(state.saved, prefix.prefix_blocks)
         self.stats.count("lookup_hit_tokens", tokens)
-        if tokens < max(self._options.min_load_tokens, 1):
+        state.with_state = max(state.with_state, prefix.prefix_blocks)
+        # A shorter prefix than the one that was found has no recurrent state.
+        if tokens < max(self._options.min_load_tokens, 1) or (self._shape.has_states and end < prefix.prefix_tokens):
             return 0, False
-        if prefix.verdict == "recompute" or (prefix.verdict is None and self._is_slower(prefix, tokens)):
+        # A decode engine must not compute prompts, even if it could do that faster.
+        if state.promise is None and (prefix.verdict == "recompute" or (prefix.verdict is None and self._is_slower(prefix, tokens))):
             self.stats.count("recomputed_by_advice")
             return 0, False
         state.load_from, state.load_to = state.local_tokens // per_block, end // per_block
@@ -302,59 +348,71 @@ class SchedulerSide:
         # The server's estimate covers the whole prefix, of which vLLM needs only these tokens.
         return prefix.load_seconds * tokens / prefix.prefix_tokens > tokens * self._speed.us_per_token / 1e6
 
-    def _blocks(self, state: _Request, ids: tuple[list[int], ...], first: int, end: int) -> Blocks:
-        """Returns the blocks with the indices `first` to `end - 1`, and their ids in vLLM's memory."""
-        per_block = self._shape.tokens_per_block
-        out = []
-        for group, tokens in zip(ids, self._shape.tokens_per_part):
-            every = tokens // per_block
-            row = []
-            for index in range(first, end):
-                ends_here = (index + 1) % every == 0
-                block = group[index // every] if ends_here and index // every < len(group) else NULL_BLOCK
-                row.append(block if block != NULL_BLOCK else -1)
-            out.append(row)
-        keys = bytes(state.keys[first * state.key_len : end * state.key_len])
-        return Blocks(keys, state.key_len, tuple(out))
-
     # Saving.
 
     def _save(self, request_id: str, tokens: int, block_ids) -> None:
         state = self._requests.get(request_id)
         if state is None:
             return
-        request = state.request
-        computed = request.num_computed_tokens + tokens
-        full = min(computed // self._shape.tokens_per_block, len(request.block_hashes))
+        full = self._whole_blocks(state, state.request.num_computed_tokens + tokens)
         if full <= state.saved or not self._extend_keys(state):
             return
         first, state.saved = state.saved, full
-        blocks = self._blocks(state, block_ids(request_id), first, full)
-        parent = self._key(state, first - 1) if first else None
-        save = Save(
-            self._saves.number(), request_id, blocks, parent, first, request.num_prompt_tokens, state.hints, state.traceparent
-        )
-        self._saves.begin(save, request)
+        self._begin_save(state, first, full, self._shape.ids_to_save(block_ids(request_id), first, full))
+
+    def _save_states(self, request_id: str, offers: list[tuple[int, int, int]]) -> None:
+        """`offers`: the states that vLLM keeps in its own cache, each with group, block id and number of tokens."""
+        state, shape = self._requests.get(request_id), self._shape
+        if state is None or not self._extend_keys(state):
+            return
+        for tokens in sorted({tokens for _, _, tokens in offers}):
+            end = self._whole_blocks(state, tokens)
+            # vLLM also offers the state that was just loaded.
+            if end * shape.tokens_per_block == tokens and end != state.with_state:
+                blocks = {group: block for group, block, at in offers if at == tokens}
+                ids = tuple([blocks.get(shape.groups[index].number, -1)] for index, _ in shape.lanes)
+                self._begin_save(state, end - 1, end, ids, is_state=True)
+                state.with_state = max(state.with_state, end)
+
+    def _begin_save(self, state: _Request, first: int, end: int, ids: tuple[list[int], ...], is_state: bool = False) -> None:
+        request, blocks = state.request, self._blocks(state, first, end, ids)
+        parent = self._keys(state, first - 1, first) if first else None
+        about = (request.num_prompt_tokens, state.hints, state.traceparent, is_state)
+        save = Save(self._saves.number(), request.request_id, blocks, parent, first, *about)
+        self._saves.begin(save, state, hold=state.hands_over and self._binding.is_ready)
         self._step.saves.append(save)
+        state.saving += 1
+
+    def _usable_blocks(self, state: _Request) -> int:
+        """Returns the length of the longest prefix that another engine can load when the saves have ended."""
+        blocks = min(state.saved, state.with_state) if self._shape.has_states else state.saved
+        return blocks - blocks % (self._shape.aligned_to // self._shape.tokens_per_block)
+
+    def _protect(self, state: _Request) -> None:
+        """Protects the blocks of a handover as soon as the request and its saves have ended."""
+        if state.hands_over and not state.saving and state.request.is_finished() and (blocks := self._usable_blocks(state)):
+            self._handovers.protect(self._keys(state, 0, blocks), state.key_len)
 
     def _read_probe(self, request_id: str, tokens: int, block_ids) -> None:
         done = self._requests[request_id].request.num_computed_tokens
         if done < self._probe.tokens <= done + tokens:
-            groups = zip(block_ids(request_id), self._shape.tokens_per_part)
-            self._step.probe = tuple(ids[self._probe.tokens // size - 1] for ids, size in groups)
+            tables, groups = block_ids(request_id), (group for group in self._shape.groups if group.rule != "state")
+            self._step.probe = {group.number: tables[group.number][self._probe.tokens // group.block_tokens - 1] for group in groups}
 
     def _fence(self, blocks) -> None:
         self._fences |= self._saves.that_read(blocks)
 
     def _saved(self, ended: Ended) -> None:
-        save, n = ended.save, len(ended.save.blocks)
-        self.stats.count("save_blocks", ended.stored)
-        self.stats.count("save_bytes", ended.stored * sum(self._shape.part_bytes))
+        save, state, n = ended.save, ended.request, len(ended.save.blocks)
+        state.saving -= 1
+        self._protect(state)
+        self.stats.count("save_blocks", 0 if save.is_state else ended.stored)
+        self.stats.count("save_bytes", self._shape.bytes_of(save.blocks.ids, ended.stored))
         lost = n - ended.stored
         self.stats.count("save_abandoned_blocks" if ended.abandoned else "save_refused_blocks", lost)
-        if not self._tell_events or not ended.stored:
+        if not self._tell_events or not ended.stored or save.is_state:
             return
-        key_len, per_block, request = save.blocks.key_len, self._shape.tokens_per_block, ended.request
+        key_len, per_block, request = save.blocks.key_len, self._shape.tokens_per_block, state.request
         hash_len = len(request.block_hashes[0])
         hashes = [save.blocks.keys[i * key_len : i * key_len + hash_len] for i in range(ended.stored)]
         tokens = request.all_token_ids[save.first * per_block : (save.first + ended.stored) * per_block]
@@ -374,15 +432,15 @@ class SchedulerSide:
 
     def _doubt(self, report: WorkerReport) -> None:
         """Keeps blocks to which the server can still write out of vLLM's pool. Their request is computed in the meantime."""
-        if self._pool is None:
+        if (pool := self._saves.pool) is None:
             return
         for block, n in report.doubtful.items():
             if block not in self._doubts:
-                self._pool.touch([self._pool.blocks[block]])
+                pool.touch([pool.blocks[block]])
             self._doubts[block] = self._doubts.get(block, 0) + n
         for block, n in report.settled.items():
             if block in self._doubts:
                 self._doubts[block] -= n
                 if self._doubts[block] <= 0:
                     del self._doubts[block]
-                    self._pool.free_blocks([self._pool.blocks[block]])
+                    pool.free_blocks([pool.blocks[block]])

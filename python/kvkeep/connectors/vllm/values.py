@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any
 
 import torch
+
+from .placement import block_of
 
 _EIGHT_BITS = {"fp8": torch.float8_e4m3fn, "fp8_e4m3": torch.float8_e4m3fn, "fp8_e5m2": torch.float8_e5m2}
 
@@ -22,14 +24,12 @@ def value_types_of(vllm_config: Any) -> dict[str, torch.dtype | None]:
 
 
 def pages(
-    vllm_config: Any, kv_cache_config: Any, kv_caches: Mapping[str, torch.Tensor], blocks: Sequence[int]
+    vllm_config: Any, kv_cache_config: Any, kv_caches: Mapping[str, torch.Tensor], blocks: Mapping[int, int]
 ) -> list[torch.Tensor]:
-    """Returns the values in one block of each group, for each layer whose type is known."""
+    """Returns the values in one block of these groups, for each layer whose type is known."""
     found, types = [], value_types_of(vllm_config)
-    for group, block in zip(kv_cache_config.kv_cache_groups, blocks, strict=True):
-        for layer in group.layer_names:
+    for group, block in blocks.items():
+        for layer in kv_cache_config.kv_cache_groups[group].layer_names:
             if (value_type := types.get(layer)) is not None:
-                # A kernel can divide each block into smaller ones.
-                split = max(1, len(kv_caches[layer]) // kv_cache_config.num_blocks)
-                found.append(kv_caches[layer][block * split : (block + 1) * split].contiguous().view(value_type))
+                found.append(block_of(kv_cache_config, layer, kv_caches[layer], block).contiguous().view(value_type))
     return found

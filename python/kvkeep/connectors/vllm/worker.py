@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -20,6 +20,7 @@ from .lookups import request_name
 from .messages import Blocks, Load, Save, Saved, Step, WorkerReport
 from .metrics import Stats
 from .options import Options
+from .placement import Placement
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -65,14 +66,22 @@ class WorkerSide:
     """Used by vLLM's worker thread only."""
 
     def __init__(self, options: Options, shape: Shape, bind: Callable[..., Binding], rank: int):
-        """`bind`: takes the further arguments of `Binding`."""
+        """`bind`: takes the further arguments of `Binding`. `rank`: among all workers of the engine."""
         self._options, self._shape, self._bind = options, shape, bind
         self._binding: Binding | None = None
-        self._pages: Callable[[Sequence[int]], list[torch.Tensor]] | None = None
-        self._rank = 0 if shape.replicated else rank
-        self._saves_here = not (shape.replicated and rank != 0)
+        self._pages: Callable[[Mapping[int, int]], list[torch.Tensor]] | None = None
+        self._rank = rank
+        stage, worker = divmod(rank, shape.workers_per_stage)
+        self._loaded_lanes = {
+            lane: (index, group.rank_of(stage, worker, piece))
+            for lane, (index, piece) in enumerate(shape.lanes)
+            if (group := shape.groups[index]).stage_bytes[stage]
+        }
+        """The group and the rank of each lane that this worker has."""
+        self._saved_lanes = {lane: part for lane, part in self._loaded_lanes.items() if worker < shape.groups[part[0]].copies}
+        """Without those whose bytes another worker has, too, and stores."""
         self.stats = Stats()
-        self._geometries: list[kvkeep.Geometry] = []
+        self._geometries: list[kvkeep.Geometry | None] = []
         self._memory: GpuMemory | None = None
         self._load_orders: dict[str, kvkeep.GpuOrder] = {}
         self._gets: dict[int, _Get] = {}
@@ -83,29 +92,25 @@ class WorkerSide:
         self._doubtful: Counter[int] = Counter()
         self._looked = 0.0
 
-    def register(
-        self,
-        geometries: list[kvkeep.Geometry],
-        region: kvkeep.Region | None,
-        memory: GpuMemory | None,
-        pages: Callable[[Sequence[int]], list[torch.Tensor]] | None = None,
-    ) -> None:
+    def register(self, placement: Placement, pages: Callable[[Mapping[int, int]], list[torch.Tensor]] | None = None) -> None:
         """Sets the memory of the blocks. A thread registers it, which can take a second per gigabyte. Until then, nothing is loaded or saved, because
-        each transfer would register it again. `pages`: returns the values of a block of each group, layer by layer."""
-        self._geometries, self._memory, self._pages = geometries, memory, pages
+        each transfer would register it again. `pages`: returns the values of a block of some groups, layer by layer."""
         if self._binding is not None:
             self.end_transfers()
             self._binding.close()
+        self._geometries, self._memory, self._pages = placement.geometries, placement.memory, pages
         # The scheduler writes the log.
-        self._binding = self._bind(regions=[] if region is None else [region], speaks=False, queues=QUEUES)
+        self._binding = self._bind(regions=placement.regions, speaks=False, queues=QUEUES)
 
     def close(self) -> None:
+        """No further transfer begins."""
+        self._geometries = []
         if self._binding is not None:
             self._binding.stop()
 
     @property
     def is_ready(self) -> bool:
-        return self._binding is not None and self._binding.is_ready
+        return bool(self._geometries) and self._binding.is_ready
 
     @property
     def _namespace(self) -> kvkeep.Namespace:
@@ -170,6 +175,10 @@ class WorkerSide:
 
     def start_loads(self, step: Step) -> None:
         for load in step.loads:
+            if self._leading_empty(load.blocks, self._loaded_lanes) == len(load.blocks):
+                # The other stages of the pipeline have all layers that need these blocks.
+                self._loaded.add(load.request_id)
+                continue
             try:
                 ticket = self._submit_load(load)
             except Exception:
@@ -182,9 +191,9 @@ class WorkerSide:
                 self._loaded.add(load.request_id)
 
     def _submit_load(self, load: Load) -> int | None:
-        keys, parts, buffers, blocks = self._items(load.blocks, 0)
-        if not blocks or not self.is_ready:
+        if not self.is_ready:
             return None
+        keys, parts, buffers, blocks = self._items(load.blocks, self._loaded_lanes, 0)
         order = self._load_orders.pop(load.request_id, None)
         if self._memory is not None and order is None:
             # Without an order, the copies could overwrite blocks that the last step still reads.
@@ -198,7 +207,7 @@ class WorkerSide:
             traceparent=load.traceparent,
             order=order,
         )
-        if not self._saves_here:
+        if self._saved_lanes != self._loaded_lanes:
             # The first rank loads the same bytes, and counts their tokens.
             call = call.uncounted()
         ticket = self._namespace.submit_get(
@@ -211,16 +220,18 @@ class WorkerSide:
     def finish_step(self, step: Step) -> None:
         """Runs after the step has written its KV cache."""
         self.start_saves(step)
-        if step.probe is not None:
-            self._report.probe = Sketch.of(self._pages(step.probe), self._rank) if self._saves_here else None
+        if step.probe is not None and self._geometries:
+            stored = {self._shape.groups[index].number for index, _ in self._saved_lanes.values()}
+            pages = self._pages({group: block for group, block in step.probe.items() if group in stored})
+            self._report.probe = Sketch.of(pages, self._rank) if pages else None
             # The first load follows, and needs the namespace in this process, too.
             if self._binding.is_starting:
                 self._binding.wait(self._options.max_lookup_seconds)
 
     def start_saves(self, step: Step) -> None:
         for save in step.saves:
-            if not self._saves_here:
-                # The first rank has the same bytes and stores them.
+            if self._leading_empty(save.blocks, self._saved_lanes) == len(save.blocks):
+                # Other workers store all parts.
                 self._saved(save, len(save.blocks), False)
                 continue
             if not self.is_ready:
@@ -234,11 +245,8 @@ class WorkerSide:
                 self._saved(save, 0, False)
 
     def _submit_save(self, save: Save) -> None:
-        skipped, key_len = self._leading_empty(save.blocks), save.blocks.key_len
-        keys, parts, buffers, blocks = self._items(save.blocks, skipped)
-        if not blocks:
-            self._saved(save, len(save.blocks), False)
-            return
+        skipped, key_len = self._leading_empty(save.blocks, self._saved_lanes), save.blocks.key_len
+        keys, parts, buffers, _ = self._items(save.blocks, self._saved_lanes, skipped)
         order = self._memory.order() if self._memory is not None else None
         ticket = self._namespace.submit_put(
             keys,
@@ -343,27 +351,28 @@ class WorkerSide:
 
     # Arguments of calls.
 
-    def _leading_empty(self, blocks: Blocks) -> int:
-        """Returns the number of blocks at the beginning for which no group has a part."""
-        for n, row in enumerate(zip(*blocks.ids)):
+    def _leading_empty(self, blocks: Blocks, lanes: Mapping[int, tuple[int, int]]) -> int:
+        """Returns the number of blocks at the beginning for which none of these lanes has a part."""
+        for n, row in enumerate(zip(*(blocks.ids[lane] for lane in lanes))):
             if any(block >= 0 for block in row):
                 return n
         return len(blocks)
 
-    def _items(self, blocks: Blocks, skipped: int):
+    def _items(self, blocks: Blocks, lanes: Mapping[int, tuple[int, int]], skipped: int):
         """Returns the keys, the parts, the buffers (with block ids for a geometry), and the block id of each item."""
         keys = blocks.keys[skipped * blocks.key_len :]
-        if len(blocks.ids) == 1:
-            ids = blocks.ids[0][skipped:]
+        if len(lanes) == 1:
+            ((lane, part),) = lanes.items()
+            ids = blocks.ids[lane][skipped:]
             if all(block >= 0 for block in ids):
-                return keys, [(0, self._rank)], (self._geometries[0], ids), ids
+                return keys, [part], (self._geometries[part[0]], ids), ids
         parts, buffers, flat, kept = [], [], [], bytearray()
-        for n, row in enumerate(zip(*blocks.ids)):
-            here = [(group, block) for group, block in enumerate(row) if block >= 0]
+        for n, row in enumerate(zip(*(blocks.ids[lane] for lane in lanes))):
+            here = [(part, block) for part, block in zip(lanes.values(), row) if block >= 0]
             if not here:
                 continue
             kept += blocks.keys[n * blocks.key_len : (n + 1) * blocks.key_len]
-            parts.append([(group, self._rank) for group, _ in here])
-            buffers += [self._geometries[group].slice(block) for group, block in here]
+            parts.append([part for part, _ in here])
+            buffers += [self._geometries[group].slice(block) for (group, _), block in here]
             flat += [block for _, block in here]
         return bytes(kept), parts, (buffers,), flat

@@ -1,0 +1,242 @@
+"""`kvkeep serve MODEL [vLLM's flags]`: starts a KVKeep server, and replaces this process with a vLLM that uses it."""
+
+import argparse
+import contextlib
+import importlib.metadata
+import importlib.util
+import json
+import os
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import time
+import urllib.parse
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, NoReturn
+
+from . import _native, _programs
+
+ABOUT = """\
+Starts vLLM with KVKeep as its external KV cache. The model and all other flags go to `vllm serve`.
+
+example: kvkeep serve Qwen/Qwen3-0.6B --durable --port 8001"""
+_TRANSFER = "--kv-transfer-config"
+_GIB = 1 << 30
+_START_SECONDS = 120.0
+_CPU_CACHE = "VLLM_CPU_KVCACHE_SPACE"
+
+
+class ServeError(Exception):
+    """The command cannot continue. The message says what to change."""
+
+
+@dataclass
+class Launch:
+    """What vLLM is started with."""
+
+    arguments: list[str]
+    environment: dict[str, str] = field(default_factory=dict)
+
+    def __str__(self) -> str:
+        variables = (f"{name}={value}" for name, value in self.environment.items())
+        return shlex.join([*variables, "vllm", "serve", *self.arguments])
+
+
+def add_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--durable", action="store_true", help="sessions survive a power cut, and are never evicted")
+    parser.add_argument("--data-dir", metavar="DIR", help="folder of the cache (default: ~/.local/share/kvkeep)")
+    parser.add_argument("--dram", metavar="SIZE", help="memory for the cache (default: a quarter of what is available)")
+    parser.add_argument(
+        "--nvme", metavar="SIZE", help="disk space for the cache, or off (default: half of what is free, up to 64GiB)"
+    )
+    parser.add_argument("--endpoint", help="use this server instead of starting one (default: KVKEEP_ENDPOINT)")
+    parser.add_argument(
+        "--option",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="an option of the connector, such as namespace=chat. Can be repeated",
+    )
+
+
+def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
+    """Raises ServeError."""
+    if not for_vllm:
+        raise ServeError("name a model, as in: kvkeep serve Qwen/Qwen3-0.6B")
+    if importlib.util.find_spec("vllm") is None:
+        raise ServeError(f"vLLM is not installed for {sys.executable}. Install it there: pip install vllm")
+    try:
+        client = _native.Client(endpoint_of(flags), name="kvkeep serve")
+    except _native.Error as e:
+        raise ServeError(str(e)) from None
+    launch = launch_of(flags, client.endpoint, for_vllm)
+    lines = [("server", client.public_endpoint), ("cache", _start(client, flags.durable))]
+    if _is_for_cpus():
+        _limit_cpu_cache(launch)
+    sessions = "durable" if flags.durable else "cached, so they can be evicted (--durable keeps them)"
+    lines += [
+        ("sessions", f"{sessions}. A request names its own in the header X-Session-ID"),
+        ("engine", _masked(launch)),
+    ]
+    for name, what in lines:
+        print(
+            f"kvkeep: {name:<9} {_native._printable(what.replace(client.endpoint, client.public_endpoint))}", flush=True
+        )
+    if client.endpoint.startswith("local:"):
+        _keep_server(client)
+    # The PATH can have the vLLM of another environment, which lacks this package.
+    script = shutil.which("vllm", path=Path(sys.executable).parent)
+    command = [script] if script else [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main"]
+    os.execve(command[0], [*command, "serve", *launch.arguments], os.environ | launch.environment)
+
+
+def endpoint_of(flags: argparse.Namespace) -> str:
+    sizes = {name: value for name in ("dram", "nvme") if (value := getattr(flags, name)) is not None}
+    is_private = bool(sizes) or flags.data_dir is not None
+    if flags.endpoint is not None and is_private:
+        raise ServeError("--endpoint names a server that has its own settings. Leave out --data-dir, --dram and --nvme")
+    if named := flags.endpoint or (None if is_private else os.environ.get("KVKEEP_ENDPOINT")):
+        return str(named)
+    data = Path(os.environ.get("XDG_DATA_HOME") or "~/.local/share") / "kvkeep"
+    folder = Path(flags.data_dir or data).expanduser().absolute()
+    if "?" in str(folder):
+        raise ServeError(f"the path of the data folder cannot contain a question mark: {folder}")
+    return f"local:{folder}?{urllib.parse.urlencode(sizes)}".removesuffix("?")
+
+
+def launch_of(flags: argparse.Namespace, endpoint: str, for_vllm: Sequence[str]) -> Launch:
+    options = {"endpoint": endpoint} | ({"durable_sessions": True} if flags.durable else {}) | _options(flags.option)
+    common = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
+    transfer: dict[str, Any] = {"kv_connector": "KVKeepConnector", "kv_connector_module_path": "kvkeep.connectors.vllm"}
+    transfer |= common | {"kv_connector_extra_config": options}
+    arguments, theirs = _without_transfer(for_vllm)
+    if theirs is not None:
+        # The first connector that finds a prompt loads it, and theirs may have been promised it.
+        outer = {name: theirs.pop(name) for name in ("engine_id",) if name in theirs}
+        outer |= {"kv_role": theirs.get("kv_role", "kv_both"), "kv_connector": "MultiConnector"}
+        transfer = common | outer | {"kv_connector_extra_config": {"connectors": [theirs, transfer]}}
+    # Finished requests are appended to their sessions in the background.
+    for default in (["--shutdown-timeout", "10"], ["--enable-prompt-tokens-details"]):
+        if not _has_flag(arguments, default[0], f"--no-{default[0][2:]}"):
+            arguments += default
+    return Launch([*arguments, _TRANSFER, json.dumps(transfer)])
+
+
+def _options(given: Sequence[str]) -> dict[str, Any]:
+    if not given:
+        return {}
+    # This imports vLLM, which takes seconds.
+    from .connectors.vllm.options import Options
+
+    found: dict[str, Any] = {}
+    for text in given:
+        name, is_pair, value = text.partition("=")
+        if not is_pair or name == "endpoint":
+            raise ServeError(f"--option needs NAME=VALUE with another name than endpoint, and is {text}")
+        found[name] = value
+        if name not in ("namespace", "weights_id"):
+            with contextlib.suppress(ValueError):
+                found[name] = json.loads(value)
+    try:
+        Options.of(found)
+    except ValueError as e:
+        raise ServeError(str(e)) from None
+    return found
+
+
+def _name_of(argument: str) -> str:
+    """vLLM accepts underscores in a flag."""
+    return argument.partition("=")[0].replace("_", "-")
+
+
+def _has_flag(arguments: Sequence[str], *flags: str) -> bool:
+    return any(_name_of(argument) in flags for argument in arguments)
+
+
+def _without_transfer(given: Sequence[str]) -> tuple[list[str], dict[str, Any] | None]:
+    """Returns the other arguments, and the user's own connector."""
+    arguments, theirs, rest = [], None, iter(given)
+    for argument in rest:
+        if _name_of(argument).startswith(f"{_TRANSFER}.") or _name_of(argument) == "--kv-offloading-size":
+            raise ServeError(f"{argument} would replace KVKeep. Pass another connector as the JSON of {_TRANSFER}")
+        if _name_of(argument) != _TRANSFER:
+            arguments.append(argument)
+            continue
+        try:
+            theirs = json.loads(argument.partition("=")[2] or next(rest, ""))
+        except ValueError as e:
+            raise ServeError(f"{_TRANSFER} is not valid JSON: {e}") from None
+        if not isinstance(theirs, dict) or "KVKeep" in json.dumps(theirs):
+            raise ServeError(f"{_TRANSFER} must be the JSON object of another connector. Set KVKeep's with --option")
+    return arguments, theirs
+
+
+def _start(client: _native.Client, is_durable: bool) -> str:
+    """Starts a private server, and describes the tiers. The engine does not need a server of others at its start."""
+    is_private = client.endpoint.startswith("local:")
+    try:
+        client.namespaces(timeout=_START_SECONDS if is_private else 2.0)
+    except _native.Error as e:
+        if is_private:
+            raise ServeError(f"the KVKeep server does not start: {e}") from None
+        return f"none at the moment, so vLLM computes all prompts until the server answers: {e}"
+    command = [_programs.find("kvkeepctl") or "kvkeepctl", "--json", "status"]
+    try:
+        environment = os.environ | {"KVKEEP_ENDPOINT": client.endpoint}
+        status = subprocess.run(command, env=environment, capture_output=True, check=True, timeout=10)
+    except (OSError, subprocess.SubprocessError):
+        return "the server answers, but `kvkeepctl status` does not show its sizes"
+    sizes = {tier["tier"]: tier["capacity_bytes"] for tier in json.loads(status.stdout)["tiers"]}
+    if is_durable and not sizes.get("nvme"):
+        raise ServeError("--durable needs a server with disk space, and this one has none")
+    return ", ".join(f"{size / _GIB:.1f} GiB of {tier}" for tier, size in sizes.items() if size)
+
+
+def _is_for_cpus() -> bool:
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        return importlib.metadata.version("vllm").endswith("cpu")
+    return any(importlib.metadata.distributions(name="vllm-cpu"))
+
+
+def _limit_cpu_cache(launch: Launch) -> None:
+    """vLLM would take nearly all memory of the host for its own cache."""
+    sizing = ("--kv-cache-memory-bytes", "--gpu-memory-utilization", "--config")
+    if _CPU_CACHE not in os.environ and not _has_flag(launch.arguments, *sizing):
+        import psutil
+
+        launch.environment[_CPU_CACHE] = str(max(1, psutil.virtual_memory().available // 8 // _GIB))
+
+
+def _masked(launch: Launch) -> str:
+    arguments, is_secret = [], False
+    for argument in launch.arguments:
+        if argument.startswith("-"):
+            is_secret = any(word in _name_of(argument) for word in ("-key", "password")) or _name_of(argument).endswith(
+                "-token"
+            )
+            name, is_pair, _ = argument.partition("=")
+            arguments.append(f"{name}=..." if is_secret and is_pair else argument)
+        else:
+            arguments.append("..." if is_secret else argument)
+    return str(Launch(arguments, launch.environment))
+
+
+def _keep_server(client: _native.Client) -> None:
+    """A private server ends without clients, and vLLM becomes one only after it has loaded the model."""
+    engine = os.getpid()
+    if os.fork():
+        return
+    try:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        for descriptor in (0, 1, 2):
+            os.dup2(os.open(os.devnull, os.O_RDWR), descriptor)
+        while os.getppid() == engine:
+            with contextlib.suppress(_native.Error):
+                client.namespaces()
+            time.sleep(2)
+    finally:
+        os._exit(0)

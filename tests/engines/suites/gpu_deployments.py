@@ -1,0 +1,132 @@
+"""The rows of the table of deployments in docs/engines/vllm.md that need a GPU. test_gpu.py runs this with the newest vLLM.
+
+The layers have the kinds, block sizes and windows of the named models, and are narrower and fewer.
+"""
+
+import os
+
+import pytest
+import torch
+from harness import connector, prompt, wait_until
+from modelless_vllm import ModellessEngine
+from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
+from vllm.v1.core import single_type_kv_cache_manager as managers
+from vllm.v1.kv_cache_interface import AttentionSpec, MambaSpec, MLAAttentionSpec
+from vllm.v1.kv_cache_layout import KVCacheLayout
+
+ENDPOINT, LENGTH = os.environ["KVKEEP_TEST_ENDPOINT"], 1100
+full, ring = managers.FullAttentionManager.layer_config, managers.CircularBufferManager.layer_config
+
+
+def window(spec, tokens, **more):
+    return managers.SlidingWindowManager.layer_config(spec, sliding_window=tokens, **more)
+
+
+def heads(block=16, count=4, size=16, **more):
+    return AttentionSpec(block_size=block, num_kv_heads=count, head_size=size, dtype=torch.bfloat16, **more)
+
+
+def latent(block, size=64, dtype=torch.bfloat16, **more):
+    return MLAAttentionSpec(block_size=block, num_kv_heads=1, max_tp_shards=1, head_size=size, dtype=dtype, **more)
+
+
+def state(like):
+    shapes, dtypes = ((3, 96), (2, 16, 16)), (torch.bfloat16, torch.float32)
+    spec = MambaSpec(block_size=like.block_size, shapes=shapes, dtypes=dtypes, page_size_padded=like.page_size_bytes)
+    return managers.MambaManager.layer_config(spec, enable_prefix_caching=True)
+
+
+def deepseek_v4(**replay):
+    compressed = [full(latent(256, 80, torch.uint8, tokens_per_state=ratio)) for ratio in (4, 128)]
+    indexer = full(latent(256, 32, torch.uint8, tokens_per_state=4))
+    recent = window(latent(64, 80, torch.uint8), 128, **replay)
+    if replay:
+        return [*compressed, indexer, recent, recent, ring(heads(8, 1, 32, max_tp_shards=1, head_size_v=0))]
+    compressors = [window(latent(4, 64, torch.float32), 8), window(latent(8, 32, torch.float32), 128)]
+    return [*compressed, indexer, recent, recent, *compressors]
+
+
+PLAIN, PACKED = [full(heads())] * 4, {"layout": "BLHNC", "blocks": 600}
+HYBRID = [*[state(heads(128))] * 3, full(heads(128))] * 2
+DEPLOYMENTS = {
+    **{f"layout {layout.name}": ([PLAIN], {"layout": layout.name}, 1088) for layout in KVCacheLayout},
+    "an allocation for each layer": ([PLAIN], {"has_segments": True}, 1088),
+    "blocks larger than the kernel's": ([[full(latent(128))] * 3], {"split": 2}, 1024),
+    "sparse MLA": ([[full(latent(64)), full(latent(64, 36, torch.uint8))] * 2], {"tp": 2}, 1088),
+    "DeepSeek V4": ([deepseek_v4()], PACKED | {"tp": 2}, 1024),
+    "DeepSeek V4, pipeline": ([deepseek_v4(), deepseek_v4()[1::2]], PACKED, 1024),
+    "DeepSeek V4.1": ([deepseek_v4(bounded_replay=True)], PACKED, 1024 - 128),
+    "Inkling": ([[full(heads(64)), window(heads(16, size=64), 600), window(heads(4, size=256), 4)]], PACKED, 1088),
+    "recurrent state": ([HYBRID], {"tp": 2}, 1024),
+    "recurrent state with MLA": ([[*[state(latent(128))] * 3, full(latent(128))]], {"tp": 2}, 1024),
+    "a stage with only recurrent state": ([HYBRID[:3], HYBRID[3:]], {}, 1024),
+    "decode context parallel": ([[full(latent(64))] * 2], {"tp": 2, "dcp": 2}, 1024),
+    "prefill context parallel": ([PLAIN], {"pcp": 2}, 1088),
+}
+
+
+def start(transfer, stages, **settings):
+    named = [
+        {f"model.layers.{stage}{n}.attn": layer for n, layer in enumerate(layers)}
+        for stage, layers in enumerate(stages, 1)
+    ]
+    engine = ModellessEngine(transfer, named, **{"blocks": 100} | settings)
+    connectors = [engine.core.scheduler.connector, *(worker.connector for worker in engine.core.model_executor.workers)]
+    sides = [getattr(each, "_connectors", [each])[-1]._side for each in connectors]
+    wait_until(lambda: all(side._binding.is_ready for side in sides), 60, "all processes are connected")
+    return engine
+
+
+@pytest.mark.parametrize("name", DEPLOYMENTS)
+def test_every_byte_comes_back_after_a_restart(name):
+    stages, settings, expected = DEPLOYMENTS[name]
+    transfer = connector(ENDPOINT, namespace=name, max_lookup_seconds=30, prefill_us_per_token=100_000)
+    with start(transfer, stages, **settings) as engine:
+        assert engine.generate([prompt(1, LENGTH)]) == [0]
+    with start(transfer, stages, **settings) as engine:
+        assert engine.generate([prompt(1, LENGTH)]) == [expected] and engine.compared_bytes > 0
+
+
+def test_pipelines_that_divide_their_layers_differently_share_no_namespace():
+    names = []
+    for cut in (1, 3):
+        with start(connector(ENDPOINT, namespace="divided"), [PLAIN[:cut], PLAIN[cut:]]) as engine:
+            names.append(engine.core.scheduler.connector._side._binding.namespace.name)
+    assert names[0] != names[1]
+
+
+def test_a_block_is_not_zeroed_while_it_is_saved():
+    """The pool has room for one prompt, so each request gets the blocks of the one before."""
+    stages, prompts = DEPLOYMENTS["sparse MLA"][0], [prompt(seed, 200) for seed in range(60)]
+    transfer = connector(ENDPOINT, namespace="zeroed", max_lookup_seconds=30, prefill_us_per_token=100_000)
+    with start(transfer, stages, blocks=21) as engine:
+        assert engine.core.scheduler.needs_kv_cache_zeroing
+        engine.generate([[*each, *[9] * 1000] for each in prompts], tokens=1)
+    with start(transfer, stages) as engine:
+        assert any(engine.generate(prompts))
+
+
+def test_the_window_of_a_dflash_draft_comes_back_for_the_next_turn():
+    more = {"num_speculative_tokens": 4, "max_in_flight_steps": 2, "num_lookahead_tokens": 5}
+    stages = [[*PLAIN, managers.DFlashSlidingWindowManager.layer_config(heads(), sliding_window=256, **more)]]
+    transfer = connector(ENDPOINT, namespace="dflash", max_lookup_seconds=30, prefill_us_per_token=100_000)
+    with start(transfer, stages, blocks=600) as engine:
+        engine.generate([prompt(1, LENGTH)], tokens=30)
+    with start(transfer, stages, blocks=600) as engine:
+        assert engine.generate([[*prompt(1, LENGTH), *[7] * 30, *prompt(2, 20)]]) == [1120]
+
+
+@pytest.mark.parametrize("other", ["NixlConnector", "OffloadingConnector"])
+def test_another_connector_chooses_the_layout(other):
+    from vllm.config import KVTransferConfig
+
+    def required(*connectors):
+        config.kv_transfer_config = KVTransferConfig(
+            kv_connector="MultiConnector", kv_role="kv_both", kv_connector_extra_config={"connectors": list(connectors)}
+        )
+        return MultiConnector.get_required_kvcache_layout(config)
+
+    with start(connector(ENDPOINT, namespace=other), [PLAIN]) as engine:
+        config = engine.core.vllm_config
+    theirs = {"kv_connector": other, "kv_role": "kv_both"}
+    assert required(theirs, connector(ENDPOINT)) == required(theirs) is not None

@@ -1,4 +1,4 @@
-"""The rows of the table of deployments in docs/engines/vllm.md that need a GPU. test_gpu.py runs this with the newest vLLM.
+"""Deployments of vLLM that need a GPU, for `test_suites.run_with_vllm` with the newest vLLM. No test calls this yet.
 
 The layers have the kinds, block sizes and windows of the named models, and are narrower and fewer.
 """

@@ -38,6 +38,18 @@ def source_of(package: str, version: str) -> Path:
     return kept
 
 
+def wheel_of(package: str, version: str) -> Path:
+    """Returns a folder for PYTHONPATH with a whole wheel, without its dependencies."""
+    kept = KEPT / f"{package}-{version}-wheel"
+    if not kept.exists():
+        KEPT.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(dir=KEPT) as folder:
+            found, said = _unpack_wheel(f"{package}=={version}", Path(folder))
+            assert found is not None, f"{package} {version} was not downloaded: {said}"
+            shutil.move(found, kept)
+    return kept
+
+
 def _unpack_wheel(release: str, folder: Path) -> tuple[Path | None, str]:
     said = _pip("--only-binary", release, folder)
     for wheel in folder.glob("*.whl"):

@@ -1,35 +1,17 @@
 """Prefill and decode on different engines, which share a server."""
 
-import json
-import os
-import subprocess
-import sys
 import time
-import urllib.request
 
 import architectures
 import pytest
 from changes import in_vllm
-from changes.in_vllm import ask, counters, settle
-from harness import BLOCK, MODELS, Server, connector, free_port, prompt, wait_until
-from quick_engine import ENVIRONMENT, QuickEngine
+from changes.in_vllm import ask, counters, decode, prefill, settle
+from harness import BLOCK, Server, connector, free_port, prompt
+from quick_engine import QuickEngine
+from services import Services, complete
 from sources import source_of
 
-LENGTH = 1500
-
-
-def generate(llm, seed, transfer, tokens):
-    params = in_vllm.params(tokens, extra_args={"kv_transfer_params": transfer})
-    (out,) = llm.generate([{"prompt_token_ids": prompt(seed, LENGTH)}], params, use_tqdm=False)
-    return out.num_cached_tokens, list(out.outputs[0].token_ids), out.kv_transfer_params
-
-
-def prefill(llm, seed):
-    return generate(llm, seed, {"do_remote_decode": True}, 1)[2]
-
-
-def decode(llm, seed, handover):
-    return generate(llm, seed, handover, in_vllm.NEW_TOKENS)[:2]
+LENGTH = in_vllm.LONG
 
 
 @pytest.mark.parametrize("architecture", ["llama", "gated delta"])
@@ -67,6 +49,27 @@ def test_blocks_that_were_handed_over_outlast_a_flood_of_others(folder):
         server.close()
 
 
+def decode_after_others(llm, seed, handover, others):
+    """The engine runs one request at a time, so the last one is queued while the others are computed and saved."""
+    prompts = [{"prompt_token_ids": prompt(each, LENGTH)} for each in (*others, seed)]
+    params = [*(in_vllm.params(40) for _ in others), in_vllm.params(extra_args={"kv_transfer_params": handover})]
+    return llm.generate(prompts, params, use_tqdm=False)[-1].num_cached_tokens
+
+
+def test_the_blocks_of_a_queued_request_outlast_the_prefill_engines_lease(folder):
+    server = Server(folder / "queued", dram="96MiB", nvme="off").start()
+    try:
+        transfer = connector(server.endpoint, handover_seconds=0.5)
+        with QuickEngine(folder / "queued.log", transfer, max_num_seqs=1) as engine:
+            engine.call(settle)
+            handover = engine.call(prefill, 1)
+            engine.call(settle)
+            engine.call(in_vllm.empty_own_cache)
+            assert engine.call(decode_after_others, 1, handover, range(2, 12)) == LENGTH // BLOCK * BLOCK
+    finally:
+        server.close()
+
+
 def test_a_lost_handover_costs_only_time(folder, server):
     with QuickEngine(folder / "lost.log", connector(server.endpoint, handover_seconds=0.5)) as engine:
         engine.call(settle)
@@ -83,57 +86,15 @@ def test_a_lost_handover_costs_only_time(folder, server):
     assert "did not arrive in time" in engine.log.read_text()
 
 
-def post(port, body):
-    request = urllib.request.Request(
-        f"http://127.0.0.1:{port}/v1/completions", json.dumps(body).encode(), {"Content-Type": "application/json"}
-    )
-    with urllib.request.urlopen(request, timeout=120) as answer:
-        return json.load(answer)
-
-
-def answers(port, path):
-    try:
-        with urllib.request.urlopen(f"http://127.0.0.1:{port}/{path}", timeout=5):
-            return True
-    except OSError:
-        return False
-
-
 def test_behind_vllms_proxy_every_prefix_is_loaded_on_a_busy_host(folder, server):
     proxy = source_of("vllm", "0.35.0") / "tests/v1/kv_connector/nixl_integration/toy_proxy_server.py"
-    environment = os.environ | ENVIRONMENT | {"VLLM_ENABLE_V1_MULTIPROCESSING": "1"}
-    model, ports, started = architectures.model("llama", folder), [free_port() for _ in range(3)], []
-    serve = [sys.executable, "-m", "kvkeep", "serve", model, "--endpoint", server.endpoint, "--host", "127.0.0.1"]
-    serve += ["--tokenizer", MODELS / "small", "--dtype", "float32", "--enforce-eager", "--block-size", str(BLOCK)]
-    serve += [
-        "--max-model-len",
-        "2048",
-        "--kv-cache-memory-bytes",
-        str(32 << 20),
-        "--distributed-executor-backend",
-        "uni",
-    ]
-    routes = ["--prefiller-host", "127.0.0.1", "--prefiller-port", str(ports[0])]
-    routes += ["--decoder-host", "127.0.0.1", "--decoder-port", str(ports[1])]
-
-    def start(command):
-        with (folder / f"proxy-{len(started)}.log").open("w") as log:
-            started.append(subprocess.Popen(command, env=environment, stdout=log, stderr=log))
-
-    try:
-        start([*serve, "--port", str(ports[0])])
-        start([*serve, "--port", str(ports[1])])
-        start([sys.executable, proxy, *routes, "--port", str(ports[2])])
-        for port, path in zip(ports, ("health", "health", "healthcheck"), strict=True):
-            wait_until(lambda port=port, path=path: answers(port, path), 600, f"port {port} answers", every=1)
-        start([sys.executable, "-c", "while True: pass"])
-        bodies = (
-            {"model": model, "prompt": prompt(seed, 700), "max_tokens": 2, "min_tokens": 0} for seed in range(100)
-        )
-        loaded = [post(ports[2], body)["usage"]["prompt_tokens_details"]["cached_tokens"] for body in bodies]
-        assert loaded == [700 // BLOCK * BLOCK] * 100
-    finally:
-        for process in started:
-            process.terminate()
-        for process in started:
-            process.wait(60)
+    model, port = architectures.model("llama", folder), free_port()
+    with Services(folder) as services:
+        ports = [services.engine(model, "--endpoint", server.endpoint) for _ in range(2)]
+        routes = ["--prefiller-host", "127.0.0.1", "--prefiller-port", ports[0]]
+        routes += ["--decoder-host", "127.0.0.1", "--decoder-port", ports[1]]
+        services.start([proxy, *routes, "--host", "127.0.0.1", "--port", port], f"{port}/healthcheck")
+        services.wait()
+        services.start(["-c", "while True: pass"])
+        loaded = [complete(port, model, prompt(seed, 700), min_tokens=0)[0] for seed in range(100)]
+    assert loaded == [700 // BLOCK * BLOCK] * 100

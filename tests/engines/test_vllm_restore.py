@@ -7,7 +7,7 @@ from pathlib import Path
 import powercut
 import pytest
 from conftest import NEW_TOKENS, PROMPTS
-from harness import BLOCK, Engine, Server, connector, free_port, prompt, wait_until
+from harness import BLOCK, Engine, Server, connector, prompt, wait_until
 
 LENGTH = PROMPTS[1]
 RESTORED = (LENGTH - 1) // BLOCK * BLOCK
@@ -51,14 +51,8 @@ def server(folder, collector):
 
 
 @pytest.fixture(scope="module")
-def events_at():
-    return free_port()
-
-
-@pytest.fixture(scope="module")
-def engine(server, folder, events_at):
-    events = {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": f"tcp://*:{events_at}"}
-    engine = Engine("small", connector(server.endpoint), log=folder / "engine.log", kv_events_config=events).start()
+def engine(server, folder):
+    engine = Engine("small", connector(server.endpoint), log=folder / "engine.log").start()
     engine.warm_up()
     yield engine
     engine.close()
@@ -105,27 +99,6 @@ def test_a_request_can_limit_what_is_loaded(engine, server, plain):
     limit = {"max_load_tokens": 5 * BLOCK - 1}
     found = engine.generate(prompt(2, PROMPTS[2]), NEW_TOKENS, kv_transfer_params=limit)
     assert (found["cached"], found["tokens"]) == (4 * BLOCK, plain.tokens("small", 2))
-
-
-def test_saved_blocks_are_reported_as_events(engine, server, events_at):
-    import msgspec
-    import zmq
-
-    listening = zmq.Context.instance().socket(zmq.SUB)
-    listening.connect(f"tcp://127.0.0.1:{events_at}")
-    listening.setsockopt(zmq.SUBSCRIBE, b"")
-    time.sleep(0.5)
-    tokens = prompt(51, 4 * BLOCK)
-    engine.generate(tokens, 1)
-    server.wait_quiet()
-    engine.metrics()
-    stored = []
-    while listening.poll(500):
-        _, events, *_ = msgspec.msgpack.decode(listening.recv_multipart()[-1])
-        stored += [e for e in events if e["type"] == "BlockStored" and e["medium"] == "STORAGE"]
-    listening.close()
-    assert [t for e in stored for t in e["token_ids"]] == tokens
-    assert sum(len(e["block_hashes"]) for e in stored) == 4 and stored[0]["parent_block_hash"] is None
 
 
 def test_what_was_generated_is_restored_with_the_prompt(engine, server):

@@ -51,7 +51,7 @@ class Binding:
         the one process of the engine that writes the log. `queues`, `max_in_flight`: see `Client.namespace`."""
         self.name, self.layout = name, layout
         """The plain name. That of the namespace can have a suffix."""
-        self._client, self._identity, self._regions = client, identity, list(regions)
+        self.client, self._identity, self._regions = client, identity, list(regions)
         self._chooser = functools.partial(
             Chooser, former_id=functools.cache(former_id), is_named=is_named, update_weights=update_weights
         )
@@ -112,7 +112,7 @@ class Binding:
 
     def _run(self) -> None:
         try:
-            chooser = self._chooser(self._client, self.name, self.layout, self._identity.configuration, self._digest())
+            chooser = self._chooser(self.client, self.name, self.layout, self._identity.configuration, self._digest())
             while not self._is_stopped:
                 self._woken.clear()
                 pause = self._attempt(chooser)
@@ -189,7 +189,7 @@ class Binding:
             self._warned_at = time.monotonic()
             self._say(
                 logging.WARNING,
-                f"kvkeep: no KVKeep server at {self._client.public_endpoint}: prompts are computed without external cache; "
+                f"kvkeep: no KVKeep server at {self.client.public_endpoint}: prompts are computed without external cache; "
                 f"retrying ({why})",
             )
         return _LOST_PAUSE

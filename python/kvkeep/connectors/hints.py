@@ -25,6 +25,8 @@ MAX_DUE_SECONDS = 365 * 86_400
 KINDS = ("unspecified", "chat", "user", "tool", "subagent", "batch")
 FIELDS = ("session", "kind", "replace", "paused", "due_in_s", "finished")
 """If several fields describe the next request, the last one in this order counts."""
+ACTION = "kvkeep.session"
+"""Type of the action with these fields in the `kv_hints` of a request."""
 _WARN_EVERY = 60.0
 
 
@@ -41,6 +43,11 @@ class SessionHints:
 
     def info(self, input_tokens: int = 0) -> kvkeep.RequestInfo:
         return kvkeep.RequestInfo(self.kind, input_tokens=input_tokens, session=self.session, hint=self.next)
+
+
+def in_envelope(envelope: Any) -> Any:
+    """Returns the fields in the `kv_hints` of vLLM or SGLang, or None."""
+    return next((action.payload for action in (envelope.actions if envelope else ()) if action.action_type == ACTION), None)
 
 
 class HintReader:

@@ -49,13 +49,17 @@ USES = {
             "vllm.multimodal.inputs.MultiModalFeatureSpec": "identifier",
             "vllm.sampling_params.SamplingParams": "detokenize skip_reading_prefix_cache",
             "vllm.v1.attention.backend.AttentionBackend": "get_supported_kernel_block_sizes",
-            "vllm.v1.core.sched.scheduler.Scheduler": "requests add_request schedule update_from_output",
+            "vllm.v1.core.sched.scheduler.Scheduler": "requests add_request schedule update_from_output kv_cache_config "
+            "kv_event_publisher",
             "vllm.v1.engine.core.EngineCore": "vllm_config model_executor request_block_hasher collective_rpc "
             "reset_prefix_cache wake_up add_lora remove_lora",
             "vllm.v1.executor.abstract.Executor": "collective_rpc is_sleeping",
             "vllm.v1.worker.worker_base.WorkerBase": "vllm_config get_model model_runner",
             "vllm.distributed.kv_events.BlockStored": "block_hashes parent_block_hash token_ids block_size lora_id medium lora_name "
-            "ownership",
+            "group_idx locality ownership",
+            "vllm.distributed.kv_events.BlockRemoved": "block_hashes medium group_idx locality ownership",
+            "vllm.distributed.kv_events.KVEventBatch": "ts events",
+            "vllm.distributed.kv_events.ZmqEventPublisher": "publish _pub",
             "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1": "_vllm_config _kv_transfer_config _kv_cache_config "
             "_connector_metadata _role _cache_hit_source",
             "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorTransferResults": "finished_recving failed_recving",
@@ -72,7 +76,7 @@ USES = {
             "vllm.v1.kv_cache_interface.KVCacheTensor": "size layers block_stride",
             "vllm.v1.kv_offload.base.OffloadingEvent": "keys medium removed locality ownership",
             "vllm.v1.kv_offload.base.OffloadingSpec": "config kv_events_config",
-            "vllm.v1.kv_offload.base.ReqContext": "req_id kv_transfer_params set_state get_state get_offload_key_position "
+            "vllm.v1.kv_offload.base.ReqContext": "req_id kv_transfer_params kv_hints set_state get_state get_offload_key_position "
             "_offload_key_positions",
             "vllm.v1.kv_offload.config.OffloadingConfig": "groups model cache parallel replicated_layout canonical_layout kv_cache_layout",
             "vllm.v1.kv_offload.config.OffloadingParallelConfig": "world_size tp_size pp_size pcp_size dcp_size is_parallelism_agnostic",
@@ -82,7 +86,7 @@ USES = {
             "vllm.v1.outputs.KVConnectorOutput": "finished_recving failed_recving kv_connector_worker_meta",
             "vllm.v1.request.Request": "request_id num_tokens num_prompt_tokens num_computed_tokens all_token_ids block_hashes lora_request "
             "kv_transfer_params session_id trace_headers cache_salt priority mm_features max_tokens is_finished "
-            "skip_reading_external_kv|skip_reading_prefix_cache",
+            "kv_hints prompt_embeds skip_reading_external_kv|skip_reading_prefix_cache",
         },
     ),
     "sglang": EngineUse(

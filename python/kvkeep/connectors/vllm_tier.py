@@ -12,6 +12,7 @@ thread, so they do not wait. Two other threads make the calls that wait. docs/en
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import functools
 import hashlib
@@ -34,6 +35,7 @@ from vllm.v1.kv_offload.base import (
     OffloadingCounterMetadata,
     OffloadingEvent,
     get_offload_group_idx,
+    make_offload_key,
 )
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
 
@@ -42,19 +44,22 @@ import kvkeep
 from .. import _deprecated
 from . import versions, weights
 from .binding import Binding, unknown_weights
-from .hints import HintReader, SessionHints
+from .hints import HintReader, SessionHints, in_envelope
 from .identity import Identity, Named, Unknown, digest_of
 from .leases import look_up
 from .memory import Chunks
 from .option_values import microseconds, seconds, switch
 from .speed import Speed
 from .vllm.adapters import Adapters
+from .vllm.announcer import Announcer
 from .vllm.engine import Engine
 from .vllm.identity import former_id_of
 from .vllm.lookups import request_name
 from .vllm.metrics import COUNTERS
 from .vllm.probe import Probe
-from .vllm.releases import CAN_RELEASE_LATER, EVENTS_HAVE_REQUESTS, AsyncLookupManager, TierRequestContext
+from .vllm.publisher import residence_of
+from .vllm.releases import CAN_RELEASE_LATER, EVENTS_HAVE_REQUESTS, AsyncLookupManager, TierRequestContext, Unsupported
+from .vllm.segments import Spacing
 from .vllm.settings import adapter_settings_of
 from .vllm.sharing import Share, Sharing
 
@@ -76,6 +81,7 @@ class _Prefix:
     keys: dict[tuple[int, int], bytes] = field(default_factory=dict)
     suffix: bytes | None = None
     """What follows vLLM's key in KVKeep. None: no block of the request was shared so far."""
+    request: object | None = None
 
 
 @dataclass(slots=True)
@@ -133,7 +139,8 @@ class KVKeepTier(SecondaryTierManager):
         self._binding = _bind(self._engine, endpoint, name, fmt, weights_id, adapters, update_weights)
         self._counts: Counter[str] = Counter()
         self._memory, self._group = primary_kv_view, config.groups[0].group_id
-        self._probe = self._sharing = None
+        self._probe = self._sharing = self._announcer = None
+        self._residence = residence_of(self.locality and self.locality.value)
         if self._binding is not None:
             self._start_sharing(self._binding, config, adapters, tolerance, access_mode)
         # vLLM's host memory can have several files.
@@ -145,7 +152,7 @@ class KVKeepTier(SecondaryTierManager):
         """Called when the server cannot write to the memory of a failed load any more."""
         self._looked = 0.0
         events = offloading_spec.kv_events_config.enable_kv_cache_events
-        self._events: list[OffloadingEvent] | None = [] if events else None
+        self._events: list[OffloadingEvent] | None = [] if events and self._announcer is None else None
         self._lookups = _Lookups(self)
         self._hints = HintReader(log)
         self._touches: queue.SimpleQueue = queue.SimpleQueue()
@@ -170,6 +177,15 @@ class KVKeepTier(SecondaryTierManager):
         if engine is not None:
             engine.watch(self._sharing)
             engine.time_steps(self._speed)
+            if engine.publishes_events and access_mode != "write":
+                self._start_announcer(engine, binding, config)
+
+    def _start_announcer(self, engine: Engine, binding: Binding, config) -> None:
+        sizes = {group.group_id: tokens for group, tokens in zip(config.groups, self._tokens_per_chunk)}
+        with contextlib.suppress(Unsupported):
+            if spacing := Spacing.of(engine.config, engine.kv_cache_config, sizes):
+                self._announcer = Announcer(engine, binding, spacing, 0, self._residence, self._sharing.has_ended)
+                self._announced_group = make_offload_key(b"", spacing.group)
 
     @property
     def _namespace(self) -> kvkeep.Namespace:
@@ -193,7 +209,7 @@ class KVKeepTier(SecondaryTierManager):
                 # Another tier makes requests for its peers, and they do not name their adapters.
                 share = Share(None) if self._engine and self._engine.config.lora_config else self._sharing.admit_plain()
             req_context.set_state(share)
-            req_context.set_state(_Prefix())
+            req_context.set_state(_Prefix(request=request))
         return share
 
     # Lookups.
@@ -221,8 +237,8 @@ class KVKeepTier(SecondaryTierManager):
     def on_new_request(self, req_context) -> TierRequestContext:
         if self._sharing is not None:
             self._share(req_context)
-        params = req_context.kv_transfer_params
-        req_context.set_state(self._hints.read(params.get("kvkeep") if isinstance(params, dict) else None))
+        params = req_context.kv_transfer_params if isinstance(req_context.kv_transfer_params, dict) else {}
+        req_context.set_state(self._hints.read(params.get("kvkeep", in_envelope(req_context.kv_hints))))
         return TierRequestContext()
 
     def on_request_finished(self, req_context) -> None:
@@ -233,6 +249,8 @@ class KVKeepTier(SecondaryTierManager):
         self._sharing.finish(self._share(req_context))
         if req_context.get_state(_Prefix).suffix is not None:
             self._namespace.release(requests=[request_name(req_context.req_id)])
+        if self._announcer is not None and suffix is not None and (request := req_context.get_state(_Prefix).request):
+            self._announcer.add(request, self._announced_group + suffix)
         # The server does not see which blocks vLLM had in its own memory.
         if suffix is not None and self._touches.qsize() < _MAX_TOUCHES_WAITING:
             keys = [key + suffix for key in req_context._offload_key_positions]
@@ -350,11 +368,8 @@ class KVKeepTier(SecondaryTierManager):
                     self._lookups.mark_stored(running.keys[:kept])
                 if self._events is not None and kept:
                     more = {"req_context": job.req_context} if EVENTS_HAVE_REQUESTS else {}
-                    self._events.append(
-                        OffloadingEvent(
-                            running.keys[:kept], Medium.STORAGE, False, self.locality, ownership="kvkeep", **more
-                        )
-                    )
+                    more["ownership"] = self._residence["ownership"]
+                    self._events.append(OffloadingEvent(running.keys[:kept], Medium.STORAGE, False, self.locality, **more))
             self._over.append(result)
 
     def _release_settled(self) -> None:
@@ -398,6 +413,8 @@ class KVKeepTier(SecondaryTierManager):
     def shutdown(self) -> None:
         self._touches.put(None)
         self._lookups.shutdown()
+        if self._announcer is not None:
+            self._announcer.close()
         if self._binding is not None:
             self._sharing.close()
             self._binding.close()

@@ -1,5 +1,6 @@
 """What the trials do inside of a `QuickEngine`. Functions with the argument `llm` are for `QuickEngine.call`."""
 
+import sys
 import time
 
 from harness import prompt
@@ -7,6 +8,8 @@ from harness import prompt
 LENGTH, NEW_TOKENS = 530, 12
 """The prompt fills two chunks of LMCache."""
 IMAGE_AT = 40
+LONG = 1500
+"""Tokens of a prompt that one engine hands over to another."""
 
 
 def ask(llm, seed=1, *, adapter=None, image=None, image_id=None, session=None, length=LENGTH):
@@ -28,6 +31,21 @@ def ask(llm, seed=1, *, adapter=None, image=None, image_id=None, session=None, l
         [request], params(extra_args=more), lora_request=adapter and LoRARequest(*adapter), use_tqdm=False
     )
     return out.num_cached_tokens, list(out.outputs[0].token_ids)
+
+
+def prefill(llm, seed):
+    """Returns the `kv_transfer_params` for `decode`."""
+    return _generate(llm, seed, {"do_remote_decode": True}, 1).kv_transfer_params
+
+
+def decode(llm, seed, handover):
+    out = _generate(llm, seed, handover, NEW_TOKENS)
+    return out.num_cached_tokens, list(out.outputs[0].token_ids)
+
+
+def _generate(llm, seed, transfer, tokens):
+    sampling = params(tokens, extra_args={"kv_transfer_params": transfer})
+    return llm.generate([{"prompt_token_ids": prompt(seed, LONG)}], sampling, use_tqdm=False)[0]
 
 
 def settle(llm):
@@ -128,6 +146,11 @@ def add_quantization():
 
         def get_quant_method(self, layer, prefix):
             return RoundedMethod() if isinstance(layer, LinearBase) else None
+
+
+def add_packages(folders):
+    """For `before`."""
+    sys.path += map(str, folders)
 
 
 def use_hub_cache(folder):

@@ -25,7 +25,7 @@ import kvkeep
 from .. import versions
 from ..binding import unknown_weights
 from ..comparison import Comparison
-from ..hints import HintReader
+from ..hints import ACTION, HintReader, in_envelope
 from ..identity import Identity, Unknown
 from ..leases import look_up
 from ..store import Calls
@@ -38,8 +38,7 @@ from .sharing import Sharing
 
 log = logging.getLogger("sglang.kvkeep")
 
-HINT_ACTION = "kvkeep.session"
-"""Type of the action with our hints in the `kv_hints` of a request."""
+HINT_ACTION = ACTION
 
 
 def _misses(of):
@@ -308,8 +307,7 @@ class KVKeepStorage(HiCacheStorage):
 
     def _call(self, deadline: float, extra_info: HiCacheStorageExtraInfo | None) -> kvkeep.Call:
         envelope = (extra_info.extra_info or {}).get("kv_hints") if extra_info else None
-        actions = envelope.actions if envelope else ()
-        hints = self._hints.read(next((a.payload for a in actions if a.action_type == HINT_ACTION), None))
+        hints = self._hints.read(in_envelope(envelope))
         return self._calls.new(deadline, info=hints.info(), label=hints.session)
 
     # The rest.

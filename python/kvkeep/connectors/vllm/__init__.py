@@ -18,6 +18,7 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 * `sharing`: the keys of each request, after resets and with `adapters`. `engine`: notices new weights. `probe`, `values`: the comparison.
 * `scheduler`, `worker`: the two sides of the connector. `lookups`: running lookups and their results.
 * `saves`: the blocks that are being saved. `handover`: prefill and decode on different engines.
+* `announcer`: tells routers what is stored, through `publisher`, with the token ids in `segments`.
 * `metrics`: counters and histograms.
 
 docs/engines/vllm.md has the options and the table of keys, and docs/engines/README.md the tested releases.

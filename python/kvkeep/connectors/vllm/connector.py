@@ -5,10 +5,9 @@ from __future__ import annotations
 import functools
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-from vllm.distributed.kv_events import BlockStored
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
     KVConnectorRole,
@@ -81,7 +80,7 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
         options = Options.of(self._kv_transfer_config.kv_connector_extra_config)
         versions.check("vllm", log, any_version=options.any_version)
         self._compute_what_cannot_be_loaded(role)
-        self._logged, self._spent = 0, 0.0
+        self._logged, self._spent, self._stats_without_cache = 0, 0.0, Stats()
         self._side: SchedulerSide | WorkerSide | None = None
         self._options, self._kv_caches, self._problem = options, {}, None
         self.stage = layout.stage_of(kv_cache_config)
@@ -141,8 +140,13 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
         if self._side is not None:
             self._side.bind_pool(gpu_block_pool)
 
-    @_safely(lambda: None)
     def on_new_request(self, request) -> None:
+        if self._side is None:
+            self._stats_without_cache.count("unshared_requests")
+        self._add_request(request)
+
+    @_safely(lambda: None)
+    def _add_request(self, request) -> None:
         self._side.on_new_request(request)
 
     @_safely(lambda: (0, False))
@@ -160,10 +164,6 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
     @_safely(lambda: None)
     def update_connector_output(self, connector_output) -> None:
         self._side.update(connector_output)
-
-    @_safely(tuple)
-    def take_events(self) -> Iterable[BlockStored]:
-        return self._side.take_events()
 
     @_safely(lambda: False)
     def has_pending_push_work(self) -> bool:
@@ -270,7 +270,7 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
 
     def get_kv_connector_stats(self) -> Stats | None:
         if self._side is None:
-            return None
+            return self._stats_without_cache.take()
         if self._role == KVConnectorRole.SCHEDULER:
             self._side.stats.observe("scheduler_seconds", self._spent)
             self._side.stats.count("slow_steps", self._spent > _SLOW)

@@ -100,6 +100,18 @@ class Engine:
         """Returns whether all workers have KV caches of the same size."""
         return len(set(self._core.model_executor.collective_rpc(_cache_bytes_of_worker))) == 1
 
+    @property
+    def kv_cache_config(self) -> Any:
+        return self._scheduler.kv_cache_config
+
+    @property
+    def publishes_events(self) -> bool:
+        return bool(self.config.kv_events_config and self.config.kv_events_config.enable_kv_cache_events)
+
+    def event_publisher(self) -> Any:
+        """None until the scheduler has created it. Thread safe."""
+        return getattr(self._scheduler, "kv_event_publisher", None)
+
     def request(self, request_id: str) -> Request | None:
         return self._arriving.get(request_id) or self._scheduler.requests.get(request_id)
 

@@ -12,6 +12,7 @@ from typing import Any
 import kvkeep
 
 from ..binding import Binding
+from .lookups import request_name
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -29,7 +30,11 @@ _WARN_EVERY = 60.0
 class Promise:
     """The blocks for which a request of the decode engine waits."""
 
+    name: bytes
+    """That of its lease."""
     tokens: int
+    blocks: Callable[[int], tuple[bytes, int, int] | None]
+    """Returns the keys within so many tokens, their length, and their tokens. None: they are not known yet."""
     deadline: float | None = None
     ticket: int | None = None
     """The running lookup."""
@@ -41,9 +46,11 @@ class Promise:
 class Handovers:
     """Both ends of the handover. Used by the scheduler's thread only."""
 
-    def __init__(self, binding: Binding, seconds: float, count: Callable[[str], None]):
-        """`seconds`: how long a decode engine waits, and how long a prefill engine protects the blocks."""
-        self._binding, self._seconds, self._count = binding, seconds, count
+    def __init__(self, binding: Binding, seconds: float, lease_seconds: float, count: Callable[[str], None]):
+        """`seconds`: how long a decode engine waits, and how long a prefill engine protects the blocks. The decode
+        engine then protects them with leases of `lease_seconds`, however long the request is queued."""
+        self._binding, self._seconds, self._lease_seconds, self._count = binding, seconds, lease_seconds, count
+        self._expected: dict[str, Promise] = {}
         self._asked: dict[int, Promise | None] = {}
         self._lost, self._warned_at, self._is_waiting = 0, -_WARN_EVERY, False
 
@@ -58,48 +65,63 @@ class Handovers:
         """Keeps saved blocks from being evicted, with a lease that ends by itself."""
         self._submit(kvkeep.Query(keys, key_len=key_len, lease=self._seconds), None)
 
-    def read(self, params: Mapping[str, Any]) -> Promise | None:
-        """Returns what the prefill engine has promised a request, if this engine can load it."""
+    def expect(
+        self, request_id: str, params: Mapping[str, Any], blocks: Callable[[int], tuple[bytes, int, int] | None]
+    ) -> Promise | None:
+        """Returns what the prefill engine has promised a request, if this engine can load it. Call `end` later."""
         given, namespace = params.get(FIELD), self._binding.usable
+        tokens = given.get("tokens") if isinstance(given, Mapping) else None
         # With `do_remote_prefill`, another connector brings the blocks.
-        if (
-            not isinstance(given, Mapping)
-            or not isinstance(given.get("tokens"), int)
-            or params.get("do_remote_prefill")
-        ):
+        if not isinstance(tokens, int) or tokens <= 0 or params.get("do_remote_prefill"):
             return None
-        if namespace is not None and given.get("namespace") != namespace.name:
+        if namespace is not None and params[FIELD].get("namespace") != namespace.name:
             self._lose(f"the prefill engine does not use namespace {namespace.name}. Start both with the same settings")
             return None
-        return Promise(given["tokens"])
+        promise = self._expected[request_id] = Promise(request_name(f"handover {request_id}"), tokens, blocks)
+        return promise
 
-    def must_wait(self, promise: Promise, keys: bytes, key_len: int) -> bool:
-        """Returns whether the blocks with these keys can still arrive. Looks them up again if that is due."""
-        if promise.is_over:
-            return False
+    def must_wait(self, promise: Promise) -> bool:
+        """Returns whether the promised blocks can still arrive."""
         self._collect(0.0)
-        now = time.monotonic()
-        if promise.deadline is None:
-            promise.deadline = now + (self._seconds if self._lost < _MAX_LOST else min(_BRIEF_WAIT, self._seconds))
-        if promise.has_arrived:
-            self._lost = 0
-            self._count("handovers")
-        elif not self._binding.is_ready:
-            self._lose("the server is unreachable")
-        elif now > promise.deadline:
-            self._lose("its blocks did not arrive in time. Do both engines use the same server or cluster?")
-        else:
-            if promise.ticket is None and now - promise.asked_at >= _PAUSE:
-                promise.ticket, promise.asked_at = self._submit(kvkeep.Query(keys, key_len=key_len), promise), now
-            self._is_waiting = True
-            return True
-        promise.is_over = True
-        return False
+        self._advance(promise)
+        must_wait = promise.deadline is not None and not promise.is_over
+        self._is_waiting |= must_wait
+        return must_wait
+
+    def end(self, request_id: str) -> None:
+        """Stops protecting the blocks of a request."""
+        if (promise := self._expected.pop(request_id, None)) is not None:
+            promise.is_over = True
+            if (namespace := self._binding.namespace) is not None:
+                namespace.release(requests=[promise.name])
 
     def after_step(self, is_idle: bool) -> None:
         # Otherwise an engine without other work would use the processor that the saves need.
         self._collect(_PAUSE if is_idle and self._is_waiting else 0.0)
         self._is_waiting = False
+        for promise in self._expected.values():
+            self._advance(promise)
+
+    def _advance(self, promise: Promise) -> None:
+        now = time.monotonic()
+        if not promise.is_over and promise.deadline is not None:
+            if promise.has_arrived:
+                promise.is_over, self._lost = True, 0
+                self._count("handovers")
+            elif not self._binding.is_ready:
+                promise.is_over = True
+                self._lose("the server is unreachable")
+            # A long step must not decide by a lookup from before it.
+            elif promise.asked_at > promise.deadline and promise.ticket is None:
+                promise.is_over = True
+                self._lose("its blocks did not arrive in time. Do both engines use the same server or cluster?")
+        pause = self._lease_seconds / 2 if promise.is_over else _PAUSE
+        if promise.ticket is None and now - promise.asked_at >= pause and (blocks := promise.blocks(promise.tokens)):
+            keys, key_len, promise.tokens = blocks
+            if promise.deadline is None:
+                promise.deadline = now + (self._seconds if self._lost < _MAX_LOST else min(_BRIEF_WAIT, self._seconds))
+            query = kvkeep.Query(keys, key_len=key_len, lease=self._lease_seconds, request_id=promise.name)
+            promise.ticket, promise.asked_at = self._submit(query, promise), now
 
     def _submit(self, query: kvkeep.Query, promise: Promise | None) -> int | None:
         if (namespace := self._binding.usable) is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from ..options import ConnectorOptions
+from .publisher import residence_of
 
 
 @dataclass(frozen=True)
@@ -23,3 +24,8 @@ class Options(ConnectorOptions):
     """Sessions and their blocks are durable. Unlike with `durability`, the blocks of other requests can be evicted."""
     handover_seconds: float = 5.0
     """How long a decode engine waits for the blocks of a prefill engine, and how long that one protects them from eviction."""
+    locality: str | None = None
+    """LOCAL or REMOTE: what the events for routers say about the server."""
+
+    def __post_init__(self) -> None:
+        residence_of(self.locality)

@@ -80,6 +80,10 @@ class Probe:
     def has_passed(self) -> bool:
         return self._state is _State.PASSED
 
+    @property
+    def has_failed(self) -> bool:
+        return self._state is _State.FAILED
+
     def is_request(self, request_id: str) -> bool:
         return request_id.startswith(self._prefix)
 

@@ -6,16 +6,15 @@ import logging
 import time
 from dataclasses import dataclass, field
 
-from vllm.distributed.kv_events import BlockStored
-
 import kvkeep
 
 from .. import weights
 from ..binding import Binding
 from ..conversations import Conversations
-from ..hints import HintReader, SessionHints
+from ..hints import HintReader, SessionHints, in_envelope
 from ..speed import Speed
 from .adapters import Adapters
+from .announcer import Announcer
 from .engine import Engine
 from .handover import Handovers, Promise
 from .layout import Shape
@@ -24,8 +23,10 @@ from .messages import Blocks, Load, Save, Step, WorkerReport
 from .metrics import Stats
 from .options import Options
 from .probe import Probe
+from .publisher import residence_of
 from .releases import may_load
 from .saves import Ended, Saves
+from .segments import Spacing
 from .settings import adapter_settings_of
 from .sharing import Share, Sharing
 
@@ -78,7 +79,7 @@ class SchedulerSide:
         self.stats = Stats()
         self._lookups = Lookups(binding, self.stats, options.lease_seconds)
         self._saves = Saves(shape.stages * shape.workers_per_stage)
-        self._handovers = Handovers(binding, options.handover_seconds, self.stats.count)
+        self._handovers = Handovers(binding, options.handover_seconds, options.lease_seconds, self.stats.count)
         # Among several connectors, another one usually hands over.
         is_alone = engine is None or engine.config.kv_transfer_config is vllm_config.kv_transfer_config
         self._may_hand_over = options.save and (is_alone or vllm_config.kv_transfer_config.kv_role == "kv_producer")
@@ -86,9 +87,6 @@ class SchedulerSide:
         self._hints = HintReader(log)
         self._step = Step()
         self._fences: set[int] = set()
-        self._events: list[BlockStored] = []
-        events = vllm_config.kv_events_config
-        self._tell_events = bool(events and events.enable_kv_cache_events)
         self._doubts: dict[int, int] = {}
         self._speed = Speed()
         durability = "durable" if options.durable_sessions else options.durability
@@ -106,12 +104,20 @@ class SchedulerSide:
         self._sharing = Sharing(adapters, self._probe, options.max_lookup_seconds, self.stats.count, self._forget_loads)
         if engine is not None:
             engine.watch(self._sharing)
+        self._announcer = self._start_announcer(engine) if engine and engine.publishes_events and options.load else None
+
+    def _start_announcer(self, engine: Engine) -> Announcer | None:
+        sizes = {group.number: self._shape.tokens_per_block for group in self._shape.groups}
+        if (spacing := Spacing.of(engine.config, engine.kv_cache_config, sizes)) is None:
+            return None
+        group, residence = list(sizes).index(spacing.group), residence_of(self._options.locality)
+        return Announcer(engine, self._binding, spacing, group, residence, self._sharing.has_ended)
 
     # vLLM calls these methods.
 
     def on_new_request(self, request) -> None:
         params = request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
-        hints = self._hints.read(params.get("kvkeep"), request.session_id)
+        hints = self._hints.read(params.get("kvkeep", in_envelope(request.kv_hints)), request.session_id)
         limit = params.get("max_load_tokens")
         limit = limit if isinstance(limit, int) and limit >= 0 else None
         traceparent = (request.trace_headers or {}).get("traceparent", "")
@@ -120,7 +126,7 @@ class SchedulerSide:
         state.info = hints.info(request.num_tokens)
         state.hands_over = self._may_hand_over and params.get("do_remote_decode") is True
         if self._options.load and may_load(request):
-            state.promise = self._handovers.read(params)
+            state.promise = self._handovers.expect(request.request_id, params, lambda tokens: self._promised(state, tokens))
             if state.promise is None and self._binding.usable is not None:
                 self._ask(state)
 
@@ -154,6 +160,8 @@ class SchedulerSide:
         state = self._requests.get(request.request_id)
         if state is None:
             return
+        # The lookup before this call has its own lease.
+        self._handovers.end(request.request_id)
         ids = blocks.get_block_ids()
         first_new = {group.number: state.local_tokens // group.block_tokens for group in self._shape.groups}
         self._fence(block for number, table in enumerate(ids) for block in table[first_new.get(number, 0) :])
@@ -230,7 +238,10 @@ class SchedulerSide:
         if state is None:
             return None
         self._lookups.forget(request.request_id)
+        self._handovers.end(request.request_id)
         self._sharing.finish(state.share)
+        if self._announcer is not None and (suffix := self._sharing.suffix(state.share)) is not None:
+            self._announcer.add(request, suffix)
         blocks = self._usable_blocks(state) if self._sharing.is_public(state.share) else 0
         if state.hints.session and (self._options.save or state.saved):
             # If no other engine can find the blocks, the session still gets the token ids.
@@ -239,10 +250,6 @@ class SchedulerSide:
             return None
         self._protect(state)
         return self._handovers.promise(blocks * self._shape.tokens_per_block)
-
-    def take_events(self) -> list[BlockStored]:
-        events, self._events = self._events, []
-        return events
 
     def reset(self) -> None:
         self._sharing.on_new_weights()
@@ -260,6 +267,8 @@ class SchedulerSide:
         self._saves.pool = pool
 
     def close(self) -> None:
+        if self._announcer is not None:
+            self._announcer.close()
         self._sharing.close()
         self._conversations.close()
         self._binding.stop()
@@ -303,13 +312,14 @@ class SchedulerSide:
 
     def _awaits_handover(self, state: _Request) -> bool:
         promise = state.promise
-        if promise is None or promise.is_over or not self._extend_keys(state):
-            return False
-        blocks = self._whole_blocks(state, promise.tokens)
-        promise.tokens = blocks * self._shape.tokens_per_block
-        if min(promise.tokens, state.request.num_tokens - 1) <= state.local_tokens:
-            return False
-        return self._handovers.must_wait(promise, self._keys(state, 0, blocks), state.key_len)
+        is_needed = promise is not None and min(promise.tokens, state.request.num_tokens - 1) > state.local_tokens
+        return is_needed and self._handovers.must_wait(promise)
+
+    def _promised(self, state: _Request, tokens: int) -> tuple[bytes, int, int] | None:
+        blocks = self._whole_blocks(state, tokens)
+        if blocks <= 0 or not self._extend_keys(state):
+            return None
+        return self._keys(state, 0, blocks), state.key_len, blocks * self._shape.tokens_per_block
 
     def _count_unshared(self, state: _Request) -> None:
         # Requests that were refused when they arrived are counted already.
@@ -410,25 +420,6 @@ class SchedulerSide:
         self.stats.count("save_bytes", self._shape.bytes_of(save.blocks.ids, ended.stored))
         lost = n - ended.stored
         self.stats.count("save_abandoned_blocks" if ended.abandoned else "save_refused_blocks", lost)
-        if not self._tell_events or not ended.stored or save.is_state:
-            return
-        key_len, per_block, request = save.blocks.key_len, self._shape.tokens_per_block, state.request
-        hash_len = len(request.block_hashes[0])
-        hashes = [save.blocks.keys[i * key_len : i * key_len + hash_len] for i in range(ended.stored)]
-        tokens = request.all_token_ids[save.first * per_block : (save.first + ended.stored) * per_block]
-        adapter = request.lora_request
-        self._events.append(
-            BlockStored(
-                block_hashes=hashes,
-                parent_block_hash=save.parent[:hash_len] if save.parent else None,
-                token_ids=list(tokens),
-                block_size=per_block,
-                lora_id=adapter.lora_int_id if adapter else None,
-                medium="STORAGE",
-                lora_name=adapter.lora_name if adapter else None,
-                ownership="kvkeep",
-            )
-        )
 
     def _doubt(self, report: WorkerReport) -> None:
         """Keeps blocks to which the server can still write out of vLLM's pool. Their request is computed in the meantime."""

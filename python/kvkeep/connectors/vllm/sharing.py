@@ -99,6 +99,10 @@ class Sharing:
         """Returns whether other engines can find the blocks of this request."""
         return not self._salt and self.suffix(share) is not None
 
+    def has_ended(self) -> bool:
+        """Returns whether the stored blocks are useless to this engine until it is restarted. Thread safe."""
+        return bool(self._salt) or self._probe.has_failed
+
     def close(self) -> None:
         self._adapters.close()
         self._probe.cancel()

@@ -66,6 +66,10 @@ TABLES = {
         "Decoding beside transfers",
         "One sequence with 2,048 tokens. Target: the median is at most 2 % higher with saves.",
     ),
+    "vllm": (
+        "Deployments of vLLM",
+        "A restarted engine must load as many tokens as its own cache held before, and generate the same ones from them.",
+    ),
     "killed": ("The node is killed during a load", ""),
 }
 
@@ -530,6 +534,17 @@ def killed() -> None:
         )
 
 
+def vllm() -> None:
+    from deployments import results
+
+    failed = []
+    for name, result in results():
+        row("vllm", deployment=name, result=result)
+        failed += [name] * result.startswith("FAILED")
+    if failed:
+        sys.exit(f"these deployments failed: {', '.join(failed)}")
+
+
 def page(log: str) -> None:
     """Prints the page."""
     rows = defaultdict(list)
@@ -550,4 +565,4 @@ if __name__ == "__main__":
     # At the time limit of a step, its node ends, too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("the time limit of this step is over"))
     step, *arguments = sys.argv[1:]
-    {f.__name__: f for f in (machine, selftest, blocks, tier, calls, ttft, decode, killed, page)}[step](*arguments)
+    {f.__name__: f for f in (machine, selftest, blocks, tier, calls, ttft, decode, killed, vllm, page)}[step](*arguments)

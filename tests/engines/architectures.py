@@ -65,6 +65,9 @@ CONFIGS = {
             "v_head_dim": 64,
         },
     ),
+    # The kernels for GPUs need heads of the published sizes, which are the defaults.
+    "mla for gpus": ("deepseek_v3", {"num_attention_heads": 64, "num_key_value_heads": 64, "first_k_dense_replace": 4}),
+    "sparse mla": ("deepseek_v32", {"num_attention_heads": 64, "num_key_value_heads": 64, "first_k_dense_replace": 4}),
 }
 
 

@@ -1,14 +1,19 @@
 """The rows of the table of deployments in docs/engines/vllm.md that a CPU can run. A restarted engine must find as many
 tokens in KVKeep as the first one found in its own cache, and generate the same tokens from them."""
 
+import functools
+
 import architectures
 import cpu_modes
 import pytest
-from changes import in_vllm
+from changes import in_vllm, variants
 from changes.in_vllm import ask, counters, settle
 from changes.ways_of_vllm import tier
-from harness import MODELS, connector, wait_until
+from changes.with_vllm import VISION
+from harness import BLOCK, MODELS, connector, free_port, prompt, wait_until
 from quick_engine import QuickEngine
+from services import Services, complete
+from sources import wheel_of
 
 HYBRID = {"mamba_cache_mode": "align", "dtype": "bfloat16"}
 SEVERAL = {"distributed_executor_backend": "mp"}
@@ -77,6 +82,58 @@ def test_the_tier_continues_like_vllms_own_cache_after_a_restart(folder, server,
     check_restart(folder, server, name, tier(server.endpoint, namespace=f"tier {name}"))
 
 
+def test_an_image_is_restored_and_another_one_is_not(folder, server):
+    transfer, settings = connector(server.endpoint), VISION | {"model": str(variants.vision_model(folder))}
+    with start(folder, "images", transfer, **settings) as engine:
+        engine.call(settle)
+        engine.call(ask, image="red")
+        from_own_cache = engine.call(ask, image="red")
+        engine.call(settle)
+    with start(folder, "images", transfer, **settings) as engine:
+        engine.call(settle)
+        assert engine.call(ask, image="red") == from_own_cache and from_own_cache[0] > in_vllm.LENGTH
+        cached, tokens = engine.call(ask, image="blue")
+    assert cached <= in_vllm.IMAGE_AT and tokens != from_own_cache[1]
+
+
+def test_a_data_parallel_replica_continues_like_the_other_one_after_a_restart(folder, server):
+    model, answers = architectures.model("llama", folder), []
+    for rank in ("0", "1"):
+        with Services(folder) as services:
+            flags = ["--data-parallel-size", 2, "--api-server-count", 1, "--data-parallel-rpc-port", free_port()]
+            port = services.engine(model, "--endpoint", server.endpoint, *flags)
+            services.wait()
+            answers += [complete(port, model, prompt(1, 769), {"X-data-parallel-rank": rank}) for _ in range(2)]
+            server.wait_quiet()
+    assert answers[0][0] == 0 and answers[1][0] == 768 and answers[1] == answers[2]
+
+
+def test_nixl_hands_over_and_kvkeep_caches_beside_it(folder, server):
+    model, ours = architectures.model("llama", folder), connector(server.endpoint, namespace="beside nixl")
+    both = {"connectors": [{"kv_connector": "NixlConnector", "kv_role": "kv_both"}, ours]}
+    transfer = {"kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_connector_extra_config": both}
+    packages = [wheel_of(name, "1.5.2") for name in ("nixl", "nixl-cu13")]
+
+    def engine():
+        loopback = {"UCX_TLS": "tcp,self", "UCX_NET_DEVICES": "lo", "VLLM_NIXL_SIDE_CHANNEL_HOST": "127.0.0.1"}
+        environment = loopback | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
+        before = functools.partial(in_vllm.add_packages, packages)
+        return start(folder, "nixl", transfer, model=model, environment=environment, before=before)
+
+    with engine() as first, engine() as second:
+        first.call(settle), second.call(settle)
+        handover = first.call(in_vllm.prefill, 1)
+        assert handover["do_remote_prefill"] and "kvkeep_handover" not in handover
+        cached, _ = second.call(in_vllm.decode, 1, handover)
+        assert cached >= in_vllm.LONG - 1 and not second.call(counters).get("loads")
+        from_own_cache = first.call(ask, 1, length=in_vllm.LONG)
+        first.call(settle)
+    with engine() as restarted:
+        restarted.call(settle)
+        assert restarted.call(ask, 1, length=in_vllm.LONG) == from_own_cache
+    assert from_own_cache[0] == in_vllm.LONG // BLOCK * BLOCK
+
+
 def test_the_tier_caches_nothing_for_unequal_pipeline_stages(folder, server):
     transfer, answers = tier(server.endpoint, namespace="unequal"), []
     for _ in range(2):
@@ -116,5 +173,6 @@ def test_a_configuration_that_cannot_work_runs_without_the_cache_and_says_why(
         folder, "unsupported", connector(server.endpoint, **options), model=str(MODELS / "small"), **settings
     ) as engine:
         cached, tokens = engine.call(ask)
+        assert engine.call(counters)["unshared_requests"]
     assert not cached and len(tokens) == in_vllm.NEW_TOKENS
     assert any("runs without external cache" in line and reason in line for line in engine.log.read_text().splitlines())

@@ -51,7 +51,7 @@ CONFIGS = {
             "position_embedding_type": "nope",
         },
     ),
-    "convolution": ("lfm2", {"layer_types": ["conv", "full_attention"] * 2, "conv_dim": WIDTH}),
+    "convolution": ("lfm2", {"layer_types": ["conv", "full_attention"] * 2, "conv_dim": WIDTH, "block_dim": WIDTH}),
     "mla": (
         "deepseek_v3",
         {

@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 from conftest import NEW_TOKENS, PROMPTS
 from harness import BLOCK, KVKEEPD, ON_DEVICE, Engine, connector, prompt, wait_until
+from kvkeep.connectors import versions
+from test_suites import run_with_vllm
 
 if ON_DEVICE:
     import fake_gpu  # noqa: F401
@@ -71,11 +73,16 @@ def test_vllm_finds_its_blocks_in_gpu_memory_after_a_restart(folder, server, pla
         agent.wait(30)
 
 
+@pytest.mark.parametrize("suite", ["gpu_deployments"])
+def test_deployments_that_need_a_gpu_get_every_byte_back(server, tmp_path, suite):
+    run_with_vllm(versions.TESTED["vllm"][-1], ROOT / f"tests/engines/suites/{suite}.py", "fake_gpu", tmp_path, server)
+
+
 def test_all_steps_of_the_benchmark_run_without_a_wrong_byte(folder):
     path = f"{Path(KVKEEPD).parent}:{os.environ['PATH']}"
     package = os.environ["PYTHONPATH"].split(":")[0]
     environment = os.environ | {"OUT": str(folder), "PYTHON": sys.executable, "KVKEEP_PACKAGE": package, "PATH": path}
     subprocess.run([ROOT / "bench/gpu/run"], env=environment, check=True, timeout=1800)
     log = (folder / "log").read_text()
-    assert all(f'"table": "{table}"' in log for table in ("machine", "blocks", "tier", "calls", "ttft", "decode", "killed"))
+    assert all(f'"table": "{table}"' in log for table in ("machine", "blocks", "tier", "calls", "ttft", "decode", "killed", "vllm"))
     assert not (folder / "benchmarks-gpu.md").exists(), "the times of this driver are not published"

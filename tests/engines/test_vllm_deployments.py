@@ -124,6 +124,8 @@ def test_nixl_hands_over_and_kvkeep_caches_beside_it(folder, server):
         first.call(settle), second.call(settle)
         handover = first.call(in_vllm.prefill, 1)
         assert handover["do_remote_prefill"] and "kvkeep_handover" not in handover
+        # With this field, the answer would report the cached tokens of the prefill engine.
+        del handover["remote_prefill_cached_tokens"]
         cached, _ = second.call(in_vllm.decode, 1, handover)
         assert cached >= in_vllm.LONG - 1 and not second.call(counters).get("loads")
         from_own_cache = first.call(ask, 1, length=in_vllm.LONG)

@@ -1,4 +1,4 @@
-"""Deployments of vLLM that need a GPU, for `test_suites.run_with_vllm` with the newest vLLM. No test calls this yet.
+"""Deployments of vLLM that need a GPU, which test_gpu.py runs with the newest vLLM.
 
 The layers have the kinds, block sizes and windows of the named models, and are narrower and fewer.
 """

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from types import SimpleNamespace
@@ -174,7 +175,8 @@ class WorkersInProcess(Executor):
         return results
 
     def execute_model(self, scheduler_output, non_block=False):
-        outputs = self.collective_rpc("execute_model", args=(scheduler_output,))
+        # The aggregator changes an output, and all empty outputs of a process are one object.
+        outputs = list(map(copy.copy, self.collective_rpc("execute_model", args=(scheduler_output,))))
         self._result = Future()
         self._result.set_result(self.kv_output_aggregator.aggregate(outputs, output_rank=len(outputs) - 1))
         return self._result
@@ -237,7 +239,9 @@ class ModellessEngine:
         params = SamplingParams(max_tokens=tokens, ignore_eos=True, detokenize=False)
         for name, prompt in zip(names, prompts, strict=True):
             self.core.add_request(Request(name, prompt, params, None, block_hasher=self.core.request_block_hasher))
+        until = time.monotonic() + 20 + len(prompts)
         while self.core.scheduler.has_requests() or self.core.batch_queue:
+            assert time.monotonic() < until, f"the engine is stuck with {list(self.core.scheduler.requests.values())}"
             self.core.step_fn()
         return [self.cached[name] for name in names]
 

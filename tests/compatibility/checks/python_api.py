@@ -19,7 +19,7 @@ python_api.py). The other modules of the connectors are internal. `options` has 
 OFFERED = {
     "lmcache": {"KVKeepAdapter": "constructor"},
     "sglang": {"KVKeepStorage": "constructor"},
-    "transformers": {"PrefixStore": "members", "Unsupported": "members"},
+    "transformers": {"PrefixStore": "members", "SessionNotSaved": "members", "Unsupported": "members"},
     "vllm": {"KVKeepConnector": "constructor"},
     "vllm_tier": {"KVKeepTier": "constructor"},
 }

@@ -22,8 +22,8 @@ def window(spec, tokens, **more):
     return managers.SlidingWindowManager.layer_config(spec, sliding_window=tokens, **more)
 
 
-def heads(block=16, count=4, size=16, **more):
-    return AttentionSpec(block_size=block, num_kv_heads=count, head_size=size, dtype=torch.bfloat16, **more)
+def heads(block=16, count=4, size=16, dtype=torch.bfloat16, **more):
+    return AttentionSpec(block_size=block, num_kv_heads=count, head_size=size, dtype=dtype, **more)
 
 
 def latent(block, size=64, dtype=torch.bfloat16, **more):
@@ -52,6 +52,8 @@ DEPLOYMENTS = {
     **{f"layout {layout.name}": ([PLAIN], {"layout": layout.name}, 1088) for layout in KVCacheLayout},
     "an allocation for each layer": ([PLAIN], {"has_segments": True}, 1088),
     "blocks larger than the kernel's": ([[full(latent(128))] * 3], {"split": 2}, 1024),
+    "fp8": ([[full(heads(dtype=torch.uint8))] * 2], {"cache_dtype": "fp8"}, 1088),
+    "windows without the hybrid manager": ([[*PLAIN, window(heads(), 64)]], {"has_hybrid_manager": False}, 1088),
     "sparse MLA": ([[full(latent(64)), full(latent(64, 36, torch.uint8))] * 2], {"tp": 2}, 1088),
     "DeepSeek V4": ([deepseek_v4()], PACKED | {"tp": 2}, 1024),
     "DeepSeek V4, pipeline": ([deepseek_v4(), deepseek_v4()[1::2]], PACKED, 1024),
@@ -59,6 +61,7 @@ DEPLOYMENTS = {
     "Inkling": ([[full(heads(64)), window(heads(16, size=64), 600), window(heads(4, size=256), 4)]], PACKED, 1088),
     "recurrent state": ([HYBRID], {"tp": 2}, 1024),
     "recurrent state with MLA": ([[*[state(latent(128))] * 3, full(latent(128))]], {"tp": 2}, 1024),
+    "hashes within a block": ([HYBRID], {"prefix_match_unit": 16}, 1024),
     "a stage with only recurrent state": ([HYBRID[:3], HYBRID[3:]], {}, 1024),
     "decode context parallel": ([[full(latent(64))] * 2], {"tp": 2, "dcp": 2}, 1024),
     "prefill context parallel": ([PLAIN], {"pcp": 2}, 1088),

@@ -87,7 +87,7 @@ class Engine:
         return Identity(distinct.pop() if len(distinct) == 1 else digest_of(distinct), found[0].weights)
 
     def value_types(self) -> set[torch.dtype | None]:
-        """Returns the types in the KV cache. Only workers know them, because layers can choose their own."""
+        """Returns the types in the stored groups. Only workers know them, because layers can choose their own."""
         return set().union(*self._core.model_executor.collective_rpc(_value_types_of_worker))
 
     def workers(self, options: dict[str, Any]) -> Workers:
@@ -232,7 +232,9 @@ def _identity_of_worker(worker: Any, weights_id: str | None) -> Identity | Unkno
 
 
 def _value_types_of_worker(worker: Any) -> set[torch.dtype | None]:
-    return set(value_types_of(worker.vllm_config).values())
+    config, types = get_kv_transfer_group()._kv_cache_config, value_types_of(worker.vllm_config)
+    groups = (config.kv_cache_groups[number] for number in config.prefix_cacheable_group_ids)
+    return {types.get(layer) for group in groups for layer in group.layer_names}
 
 
 def _cache_bytes_of_worker(worker: Any) -> int:

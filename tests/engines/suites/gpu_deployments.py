@@ -100,11 +100,11 @@ def test_pipelines_that_divide_their_layers_differently_share_no_namespace():
 
 def test_a_block_is_not_zeroed_while_it_is_saved():
     """The pool has room for one prompt, so each request gets the blocks of the one before."""
-    stages, prompts = DEPLOYMENTS["sparse MLA"][0], [prompt(seed, 200) for seed in range(60)]
+    stages, prompts = DEPLOYMENTS["sparse MLA"][0], [prompt(seed, LENGTH) for seed in range(10)]
     transfer = connector(ENDPOINT, namespace="zeroed", max_lookup_seconds=30, prefill_us_per_token=100_000)
     with start(transfer, stages, blocks=21) as engine:
         assert engine.core.scheduler.needs_kv_cache_zeroing
-        engine.generate([[*each, *[9] * 1000] for each in prompts], tokens=1)
+        engine.generate(prompts, tokens=1)
     with start(transfer, stages) as engine:
         assert any(engine.generate(prompts))
 

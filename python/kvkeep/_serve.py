@@ -6,6 +6,7 @@ import importlib.metadata
 import importlib.util
 import json
 import os
+import re
 import shlex
 import shutil
 import signal
@@ -69,6 +70,9 @@ def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
         raise ServeError("name a model, as in: kvkeep serve Qwen/Qwen3-0.6B")
     if importlib.util.find_spec("vllm") is None:
         raise ServeError(f"vLLM is not installed for {sys.executable}. Install it there: pip install vllm")
+    if refused := _refusing_part(for_vllm):
+        print(f"kvkeep: this engine runs without external cache: vLLM accepts only its own connectors with {refused}")
+        _become_vllm(Launch(list(for_vllm)))
     try:
         client = _native.Client(endpoint_of(flags), name="kvkeep serve")
     except _native.Error as e:
@@ -88,6 +92,22 @@ def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
         )
     if client.endpoint.startswith("local:"):
         _keep_server(client)
+    _become_vllm(launch)
+
+
+def _refusing_part(for_vllm: Sequence[str]) -> str | None:
+    """Returns the model or draft that checks the connector's name against a list, and would end vLLM at its start."""
+    if re.search(r'method("\s*:\s*"|[= ])dfly\b', " ".join(for_vllm)):
+        return "a DFly draft. Start without the draft to use KVKeep"
+    try:
+        is_step_5 = json.loads(Path(for_vllm[0], "config.json").read_text())["model_type"] in ("step5", "step5_vl")
+    except (OSError, ValueError, LookupError, TypeError):
+        is_step_5 = for_vllm[0].startswith("stepfun-ai/Step-5-")
+    return "Step-5" if is_step_5 else None
+
+
+def _become_vllm(launch: Launch) -> NoReturn:
+    sys.stdout.flush()
     # The PATH can have the vLLM of another environment, which lacks this package.
     script = shutil.which("vllm", path=Path(sys.executable).parent)
     command = [script] if script else [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main"]

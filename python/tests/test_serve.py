@@ -11,8 +11,10 @@ import pytest
 
 REPORT = """
 import json, sys, kvkeep
-transfer = json.loads(sys.argv[-1])
-print(json.dumps({"arguments": sys.argv[1:-2], "transfer": transfer}))
+if "--kv-transfer-config" in sys.argv:
+    print(json.dumps({"arguments": sys.argv[1:-2], "transfer": json.loads(sys.argv[-1])}))
+else:
+    print(json.dumps({"arguments": sys.argv[1:]}))
 """
 
 
@@ -62,6 +64,19 @@ def test_the_users_own_connector_and_flags_are_kept(serve, tmp_path):
     assert found["arguments"] == ["serve", "model", *flags] and "until the server answers" in done.stdout
     first, second = found["transfer"]["kv_connector_extra_config"]["connectors"]
     assert (first, second["kv_connector"], found["transfer"]["kv_role"]) == (theirs, "KVKeepConnector", "kv_producer")
+
+
+def test_models_for_which_vllm_refuses_the_connector_start_without_it(serve, tmp_path):
+    (tmp_path / "config.json").write_text('{"model_type": "step5_vl"}')
+    for arguments, reason in (
+        (["stepfun-ai/Step-5-Preview"], "Step-5"),
+        ([str(tmp_path)], "Step-5"),
+        (["tencent/Hy4", "--speculative-config", '{"num_speculative_tokens":5,"method":"dfly"}'], "DFly"),
+        (["tencent/Hy4", "--speculative-config.method=dfly"], "DFly"),
+    ):
+        done = serve(*arguments, "--dram", "128MiB")
+        assert started(done) == {"arguments": ["serve", *arguments]}
+        assert "runs without external cache" in done.stdout and reason in done.stdout
 
 
 @pytest.mark.parametrize(

@@ -73,7 +73,7 @@ def test_vllm_finds_its_blocks_in_gpu_memory_after_a_restart(folder, server, pla
         agent.wait(30)
 
 
-@pytest.mark.parametrize("suite", ["gpu_deployments"])
+@pytest.mark.parametrize("suite", ["gpu_deployments", "recipes"])
 def test_deployments_that_need_a_gpu_get_every_byte_back(server, tmp_path, monkeypatch, suite):
     # A copy must be able to outlast a step.
     monkeypatch.setenv("FAKE_CUDA_DELAY_US", "30000")

@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 
+import architectures
 import pytest
 from harness import MODELS
 from kvkeep.connectors import versions
@@ -103,6 +104,17 @@ def test_the_context_length_counts_only_if_it_chooses_the_rope(plain):
     rope = {"rope_parameters": {"rope_type": "longrope", "rope_theta": 1e4} | factors}
     short, long = (configuration(hf_overrides=copy.deepcopy(rope), max_model_len=length) for length in (1024, 4096))
     assert digest(short) != digest(long)
+
+
+@pytest.mark.parametrize(("architecture", "identities"), [("gated delta", 2), ("llama", 1)])
+def test_the_number_of_drafted_tokens_counts_only_with_recurrent_state(tmp_path, architecture, identities):
+    config = configuration(
+        model=architectures.model(architecture, tmp_path),
+        dtype="bfloat16",
+        speculative_config={"method": "ngram", "num_speculative_tokens": 2, "prompt_lookup_max": 3},
+    )
+    before, config.speculative_config.num_speculative_tokens = digest(config), 3
+    assert len({before, digest(config)}) == identities
 
 
 def test_a_variable_that_reorders_the_bytes_counts(plain, monkeypatch):

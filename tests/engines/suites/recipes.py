@@ -20,10 +20,12 @@ from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_interface import KVQuantMode, MambaSpec, SparseCacheRole
 
 RECIPES = {
-    # None: the package does not have or does not name the code of the model.
-    "Amazon-FMR/Ergo": None,
+    # Its code is in a plug-in.
     "baidu/ERNIE-5.5-Flash": None,
-    "IFM/Jais-3-375B-A23B": None,
+    # The package lacks its code, but the recipe describes its layers.
+    "Amazon-FMR/Ergo": "Ergo",
+    # The recipe names no architecture, but has the parameter counts and parsers of the next one.
+    "IFM/Jais-3-375B-A23B": "full attention",
     "IFM/K2-Horizon-375B-A23B": "full attention",
     "tencent/Hy3": "full attention",
     "poolside/Laguna-S-2.1": "Laguna",
@@ -164,6 +166,12 @@ FAMILIES = {
     # The layers, the settings and the tokens of the hit. The comments name the code, in models or model_executor/models.
     # k2_horizon.py, hy_v3.py
     "full attention": ([full(gqa())] * 4, {}, 1088),
+    # Only the recipe, and without its separate pool for the draft, which this release lacks.
+    "Ergo": (
+        [full(gqa(32, **FP8)), *[window(gqa(), 512)] * 3, dspark(gqa(32, **FP8), 512, 8)],
+        {"layout": "LBHNC", "cache_dtype": "fp8"},
+        1088,
+    ),
     # laguna.py
     "Laguna": (windowed(gqa(), 512), {}, 1088),
     # beam/nvidia/attention.py

@@ -123,8 +123,9 @@ SECTIONS = {
     "SpeculativeConfig": Section(
         identity="""method custom_method kv_cache_dtype parallel_drafting prefill_context_kv_only speculator_options
             disable_lookahead_block_hashes""",
-        derived="model subfolder revision code_revision quantization attention_backend draft_model_config",
-        harmless="""enforce_eager num_speculative_tokens draft_tensor_parallel_size tensor_parallel_size moe_backend
+        derived="""model subfolder revision code_revision quantization attention_backend draft_model_config
+            num_speculative_tokens""",
+        harmless="""enforce_eager draft_tensor_parallel_size tensor_parallel_size moe_backend
             max_model_len index_share_for_mtp_iteration disable_padded_drafter_batch disable_eagle_block_drop
             use_local_argmax_reduction use_heterogeneous_vocab prompt_lookup_max prompt_lookup_min target_model_config
             target_parallel_config num_speculative_tokens_per_batch_size draft_parallel_config draft_load_config
@@ -162,6 +163,10 @@ def settings_of(vllm_config: Any) -> dict[str, object]:
     found["environment"] = {name: os.environ[name] for name in VARIABLES.split() if name in os.environ}
     if vllm_config.load_config.load_format == "dummy":
         found["dummy"] = {"seed": vllm_config.model_config.seed}
+    model = vllm_config.model_config
+    if (model.is_hybrid or model.is_attention_free) and vllm_config.num_speculative_tokens:
+        # A convolution state has a row for each drafted token, and padding can hide that from the layout.
+        found["drafted tokens"] = {"count": vllm_config.num_speculative_tokens}
     if (draft := draft_of(vllm_config)) is not None:
         found["draft"] = _model(draft) | _values("SpeculativeConfig", vllm_config.speculative_config)
     return dict(found)

@@ -86,6 +86,8 @@ def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
         ("sessions", f"{sessions}. A request names its own in the header X-Session-ID"),
         ("engine", _masked(launch)),
     ]
+    if _has_flag(for_vllm, "--kv-events-config") and not _has_flag(for_vllm, "--enable-scale-out"):
+        lines += [("routers", "vllm-router routes chats by their prefix only if you add --enable-scale-out")]
     for name, what in lines:
         print(
             f"kvkeep: {name:<9} {_native._printable(what.replace(client.endpoint, client.public_endpoint))}", flush=True
@@ -149,18 +151,18 @@ def launch_of(flags: argparse.Namespace, endpoint: str, for_vllm: Sequence[str])
 def _options(given: Sequence[str]) -> dict[str, Any]:
     if not given:
         return {}
-    # This imports vLLM, which takes seconds.
-    from .connectors.vllm.options import Options
-
     found: dict[str, Any] = {}
     for text in given:
         name, is_pair, value = text.partition("=")
         if not is_pair or name == "endpoint":
-            raise ServeError(f"--option needs NAME=VALUE with another name than endpoint, and is {text}")
+            raise ServeError(f"--option takes NAME=VALUE for any option but endpoint (use --endpoint), not {text}")
         found[name] = value
         if name not in ("namespace", "weights_id"):
             with contextlib.suppress(ValueError):
                 found[name] = json.loads(value)
+    # This imports vLLM, which takes seconds.
+    from .connectors.vllm.options import Options
+
     try:
         Options.of(found)
     except ValueError as e:
@@ -213,7 +215,11 @@ def _start(client: _native.Client, is_durable: bool) -> str:
     sizes = {tier["tier"]: tier["capacity_bytes"] for tier in json.loads(status.stdout)["tiers"]}
     if is_durable and not sizes.get("nvme"):
         raise ServeError("--durable needs a server with disk space, and this one has none")
-    return ", ".join(f"{size / _GIB:.1f} GiB of {tier}" for tier, size in sizes.items() if size)
+    return ", ".join(f"{_size(size)} of {tier}" for tier, size in sizes.items() if size)
+
+
+def _size(size: int) -> str:
+    return f"{size / _GIB:.1f} GiB" if size >= _GIB else f"{size >> 20} MiB"
 
 
 def _is_for_cpus() -> bool:

@@ -52,7 +52,7 @@ def test_one_command_starts_a_server_and_an_engine_and_prints_their_settings(ser
     endpoint = f"local:{tmp_path}/kvkeep?dram=128MiB&nvme=256MiB"
     assert found["transfer"]["kv_connector_extra_config"] == {"endpoint": endpoint, "durable_sessions": True}
     printed = "\n".join(done.stdout.splitlines()[:-1])
-    assert "0.1 GiB of dram, 0.2 GiB of nvme" in printed and "vllm serve model --port 8001" in printed
+    assert "128 MiB of dram, 256 MiB of nvme" in printed and "vllm serve model --port 8001" in printed
     assert "s3cret" not in printed
 
 
@@ -64,6 +64,12 @@ def test_the_users_own_connector_and_flags_are_kept(serve, tmp_path):
     assert found["arguments"] == ["serve", "model", *flags] and "until the server answers" in done.stdout
     first, second = found["transfer"]["kv_connector_extra_config"]["connectors"]
     assert (first, second["kv_connector"], found["transfer"]["kv_role"]) == (theirs, "KVKeepConnector", "kv_producer")
+
+
+def test_an_engine_with_events_is_told_what_a_router_needs(serve, tmp_path):
+    flags = ["model", "--endpoint", f"unix:{tmp_path}/none", "--kv-events-config", "{}"]
+    assert "add --enable-scale-out" in serve(*flags).stdout
+    assert "add --enable-scale-out" not in serve(*flags, "--enable-scale-out").stdout
 
 
 def test_models_for_which_vllm_refuses_the_connector_start_without_it(serve, tmp_path):
@@ -83,6 +89,7 @@ def test_models_for_which_vllm_refuses_the_connector_start_without_it(serve, tmp
     ("arguments", "message"),
     [
         ([], "name a model"),
+        (["model", "--option", "locality"], "NAME=VALUE"),
         (["model", "--dram", "lots"], "not a valid size"),
         (["model", "--endpoint", "127.0.0.1:1", "--dram", "1GiB"], "Leave out"),
         (["model", "--data-dir", "what?"], "question mark"),

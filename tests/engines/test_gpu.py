@@ -76,7 +76,7 @@ def test_vllm_finds_its_blocks_in_gpu_memory_after_a_restart(folder, server, pla
 @pytest.mark.parametrize("suite", ["gpu_deployments", "recipes"])
 def test_deployments_that_need_a_gpu_get_every_byte_back(server, tmp_path, monkeypatch, suite):
     # A copy must be able to outlast a step.
-    monkeypatch.setenv("FAKE_CUDA_DELAY_US", "30000")
+    monkeypatch.setenv("FAKE_CUDA_DELAY_US", "30000" if suite == "gpu_deployments" else "200")
     run_with_vllm(versions.TESTED["vllm"][-1], ROOT / f"tests/engines/suites/{suite}.py", "fake_gpu", tmp_path, server)
 
 

@@ -15,6 +15,8 @@ from vllm.v1.kv_cache_interface import AttentionSpec, MambaSpec, MLAAttentionSpe
 from vllm.v1.kv_cache_layout import KVCacheLayout
 
 ENDPOINT, LENGTH = os.environ["KVKEEP_TEST_ENDPOINT"], 1100
+PATIENT = {f"max_{call}_seconds": 30 for call in ("lookup", "load", "save")} | {"prefill_us_per_token": 100_000}
+"""The test driver pauses before each copy, and nothing computes."""
 full, ring = managers.FullAttentionManager.layer_config, managers.CircularBufferManager.layer_config
 
 
@@ -83,7 +85,7 @@ def start(transfer, stages, **settings):
 @pytest.mark.parametrize("name", DEPLOYMENTS)
 def test_every_byte_comes_back_after_a_restart(name):
     stages, settings, expected = DEPLOYMENTS[name]
-    transfer = connector(ENDPOINT, namespace=name, max_lookup_seconds=30, prefill_us_per_token=100_000)
+    transfer = connector(ENDPOINT, namespace=name, **PATIENT)
     with start(transfer, stages, **settings) as engine:
         assert engine.generate([prompt(1, LENGTH)]) == [0]
     with start(transfer, stages, **settings) as engine:
@@ -101,7 +103,7 @@ def test_pipelines_that_divide_their_layers_differently_share_no_namespace():
 def test_a_block_is_not_zeroed_while_it_is_saved():
     """The pool has room for one prompt, so each request gets the blocks of the one before."""
     stages, prompts = DEPLOYMENTS["sparse MLA"][0], [prompt(seed, LENGTH) for seed in range(10)]
-    transfer = connector(ENDPOINT, namespace="zeroed", max_lookup_seconds=30, prefill_us_per_token=100_000)
+    transfer = connector(ENDPOINT, namespace="zeroed", **PATIENT)
     with start(transfer, stages, blocks=21) as engine:
         assert engine.core.scheduler.needs_kv_cache_zeroing
         engine.generate(prompts, tokens=1)
@@ -112,7 +114,7 @@ def test_a_block_is_not_zeroed_while_it_is_saved():
 def test_the_window_of_a_dflash_draft_comes_back_for_the_next_turn():
     more = {"num_speculative_tokens": 4, "max_in_flight_steps": 2, "num_lookahead_tokens": 5}
     stages = [[*PLAIN, managers.DFlashSlidingWindowManager.layer_config(heads(), sliding_window=256, **more)]]
-    transfer = connector(ENDPOINT, namespace="dflash", max_lookup_seconds=30, prefill_us_per_token=100_000)
+    transfer = connector(ENDPOINT, namespace="dflash", **PATIENT)
     with start(transfer, stages, blocks=600) as engine:
         engine.generate([prompt(1, LENGTH)], tokens=30)
     with start(transfer, stages, blocks=600) as engine:

@@ -239,7 +239,7 @@ class ModellessEngine:
         params = SamplingParams(max_tokens=tokens, ignore_eos=True, detokenize=False)
         for name, prompt in zip(names, prompts, strict=True):
             self.core.add_request(Request(name, prompt, params, None, block_hasher=self.core.request_block_hasher))
-        until = time.monotonic() + 20 + len(prompts)
+        until = time.monotonic() + 90
         while self.core.scheduler.has_requests() or self.core.batch_queue:
             assert time.monotonic() < until, f"the engine is stuck with {list(self.core.scheduler.requests.values())}"
             self.core.step_fn()

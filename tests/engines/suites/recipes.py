@@ -9,7 +9,7 @@ from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
-from gpu_deployments import ENDPOINT, LENGTH, full, heads, latent, ring, start, window
+from gpu_deployments import ENDPOINT, LENGTH, PATIENT, full, heads, latent, ring, start, window
 from harness import connector, prompt
 from torch import bfloat16, float32, uint8
 from vllm.config import KVTransferConfig, VllmConfig
@@ -237,7 +237,7 @@ def test_every_byte_comes_back_after_a_restart(family, monkeypatch):
     settings = {"tp": 2, "blocks": 600} | settings
     hashed_ahead = settings.pop("hashed_ahead", 0)
     monkeypatch.setattr(VllmConfig, "_resolve_num_hash_lookahead_tokens", lambda _: hashed_ahead)
-    transfer = connector(ENDPOINT, namespace=f"recipes {family}", max_lookup_seconds=30, prefill_us_per_token=100_000)
+    transfer = connector(ENDPOINT, namespace=f"recipes {family}", **PATIENT)
     with start(transfer, [layers], **settings) as engine:
         assert engine.core.scheduler.num_hash_lookahead_tokens == hashed_ahead
         assert engine.generate([prompt(1, LENGTH)]) == [0]

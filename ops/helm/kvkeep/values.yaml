@@ -10,6 +10,19 @@ cpu: 2
 # Further settings, as text of a configuration file (TOML). `kvkeepd config sample` prints all of them.
 config: ""
 
+# Further variables and volumes of the server's container, as in the specification of a pod. For example, credentials for the archive
+# or a file with the master key.
+env: []                 # [{name: AWS_REGION, value: eu-west-1}]
+envFrom: []             # [{secretRef: {name: s3-keys}}]
+volumes: []             # [{name: key, secret: {secretName: kvkeep-key, defaultMode: 0400}}]
+volumeMounts: []        # [{name: key, mountPath: /etc/kvkeep/key, readOnly: true}]
+
+# The account of the pods, through which a cloud can grant access to the archive. The server does not use the API of Kubernetes.
+serviceAccount:
+  create: false
+  name: ""              # Default: the name of the release with `create`, otherwise the default account of the namespace
+  annotations: {}       # Needs `create`
+
 image:
   repository: kvkeep
   tag: ""               # Default: the version of the chart
@@ -24,6 +37,15 @@ host:
 # For the mode storage.
 replicas: 3
 storageClass: ""        # Default: that of the Kubernetes cluster
+# Whether storage servers run on different hosts, and evenly in all zones: required, preferred or none. With `required`, a pod stays
+# pending rather than break the rule.
+spread:
+  hosts: preferred
+  zones: preferred
+
+# The zone of all servers of this release. Default: the label topology.kubernetes.io/zone of each server's host, which Kubernetes
+# passes to pods from version 1.35.
+zone: ""
 
 cluster:
   # Name of a Secret with the key `secret`, which all servers of the cluster share. The mode storage needs it.
@@ -42,6 +64,11 @@ insecure: false
 # Let containers use io_uring, which the default profile of most clusters forbids. Without it, reads from disk need more CPU time.
 ioUring: false
 
+# For the mode node: also run on hosts with the taint nvidia.com/gpu, in addition to `tolerations`.
+tolerateGpuHosts: true
+
+# Of the pods.
+labels: {}
 annotations: {}
 nodeSelector: {}
 tolerations: []

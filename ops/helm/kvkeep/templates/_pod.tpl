@@ -14,6 +14,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- $open := include "kvkeep.open" . }}
 metadata:
   labels: {{- include "kvkeep.labels" . | nindent 4 }}
+    {{- with .Values.labels }}{{ toYaml . | nindent 4 }}{{ end }}
   annotations:
     kvkeep/config: {{ sha256sum .Values.config }}
     {{- if $open }}
@@ -25,6 +26,10 @@ metadata:
 spec:
   # The server stops within 25 s (shutdown.timeout_ms).
   terminationGracePeriodSeconds: 30
+  {{- with include "kvkeep.account" . }}
+  serviceAccountName: {{ quote . }}
+  {{- end }}
+  # Clouds mount a token of their own for the service account.
   automountServiceAccountToken: false
   # The variables of a Service called `kvkeep` would look like settings of the server.
   enableServiceLinks: false
@@ -102,7 +107,19 @@ spec:
         - name: KVKEEP_JOIN
           value: {{ join "," . }}
         {{- end }}
+        {{- /* The host needs no variable: the server takes the boot id of the kernel, which all pods of a host share. */}}
+        {{- if .Values.zone }}
+        - name: KVKEEP_NODE_ZONE
+          value: {{ quote .Values.zone }}
+        {{- else if not (include "kvkeep.ownZone" .) }}
+        - name: KVKEEP_NODE_ZONE
+          valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
         {{- end }}
+        {{- end }}
+        {{- with .Values.env }}{{ toYaml . | nindent 8 }}{{ end }}
+      {{- with .Values.envFrom }}
+      envFrom: {{- toYaml . | nindent 8 }}
+      {{- end }}
       {{- if or $open .Values.cluster.secret }}
       ports:
         {{- if $open }}
@@ -152,6 +169,7 @@ spec:
         {{- range include "kvkeep.files" . | fromYamlArray }}
         - {name: {{ .name }}, mountPath: /etc/kvkeep/{{ .name }}, readOnly: true}
         {{- end }}
+        {{- with .Values.volumeMounts }}{{ toYaml . | nindent 8 }}{{ end }}
   volumes:
     - name: memory
       emptyDir: {medium: Memory, sizeLimit: {{ add1 .Values.dramGiB }}Gi}
@@ -165,15 +183,22 @@ spec:
       hostPath: {path: {{ .Values.host.socket }}, type: DirectoryOrCreate}
     {{- end }}
     {{- with include "kvkeep.files" . | fromYamlArray }}{{ toYaml . | nindent 4 }}{{ end }}
+    {{- with .Values.volumes }}{{ toYaml . | nindent 4 }}{{ end }}
   {{- with .Values.nodeSelector }}
   nodeSelector: {{- toYaml . | nindent 4 }}
   {{- end }}
-  {{- with .Values.tolerations }}
-  tolerations: {{- toYaml . | nindent 4 }}
-  {{- end }}
-  {{- with .Values.affinity }}
-  affinity: {{- toYaml . | nindent 4 }}
-  {{- end }}
+  {{- include "kvkeep.placement" . | nindent 2 }}
+{{- end }}
+
+{{- define "kvkeep.account" -}}
+{{- $account := .Values.serviceAccount | default dict }}
+{{- if $account.name }}{{ $account.name }}{{ else if $account.create }}{{ .Release.Name }}{{ end }}
+{{- end }}
+
+{{- /* Whether `config` or `env` names the zone. The chart's variable would override it, even if the pod has no label. */}}
+{{- define "kvkeep.ownZone" -}}
+{{- if regexMatch `(?m)^[^#\n]*\bzone["']?\s*=` (.Values.config | default "") }}true{{ end }}
+{{- range .Values.env }}{{ if eq .name "KVKEEP_NODE_ZONE" }}true{{ end }}{{ end }}
 {{- end }}
 
 {{- /* Memory of the pod: the DRAM tier, an eighth of it for indexes and buffers, and 2 GiB. */}}

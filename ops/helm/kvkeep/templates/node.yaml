@@ -1,7 +1,8 @@
 {{- if not (has .Values.mode (list "node" "storage")) }}
-{{- fail (printf "mode must be node or storage, and it is %s" .Values.mode) }}
+{{- fail (printf "mode must be node or storage, and it is %s" (.Values.mode | default "empty")) }}
 {{- end }}
 {{- if eq .Values.mode "node" }}
+{{- include "kvkeep.check" . }}
 {{- if and .Values.cluster.secret .Values.tls }}
 {{- fail "mode node: no certificate can name the changing address of a pod. Set insecure=true instead of tls" }}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- if eq .Values.mode "storage" }}
+{{- include "kvkeep.check" . }}
 {{- if not .Values.cluster.secret }}
 {{- fail "mode storage: set cluster.secret to the name of a Secret that all servers share" }}
 {{- end }}

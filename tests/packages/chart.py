@@ -1,0 +1,148 @@
+"""Renders the Helm chart with helm:   chart.py CHART"""
+
+import json
+import subprocess
+import sys
+import unittest
+
+import yaml
+
+CHART = sys.argv.pop(1)
+STORAGE = {"mode": "storage", "cluster": {"secret": "cluster"}}
+GPU = {"key": "nvidia.com/gpu", "operator": "Exists", "effect": "NoSchedule"}
+REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
+PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
+
+
+def helm(values):
+    command = ["helm", "template", "cache", CHART, "--values", "-"]
+    return subprocess.run(command, input=json.dumps(values), capture_output=True, text=True, timeout=60, check=False)
+
+
+def render(values):
+    result = helm(values)
+    assert result.returncode == 0, result.stderr
+    return {each["kind"]: each for each in yaml.safe_load_all(result.stdout) if each}
+
+
+def template(values):
+    objects = render(values)
+    return (objects.get("StatefulSet") or objects["DaemonSet"])["spec"]["template"]
+
+
+def pod(values):
+    return template(values)["spec"]
+
+
+def zones(values):
+    return [each for each in pod(STORAGE | values)["containers"][0]["env"] if each["name"] == "KVKEEP_NODE_ZONE"]
+
+
+class Chart(unittest.TestCase):
+    def test_variables_volumes_and_labels_reach_the_pod(self):
+        values = {
+            "env": [{"name": "AWS_REGION", "value": "eu-west-1"}],
+            "envFrom": [{"secretRef": {"name": "keys"}}],
+            "volumes": [{"name": "key", "secret": {"secretName": "key"}}],
+            "volumeMounts": [{"name": "key", "mountPath": "/etc/kvkeep/key"}],
+            "labels": {"azure.workload.identity/use": "true"},
+        }
+        for mode in ({}, STORAGE):
+            found = template(mode | values)
+            for name in ("env", "envFrom", "volumeMounts"):
+                self.assertEqual(found["spec"]["containers"][0][name][-1:], values[name])
+            self.assertEqual(found["spec"]["volumes"][-1:], values["volumes"])
+            self.assertEqual(found["metadata"]["labels"]["azure.workload.identity/use"], "true")
+
+    def test_an_account_is_created_only_on_request(self):
+        self.assertNotIn("serviceAccountName", pod({}))
+        existing = {"serviceAccount": {"name": "ours"}}
+        self.assertEqual(pod(existing)["serviceAccountName"], "ours")
+        self.assertNotIn("ServiceAccount", render(existing))
+        created = {"serviceAccount": {"create": True, "annotations": {"role": "archive"}}}
+        account = render(created)["ServiceAccount"]["metadata"]
+        self.assertEqual((account["name"], account["annotations"]), ("cache", {"role": "archive"}))
+        self.assertEqual(pod(created)["serviceAccountName"], "cache")
+
+    def test_only_servers_beside_engines_tolerate_gpu_hosts(self):
+        own = {"key": "dedicated", "operator": "Exists"}
+        self.assertEqual(pod({"tolerations": [own]})["tolerations"], [own, GPU])
+        self.assertEqual(pod({"tolerations": [GPU]})["tolerations"], [GPU])
+        self.assertNotIn("tolerations", pod({"tolerateGpuHosts": False}))
+        self.assertEqual(pod(STORAGE | {"tolerations": [own]})["tolerations"], [own])
+
+    def test_the_default_spread_leaves_no_pod_pending(self):
+        found = pod(STORAGE)
+        self.assertEqual(list(found["affinity"]["podAntiAffinity"]), [PREFERRED])
+        self.assertEqual(found["topologySpreadConstraints"][0]["whenUnsatisfiable"], "ScheduleAnyway")
+
+    def test_the_spread_adds_to_the_affinity_of_the_user(self):
+        own = {"topologyKey": "rack", "labelSelector": {}}
+        hosts = {PREFERRED: [{"weight": 1, "preference": {}}]}
+        affinity = {"nodeAffinity": hosts, "podAntiAffinity": {REQUIRED: [own]}}
+        found = pod(STORAGE | {"affinity": affinity, "spread": {"hosts": "required"}})["affinity"]
+        self.assertEqual(found["nodeAffinity"], hosts)
+        keys = [term["topologyKey"] for term in found["podAntiAffinity"][REQUIRED]]
+        self.assertEqual(keys, ["rack", "kubernetes.io/hostname"])
+
+    def test_the_spread_can_be_turned_off(self):
+        found = pod(STORAGE | {"spread": {"hosts": "none", "zones": "none"}})
+        self.assertFalse({"affinity", "topologySpreadConstraints"} & set(found))
+
+    def test_the_label_never_overrides_the_zone_of_the_user(self):
+        own = [{"name": "KVKEEP_NODE_ZONE", "value": "a"}]
+        self.assertEqual(zones({"zone": "a"}), own)
+        self.assertEqual(zones({"env": own}), own)
+        for config in ("cluster.zone = 'a'", "[cluster]\r\n  zone='a'", "cluster = {'zone' = 'a'}"):
+            self.assertEqual(zones({"config": config}), [])
+        self.assertIn("valueFrom", zones({"config": "[cluster]\n# zone = 'a'"})[0])
+
+    def test_an_upgrade_that_reuses_values_gets_the_defaults(self):
+        # A null removes the chart's default, which is what --reuse-values does to a value that the installed chart lacks.
+        names = [
+            "env",
+            "envFrom",
+            "volumes",
+            "volumeMounts",
+            "serviceAccount",
+            "spread",
+            "zone",
+            "tolerateGpuHosts",
+            "labels",
+        ]
+        for mode in ({}, STORAGE):
+            self.assertEqual(render(mode | dict.fromkeys(names)), render(mode))
+
+    def test_bad_values_are_named(self):
+        for values, message in [
+            ({"env": {"AWS_REGION": "a"}}, "env must be a list such as"),
+            ({"env": ["AWS_REGION=a"]}, "env must be a list such as"),
+            ({"env": [{"value": "a"}]}, "env[0] has no name"),
+            ({"env": [{"name": "AWS_ALLOW_HTTP", "value": True}]}, "AWS_ALLOW_HTTP in env must be text"),
+            ({"env": [{"name": "KVKEEP_DRAM_BYTES", "value": "1GiB"}]}, "KVKEEP_DRAM_BYTES is set twice"),
+            ({"envFrom": "keys"}, "envFrom must be a list such as"),
+            ({"volumes": [{"name": "data", "emptyDir": {}}]}, "already has a volume data"),
+            ({"volumeMounts": [{"name": "key", "mountPath": "/key"}]}, "there is no volume key"),
+            ({"volumeMounts": [{"name": "data"}]}, "data has no mountPath"),
+            ({"volumeMounts": [{"name": "data", "mountPath": "/dev/shm/"}]}, "mounted at /dev/shm"),
+            ({"tolerations": {"key": "a"}}, "tolerations must be a list"),
+            ({"tolerateGpuHosts": "no"}, "must be true or false"),
+            ({"serviceAccount": "ours"}, "serviceAccount must be a map"),
+            ({"serviceAccount": {"nmae": "ours"}}, "serviceAccount.nmae is unknown"),
+            ({"serviceAccount": {"annotations": {"a": "b"}}}, "needs serviceAccount.create"),
+            ({"spread": "required"}, "spread must be a map"),
+            ({"spread": {"host": "required"}}, "spread.host is unknown"),
+            ({"spread": {"hosts": True}}, "must be required, preferred or none, and it is true"),
+            ({"zone": 1}, "zone must be text"),
+            ({"zone": "a", "config": "cluster.zone = 'b'"}, "zone is also set"),
+            ({"labels": {"use": True}}, "the label use must be text"),
+            ({"labels": {"app.kubernetes.io/name": "a"}}, "the chart sets app.kubernetes.io/name"),
+        ]:
+            for mode in ({}, STORAGE):
+                with self.subTest(values=mode | values):
+                    result = helm(mode | values)
+                    self.assertNotEqual(result.returncode, 0)
+                    self.assertIn(message, result.stderr)
+
+
+unittest.main()

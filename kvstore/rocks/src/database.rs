@@ -3,17 +3,18 @@
 use std::marker::PhantomData;
 use std::ops::ControlFlow;
 use std::path::Path;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use rocksdb::{
-    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, Options,
-    ReadOptions, WriteBatch, WriteBufferManager,
+    BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode,
+    FlushOptions, Options, ReadOptions, WriteBatch, WriteBufferManager,
 };
 
 use super::error::{Error, Result};
 use super::settings::{
-    BLOOM_BITS, MAX_BACKGROUND_JOBS, MAX_INFO_LOG_BYTES, MAX_INFO_LOGS, MAX_OPEN_FILES, SCAN_READAHEAD_BYTES, Settings,
-    TABLE_BLOCK_BYTES,
+    BLOOM_BITS, FLUSH_EVERY, MAX_BACKGROUND_JOBS, MAX_INFO_LOG_BYTES, MAX_INFO_LOGS, MAX_OPEN_FILES,
+    SCAN_READAHEAD_BYTES, Settings, TABLE_BLOCK_BYTES, UNCACHE_DELETED_FILES,
 };
 use super::store::{Family, Store, StoreChange, Visit};
 use super::sync_mark::{self, SyncMark};
@@ -23,6 +24,7 @@ pub struct Database<F> {
     db: DB,
     /// Locked while a batch is written, so that the log always ends with a complete record when its end is read.
     mark: Mutex<SyncMark>,
+    next_flush: Mutex<Instant>,
     families: PhantomData<F>,
 }
 
@@ -35,11 +37,13 @@ impl<F: Family> Database<F> {
         sync_mark::check(folder)?;
         let cache = Cache::new_lru_cache(F::SETTINGS.block_cache_bytes);
         let buffers = WriteBufferManager::new_write_buffer_manager(F::SETTINGS.write_buffer_bytes, true);
-        let options = options(&F::SETTINGS, &cache, &buffers);
+        let options = options(&F::SETTINGS, &cache, &buffers).get_options_from_string(UNCACHE_DELETED_FILES);
+        let options = options.map_err(|e| Error::new("set its options", &e))?;
         let descriptors = Self::names().map(|name| ColumnFamilyDescriptor::new(name, options.clone()));
         let db = DB::open_cf_descriptors(&options, folder, descriptors).map_err(|e| Error::opening(folder, &e))?;
         let mark = SyncMark::open(folder).map_err(|e| Error::io("create the sync mark of its log", &e))?;
-        Ok(Self { db, mark: Mutex::new(mark), families: PhantomData })
+        let next_flush = Mutex::new(Instant::now() + FLUSH_EVERY);
+        Ok(Self { db, mark: Mutex::new(mark), next_flush, families: PhantomData })
     }
 
     fn names() -> impl Iterator<Item = &'static str> {
@@ -57,6 +61,18 @@ impl<F: Family> Database<F> {
 
     pub(crate) fn flush(&self, family: &ColumnFamily) -> Result<()> {
         self.db.flush_cf(family).map_err(|e| Error::new("flush its tables", &e))
+    }
+
+    /// Begins to flush all families in the background, if it is time.
+    fn flush_if_due(&self, families: &[&ColumnFamily]) {
+        let (mut next, now) = (self.next_flush.lock(), Instant::now());
+        if now >= *next {
+            *next = now + FLUSH_EVERY;
+            let mut options = FlushOptions::default();
+            options.set_wait(false);
+            // The log has the data. If the disk has failed, the next write reports it.
+            let _ = self.db.flush_cfs_opt(families, &options);
+        }
     }
 }
 
@@ -78,6 +94,7 @@ impl<F: Family> Store<F> for Database<F> {
             }
         }
         let _mark = self.mark.lock();
+        self.flush_if_due(&families);
         // By default, RocksDB writes the log but does not sync it.
         self.db.write(batch).map_err(|e| Error::new("write a batch", &e))
     }
@@ -178,6 +195,23 @@ mod tests {
         assert_eq!(keys(&db, Two::One, &[]), [[0], [3]]);
         assert_eq!(keys(&db, Two::Default, &[]), [b"a"]);
         assert_eq!(db.get(Two::One, b"a").unwrap(), None);
+    }
+
+    #[test]
+    fn a_few_writes_leave_the_memory_after_some_time() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Database::open(dir.path()).unwrap();
+        let put = |n: u8| db.write(&[StoreChange::Put(Two::One, vec![n], b"x".to_vec())]).unwrap();
+        let buffered =
+            || db.db.property_int_value_cf(db.handle(Two::One), "rocksdb.num-entries-active-mem-table").unwrap();
+        (0..3).for_each(put);
+        assert_eq!(buffered(), Some(3));
+        *db.next_flush.lock() = Instant::now();
+        (3..5).for_each(put);
+        assert_eq!(buffered(), Some(2));
+        db.sync().unwrap();
+        drop(db);
+        assert_eq!(keys(&Database::open(dir.path()).unwrap(), Two::One, &[]).len(), 5);
     }
 
     #[test]

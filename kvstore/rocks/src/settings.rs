@@ -1,5 +1,7 @@
 //! Settings of each database, and limits that are the same for all.
 
+use std::time::Duration;
+
 /// Most open files of one database.
 pub const MAX_OPEN_FILES: i32 = 512;
 /// Threads that flush and merge tables, for all databases of this process.
@@ -12,6 +14,11 @@ pub(crate) const MAX_INFO_LOG_BYTES: usize = 4 * 1024 * 1024;
 pub(crate) const BLOOM_BITS: f64 = 10.0;
 /// Size of a block in a table, in bytes.
 pub(crate) const TABLE_BLOCK_BYTES: usize = 16 * 1024;
+/// Tables that are being filled are flushed after this time. With few writes, their memory would otherwise grow for hours, and so
+/// would the log that a start after a crash must read.
+pub(crate) const FLUSH_EVERY: Duration = Duration::from_secs(300);
+/// Removes all blocks of a deleted file from the cache, where they would otherwise stay until it is full.
+pub(crate) const UNCACHE_DELETED_FILES: &str = "uncache_aggressiveness=10000";
 /// Bytes that a scan reads ahead.
 pub(crate) const SCAN_READAHEAD_BYTES: usize = 4 * 1024 * 1024;
 

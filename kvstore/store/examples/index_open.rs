@@ -34,6 +34,10 @@ use kvkeep_tiers::nvme::{
     SegmentNo, Sequence, UNIT_BYTES, index_dir, open_index, segments_dir,
 };
 
+/// The allocator of the server.
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
+
 const LEN: u32 = 16 * 1024;
 const BATCH: u64 = 1000;
 /// Blocks of one prefix.

@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::directory::{Directory, FoundPart, PrefixLoader};
@@ -23,6 +23,8 @@ use super::index_sort::IndexSort;
 const MIN_UNFOLDED: u32 = 1 << 16;
 /// Parts that are loaded at a time.
 pub(super) const BATCH_PARTS: usize = 2048;
+/// Maximum number of batches that are read before they are loaded.
+const MAX_BATCHES_AHEAD: usize = 16;
 
 /// Collects the entries of an index for a directory.
 pub struct Loader {
@@ -54,25 +56,46 @@ impl Loader {
     /// `Io` if the temporary file cannot be read. `Full` if no directory can have so many blocks.
     pub fn finish(self) -> Result<(Directory, Vec<PartCopy>)> {
         let Self { directory, entries, namespaces, .. } = self;
-        let (mut filling, mut batch, mut loaded) = (Filling::new(directory), Vec::<(Handle, FoundPart)>::new(), Ok(()));
-        let mut load = |batch: &[(Handle, FoundPart)]| {
-            for parts in by_put(batch).chunk_by(|a, b| a.0 == b.0) {
-                let (namespace, found) = (&namespaces[&parts[0].0.namespace], parts.iter().map(|(_, part)| *part));
-                loaded = loaded.clone().and_then(|()| filling.add(parts[0].0, namespace, &Vec::from_iter(found)));
-            }
+        let merge = |batches: &BatchSender| {
+            let mut batch = Vec::<(Handle, FoundPart)>::new();
+            let send = |batch: &[(Handle, FoundPart)]| {
+                for parts in by_put(batch).chunk_by(|a, b| a.0 == b.0) {
+                    // If the directory is full, the other thread reports it.
+                    let _ = batches.send((parts[0].0, parts.iter().map(|(_, part)| *part).collect()));
+                }
+            };
+            let sorted = entries.finish(|row| {
+                let next = row.read();
+                if batch.len() >= BATCH_PARTS && batch.last().is_some_and(|last| last.1.id.digest != next.1.id.digest) {
+                    send(&batch);
+                    batch.clear();
+                }
+                batch.push(next);
+            });
+            sorted.map(|()| send(&batch))
         };
-        let sorted = entries.finish(|row| {
-            let next = row.read();
-            if batch.len() >= BATCH_PARTS && batch.last().is_some_and(|last| last.1.id.digest != next.1.id.digest) {
-                load(&batch);
-                batch.clear();
-            }
-            batch.push(next);
-        });
+        let mut filling = Filling::new(directory);
+        let (sorted, loaded) =
+            in_two_threads(merge, |(handle, parts)| filling.add(handle, &namespaces[&handle.namespace], &parts));
         sorted.map_err(|e| Error::new(ErrorKind::Io, "the sorted NVMe index cannot be read back").with("cause", e))?;
-        load(&batch);
         loaded.map(|()| filling.finish())
     }
+}
+
+/// Takes whole blocks of one handle.
+pub(super) type BatchSender = mpsc::SyncSender<(Handle, Vec<FoundPart>)>;
+
+/// Lets another thread read batches while this one loads them, up to its first error. Returns the results of both.
+pub(super) fn in_two_threads<T: Send, E>(
+    read: impl FnOnce(&BatchSender) -> T + Send,
+    load: impl FnMut((Handle, Vec<FoundPart>)) -> Result<(), E>,
+) -> (T, Result<(), E>) {
+    std::thread::scope(|scope| {
+        let (sender, batches) = mpsc::sync_channel(MAX_BATCHES_AHEAD);
+        let reading = scope.spawn(move || read(&sender));
+        let loaded = batches.into_iter().try_for_each(load);
+        (reading.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), loaded)
+    })
 }
 
 /// Puts the blocks of each put together and in their order, which concurrent writes have mixed. The parts of a put share a version.

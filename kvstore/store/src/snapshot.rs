@@ -18,7 +18,7 @@ use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::directory::{Directory, SavedPrefix};
 use kvkeep_tiers::nvme::{NvmeStore, SavedSpace};
 
-use super::index_loader::{BATCH_PARTS, Filling};
+use super::index_loader::{BATCH_PARTS, BatchSender, Filling, in_two_threads};
 
 /// A frame is written when it has this many bytes.
 const FRAME_BYTES: usize = 1 << 20;
@@ -87,11 +87,20 @@ pub fn load(
     let mut file = BufReader::new(File::open(path(folder)).ok()?);
     read_frame(&mut file).filter(|found| *found == format())?;
     let (space, mut filling) = (SavedSpace(read_frame(&mut file)?), Filling::new(directory));
+    let (read, loaded) = in_two_threads(
+        |batches| read_batches(&mut file, max_part_bytes, batches),
+        |(handle, parts)| filling.add(handle, &*namespace(handle).ok_or(())?, &parts).map_err(drop),
+    );
+    let (directory, refused) = read.and(loaded.ok()).map(|()| filling.finish())?;
+    refused.is_empty().then_some((directory, space))
+}
+
+/// Sends the parts of all further frames. `None`: a frame is damaged, a part is too large, or nobody takes the batches.
+fn read_batches(file: &mut impl io::Read, max_part_bytes: u64, batches: &BatchSender) -> Option<()> {
     loop {
-        let frame = read_frame(&mut file)?;
+        let frame = read_frame(file)?;
         if frame.is_empty() {
-            let (directory, refused) = filling.finish();
-            return refused.is_empty().then_some((directory, space));
+            return Some(());
         }
         // A run and the block after it are two records, and must be loaded together.
         let mut rest = &frame[..];
@@ -107,7 +116,7 @@ pub fn load(
             if batch.parts.iter().any(|part| u64::from(part.len) > max_part_bytes) {
                 return None;
             }
-            filling.add(batch.handle, &*namespace(batch.handle)?, &batch.parts).ok()?;
+            batches.send((batch.handle, batch.parts)).ok()?;
         }
     }
 }

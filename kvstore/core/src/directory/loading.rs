@@ -79,7 +79,9 @@ impl<'a> PrefixLoader<'a> {
                         && first[0].parent != Some(pair[0][0].id.digest)
                 };
                 let pairs = rest.windows(2).take(MAX_RUN_BLOCKS).take_while(is_followed);
-                run.extend(pairs.map_while(|pair| self.folded_entry(pair[0])));
+                // A block with an entry has children already. All searches come first, so that their cache misses overlap.
+                let new = pairs.take_while(|pair| self.directory.slab.find(&pair[0][0].id.digest).is_none()).count();
+                run.extend(rest[..new].iter().map_while(|parts| self.folded_entry(parts)));
             }
             // If the block after the run cannot end it, the last block of the run does.
             if !run.is_empty() && !self.may_end_run(rest[run.len()], first[0].parent) {
@@ -132,7 +134,7 @@ impl<'a> PrefixLoader<'a> {
             && parts.iter().all(|part| self.fits(part) && part.index == first.index)
     }
 
-    /// The entry of a block that can be in a run. `None`: it has children already, an end of its life, or contradicting parts.
+    /// The entry of a block that can be in a run. `None`: it has an end of its life, or contradicting parts.
     fn folded_entry(&self, parts: &[FoundPart]) -> Option<DirectoryEntry> {
         let first = &parts[0];
         let mut e = DirectoryEntry::new(first.id.digest, LayoutId::UNUSED, first.index, Instant(0));
@@ -147,7 +149,7 @@ impl<'a> PrefixLoader<'a> {
             e.parts.add(tracked, expected, false);
             lifetime = lifetime.join(Promise::new(durability, retained_by, part.lifetime).lifetime);
         }
-        (lifetime == e.usual_lifetime() && self.directory.slab.find(&first.id.digest).is_none()).then_some(e)
+        (lifetime == e.usual_lifetime()).then_some(e)
     }
 
     /// Puts blocks before the one that was just loaded, whose state in the policy they get.

@@ -99,6 +99,11 @@ impl Advertisements {
         self.advertised.len()
     }
 
+    /// Maximum number of advertised prefixes.
+    pub fn limit(&self) -> usize {
+        self.max_advertised
+    }
+
     /// Whether no prefix is advertised.
     pub fn is_empty(&self) -> bool {
         self.advertised.is_empty()

@@ -20,7 +20,7 @@ pub mod sessions;
 pub mod spill;
 
 pub use advertisements::{Advertisements, Changes};
-pub use peer_health::{Location, NodeStatus, PeerHealth, SILENT_AFTER};
-pub use positions::{PrefixHash, advertised, is_advertised};
-pub use prefix_index::{Holder, ListId, PrefixIndex};
+pub use peer_health::{Location, NodeStatus, Patience, PeerHealth, SILENT_AFTER};
+pub use positions::{BlockSample, PrefixHash, Spacing, is_advertised, max_gap};
+pub use prefix_index::{ListId, PrefixIndex, Stretch};
 pub use spill::{AcceptedPrefixes, ColdPrefix, LastTier, OfferResult, Spill, worth_offering};

@@ -1,7 +1,8 @@
 //! [`PeerHealth`]: whether another node can be asked. All times are on the monotonic clock of this node.
 //!
-//! There are two answers. A lookup has only milliseconds, so it skips a node that was late. Everything about sessions asks only
-//! whether the node is there, because a slow node stores a copy as safely as a fast one.
+//! There are two answers. An engine can compute what it does not get, so lookups and gets skip a node that has failed or
+//! [stalls](PeerHealth::stalls). Sessions prefer other nodes then, but still ask it if they need it, because a slow node stores a
+//! copy as safely as a fast one.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::time::Duration;
@@ -10,6 +11,18 @@ use crate::spill::AcceptedPrefixes;
 
 /// A node whose last sign of life is older than this is not asked.
 pub const SILENT_AFTER: Duration = Duration::from_secs(2);
+
+/// Number of round trips that are remembered. Their median counts.
+const ROUND_TRIPS: usize = 5;
+
+/// How long a call waits for a sign of life of another node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Patience {
+    /// `cluster.silence_timeout_ms`: the caller can do without the node.
+    Brief,
+    /// At least as long as the node's heartbeats count.
+    Full,
+}
 
 /// The zone and the host of a node, which can fail together with all their nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,6 +81,9 @@ pub struct PeerHealth {
     heard: Option<Duration>,
     late: Option<Duration>,
     is_cut_off: bool,
+    stalls: bool,
+    /// The newest one first.
+    round_trips: [Option<Duration>; ROUND_TRIPS],
     status: NodeStatus,
 }
 
@@ -77,9 +93,34 @@ impl PeerHealth {
         (self.heard, self.status) = (Some(now), status);
     }
 
-    /// The node did not answer a lookup or a get in time. Those skip it until its next heartbeat.
+    /// A lookup or a get on the node has failed. Those skip it until its next heartbeat.
     pub fn was_late(&mut self, now: Duration) {
         self.late = Some(now);
+    }
+
+    /// A call has had no sign of life for too long. The node stalls until it answers a ping, whatever its heartbeats say.
+    pub fn stall(&mut self) {
+        self.stalls = true;
+    }
+
+    /// See [`Self::stall`].
+    pub fn stalls(&self) -> bool {
+        self.stalls
+    }
+
+    /// The node has answered a ping after this time.
+    pub fn pong(&mut self, round_trip: Duration) {
+        self.stalls = false;
+        self.round_trips.rotate_right(1);
+        self.round_trips[0] = Some(round_trip);
+    }
+
+    /// The usual time until the node answers a ping. Zero until it has answered one.
+    pub fn round_trip(&self) -> Duration {
+        let mut times = self.round_trips;
+        times.sort_unstable();
+        let unknown = times.iter().filter(|time| time.is_none()).count();
+        times[(unknown + ROUND_TRIPS - 1) / 2].unwrap_or_default()
     }
 
     /// Records whether the last attempt to connect to the node has failed. Its heartbeats can arrive all the same.
@@ -109,7 +150,7 @@ impl PeerHealth {
 
     /// The last status of the node, if it can be asked for cached blocks.
     pub fn usable(&self, now: Duration) -> Option<NodeStatus> {
-        (self.answers(now) && self.late < self.heard).then_some(self.status)
+        (self.answers(now) && !self.stalls && self.late < self.heard).then_some(self.status)
     }
 }
 
@@ -137,5 +178,20 @@ mod tests {
         peer.set_cut_off(false);
         peer.heartbeat(at(3700), NodeStatus { stopping: true, ..serving });
         assert_eq!(peer.usable(at(3700)), None);
+    }
+
+    #[test]
+    fn heartbeats_do_not_end_a_stall_and_one_slow_ping_does_not_change_the_round_trip() {
+        let (at, mut peer) = (Duration::from_millis, PeerHealth::default());
+        assert_eq!(peer.round_trip(), at(0));
+        peer.stall();
+        peer.heartbeat(at(100), NodeStatus::default());
+        assert!(peer.answers(at(100)) && peer.usable(at(100)).is_none());
+        let medians = [40, 900, 42, 1, 1, 1].map(|ms| {
+            peer.pong(at(ms));
+            peer.round_trip().as_millis()
+        });
+        assert_eq!(medians, [40, 40, 42, 40, 40, 1]);
+        assert!(peer.usable(at(100)).is_some());
     }
 }

@@ -5,10 +5,10 @@
 //! do not wait.
 
 use hashbrown::HashTable;
-use kvkeep_core::MemberId;
+use kvkeep_core::{Digest, MemberId};
 use parking_lot::{Mutex, RwLock};
 
-use crate::positions::PrefixHash;
+use crate::positions::{PrefixHash, is_advertised, max_gap};
 
 /// The index consists of this many tables with a lock each.
 const SHARDS: usize = 64;
@@ -46,15 +46,15 @@ enum ListState {
     Ended,
 }
 
-/// The node that has the longest part of a prefix.
+/// Blocks of a prompt that one node advertises.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Holder {
+pub struct Stretch {
     /// The node.
     pub member: MemberId,
-    /// The advertised block: its index in the prefix.
-    pub index: usize,
-    /// The advertisement, so that it can be removed if it is wrong.
-    pub prefix: PrefixHash,
+    /// The index of its first advertised block in the prompt.
+    pub first: usize,
+    /// The same for its last one. The node can have further blocks, which it does not advertise.
+    pub last: usize,
 }
 
 /// The prefixes of all other nodes.
@@ -124,37 +124,68 @@ impl PrefixIndex {
         }
     }
 
-    /// Removes an advertisement that was wrong.
-    pub fn forget(&self, holder: Holder) {
-        let lists = self.lists.read();
-        let own = lists.iter().position(|list| *list == ListState::Of(holder.member));
-        drop(lists);
-        if let Some(at) = own {
-            self.remove(ListId(at as u16), holder.prefix);
-        }
+    /// Those of `members` that advertise a block, in the same order.
+    pub fn holders(&self, prefix: PrefixHash, members: &[MemberId]) -> Vec<MemberId> {
+        let bits = self.holder_bits(&self.lists.read(), prefix, members);
+        members.iter().zip(0..u64::BITS).filter(|(_, bit)| bits >> bit & 1 == 1).map(|(member, _)| *member).collect()
     }
 
-    /// Finds the first of these blocks that a usable node has. `blocks` has the advertised blocks of a prefix, the last one
-    /// first. If several nodes have a block, `cost` chooses the cheapest. `None` stands for a node that is not usable.
-    pub fn longest(
-        &self,
-        blocks: impl Iterator<Item = (usize, PrefixHash)>,
-        cost: impl Fn(MemberId) -> Option<u32>,
-    ) -> Option<Holder> {
-        let lists = self.lists.read();
-        for (index, prefix) in blocks {
-            let table = self.shard(prefix).read();
-            let same = table.iter_hash(prefix.0).filter(|entry| entry.prefix() == prefix.0);
-            let members = same.filter_map(|entry| match lists.get(usize::from(entry.list.0)) {
-                Some(ListState::Of(member)) => Some(*member),
-                _ => None,
-            });
-            let usable = members.filter_map(|member| Some((cost(member)?, member)));
-            if let Some((_, member)) = usable.min() {
-                return Some(Holder { member, index, prefix });
+    /// One bit for each of the first 64 `members`, which is set if it advertises the block.
+    fn holder_bits(&self, lists: &[ListState], prefix: PrefixHash, members: &[MemberId]) -> u64 {
+        let table = self.shard(prefix).read();
+        let same = table.iter_hash(prefix.0).filter(|entry| entry.prefix() == prefix.0);
+        let bits = same.filter_map(|entry| {
+            let list = lists.get(usize::from(entry.list.0))?;
+            1u64.checked_shl(members.iter().position(|member| *list == ListState::Of(*member))? as u32)
+        });
+        bits.fold(0, |all, bit| all | bit)
+    }
+
+    /// The advertised blocks of a prompt from the index `from` on, with their [holders](Self::holder_bits).
+    ///
+    /// The list of blocks need not begin where the prompt does, so every block is looked up. Far behind the last advertised one, only
+    /// a model with a sliding window can have more, and it is enough to try those that every node advertises.
+    fn advertised<'a>(
+        &'a self,
+        blocks: &'a [Digest],
+        from: usize,
+        tokens_per_block: u32,
+        members: &'a [MemberId],
+    ) -> impl Iterator<Item = (usize, u64)> + 'a {
+        let (lists, reach, mut last) = (self.lists.read(), 2 * max_gap(tokens_per_block), from);
+        blocks.iter().enumerate().skip(from).filter_map(move |(index, digest)| {
+            if index > last + reach && !is_advertised(index as u32, tokens_per_block) {
+                return None;
             }
+            let bits = Some(self.holder_bits(&lists, digest.into(), members)).filter(|bits| *bits != 0)?;
+            last = index;
+            Some((index, bits))
+        })
+    }
+
+    /// Whether [`Self::stretches`] would find any.
+    pub fn has_any(&self, blocks: &[Digest], from: usize, tokens_per_block: u32, members: &[MemberId]) -> bool {
+        self.advertised(blocks, from, tokens_per_block, members).next().is_some()
+    }
+
+    /// Divides the blocks of a prompt from the index `from` on among as few of `members` as possible. Of those with the same blocks,
+    /// the first one is chosen.
+    pub fn stretches(
+        &self,
+        blocks: &[Digest],
+        from: usize,
+        tokens_per_block: u32,
+        members: &[MemberId],
+    ) -> Vec<Stretch> {
+        let (mut stretches, mut have_all) = (Vec::<Stretch>::new(), 0);
+        for (index, holders) in self.advertised(blocks, from, tokens_per_block, members) {
+            let continued =
+                stretches.pop_if(|last| have_all & holders != 0 && index - last.last <= max_gap(tokens_per_block));
+            have_all = if continued.is_some() { have_all & holders } else { holders };
+            let member = members[have_all.trailing_zeros() as usize];
+            stretches.push(Stretch { member, first: continued.map_or(index, |stretch| stretch.first), last: index });
         }
-        None
+        stretches
     }
 
     /// Removes the entries of ended lists. Locks one table at a time.
@@ -189,40 +220,53 @@ mod tests {
     const A: MemberId = MemberId(1);
     const B: MemberId = MemberId(2);
 
-    fn prefixes(numbers: &[u64]) -> Vec<PrefixHash> {
-        // The first bits choose the table.
-        numbers.iter().map(|n| PrefixHash(n.wrapping_mul(0x9E37_79B9_7F4A_7C15))).collect()
+    fn prompt() -> Vec<Digest> {
+        (1..=300u128).map(|n| Digest::from_bytes(n.wrapping_mul(0x9E37_79B9_7F4A_7C15).to_le_bytes())).collect()
     }
 
-    fn find(index: &PrefixIndex, numbers: &[u64], cost: impl Fn(MemberId) -> Option<u32>) -> Option<(MemberId, usize)> {
-        let blocks = prefixes(numbers).into_iter().enumerate().rev();
-        index.longest(blocks, cost).map(|holder| (holder.member, holder.index))
+    fn prefixes(indexes: impl IntoIterator<Item = usize>) -> Vec<PrefixHash> {
+        let prompt = prompt();
+        indexes.into_iter().map(|index| PrefixHash::from(&prompt[index])).collect()
+    }
+
+    fn find(index: &PrefixIndex, from: usize, members: &[MemberId]) -> Vec<(MemberId, usize, usize)> {
+        let stretches = index.stretches(&prompt(), from, 16, members);
+        assert_eq!(index.has_any(&prompt(), from, 16, members), !stretches.is_empty());
+        stretches.iter().map(|stretch| (stretch.member, stretch.first, stretch.last)).collect()
     }
 
     #[test]
-    fn the_longest_prefix_counts_and_then_the_load() {
+    fn the_longest_stretch_counts_and_then_the_order_of_the_nodes() {
         let index = PrefixIndex::default();
         let (a, b) = (index.begin(A).unwrap(), index.begin(B).unwrap());
-        index.change(a, &prefixes(&[0, 1, 2]), &[]);
-        index.change(b, &prefixes(&[0, 1]), &[]);
-        assert_eq!(find(&index, &[0, 1, 2, 3], |_| Some(0)), Some((A, 2)));
-        assert_eq!(find(&index, &[0, 1], |member| Some(if member == A { 5 } else { 1 })), Some((B, 1)));
-        assert_eq!(find(&index, &[0, 1, 2], |member| (member == B).then_some(0)), Some((B, 1)), "A does not answer");
-        assert_eq!(find(&index, &[7, 8], |_| Some(0)), None);
-        index.change(a, &[], &prefixes(&[2]));
-        index.change(a, &prefixes(&[1]), &[]);
-        assert_eq!(find(&index, &[0, 1, 2], |member| (member == A).then_some(0)), Some((A, 1)));
+        index.change(a, &prefixes(0..3), &[]);
+        index.change(b, &prefixes(0..2), &[]);
+        assert_eq!(find(&index, 0, &[B, A]), [(A, 0, 2)]);
+        assert_eq!(find(&index, 0, &[B]), [(B, 0, 1)], "A does not answer");
+        assert_eq!(find(&index, 3, &[A, B]), []);
+        index.change(a, &prefixes([1]), &prefixes([2]));
+        assert_eq!(find(&index, 0, &[B, A]), [(B, 0, 1)]);
+        assert_eq!(index.holders(prefixes([1])[0], &[B, MemberId(3), A]), [B, A]);
         assert_eq!(index.len(), 4, "a prefix that is added twice has one entry");
     }
 
     #[test]
-    fn a_wrong_advertisement_is_forgotten_and_the_others_stay() {
+    fn a_prompt_is_divided_among_the_nodes_that_have_its_pieces() {
         let index = PrefixIndex::default();
-        let a = index.begin(A).unwrap();
-        index.change(a, &prefixes(&[0, 1]), &[]);
-        let holder = index.longest(prefixes(&[0, 1]).into_iter().enumerate().rev(), |_| Some(0)).unwrap();
-        index.forget(holder);
-        assert_eq!(find(&index, &[0, 1], |_| Some(0)), Some((A, 0)));
+        let (a, b) = (index.begin(A).unwrap(), index.begin(B).unwrap());
+        index.change(a, &prefixes((0..50).chain(70..90).chain(250..270)), &[]);
+        index.change(b, &prefixes(40..70), &[]);
+        assert_eq!(find(&index, 10, &[A, B]), [(A, 10, 49), (B, 50, 69), (A, 70, 89), (A, 255, 269)]);
+    }
+
+    #[test]
+    fn a_node_that_advertises_few_blocks_is_found_wherever_the_lookup_begins() {
+        let index = PrefixIndex::default();
+        index.change(index.begin(A).unwrap(), &prefixes((0..300).filter(|n| is_advertised(*n as u32, 16))), &[]);
+        for skipped in 0..=287 {
+            let [stretch] = index.stretches(&prompt()[skipped..], 0, 16, &[A])[..] else { panic!("{skipped}") };
+            assert_eq!(stretch.last + skipped, 287);
+        }
     }
 
     /// A node that restarts with an empty disk sends an empty list.
@@ -230,13 +274,13 @@ mod tests {
     fn a_new_list_replaces_the_old_one_at_once() {
         let index = PrefixIndex::default();
         let old = index.begin(A).unwrap();
-        index.change(old, &prefixes(&[0, 1, 2]), &[]);
+        index.change(old, &prefixes(0..3), &[]);
         let new = index.begin(A).unwrap();
         assert_ne!(old, new, "its entries are still there");
-        assert_eq!(find(&index, &[0, 1, 2], |_| Some(0)), None);
-        index.change(new, &prefixes(&[1]), &[]);
+        assert_eq!(find(&index, 0, &[A]), []);
+        index.change(new, &prefixes([1]), &[]);
         index.sweep();
-        assert_eq!((index.len(), find(&index, &[0, 1, 2], |_| Some(0))), (1, Some((A, 1))));
+        assert_eq!((index.len(), find(&index, 0, &[A])), (1, vec![(A, 1, 1)]));
         index.end(new);
         index.sweep();
         assert!(index.is_empty());

@@ -222,7 +222,7 @@ impl DramEvictor {
             let victim = next(&mut self.storage.directory.lock());
             let Some(victim) = victim else { break };
             if victim.continues_below {
-                self.write_queue.write_before_drop(&self.storage.arena, &victim.parts);
+                self.write_queue.write_later(&self.storage.arena, &victim.parts, true);
             }
             let is_dirty = |p: &Located| p.place.is_none() && self.write_queue.is_dirty(&p.id, p.version);
             if victim.parts.iter().any(is_dirty) {

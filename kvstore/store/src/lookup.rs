@@ -73,12 +73,24 @@ impl BlockStore {
 
     /// Looks up one prefix. It never waits for I/O, and locks the directory for one slice at a time.
     pub fn lookup(&self, caller: Caller, info: &RequestInfo, lookup: &Lookup) -> Result<LookupResult> {
+        self.lookup_under(None, caller, info, lookup)
+    }
+
+    /// As [`Self::lookup`]. If the request has no lease yet, its blocks are added to the one with this id, which may be new.
+    pub fn lookup_under(
+        &self,
+        lease: Option<LeaseId>,
+        caller: Caller,
+        info: &RequestInfo,
+        lookup: &Lookup,
+    ) -> Result<LookupResult> {
         let (namespace, current) = self.namespace_of(caller, lookup.handle)?;
         if !current {
             return Ok(LookupResult::weights_version(lookup, namespace));
         }
         let now = self.clock.monotonic();
         let ask = lookup.lease.map(|ttl| ask(caller, lookup.request_id.clone(), lookup.handle, ttl));
+        let ask = ask.map(|ask| LeaseRequest { fresh: lease.unwrap_or(ask.fresh), ..ask });
         let mut matcher = PrefixLookup::new(&namespace.layout, lookup.digests.len(), lookup.statuses, ask);
         for slice in lookup.digests.chunks(SLICE_KEYS) {
             matcher.feed(&mut self.storage.directory.lock(), slice, now)?;

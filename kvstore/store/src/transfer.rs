@@ -1,19 +1,21 @@
 //! Parts that another node has. The node transfers their bytes; this module gives them memory and stores them, so that the next
 //! get finds them here. All callers that need the same part share one transfer.
 //!
-//! A transferred part is stored like a part of a put with durability `cached`, and is also written to NVMe in the background. So a
-//! conversation that continues on this node soon has its whole prefix here.
+//! A transferred part is stored like a part of a put with durability `cached`, and is also written to NVMe in the background. A
+//! [borrowed](TransferReason::Borrow) one is written only if its conversation continues on this node.
 
 use std::future::Future;
 use std::time::Duration;
 
 use kvkeep_core::directory::{Inserted, Placed};
-use kvkeep_core::{HistoryEvent, MissReason, PartId, PartMeta, PartStatus, RequestInfo, TenantId, Tier, Version};
+use kvkeep_core::{
+    Digest, HistoryEvent, MissReason, PartId, PartMeta, PartStatus, RequestInfo, TenantId, Tier, Version,
+};
 use kvkeep_tiers::dram::Reserved;
 
 use super::get::{Fetched, PartRead};
 use super::read_coalescing::ReadOutcome;
-use super::{BlockStore, Caller};
+use super::{BlockStore, Caller, SLICE_KEYS};
 
 /// Stands for "the version that the other node has" among the running reads. No stored part has this version.
 const ANY_VERSION: Version = Version(0);
@@ -23,6 +25,8 @@ const ANY_VERSION: Version = Version(0);
 pub enum TransferReason {
     /// A client or a replica needs it now.
     Get,
+    /// A client needs it now, and the other node keeps it. It stays in DRAM, unless [`BlockStore::keep_prefix`] follows.
+    Borrow,
     /// A session is restored, which can be larger than DRAM. So the part waits for its place in the queue for NVMe.
     Restore,
     /// Another node evicts it, and nobody needs it here.
@@ -58,6 +62,21 @@ impl BlockStore {
         fetched
     }
 
+    /// Writes the parts of the prefix that ends with this block to NVMe in the background, as far as they are only in DRAM.
+    /// `false`: the queue is full, so call this again later.
+    pub fn keep_prefix(&self, end: Digest) -> bool {
+        let (mut next, mut parts) = (self.storage.nvme.as_ref().map(|_| end), Vec::new());
+        while let Some(last) = next {
+            let mut directory = self.storage.directory.lock();
+            let slice = directory.prefix_slice(&last, SLICE_KEYS);
+            let located = slice.blocks.iter().flat_map(|block| directory.parts(&block.digest));
+            parts.extend(located.filter(|part| part.place.is_none()));
+            next = slice.before;
+        }
+        parts.reverse();
+        self.write_queue.write_later(&self.storage.arena, &parts, false)
+    }
+
     /// Memory for a part of another node. `None`: there is no free memory.
     pub async fn slot_for_transfer(&self, tenant: TenantId, len: u32) -> Option<Reserved> {
         self.dram_evictor.slot_for_read(tenant, len).await
@@ -85,12 +104,13 @@ impl BlockStore {
             }
         };
         let Some(part) = self.storage.arena.pin(at) else { return ReadOutcome::Again };
-        let dirty = self.storage.nvme.is_some().then(|| self.write_queue.keep_in_dram(&meta));
+        let dirty = (self.storage.nvme.is_some() && why != TransferReason::Borrow)
+            .then(|| self.write_queue.keep_in_dram(&meta));
         let (inserted, pending) = {
             let (info, now) = (RequestInfo::NONE, self.clock.policy());
             let mut directory = self.storage.directory.lock();
             let inserted = match why {
-                TransferReason::Get | TransferReason::Restore => {
+                TransferReason::Get | TransferReason::Borrow | TransferReason::Restore => {
                     directory.insert(&meta, &namespace.layout, Placed::Upper(at), &info, now)
                 }
                 TransferReason::Spill { idle } => {

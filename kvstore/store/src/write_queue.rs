@@ -125,21 +125,22 @@ impl WriteQueue {
         })
     }
 
-    /// Queues the parts of a block that are only in DRAM, to drop them there after the write. If the queue is full, they are not
-    /// queued, and can be dropped at once.
-    pub(super) fn write_before_drop(&self, arena: &Arena, parts: &[Located]) {
+    /// Queues those parts that are only in DRAM. `then_drop`: they are dropped there after the write. `false`: the queue is full, so
+    /// the remaining ones are not queued, and can be dropped at once.
+    pub(super) fn write_later(&self, arena: &Arena, parts: &[Located], then_drop: bool) -> bool {
         for part in parts.iter().filter(|part| part.place.is_none()) {
             let Some(slot) = part.slot.filter(|_| !self.is_dirty(&part.id, part.version)) else {
                 continue;
             };
             let Some(meta) = arena.pin(slot).and_then(|pinned| pinned.meta().ok()) else { continue };
             let permits = self.permits(meta.len);
-            let Ok(bytes) = Arc::clone(&self.bytes).try_acquire_many_owned(permits) else { return };
+            let Ok(bytes) = Arc::clone(&self.bytes).try_acquire_many_owned(permits) else { return false };
             let (dirty, queued) = (self.keep_in_dram(&meta), Instant::now());
-            let job = WriteBehindJob { meta, slot, keep: false, then_drop: true, queued, _bytes: bytes, _dirty: dirty };
+            let job = WriteBehindJob { meta, slot, keep: false, then_drop, queued, _bytes: bytes, _dirty: dirty };
             // If the node is stopping, nothing is written any more.
             let _ = self.queue.send(job);
         }
+        true
     }
 
     /// Waits until the queue for NVMe is empty, for a clean stop.

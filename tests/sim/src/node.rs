@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use kvkeep_cluster::Patience;
 use kvkeep_cluster::sessions::gc::{GcState, collect_garbage, for_needed_blocks};
 use kvkeep_cluster::sessions::losses::report_missing;
 use kvkeep_cluster::sessions::repair::{complete_replicas, place_replicas};
@@ -449,7 +450,13 @@ impl OtherNodes for SimNode {
         promises.is_changed = true;
     }
 
-    async fn replicate(&self, node: MemberId, tenant: TenantId, parts: &[PartList]) -> Result<u64, NotStored> {
+    async fn replicate(
+        &self,
+        node: MemberId,
+        tenant: TenantId,
+        parts: &[PartList],
+        _: Patience,
+    ) -> Result<u64, NotStored> {
         let (source, parts) = (self.member, parts.to_vec());
         self.ask(node, move |node| async move { store_replica(&node, tenant, source, &parts).await }).await
     }
@@ -459,6 +466,7 @@ impl OtherNodes for SimNode {
         node: MemberId,
         name: &SessionName,
         session: &Session,
+        _: Patience,
     ) -> Result<(), NotStored> {
         let (name, uid) = (name.clone(), session.uid);
         self.ask(node, move |node| async move { complete_replica(&node, &name, uid).await }).await

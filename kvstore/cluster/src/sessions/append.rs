@@ -15,6 +15,7 @@ use super::gc::gc_epoch;
 use super::losses::report_losses;
 use super::replica::{MAX_PARTS, complete_replica};
 use super::{NotStored, PartList, SessionNode};
+use crate::peer_health::Patience;
 
 /// Maximum number of attempts for one append. Another attempt is needed only if a garbage collection has begun in the meantime.
 const MAX_ATTEMPTS: usize = 4;
@@ -137,10 +138,11 @@ async fn store<N: SessionNode, F: Future<Output = Result<Option<PartList>>>>(
     let mut acks = Vec::from_iter(ack(&mut copies, own, answer));
     let replicas = session.replicas.iter().map(|replica| replica.node);
     let replicas: Vec<MemberId> = replicas.filter(|other| *other != own && copies.answers(*other)).collect();
-    let answers = join_all(replicas.iter().map(|other| node.replicate(*other, session.tenant, &parts))).await;
+    let answers =
+        join_all(replicas.iter().map(|other| node.replicate(*other, session.tenant, &parts, Patience::Brief))).await;
     acks.extend(replicas.into_iter().zip(answers).filter_map(|(other, answer)| ack(&mut copies, other, answer)));
     while let Some(other) = copies.next(&session.replicas).or_else(|| copies.further_away()) {
-        let answer = node.replicate(other, session.tenant, &parts).await;
+        let answer = node.replicate(other, session.tenant, &parts, copies.patience(other)).await;
         acks.extend(ack(&mut copies, other, answer));
     }
     copies.check(
@@ -188,7 +190,7 @@ async fn keep_one_whole<N: SessionNode>(
     }
     let mut copies = Copies::new(&**node);
     for ack in acks {
-        if copies.record(ack.node, complete(node, ack.node, name, session).await).is_some() {
+        if copies.record(ack.node, complete(node, ack.node, name, session, Patience::Full).await).is_some() {
             return Ok(());
         }
     }
@@ -203,10 +205,11 @@ async fn complete<N: SessionNode>(
     replica: MemberId,
     name: &SessionName,
     session: &Session,
+    patience: Patience,
 ) -> Result<(), NotStored> {
     match replica == node.member() {
         true => complete_replica(node, name, session.uid).await.map_err(NotStored::Refused),
-        false => node.complete(replica, name, session).await,
+        false => node.complete(replica, name, session, patience).await,
     }
 }
 
@@ -216,7 +219,7 @@ async fn confirm<N: SessionNode>(node: &Arc<N>, name: &SessionName, uid: u64) ->
     let Some(session) = node.current(name).await?.filter(|session| session.uid == uid) else { return Ok(None) };
     let mut copies = Copies::new(&**node);
     while let Some(next) = copies.next(&session.replicas) {
-        let answer = complete(node, next, name, &session).await;
+        let answer = complete(node, next, name, &session, copies.patience(next)).await;
         // The node is still copying a long session, which another one would have to begin.
         let is_copying = matches!(&answer, Err(NotStored::Refused(error)) if error.kind() == ErrorKind::Late);
         copies.record(next, answer);

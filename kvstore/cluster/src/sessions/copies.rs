@@ -5,11 +5,12 @@ use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 
 use super::placement::{Members, ReplicaNode};
 use super::{NotStored, SessionNode};
+use crate::peer_health::Patience;
 
 /// Maximum number of nodes that are asked in one step of an append. Each can take seconds.
 const MAX_ASKED: usize = 12;
 
-/// The search of one append for its copies.
+/// The search of one append for its copies. It waits only briefly for a silent node, and returns to it if the others are not enough.
 pub(super) struct Copies {
     members: Members,
     wanted: usize,
@@ -17,15 +18,17 @@ pub(super) struct Copies {
     /// The nodes that have a copy.
     holders: Vec<MemberId>,
     asked: Vec<MemberId>,
+    calls: usize,
     silent: Vec<MemberId>,
     refusals: Vec<(MemberId, Error)>,
 }
 
 impl Copies {
     pub(super) fn new<N: SessionNode>(node: &N) -> Self {
-        let (members, wanted, accepts_fewer) = (node.members(), node.wanted_copies(), node.accepts_fewer_copies());
-        let (holders, asked, silent, refusals) = Default::default();
-        Self { members, wanted, accepts_fewer, holders, asked, silent, refusals }
+        let (mut members, wanted, accepts_fewer) = (node.members(), node.wanted_copies(), node.accepts_fewer_copies());
+        members.0.iter_mut().for_each(|member| member.answers &= !member.stalls);
+        let (holders, asked, calls, silent, refusals) = Default::default();
+        Self { members, wanted, accepts_fewer, holders, asked, calls, silent, refusals }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -52,8 +55,19 @@ impl Copies {
         self.members.get(node).is_some_and(|member| member.answers)
     }
 
+    /// How long to wait for a node. One that does not seem to answer is asked only as a last resort.
+    pub(super) fn patience(&self, node: MemberId) -> Patience {
+        if self.answers(node) { Patience::Brief } else { Patience::Full }
+    }
+
     /// Records the answer of a node, and returns it if the node has a copy.
     pub(super) fn record<T>(&mut self, node: MemberId, answer: Result<T, NotStored>) -> Option<T> {
+        self.calls += 1;
+        let member = self.members.0.iter_mut().find(|member| member.node == node && member.answers);
+        if let (Some(member), Err(NotStored::Silent)) = (member, &answer) {
+            member.answers = false;
+            return None;
+        }
         self.asked.push(node);
         match answer {
             Ok(answer) => {
@@ -68,7 +82,7 @@ impl Copies {
 
     /// The next node to ask while copies are missing. `replicas` are those of the session, which have to copy least.
     pub(super) fn next(&self, replicas: &[Replica]) -> Option<MemberId> {
-        if self.count() >= self.wanted || self.asked.len() >= MAX_ASKED {
+        if self.count() >= self.wanted || self.calls >= MAX_ASKED {
             return None;
         }
         let replica = |node| replicas.iter().find(|replica| replica.node == node);
@@ -87,7 +101,7 @@ impl Copies {
 
     /// A node whose copy would be in a further zone, or on a further host.
     pub(super) fn further_away(&self) -> Option<MemberId> {
-        self.members.improvement(&self.holders, self.wanted, &self.asked).filter(|_| self.asked.len() < MAX_ASKED)
+        self.members.improvement(&self.holders, self.wanted, &self.asked).filter(|_| self.calls < MAX_ASKED)
     }
 
     fn is_enough(&self) -> bool {

@@ -30,6 +30,8 @@ use kvkeep_core::directory::PartDurability;
 use kvkeep_core::session::{Session, SessionCommand, SessionName, SessionOutcome};
 use kvkeep_core::{Digest, Error, Handle, MemberId, PartId, Result, TenantId};
 
+use crate::peer_health::Patience;
+
 pub use gc::GcState;
 pub use placement::{Members, ReplicaNode};
 
@@ -171,6 +173,7 @@ pub trait OtherNodes: Send + Sync + 'static {
         node: MemberId,
         tenant: TenantId,
         parts: &[PartList],
+        patience: Patience,
     ) -> impl Future<Output = Result<u64, NotStored>> + Send;
 
     /// Lets another node run [`replica::complete_replica`].
@@ -179,6 +182,7 @@ pub trait OtherNodes: Send + Sync + 'static {
         node: MemberId,
         name: &SessionName,
         session: &Session,
+        patience: Patience,
     ) -> impl Future<Output = Result<(), NotStored>> + Send;
 
     /// Copies blocks, and then waits as long as the speed of repairs requires. `copy` returns the bytes that it has read from other

@@ -21,6 +21,8 @@ pub struct ReplicaNode {
     pub leaves: bool,
     /// It runs and can be reached.
     pub answers: bool,
+    /// See [`PeerHealth::stall`].
+    pub stalls: bool,
     /// Time since its last heartbeat.
     pub silent_for: Duration,
     /// What it has last said about itself.
@@ -30,13 +32,20 @@ pub struct ReplicaNode {
 impl ReplicaNode {
     /// This node.
     pub fn own(node: MemberId, leaves: bool, status: NodeStatus) -> Self {
-        Self { node, leaves, answers: true, silent_for: Duration::ZERO, status }
+        Self { node, leaves, answers: true, stalls: false, silent_for: Duration::ZERO, status }
     }
 
     /// Another node. `now` is the time since the start of this one, for which a node that was never heard counts as silent.
     pub fn other(node: MemberId, leaves: bool, health: &PeerHealth, now: Duration) -> Self {
         let silent_for = health.silent_for(now).unwrap_or(now);
-        Self { node, leaves, answers: health.answers(now), silent_for, status: health.status() }
+        Self {
+            node,
+            leaves,
+            answers: health.answers(now),
+            stalls: health.stalls(),
+            silent_for,
+            status: health.status(),
+        }
     }
 
     /// Whether it answers and has reported all durable blocks that it has lost.

@@ -10,7 +10,7 @@ use kvkeep_core::{Digest, Error, ErrorKind, Handle, MemberId, Result, TenantId};
 use super::gc::gc_epoch;
 use super::losses::report_losses;
 use super::{BlockParts, NotStored, PartList, SessionNode};
-use crate::peer_health::SILENT_AFTER;
+use crate::peer_health::{Patience, SILENT_AFTER};
 
 /// Maximum number of parts that are made durable at the same time.
 pub(super) const MAX_PARTS: usize = 32;
@@ -85,7 +85,7 @@ pub async fn push_replica<N: SessionNode>(
             let lacks = |_| Error::new(ErrorKind::Unavailable, "it has an older version of kvkeepd: upgrade it");
             node.durability(&digests, &mut parts).map_err(lacks)?;
             let ids = parts.into_iter().map(|part| part.id).collect();
-            node.replicate(other, session.tenant, &[PartList { handle, ids }]).await?;
+            node.replicate(other, session.tenant, &[PartList { handle, ids }], Patience::Full).await?;
         }
     }
     let complete = vec![(name.clone(), uid, since)];
@@ -114,10 +114,12 @@ async fn incomplete_replica<N: SessionNode>(
     Err(Error::new(ErrorKind::Unavailable, message).with("max_replicas", MAX_REPLICAS))
 }
 
-/// The other nodes that may have the durable blocks of a session and send heartbeats. Those with all blocks come first.
+/// The other nodes that may have the durable blocks of a session and send heartbeats. Those with all blocks come first, and
+/// those that stall last.
 pub fn sources<N: SessionNode>(node: &N, session: &Session) -> Vec<MemberId> {
     let (mut replicas, members) = (session.replicas.clone(), node.members());
-    replicas.sort_by_key(|replica| !replica.is_complete());
+    replicas
+        .sort_by_key(|replica| (members.get(replica.node).is_some_and(|member| member.stalls), !replica.is_complete()));
     let others = replicas.iter().map(|replica| replica.node).filter(|other| *other != node.member());
     others.filter(|other| members.get(*other).is_some_and(|member| member.silent_for < SILENT_AFTER)).collect()
 }

@@ -110,7 +110,7 @@ impl Directory {
     /// The next block to evict from `level`; `None`: nothing can be evicted. Until the caller drops its copies or defers it,
     /// the result stays the same.
     ///
-    /// Spare parts are evicted first, then the leaves that the policy chooses. A durable block is never evicted from the
+    /// Prefixes that another node has taken over are evicted first, then spare parts, then the leaves that the policy chooses. A durable block is never evicted from the
     /// lower level, and is evicted from the upper level only after it is on the lower one. A leased block is never evicted
     /// from the lower level. It is evicted from the upper one only if nothing else is left and the lower level has all its
     /// parts.
@@ -145,6 +145,9 @@ impl Directory {
 
     /// The next block to evict from the first of these orders that has one.
     pub(super) fn victim_in(&mut self, orders: &[usize], level: Level, now: Instant, leased: Leased) -> Option<Victim> {
+        if let Some(id) = self.surplus_victim(orders, level) {
+            return Some(Victim { continues_below: false, ..self.as_victim(id, level, false) });
+        }
         for order in orders {
             let (id, spare) = match self.spare_victim(*order, level) {
                 Some(id) => (Some(id), true),
@@ -181,6 +184,7 @@ impl Directory {
 
     /// Skips this victim for now, because it is pinned or being written to the lower level. Other blocks are evicted first.
     pub fn defer(&mut self, digest: &Digest, level: Level) {
+        self.defer_surplus(digest, level);
         let Some(id) = self.slab.find(digest) else { return };
         // Its spare parts are then evicted with the whole block, or after the next change of the block.
         if self.slab[id].has(DirectoryEntry::SPARE_LISTED[level as usize]) {

@@ -56,6 +56,7 @@ mod saving;
 mod sessions;
 mod short_lists;
 mod slab;
+mod surplus;
 mod trim;
 
 #[cfg(test)]
@@ -223,6 +224,8 @@ pub struct Directory {
     pins: HashMap<Digest, [u32; 2]>,
     /// Blocks that came from another node unused, and were used on this one.
     reused: u64,
+    /// By level.
+    surplus: [surplus::SurplusQueue; 2],
     /// Blocks that were acknowledged since the running garbage collection began. This is a tree, because a hash table would
     /// double its size under the node's mutex.
     protected: Option<BTreeSet<Digest>>,
@@ -246,6 +249,7 @@ impl Directory {
             lifetimes: Lifetimes::default(),
             pins: HashMap::new(),
             reused: 0,
+            surplus: Default::default(),
             protected: None,
         }
     }
@@ -618,7 +622,9 @@ impl Directory {
             let e = &mut self.slab[id];
             e.parts.forget_empty();
             reason.into_iter().for_each(|reason| e.set_gone(reason));
-            self.policy.on_evict(&mut self.slab, id, reason == Some(MissReason::Evicted));
+            // The next use of a block that has moved is seen by another node, so its absence here teaches nothing.
+            let is_evicted = reason == Some(MissReason::Evicted) && !self.is_surplus_victim(&self.slab[id].digest);
+            self.policy.on_evict(&mut self.slab, id, is_evicted);
             self.forget_lifetime(id);
             self.release_entry(id);
         } else {

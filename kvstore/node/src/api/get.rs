@@ -140,8 +140,11 @@ impl Get {
         api.clients.read_budgets.of(self.call.caller.instance, rank, self.call.caller.tenant)
     }
 
-    /// Counts an access to each block.
+    /// Counts an access to each block. That of another node was counted at its lookup.
     pub fn count(&self, store: &BlockStore) {
+        if self.call.is_node {
+            return;
+        }
         // The parts of one block are neighbours in the list.
         let blocks = self.reads.chunk_by(|a, b| a.id.digest == b.id.digest).map(|parts| &parts[0].id.digest);
         let ApiCall { caller, context, .. } = &self.call;

@@ -54,6 +54,9 @@ impl Api {
         let hello = ClientHello { instance, tenant, role, is_node: false, via: connection.via };
         connection.say_hello(hello, token).await?;
         tracing::debug!(client = %request.client, %instance, tenant = %tenant_name, via = %connection.via, "hello");
+        if let Some(cluster) = &self.cluster {
+            cluster.connections.expect_tenant(tenant);
+        }
         failpoint::at("hello.said");
         let endpoints = self.endpoints.get().cloned().unwrap_or_default();
         Ok(v1::HelloReply {
@@ -80,6 +83,7 @@ impl Api {
             unix_socket: endpoints.unix_socket,
             may_map: connection.via.may_map(&self.config.auth),
             may_register: matches!(connection.via, Via::Unix { .. }),
+            cluster_id: self.cluster.as_ref().map_or(0, |_| self.catalogue.first_cluster_id()),
         })
     }
 

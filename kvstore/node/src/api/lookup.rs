@@ -156,6 +156,9 @@ impl Api {
         };
         let prefix = self.reads.lookup(call.read(), &lookup)?;
         self.note_prompt(call, &lookup.request_id, handle, &lookup.digests);
+        if let Some(cluster) = self.cluster.as_ref().filter(|_| call.is_node) {
+            cluster.remote.moves.lent(&lookup, &prefix.found);
+        }
         if prefix.must_wait() {
             return Ok(Err(Box::new(WaitingLookup { query, lookup, prefix })));
         }
@@ -248,7 +251,7 @@ impl Api {
         // The first missing block ends the prefix. It is also the reason for all later blocks that are or were stored.
         let (reason, known) = match (outcome.reason.unwrap_or(MissReason::NeverStored), missing) {
             (MissReason::NeverStored, _) | (_, []) => (MissReason::NeverStored, 0),
-            (MissReason::Weights, _) => (MissReason::Weights, missing.len()),
+            (reason @ (MissReason::Weights | MissReason::Late), _) => (reason, missing.len()),
             (reason, [_, later @ ..]) => (reason, 1 + self.blocks.known_blocks(later)),
         };
         let mut by_tier: ByTier = further.iter().map(|(tier, found)| (*tier, tokens(found.blocks as usize))).collect();

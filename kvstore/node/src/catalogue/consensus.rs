@@ -47,6 +47,9 @@ pub(crate) trait Peers: RaftTransport {
     /// The number of this node. 0 until it has joined.
     fn member(&self) -> MemberId;
 
+    /// The duration of a tick of raft's clock. A group replaces a silent leader after 10 to 20 of them.
+    fn tick(&self) -> Duration;
+
     /// Lets a raft group receive messages.
     fn add_group(&self, id: RaftGroupId, group: GroupHandle);
 
@@ -105,7 +108,8 @@ impl Consensus {
             Some(cluster) => Arc::clone(cluster) as _,
             None => Arc::new(NoTransport),
         };
-        let settings = RaftSettings::new(node, clock);
+        let mut settings = RaftSettings::new(node, clock);
+        settings.tick = cluster.as_ref().map_or(settings.tick, |cluster| cluster.tick());
         let host = RaftHost::start(Arc::clone(&journal), settings, transport).map_err(|e| raft_error(&e))?;
         Ok(Self { host, journal, folder, node, cluster })
     }

@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvkeep_cluster::{PrefixHash, is_advertised};
+use kvkeep_cluster::{BlockSample, PrefixHash, Spacing};
 use kvkeep_core::events::EventsRead;
 use kvkeep_core::{Digest, Handle, Tier};
 use kvkeep_store::{BlockStore, SLICE_KEYS};
@@ -49,7 +49,7 @@ impl Advertiser {
     pub(super) async fn advertise(self: Arc<Self>) {
         let mut latest = self.blocks.journal.latest();
         let mut seen = *latest.borrow_and_update();
-        self.compare_directory().await;
+        let mut spacing = self.compare_directory().await;
         let mut compared = tokio::time::Instant::now();
         loop {
             tokio::select! {
@@ -63,7 +63,8 @@ impl Advertiser {
                     EventsRead::Events(events) => {
                         let Some(last) = events.last().map(|event| event.sequence) else { break };
                         seen = last;
-                        let changed = events.iter().filter(|e| self.counts(e.event.handle, e.event.index));
+                        let changed =
+                            events.iter().filter(|e| self.spacing_of(e.event.handle, e.event.index) >= Some(spacing));
                         let digests: HashSet<Digest> = changed.map(|e| e.event.digest).collect();
                         self.set_advertised(&digests.into_iter().collect::<Vec<_>>());
                     }
@@ -75,17 +76,22 @@ impl Advertiser {
                 tokio::task::yield_now().await;
             }
             seen = seen.max(newest);
-            if compared.elapsed() >= COMPARE_EVERY {
-                self.compare_directory().await;
+            if compared.elapsed() >= COMPARE_EVERY || spacing < Spacing::WIDEST && self.is_crowded() {
+                spacing = self.compare_directory().await;
                 compared = tokio::time::Instant::now();
             }
         }
     }
 
-    /// Whether a block is advertised if it is cached.
-    fn counts(&self, handle: Handle, index: u32) -> bool {
-        let namespace = self.blocks.views.any(handle.namespace);
-        namespace.is_some_and(|n| is_advertised(index, n.layout.tokens_per_block))
+    /// `None`: the namespace was removed.
+    fn spacing_of(&self, handle: Handle, index: u32) -> Option<Spacing> {
+        Some(Spacing::of(index, self.blocks.views.any(handle.namespace)?.layout.tokens_per_block))
+    }
+
+    /// Whether the advertisements are about to reach their limit.
+    fn is_crowded(&self) -> bool {
+        let own = self.cluster.advertisements.lock();
+        own.len() * 8 > own.limit() * 7
     }
 
     fn set_advertised(&self, digests: &[Digest]) {
@@ -102,22 +108,27 @@ impl Advertiser {
         }
     }
 
-    /// Compares the advertisements with the whole directory.
-    async fn compare_directory(&self) {
-        let (mut cached, mut cursor) = (HashSet::new(), Some(0));
+    /// Compares the advertisements with the whole directory. Returns the spacing that leaves a quarter of their limit for new blocks.
+    async fn compare_directory(&self) -> Spacing {
+        let (mut sample, mut cursor) = (BlockSample::new(self.cluster.advertisements.lock().limit() * 3 / 4), Some(0));
         while let Some(at) = cursor {
             let (views, next) = self.blocks.scan(at, SLICE_KEYS);
-            let counted = views.iter().filter(|view| self.counts(view.handle, view.index));
-            cached.extend(counted.map(|view| PrefixHash::from(&view.digest)));
+            for view in views {
+                if let Some(spacing) = self.spacing_of(view.handle, view.index) {
+                    sample.add(PrefixHash::from(&view.digest), spacing);
+                }
+            }
             cursor = next;
             tokio::task::yield_now().await;
         }
+        let (spacing, cached) = sample.finish();
         let changes = {
             let mut own = self.cluster.advertisements.lock();
             own.replace(&cached);
             own.changes()
         };
         self.cluster.advertised.send_if_modified(|known| std::mem::replace(known, changes) != changes);
+        spacing
     }
 
     /// Measures load and free space of this node for the others, and removes old entries from the prefix index, until this node stops.

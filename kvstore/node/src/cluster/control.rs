@@ -58,6 +58,10 @@ impl Peers for ClusterTransport {
         self.0.member()
     }
 
+    fn tick(&self) -> Duration {
+        (self.0.silence_timeout / 4).clamp(Duration::from_millis(50), Duration::from_millis(100))
+    }
+
     fn check_running(&self) -> kvkeep_core::Result<()> {
         if self.0.stop.is_cancelled() {
             return Err(Error::new(
@@ -107,6 +111,7 @@ impl Cluster {
                     *node.refusal.lock() = None;
                     let Err(error) = self.send_control(&node, &mut connection, &mut queue).await else { return };
                     tracing::info!(node = %node.id, address, ?error, "lost the connection to another node");
+                    node.calls.clear();
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Conflict) => {
                     let reason =

@@ -1,7 +1,7 @@
 //! Leases on other nodes. A lookup that finds a prefix on another node takes a lease there, so that the blocks are still there when
 //! the client gets them. It belongs to the lease that the client has from this node, and ends with it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
 use kvkeep_core::{InstanceId, LeaseId, MemberId, RequestId, TenantId};
@@ -10,20 +10,21 @@ use parking_lot::Mutex;
 /// Maximum number of leases on other nodes. Beyond it, lookups return only blocks of this node.
 const MAX_LEASES: usize = 65_536;
 
-/// A lease on another node.
+/// Maximum number of leases on other nodes for one lease of a client. Further ones end by themselves.
+const MAX_HOLDERS: usize = 64;
+
+/// The leases on other nodes that belong to one lease of a client.
 #[derive(Clone, Debug)]
 pub(crate) struct RemoteLease {
     /// The client.
     pub(crate) instance: InstanceId,
     /// Its inference request.
     pub(crate) request: RequestId,
-    /// The other node.
-    pub(crate) member: MemberId,
     /// The tenant of the client.
     pub(crate) tenant: TenantId,
-    /// The lease there. `None`: the client has requested none, or the other node has granted none.
-    pub(crate) lease: Option<LeaseId>,
-    /// The other node ends the lease at about this time.
+    /// The other nodes, each with its lease.
+    pub(crate) holders: Vec<(MemberId, LeaseId)>,
+    /// The other nodes end the leases at about this time.
     pub(crate) ends: Instant,
 }
 
@@ -47,18 +48,21 @@ impl Table {
 }
 
 impl RemoteLeases {
-    /// Adds a lease for the client's lease `id`, and returns the one that it replaces. `Err`: there are too many.
-    pub(super) fn add(&self, id: LeaseId, lease: RemoteLease) -> Result<Option<RemoteLease>, RemoteLease> {
+    /// Adds leases to the client's lease `id`. `Err`: there are too many.
+    pub(super) fn add(&self, id: LeaseId, mut lease: RemoteLease) -> Result<(), RemoteLease> {
         let mut table = self.0.lock();
-        let replaced = table.remove(id);
+        lease.holders.extend(table.remove(id).into_iter().flat_map(|known| known.holders));
         if table.by_id.len() >= MAX_LEASES {
             return Err(lease);
         }
+        // A second lookup of a request extends the same lease.
+        let mut seen = HashSet::new();
+        lease.holders.retain(|holder| seen.len() < MAX_HOLDERS && seen.insert(*holder));
         if !lease.request.as_bytes().is_empty() {
             table.by_request.insert((lease.instance, lease.request.clone()), id);
         }
         table.by_id.insert(id, lease);
-        Ok(replaced)
+        Ok(())
     }
 
     /// The lease of a client that belongs to a request.
@@ -115,9 +119,8 @@ mod tests {
         RemoteLease {
             instance: InstanceId([instance; 16]),
             request: RequestId::new(request).unwrap(),
-            member: MemberId(2),
             tenant: TenantId(0),
-            lease: Some(LeaseId(9)),
+            holders: vec![(MemberId(2), LeaseId(9))],
             ends: Instant::now(),
         }
     }
@@ -130,6 +133,9 @@ mod tests {
             leases.add(LeaseId(id), lease(1, request)).unwrap();
         }
         leases.add(LeaseId(4), lease(2, b"a")).unwrap();
+        let holders = vec![(MemberId(3), LeaseId(8)), (MemberId(2), LeaseId(9))];
+        leases.add(LeaseId(1), RemoteLease { holders: holders.clone(), ..lease(1, b"a") }).unwrap();
+        assert_eq!(leases.get(own, LeaseId(1)).unwrap().holders, holders);
         assert!(leases.get(InstanceId([2; 16]), LeaseId(1)).is_none(), "it belongs to another client");
         assert_eq!(leases.of_request(own, &RequestId::new(b"a").unwrap()), Some(LeaseId(1)));
         assert_eq!(leases.take(own, &[LeaseId(4)], &[RequestId::new(b"a").unwrap()]).len(), 1);

@@ -48,5 +48,6 @@ impl ClusterMember {
         self.blocks.spawn(Arc::clone(&self.advertiser).advertise());
         self.blocks.spawn(Arc::clone(&self.advertiser).measure_load());
         self.blocks.spawn(Arc::clone(&self.spiller).spill());
+        self.blocks.spawn(Arc::clone(&self.remote.moves).settle());
     }
 }

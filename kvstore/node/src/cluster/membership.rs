@@ -3,22 +3,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvkeep_cluster::sessions::ReplicaNode;
 use kvkeep_core::catalogue::{CatalogueCommand, CatalogueOutcome, MemberRecord};
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::node_hello::Join;
-use kvkeep_raft::{Member, MemberChange, NodeId};
+use kvkeep_raft::NodeId;
 use tokio_util::sync::CancellationToken;
 
 use super::Cluster;
+use super::voters::{Candidate, next_change};
 use crate::catalogue::Registry;
 use crate::catalogue::consensus::ConsensusGroup;
 
-/// Maximum number of voters of a raft group. The other nodes get the log without a vote. With 3 voters, any one can be lost.
-const MAX_VOTERS: usize = 3;
-
-/// A learner becomes a voter when it lacks at most this many entries.
-const MAX_MISSING_ENTRIES: u64 = 1000;
+/// A voter that sends no heartbeats for this time gives its vote to another node.
+const LOST_AFTER: Duration = Duration::from_secs(10);
 
 /// Time between two comparisons of the members.
 const COMPARE_EVERY: Duration = Duration::from_millis(500);
@@ -102,7 +101,10 @@ impl Membership {
             if let Err(error) = self.update_own_record(&records).await {
                 tracing::debug!(%error, "cannot store the address of this node yet");
             }
-            let current: Vec<NodeId> = records.iter().filter(|r| !r.removed).filter_map(|r| node_id(r.id)).collect();
+            let is_current =
+                |node: &ReplicaNode| records.iter().any(|record| record.id == node.node && !record.removed);
+            let current: Vec<_> =
+                cluster.members(&records).0.into_iter().filter(is_current).filter_map(candidate).collect();
             for group in &self.groups {
                 if let Err(error) = adjust(group, own, &current).await {
                     tracing::debug!(%error, "cannot change the members of a raft group yet");
@@ -145,67 +147,25 @@ impl Membership {
     }
 }
 
+fn candidate(node: ReplicaNode) -> Option<Candidate> {
+    let (is_lost, can_begin) = (node.silent_for >= LOST_AFTER, node.answers && !node.leaves);
+    Some(Candidate { node: node_id(node.node)?, is_lost, can_begin, location: node.status.location })
+}
+
 fn node_id(member: MemberId) -> Option<NodeId> {
     NodeId::new(member.0).ok()
 }
 
 /// Makes the next change of the members of a group, if this node leads it.
-async fn adjust(group: &ConsensusGroup, own: MemberId, nodes: &[NodeId]) -> Result<()> {
+async fn adjust(group: &ConsensusGroup, own: MemberId, nodes: &[Candidate]) -> Result<()> {
     let Some(own) = node_id(own).filter(|_| group.leads() && !nodes.is_empty()) else { return Ok(()) };
     let members = group.members().await?;
-    if !nodes.contains(&own) {
+    if nodes.iter().all(|candidate| candidate.node != own) {
         // The leader was removed. It cannot remove itself.
         let successor = members.iter().find(|member| member.votes && member.node != own);
         return successor.map_or(Ok(()), |successor| group.transfer_leader(successor.node));
     }
-    match next_change(&members, own, nodes) {
-        Some(change) => {
-            tracing::info!(?change, "changing the members of a raft group");
-            group.change_members(change).await
-        }
-        None => Ok(()),
-    }
-}
-
-/// The next step from the members of a group to the nodes of the cluster. `own` is the leader.
-fn next_change(members: &[Member], own: NodeId, nodes: &[NodeId]) -> Option<MemberChange> {
-    if let Some(gone) = members.iter().find(|member| !nodes.contains(&member.node)) {
-        return Some(MemberChange::Remove(gone.node));
-    }
-    if let Some(new) = nodes.iter().find(|node| members.iter().all(|member| member.node != **node)) {
-        return Some(MemberChange::AddLearner(*new));
-    }
-    if members.iter().filter(|member| member.votes).count() >= MAX_VOTERS {
-        return None;
-    }
-    let last = members.iter().find(|member| member.node == own)?.matched;
-    let is_ready =
-        |member: &&Member| !member.votes && member.matched + MAX_MISSING_ENTRIES >= last && member.matched > 0;
-    members.iter().find(is_ready).map(|member| MemberChange::AddVoter(member.node))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_node_is_a_learner_first_and_at_most_three_nodes_vote() {
-        let node = |n| NodeId::new(n).unwrap();
-        let member = |n, votes, matched| Member { node: node(n), votes, matched };
-        let next = |members: &[Member], nodes: &[u64]| {
-            next_change(members, node(1), &nodes.iter().map(|n| node(*n)).collect::<Vec<_>>())
-        };
-        let mut members = vec![member(1, true, 5000)];
-        assert_eq!(next(&members, &[1]), None);
-        assert_eq!(next(&members, &[1, 2]), Some(MemberChange::AddLearner(node(2))));
-        members.push(member(2, false, 0));
-        assert_eq!(next(&members, &[1, 2]), None, "it has no state yet");
-        members[1].matched = 4500;
-        assert_eq!(next(&members, &[1, 2]), Some(MemberChange::AddVoter(node(2))));
-        members[1].votes = true;
-        members.push(member(3, true, 5000));
-        members.push(member(4, false, 5000));
-        assert_eq!(next(&members, &[1, 2, 3, 4]), None);
-        assert_eq!(next(&members, &[1, 3, 4]), Some(MemberChange::Remove(node(2))));
-    }
+    let Some(change) = next_change(&members, own, nodes) else { return Ok(()) };
+    tracing::info!(?change, "changing the members of a raft group");
+    group.change_members(change).await
 }

@@ -4,21 +4,23 @@
 //! this node                                            another node
 //! control  ── raft messages, heartbeats ─────────────> accept ──> raft groups, prefix index
 //! snapshot ── state of a raft group ─────────────────> accept
-//! remote   ── lookup, lease, release, remove ────────> accept ──> api, as for clients
+//! search   ── lookup ────────────────────────────────> accept ──> api, as for clients
+//! remote   ── lease, release, remove ────────────────> accept ──> api, as for clients
 //! transfer ── get, many parts in one call ───────────> accept ──> api, as for clients
 //! replicas ── durable blocks of a session ───────────> accept ──> sessions, which read them with `transfer`
 //! spill    ── prefixes that this node will evict ────> accept ──> spill, which reads them with `transfer`
 //! ```
 //! Each arrow is a separate connection, so that a large transfer does not delay heartbeats. [`Cluster`] has these connections,
 //! and exists before the node is open: `identity` (who this node is, and the first message of a connection) -> `accept` -> `control` ->
-//! `snapshot` -> `join` -> `replicas` -> `overview`. [`ClusterMember`] adds the parts that need the blocks and the catalogue:
-//! `membership` (the members of the raft groups), `advertise`, `remote` (with `leases` and `transfer`), and `spill` (with
-//! `cold_prefixes`).
+//! `calls` -> `snapshot` -> `join` -> `replicas` -> `overview`. [`ClusterMember`] adds the parts that need the blocks and the catalogue:
+//! `membership` (the members of the raft groups, with `voters`), `advertise`, `remote` (with `leases`, `search` and `transfer`),
+//! `moves` (which node keeps a prefix that two have), and `spill` (with `cold_prefixes`).
 //!
 //! `kvkeep_cluster` decides which node to ask. A put and a hit on this node never wait for another node.
 
 mod accept;
 mod advertise;
+mod calls;
 pub(crate) mod cold_prefixes;
 mod control;
 mod identity;
@@ -26,19 +28,22 @@ mod join;
 mod leases;
 mod member;
 mod membership;
+mod moves;
 mod overview;
 mod remote;
 mod replicas;
+mod search;
 mod snapshot;
 mod spill;
 mod transfer;
+mod voters;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use kvkeep_cluster::{Advertisements, Holder, Location, NodeStatus, PeerHealth, PrefixHash, PrefixIndex};
+use kvkeep_cluster::{Advertisements, Location, NodeStatus, PeerHealth, PrefixHash, PrefixIndex};
 use kvkeep_core::{Error, ErrorKind, InstanceId, MemberId, Result, TenantId};
 use kvkeep_raft::GroupHandle;
 use parking_lot::{Mutex, RwLock};
@@ -53,10 +58,10 @@ use transfer::Transfers;
 pub(crate) use advertise::room_for_sessions;
 pub(crate) use control::ClusterTransport;
 pub(crate) use identity::{close_when_silent, joined, recovered_cluster, store_recovered_cluster};
-pub(crate) use leases::RemoteLease;
 pub(crate) use member::ClusterMember;
-pub(crate) use remote::{RemoteBlocks, RemotePrefix};
+pub(crate) use remote::RemoteBlocks;
 pub(crate) use replicas::{parts_from_proto, session_from_proto};
+pub(crate) use search::PrefixSearch;
 pub(crate) use transfer::{stored_part, whole};
 
 /// Number of changes that are kept for nodes that receive them late. Beyond it, they get the whole list again.
@@ -76,6 +81,11 @@ pub(crate) struct Cluster {
     /// The status of this node for the others.
     status: Mutex<NodeStatus>,
 
+    /// `cluster.silence_timeout_ms`.
+    silence_timeout: Duration,
+    /// The tenants for which connections are made in advance.
+    expected_tenants: Mutex<VecDeque<TenantId>>,
+
     started: Instant,
     /// Cancelled when this node begins to stop. It then still takes part in the raft groups.
     stop: CancellationToken,
@@ -89,14 +99,15 @@ pub(crate) struct Cluster {
 }
 
 /// Another node of the cluster.
-pub(crate) struct RemoteNode {
+struct RemoteNode {
     id: MemberId,
     address: RwLock<String>,
     health: Mutex<PeerHealth>,
     /// The names of its zone and its host.
     location: Mutex<(String, String)>,
     raft: RaftQueue,
-    calls: remote::IdleCalls,
+    calls: calls::IdleCalls,
+    ping_now: Notify,
     transfers: Transfers,
     /// The numbers of its starts whose control connections are open.
     starts: Mutex<Vec<u32>>,
@@ -128,6 +139,8 @@ impl Cluster {
             advertisements: Mutex::new(Advertisements::new(max, MAX_ADVERTISEMENT_LOG)),
             advertised: watch::Sender::default(),
             status: Mutex::new(status),
+            silence_timeout: Duration::from_millis(config.cluster.silence_timeout_ms.into()),
+            expected_tenants: Mutex::default(),
             started: Instant::now(),
             stop,
             closed: CancellationToken::new(),
@@ -199,7 +212,8 @@ impl Cluster {
             health: Mutex::default(),
             location: Mutex::default(),
             raft,
-            calls: remote::IdleCalls::default(),
+            calls: calls::IdleCalls::default(),
+            ping_now: Notify::new(),
             transfers: Transfers::default(),
             starts: Mutex::default(),
             refusal: Mutex::default(),
@@ -211,6 +225,7 @@ impl Cluster {
         }
         nodes.insert(id, Arc::clone(&node));
         drop(nodes);
+        tokio::spawn(Arc::clone(self).keep_pinging(Arc::clone(&node)));
         tokio::spawn(Arc::clone(self).control(node, queue));
     }
 
@@ -249,10 +264,18 @@ impl Cluster {
         InstanceId(id)
     }
 
-    /// The node that has the last one of these blocks that any node advertises.
-    pub(crate) fn longest(&self, blocks: impl Iterator<Item = (usize, PrefixHash)>) -> Option<Holder> {
+    /// The nodes that can be asked for cached blocks, the least busy one first.
+    fn usable(&self) -> Vec<MemberId> {
         let now = self.now();
-        self.index.longest(blocks, |member| Some(self.node(member)?.health.lock().usable(now)?.load))
+        let load = |node: &Arc<RemoteNode>| Some((node.health.lock().usable(now)?.load, node.id));
+        let mut nodes: Vec<_> = self.nodes.read().values().filter_map(load).collect();
+        nodes.sort_unstable();
+        nodes.into_iter().map(|(_, member)| member).collect()
+    }
+
+    /// Those of them that advertise a block.
+    fn holders(&self, block: PrefixHash) -> Vec<MemberId> {
+        self.index.holders(block, &self.usable())
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvkeep_cluster::SILENT_AFTER;
+use kvkeep_cluster::{Patience, SILENT_AFTER};
 use kvkeep_core::MemberId;
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -19,7 +19,7 @@ impl Cluster {
     /// Asks another node for its status. `None`: it does not answer.
     pub(crate) async fn status_of(&self, member: MemberId) -> Option<v1::StatusReply> {
         let node = self.node(member)?;
-        let asking = node.call(self, kvkeep_core::TenantId(0), Message::Status(v1::StatusRequest {}));
+        let asking = node.call(self, kvkeep_core::TenantId(0), Message::Status(v1::StatusRequest {}), Patience::Full);
         match tokio::time::timeout(STATUS_TIMEOUT, asking).await {
             Ok(Ok(Message::StatusReply(status))) => Some(status),
             _ => None,

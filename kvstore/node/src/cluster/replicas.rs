@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use kvkeep_cluster::Patience;
 use kvkeep_cluster::sessions::{Members, NotStored, PartList, ReplicaNode};
 use kvkeep_core::catalogue::MemberRecord;
 use kvkeep_core::session::{Session, SessionId, SessionName};
@@ -55,10 +56,11 @@ impl Cluster {
         node: MemberId,
         tenant: TenantId,
         parts: &[PartList],
+        patience: Patience,
     ) -> Result<u64, NotStored> {
         let parts = parts.iter().map(parts_to_proto).collect();
         let request = v1::ReplicateRequest { parts, source: self.member().0, session: None };
-        Ok(self.ask_replica(node, tenant, request).await?.gc_epoch)
+        Ok(self.ask_replica(node, tenant, request, patience).await?.gc_epoch)
     }
 
     /// Lets another node become a complete replica of a session. `false`: it does not know this request.
@@ -67,6 +69,7 @@ impl Cluster {
         node: MemberId,
         name: &SessionName,
         session: &Session,
+        patience: Patience,
     ) -> Result<bool, NotStored> {
         let internal = name.id.as_internal();
         let named = v1::ReplicatedSession {
@@ -76,7 +79,7 @@ impl Cluster {
             uid: session.uid,
         };
         let request = v1::ReplicateRequest { parts: Vec::new(), source: self.member().0, session: Some(named) };
-        Ok(self.ask_replica(node, session.tenant, request).await?.complete)
+        Ok(self.ask_replica(node, session.tenant, request, patience).await?.complete)
     }
 
     async fn ask_replica(
@@ -84,9 +87,10 @@ impl Cluster {
         member: MemberId,
         tenant: TenantId,
         request: v1::ReplicateRequest,
+        patience: Patience,
     ) -> Result<v1::ReplicateReply, NotStored> {
         let node = self.node(member).ok_or(NotStored::Silent)?;
-        let asking = node.exchange(self, tenant, Message::Replicate(request));
+        let asking = node.exchange(self, tenant, Message::Replicate(request), patience);
         let refusal = match tokio::time::timeout(REPLICATE_TIMEOUT, asking).await {
             Ok(Ok(Ok(Message::ReplicateReply(reply)))) => return Ok(reply),
             Ok(Ok(Ok(_))) => Error::new(ErrorKind::Unavailable, "its answer has the wrong type"),

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use kvkeep_cluster::sessions::PartList;
 use kvkeep_cluster::spill::{MAX_TRANSFERS, Transfers};
-use kvkeep_cluster::{AcceptedPrefixes, ColdPrefix, LastTier, OfferResult, Spill};
+use kvkeep_cluster::{AcceptedPrefixes, ColdPrefix, LastTier, OfferResult, Patience, Spill};
 use kvkeep_core::{LeaseId, MemberId, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -29,7 +29,7 @@ use tokio::time::Instant;
 use super::cold_prefixes::{ColdPrefixes, LeasedPrefix, MAX_TRANSFER};
 use super::membership::Membership;
 use super::replicas::{parts_from_proto, parts_to_proto};
-use super::transfer::{MAX_PARTS, OfferedPrefix, SILENCE_TIMEOUT, copy_parts};
+use super::transfer::{MAX_PARTS, OfferedPrefix, copy_parts};
 use super::{Cluster, RemoteNode};
 use crate::telemetry::counters::NodeCounters;
 
@@ -124,7 +124,7 @@ impl Spiller {
         if self.accepting_nodes().is_empty() {
             return VecDeque::new();
         }
-        self.cold.valuable_victims(|prefix| self.cluster.longest(std::iter::once((0, prefix))).is_some()).into()
+        self.cold.valuable_victims(|prefix| !self.cluster.holders(prefix).is_empty()).into()
     }
 
     /// Offers a prefix to another node, and waits until that node has copied it. `false`: no node has.
@@ -156,7 +156,7 @@ impl Spiller {
             bytes,
             idle_ms: prefix.idle.as_millis() as u64,
         };
-        let calling = node.call(&self.cluster, namespace.tenant, Message::Offer(request));
+        let calling = node.call(&self.cluster, namespace.tenant, Message::Offer(request), Patience::Full);
         let answer = tokio::time::timeout(MAX_TRANSFER, calling).await;
         self.blocks.release(caller, &[lease], &[]);
         match answer {
@@ -231,8 +231,7 @@ impl Spiller {
         part_bytes: u64,
         offer: OfferedPrefix,
     ) -> u64 {
-        let Ok(mut connection) = source.connect(&self.cluster, tenant).await else { return 0 };
-        connection.timeout = SILENCE_TIMEOUT;
+        let Ok(mut connection) = source.connect(&self.cluster, tenant, Patience::Full).await else { return 0 };
         let mut copied = 0;
         let parts_per_call = (CALL_BYTES / part_bytes.max(1)).clamp(1, MAX_PARTS as u64);
         for ids in parts.ids.chunks(parts_per_call as usize) {

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kvkeep_cluster::{PrefixHash, SILENT_AFTER};
+use kvkeep_cluster::{Patience, PrefixHash, SILENT_AFTER};
 use kvkeep_codec::{Frames, Isa};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{
@@ -44,18 +44,16 @@ fn max_connections() -> usize {
 }
 /// Maximum number of parts in one get.
 pub(super) const MAX_PARTS: usize = 16;
-/// Longest time in which nothing arrives during a get. The other node sends a heartbeat every 40 ms.
-pub(super) const SILENCE_TIMEOUT: Duration = Duration::from_millis(250);
+/// Maximum number of nodes that a get asks for one part.
+const MAX_SOURCES: usize = 4;
 
-/// Number of attempts to read a part for a replica. A lost packet can delay a connection beyond [`SILENCE_TIMEOUT`].
+/// Number of attempts to read a part for a session. A lost packet can make a node stall for a moment.
 const REPLICA_ATTEMPTS: usize = 4;
 /// After a miss for one of these reasons, the other node may still have the part.
 const INCONCLUSIVE: [MissReason; 6] = {
     use MissReason::{Cancelled, Io, Late, Pending, Unreachable, Weights};
     [Cancelled, Io, Late, Pending, Unreachable, Weights]
 };
-/// Maximum number of parts for which a get without a lease searches the advertisements.
-const MAX_SEARCHED_PARTS: usize = 1024;
 /// Time to live of a copy of a block that only sessions keep. When they end, the copy is useless.
 const SESSION_COPY_MS: u64 = 3_600_000;
 
@@ -65,6 +63,7 @@ struct WantedPart {
     id: PartId,
     /// The span of the get.
     span: Option<CallSpan>,
+    why: TransferReason,
     done: oneshot::Sender<ReadOutcome>,
 }
 
@@ -128,9 +127,10 @@ impl RemoteBlocks {
         handle: Handle,
         id: PartId,
         span: Option<CallSpan>,
+        why: TransferReason,
     ) -> ReadOutcome {
         let (done, outcome) = oneshot::channel();
-        if node.transfers.add(tenant, WantedPart { handle, id, span, done }) {
+        if node.transfers.add(tenant, WantedPart { handle, id, span, why, done }) {
             tokio::spawn(self.read_queue(node, tenant));
         }
         // The sender is dropped if the connection fails.
@@ -145,7 +145,7 @@ impl RemoteBlocks {
         handle: Handle,
         id: PartId,
     ) -> Fetched {
-        let transfer = || Arc::clone(self).transfer(node, tenant, handle, id, None);
+        let transfer = || Arc::clone(self).transfer(node, tenant, handle, id, None, TransferReason::Get);
         self.blocks.fetch_from_peer(&whole(id), transfer).await
     }
 
@@ -159,6 +159,9 @@ impl RemoteBlocks {
     ) -> Fetched {
         for _ in 0..REPLICA_ATTEMPTS {
             let Some(node) = self.cluster.node(source) else { break };
+            if node.wait_until_prompt(&self.cluster).await.is_err() {
+                break;
+            }
             match self.read_whole(node, tenant, handle, id).await {
                 Fetched::No(_, MissReason::Unreachable | MissReason::Late) if self.cluster.answers(source) => {}
                 fetched => return fetched,
@@ -167,61 +170,67 @@ impl RemoteBlocks {
         Fetched::No(PartStatus::Miss, MissReason::Unreachable)
     }
 
-    /// The node that has the parts of a get: that of the lease, or the one that advertises the last of these blocks.
-    pub(crate) fn holder_of(
-        &self,
-        caller: Caller,
-        lease: Option<LeaseId>,
-        reads: &[PartRead],
-    ) -> Option<Arc<RemoteNode>> {
-        if let Some(lease) = lease.and_then(|id| self.lease(caller, id)) {
-            return self.cluster.node(lease.member);
+    /// The nodes that probably have the `missing` blocks of a get: those of its lease, or those that advertise some of them.
+    pub(crate) fn holders_of(&self, caller: Caller, lease: Option<LeaseId>, missing: &[Digest]) -> Vec<MemberId> {
+        let mut holders = Vec::new();
+        let mut add = |member| {
+            if !holders.contains(&member) {
+                holders.push(member);
+            }
+        };
+        match lease.and_then(|id| self.lease(caller, id)) {
+            Some(lease) => lease.holders.into_iter().for_each(|(member, _)| add(member)),
+            None => {
+                let (usable, index) = (self.cluster.usable(), &self.cluster.index);
+                missing
+                    .iter()
+                    .rev()
+                    .filter_map(|digest| index.holders(digest.into(), &usable).first().copied())
+                    .for_each(add);
+            }
         }
-        let blocks = reads.iter().enumerate().rev().take(MAX_SEARCHED_PARTS);
-        let holder = self.cluster.longest(blocks.map(|(index, read)| (index, PrefixHash::from(&read.id.digest))))?;
-        self.cluster.node(holder.member)
+        holders
     }
 
-    /// The nodes that may have a block: `member`, or all that send heartbeats. Those that advertise the block and those that answer
-    /// come first.
-    fn candidates(&self, digest: &Digest, member: Option<MemberId>) -> Vec<Arc<RemoteNode>> {
-        if let Some(member) = member {
-            return self.cluster.node(member).into_iter().collect();
-        }
-        let holder = self.cluster.longest(std::iter::once((0, PrefixHash::from(digest)))).map(|holder| holder.member);
-        let now = self.cluster.now();
-        let mut nodes: Vec<_> = self.cluster.nodes.read().values().cloned().collect();
-        nodes.retain(|node| node.health.lock().silent_for(now).is_some_and(|silent| silent < SILENT_AFTER));
-        nodes.sort_by_key(|node| (Some(node.id) != holder, node.health.lock().usable(now).is_none()));
-        nodes
+    /// All nodes that send heartbeats. Those that advertise a block and those that answer come first.
+    fn candidates(&self, digest: &Digest) -> Vec<MemberId> {
+        let (holders, now) = (self.cluster.holders(PrefixHash::from(digest)), self.cluster.now());
+        let mut nodes: Vec<_> = self.cluster.nodes.read().values().map(|node| (node.id, *node.health.lock())).collect();
+        nodes.retain(|(_, health)| health.silent_for(now).is_some_and(|silent| silent < SILENT_AFTER));
+        nodes.sort_by_key(|(member, health)| (!holders.contains(member), health.usable(now).is_none()));
+        nodes.into_iter().map(|(member, _)| member).collect()
     }
 
     async fn read_queue(self: Arc<Self>, node: Arc<RemoteNode>, tenant: TenantId) {
-        let mut connection = node.calls.take(tenant);
+        let (cluster, mut connection) = (&self.cluster, node.calls.take(tenant));
         while let Some(mut parts) = node.transfers.take(tenant) {
+            // After one timeout, all parts that wait are misses at once.
+            if node.health.lock().stalls() {
+                continue;
+            }
             let was_idle = connection.is_some();
             let mut open = match connection.take() {
                 Some(open) => open,
-                None => match node.connect(&self.cluster, tenant).await {
+                None => match node.connect(cluster, tenant, Patience::Brief).await {
                     Ok(open) => open,
                     Err(error) => {
                         tracing::debug!(node = %node.id, %error, "cannot read parts from another node");
-                        node.health.lock().was_late(self.cluster.now());
+                        node.failed(cluster);
                         continue;
                     }
                 },
             };
-            open.timeout = SILENCE_TIMEOUT;
-            match read_parts(&self.blocks, &mut open, tenant, &mut parts, None).await {
-                Ok(()) => connection = Some(open),
-                // An idle connection may have been closed in the meantime.
-                Err(CallError::Lost(_)) if was_idle => {
-                    parts.into_iter().rev().for_each(|part| node.transfers.add_again(tenant, part));
-                }
-                Err(error) => {
-                    tracing::debug!(node = %node.id, ?error, "a get from another node has failed");
-                    node.health.lock().was_late(self.cluster.now());
-                }
+            open.timeout = node.silence_limit(cluster, Patience::Brief);
+            let Err(error) = read_parts(&self.blocks, &mut open, tenant, &mut parts, None).await else {
+                connection = Some(open);
+                continue;
+            };
+            // An idle connection may have been closed in the meantime.
+            if !node.stalls_after(&error) && was_idle && matches!(error, CallError::Lost(_)) {
+                parts.into_iter().rev().for_each(|part| node.transfers.add_again(tenant, part));
+            } else {
+                tracing::debug!(node = %node.id, ?error, "a get from another node has failed");
+                node.failed(cluster);
             }
         }
         if let Some(connection) = connection {
@@ -229,22 +238,31 @@ impl RemoteBlocks {
         }
     }
 
-    /// Copies a part to this node from the node `member`. `None`: any other node may have it, also one that has not advertised it
-    /// yet. Returns `None` if this node already has the part, or if the others do not.
+    /// Copies a part to this node from the first of `members` that has it. `None`: any other node may have it, also one that has not
+    /// advertised it yet. It waits for nodes that stall only if no other one has the part. Returns `None` if this node already has
+    /// the part, or if the others do not.
     pub(crate) async fn copy_part(
         self: &Arc<Self>,
         caller: Caller,
         handle: Handle,
         id: PartId,
-        member: Option<MemberId>,
+        members: Option<&[MemberId]>,
     ) -> Option<Fetched> {
         if self.blocks.has_part(&id) {
             return None;
         }
-        for node in self.candidates(&id.digest, member) {
-            let fetched = self.read_whole(node, caller.tenant, handle, id).await;
-            if matches!(fetched, Fetched::Hit { .. }) {
-                return Some(fetched);
+        let mut silent = Vec::new();
+        for member in members.map_or_else(|| self.candidates(&id.digest), <[_]>::to_vec) {
+            let Some(node) = self.cluster.node(member) else { continue };
+            match self.read_whole(node, caller.tenant, handle, id).await {
+                hit @ Fetched::Hit { .. } => return Some(hit),
+                Fetched::No(_, MissReason::Unreachable) => silent.push(member),
+                _ => {}
+            }
+        }
+        for member in silent {
+            if let Some(hit) = self.copy_for_replica(caller.tenant, handle, id, member).await {
+                return Some(hit);
             }
         }
         None
@@ -294,16 +312,33 @@ impl RemoteBlocks {
         result
     }
 
-    /// Reads a part for a get from the node that has it, unless this is being done already.
+    /// Reads a part for a get, unless this is being done already. It asks the nodes that advertise its block, and then `likely`.
     pub(crate) async fn fetch(
         self: &Arc<Self>,
-        holder: &Arc<RemoteNode>,
+        likely: &[MemberId],
         tenant: TenantId,
         handle: Handle,
         read: &PartRead,
         span: Option<CallSpan>,
     ) -> Fetched {
-        let transfer = || Arc::clone(self).transfer(Arc::clone(holder), tenant, handle, read.id, span);
+        let transfer = || {
+            let (remote, id, mut sources) =
+                (Arc::clone(self), read.id, self.cluster.holders(PrefixHash::from(&read.id.digest)));
+            sources.sort_by_key(|member| !likely.contains(member));
+            let others = Vec::from_iter(likely.iter().filter(|member| !sources.contains(member)).copied());
+            async move {
+                let mut outcome = ReadOutcome::No(PartStatus::Miss, MissReason::Unreachable);
+                for member in sources.into_iter().chain(others).take(MAX_SOURCES) {
+                    let Some(node) = remote.cluster.node(member) else { continue };
+                    outcome =
+                        Arc::clone(&remote).transfer(node, tenant, handle, id, span, TransferReason::Borrow).await;
+                    if !matches!(outcome, ReadOutcome::No(PartStatus::Miss, _)) {
+                        break;
+                    }
+                }
+                outcome
+            }
+        };
         self.blocks.fetch_from_peer(read, transfer).await
     }
 }
@@ -322,6 +357,7 @@ pub(crate) fn stored_part(blocks: &BlockStore, meta: &PartMeta) -> v1::StoredPar
         index: meta.index,
         parent_digest: meta.parent.map_or_else(Bytes::new, |parent| Bytes::copy_from_slice(parent.as_bytes())),
         expires_in_ms,
+        history: blocks.directory().history(&meta.id.digest),
     }
 }
 
@@ -350,7 +386,7 @@ pub(super) async fn copy_parts(
 ) -> Result<bool, CallError> {
     let wanted = ids.iter().map(|id| {
         let (done, outcome) = oneshot::channel();
-        (WantedPart { handle, id: *id, span: None, done }, outcome)
+        (WantedPart { handle, id: *id, span: None, why: TransferReason::Spill { idle: offer.idle }, done }, outcome)
     });
     let (mut parts, outcomes): (Vec<_>, Vec<_>) = wanted.unzip();
     read_parts(blocks, connection, tenant, &mut parts, Some(offer)).await?;
@@ -403,7 +439,7 @@ async fn get_parts(
     let mut damaged = Vec::new();
     let call = connection.begin(Message::Get(request), None, connection.timeout).await?;
     while let Some(part) = parts.first() {
-        let outcome = read_part(blocks, connection, call, tenant, part, offer.map(|offer| offer.idle)).await?;
+        let outcome = read_part(blocks, connection, call, tenant, part).await?;
         let part = parts.remove(0);
         if client_verifies && matches!(outcome, ReadOutcome::No(_, MissReason::Quarantined)) {
             damaged.push(part);
@@ -422,10 +458,9 @@ async fn read_part(
     call: u64,
     tenant: TenantId,
     part: &WantedPart,
-    idle: Option<Duration>,
 ) -> Result<ReadOutcome, CallError> {
     let mut slot: Option<(Reserved, PartMeta)> = None;
-    let (mut at, mut sums, mut is_first) = (0, RunningSums::default(), true);
+    let (mut at, mut sums, mut is_first, mut history) = (0, RunningSums::default(), true, 0);
     loop {
         let (envelope, payload) = connection.next(call).await?;
         let reply = match envelope {
@@ -441,6 +476,7 @@ async fn read_part(
         if std::mem::take(&mut is_first) {
             let meta = meta(blocks, part, tenant, &reply);
             let meta = meta.ok_or_else(|| violation("the first reply for a part is incomplete"))?;
+            history = reply.stored.as_ref().map_or(0, |stored| stored.history);
             // This waits for memory of this node only. The other node releases its memory after half a second.
             slot = blocks.slot_for_transfer(tenant, meta.len).await.map(|slot| (slot, meta));
         }
@@ -469,8 +505,9 @@ async fn read_part(
             tracing::error!(part = ?meta.id, "a part of another node has arrived damaged");
             return Ok(ReadOutcome::No(PartStatus::Miss, MissReason::Quarantined));
         }
-        let why = idle.map_or(TransferReason::Get, |idle| TransferReason::Spill { idle });
-        return Ok(blocks.receive(slot, meta, Tier::Remote, why).await);
+        let outcome = blocks.receive(slot, meta, Tier::Remote, part.why).await;
+        blocks.directory().adopt_history(&part.id.digest, history);
+        return Ok(outcome);
     }
 }
 

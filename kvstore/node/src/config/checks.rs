@@ -147,7 +147,7 @@ impl Config {
     }
 
     /// Returns name, value, minimum and maximum of each number that has both.
-    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 29] {
+    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 30] {
         let Self { listen, cluster, limits, .. } = self;
         [
             ("limits.max_chunk_bytes", limits.max_chunk_bytes, 4 << 10, 4 << 20),
@@ -172,6 +172,7 @@ impl Config {
             ("shutdown.timeout_ms", self.shutdown.timeout_ms, 1_000, 3_600_000),
             ("listen.max_connections", listen.max_connections, 1, 65_536),
             ("cluster.lookup_timeout_ms", cluster.lookup_timeout_ms, 1, 10_000),
+            ("cluster.silence_timeout_ms", cluster.silence_timeout_ms, 100, 10_000),
             ("cluster.max_advertisements", cluster.max_advertisements, 1, 1 << 26),
             ("cluster.copies", cluster.copies, 1, 3),
             ("archive.requests_per_s", self.archive.requests_per_s, 10, 1_000_000),

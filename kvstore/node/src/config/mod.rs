@@ -158,10 +158,14 @@ pub struct ClusterSection {
     pub address: Option<String>,
     /// File with the certificate authority (PEM) that has signed the certificates of the nodes. Needed with `listen.tls_cert`.
     pub ca_file: Option<PathBuf>,
-    /// Longest time that a lookup waits for another node, in milliseconds. Then it returns the blocks of this node. A long prompt
-    /// gets this time for every 8192 blocks.
+    /// Time that a lookup waits for another node beyond two round trips, in milliseconds, for every 8192 blocks. It waits longer if
+    /// the hit is worth it.
     pub lookup_timeout_ms: u32,
-    /// Maximum number of prefixes that this node advertises to the others. Each takes 12 bytes on every other node.
+    /// Time without a sign of life during a call, beyond two round trips, after which gets and appends turn to other nodes, in
+    /// milliseconds. Raise it if the network loses many packets.
+    pub silence_timeout_ms: u32,
+    /// Maximum number of blocks that this node advertises to the others. Each takes 12 bytes on every other node. A node with more
+    /// blocks advertises a part of them.
     pub max_advertisements: u32,
     /// Number of nodes that store the durable blocks of a session, 1 to 3. All nodes need the same value.
     pub copies: u32,
@@ -254,6 +258,7 @@ impl Default for ClusterSection {
             address: None,
             ca_file: None,
             lookup_timeout_ms: 10,
+            silence_timeout_ms: 250,
             max_advertisements: 1 << 20,
             copies: 2,
             accept_fewer_copies: false,

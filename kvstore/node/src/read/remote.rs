@@ -1,18 +1,17 @@
 //! The tier `remote`: the other nodes of the cluster.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
-use kvkeep_core::{Digest, Durability, Handle, MemberId, PartId, Result, TenantId, Tier};
+use kvkeep_core::{Digest, Durability, Handle, MemberId, MissReason, PartId, RequestId, Result, TenantId, Tier};
 use kvkeep_store::BlockStore;
 use kvkeep_store::get::{Fetched, PartRead};
 use kvkeep_store::lookup::{Lookup, LookupResult};
-use kvkeep_wire::convert;
 
 use super::tier::{FurtherBlocks, PartSource, ReadCall, SlowTier, TierAnswer, WantedParts, WantedSession};
-use crate::cluster::{RemoteBlocks, RemoteNode, RemotePrefix};
+use crate::cluster::{PrefixSearch, RemoteBlocks};
 use crate::sessions::Replicas;
 use crate::tasks::{cut_short, spawn_walk};
 use crate::telemetry::counters::NodeCounters;
@@ -48,6 +47,11 @@ impl RemoteTier {
         })
     }
 
+    fn search<'a>(&'a self, call: ReadCall<'a>, lookup: &'a Lookup, found: &'a LookupResult) -> PrefixSearch<'a> {
+        let ReadCall { caller, context, deadline, .. } = call;
+        PrefixSearch { remote: &self.remote, caller, context, deadline, lookup, found }
+    }
+
     /// Copies the blocks of a durable session that this node does not have from the nodes that store them. Returns `false` if no
     /// other node is known to store the session.
     async fn load_from_replicas(&self, call: ReadCall<'_>, wanted: WantedSession<'_>) -> bool {
@@ -70,19 +74,24 @@ impl RemoteTier {
         true
     }
 
-    /// Copies the blocks of a prefix that only another node has.
+    /// Copies the blocks of a prefix that only other nodes have.
     async fn load_from_holder(&self, call: ReadCall<'_>, wanted: WantedSession<'_>) -> Result<()> {
         let (blocks, caller, info, lookup) = (Arc::clone(&self.blocks), call.caller, call.context.info, wanted.lookup);
         let own = Lookup { lease: None, statuses: false, promote: false, ..lookup.clone() };
         let looking = tokio::task::spawn_blocking(move || blocks.lookup(caller, &info, &own));
         let found = looking.await.map_err(|_| cut_short())??;
-        let Some(holder) = self.remote.holder(lookup, &found) else { return Ok(()) };
-        let leased = Lookup { lease: Some(self.restore_lease), ..lookup.clone() };
-        let prefix = found.outcome.prefix_blocks;
-        let asking = self.remote.lookup(holder, caller, call.context, &leased, prefix);
-        let Some(RemotePrefix { result, lease }) = asking.await else { return Ok(()) };
-        self.copy_blocks(call, wanted, (prefix..result.prefix_blocks).collect(), &[lease.member]).await;
-        self.remote.release(vec![lease]);
+        if !self.remote.has_more(lookup, &found) {
+            return Ok(());
+        }
+        // The lease ends with the copy, and not with the request.
+        let leased = Lookup { lease: Some(self.restore_lease), request_id: RequestId::default(), ..lookup.clone() };
+        let prefix = self.search(call, &leased, &found).run().await;
+        self.copy_blocks(call, wanted, (found.outcome.prefix_blocks..prefix.blocks as u32).collect(), &prefix.holders)
+            .await;
+        if let Some((id, _)) = prefix.lease {
+            self.remote.release_leases(caller, &[id], &[]);
+            self.blocks.release(caller, &[id], &[]);
+        }
         Ok(())
     }
 
@@ -99,11 +108,7 @@ impl RemoteTier {
             wanted.layout.parts_at(index).map(move |(group, rank)| PartId { digest, group, rank })
         });
         let copies = stream::iter(parts.collect::<Vec<_>>()).for_each_concurrent(MAX_COPIES, |id| async move {
-            for source in sources {
-                if self.remote.copy_part(call.caller, wanted.lookup.handle, id, Some(*source)).await.is_some() {
-                    return;
-                }
-            }
+            self.remote.copy_part(call.caller, wanted.lookup.handle, id, Some(sources)).await;
         });
         // Parts that have not arrived by then are missing in the reply.
         let _ = tokio::time::timeout_at(call.deadline, copies).await;
@@ -116,7 +121,7 @@ impl SlowTier for RemoteTier {
     }
 
     fn lookup(&self, lookup: &Lookup, found: &LookupResult) -> TierAnswer {
-        self.remote.holder(lookup, found).map_or(TierAnswer::Nothing, |_| TierAnswer::MustAsk)
+        if self.remote.has_more(lookup, found) { TierAnswer::MustAsk } else { TierAnswer::Nothing }
     }
 
     fn ask<'a>(
@@ -126,31 +131,31 @@ impl SlowTier for RemoteTier {
         found: &'a mut LookupResult,
     ) -> BoxFuture<'a, Option<FurtherBlocks>> {
         Box::pin(async move {
-            let (holder, own) = (self.remote.holder(lookup, found)?, found.outcome.prefix_blocks);
             self.counters.remote_lookups.one();
-            let RemotePrefix { result, lease } =
-                self.remote.lookup(holder, call.caller, call.context, lookup, own).await?;
-            let ttl = lease.ends.saturating_duration_since(Instant::now());
-            if lookup.lease.is_some() {
-                let id = self.remote.add_lease(found.lease.map(|(id, _)| id), lease)?;
-                found.lease = Some((id, found.lease.map_or(ttl, |(_, left)| left.min(ttl))));
-                found.outcome.leased_blocks = result.prefix_blocks;
+            let prefix = self.search(call, lookup, found).run().await;
+            self.counters.late_remote_lookups.add(u64::from(prefix.reason == Some(MissReason::Late)));
+            let (blocks, bytes, reason) =
+                (prefix.blocks as u32 - found.outcome.prefix_blocks, prefix.bytes, prefix.reason);
+            if blocks == 0 {
+                found.outcome.reason = reason;
+                return None;
+            }
+            if prefix.lease.is_some() {
+                (found.lease, found.outcome.leased_blocks) = (prefix.lease, prefix.blocks as u32);
             }
             self.counters.remote_lookup_hits.one();
-            let total = result.estimate.as_ref().map_or(0, |estimate| estimate.bytes);
-            let bytes = total.saturating_sub(found.outcome.upper_bytes + found.outcome.lower_bytes);
-            let (blocks, reason) = (result.prefix_blocks - own, convert::reason_opt_from_proto(result.reason));
+            self.remote.moves.borrowed(lookup, found, prefix.blocks);
             Some(FurtherBlocks { blocks, bytes, load_us: self.blocks.rates.remote_us(bytes), reason })
         })
     }
 
-    fn plan(&self, call: ReadCall<'_>, wanted: WantedParts<'_>, _: &[Digest]) -> Option<Box<dyn PartSource>> {
-        let holder = self.remote.holder_of(call.caller, wanted.lease, wanted.reads)?;
+    fn plan(&self, call: ReadCall<'_>, wanted: WantedParts<'_>, missing: &[Digest]) -> Option<Box<dyn PartSource>> {
+        let holders = Some(self.remote.holders_of(call.caller, wanted.lease, missing)).filter(|all| !all.is_empty())?;
         let (blocks, remote) = (Arc::clone(&self.blocks), Arc::clone(&self.remote));
         Some(Box::new(RemoteParts {
             blocks,
             remote,
-            holder,
+            holders,
             tenant: call.caller.tenant,
             handle: wanted.handle,
             span: call.span,
@@ -171,7 +176,7 @@ impl SlowTier for RemoteTier {
 struct RemoteParts {
     blocks: Arc<BlockStore>,
     remote: Arc<RemoteBlocks>,
-    holder: Arc<RemoteNode>,
+    holders: Vec<MemberId>,
     tenant: TenantId,
     handle: Handle,
     span: Option<CallSpan>,
@@ -179,7 +184,7 @@ struct RemoteParts {
 
 impl PartSource for RemoteParts {
     fn fetch<'a>(&'a self, read: &'a PartRead) -> Option<BoxFuture<'a, Fetched>> {
-        let fetch = || Box::pin(self.remote.fetch(&self.holder, self.tenant, self.handle, read, self.span)) as _;
+        let fetch = || Box::pin(self.remote.fetch(&self.holders, self.tenant, self.handle, read, self.span)) as _;
         (!self.blocks.has_part(&read.id)).then(fetch)
     }
 }

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvkeep_cluster::NodeStatus;
+use kvkeep_cluster::Patience;
 use kvkeep_cluster::sessions::repair::{complete_replicas, place_replicas};
 use kvkeep_cluster::sessions::replica::{complete_replica, push_replica, sources, store_replica};
 use kvkeep_cluster::sessions::{
@@ -341,8 +342,14 @@ impl OtherNodes for Replicas {
         }
     }
 
-    async fn replicate(&self, node: MemberId, tenant: TenantId, parts: &[PartList]) -> Result<u64, NotStored> {
-        self.others()?.replicate(node, tenant, parts).await
+    async fn replicate(
+        &self,
+        node: MemberId,
+        tenant: TenantId,
+        parts: &[PartList],
+        patience: Patience,
+    ) -> Result<u64, NotStored> {
+        self.others()?.replicate(node, tenant, parts, patience).await
     }
 
     async fn complete(
@@ -350,8 +357,9 @@ impl OtherNodes for Replicas {
         node: MemberId,
         name: &SessionName,
         session: &Session,
+        patience: Patience,
     ) -> Result<(), NotStored> {
-        match self.others()?.complete(node, name, session).await? {
+        match self.others()?.complete(node, name, session, patience).await? {
             true => Ok(()),
             // A node of release 0.2 does not know this request.
             false => push_replica(self, node, name, session.uid).await,

@@ -46,6 +46,8 @@ kvkeep_store::counters! {
     archived_prefixes => "kvkeep_archive_prefixes_total",
     /// Lookups for which another node was asked, because it has more of the prefix.
     remote_lookups => "kvkeep_remote_lookups_total",
+    /// Lookups for which another node did not answer in time.
+    late_remote_lookups => "kvkeep_remote_lookups_late_total",
     /// Lookups that found more of their prefix on another node.
     remote_lookup_hits => "kvkeep_remote_lookup_hits_total",
     /// Replicas of sessions on this node that had missed changes, and have all blocks again.

@@ -124,6 +124,14 @@ pub(crate) trait Policy: Send {
     /// `id` was removed from its last tier: `evicted` by this policy, or for another reason.
     fn on_evict(&mut self, _slab: &mut Slab, _id: EntryId, _evicted: bool) {}
 
+    /// What the policy knows about the uses of a block, in a form that other nodes understand. 0: nothing.
+    fn history(&self, _entry: &DirectoryEntry) -> u32 {
+        0
+    }
+
+    /// Replaces this knowledge with that of another node. It may be invalid.
+    fn adopt_history(&mut self, _slab: &mut Slab, _id: EntryId, _history: u32) {}
+
     /// Updates an order to the time of a search for victims.
     fn update(&mut self, _slab: &mut Slab, _order: usize, _level: Level, _now: Instant) {}
 

@@ -261,6 +261,29 @@ impl Policy for Sage {
         }
     }
 
+    fn history(&self, entry: &DirectoryEntry) -> u32 {
+        u32::from_le_bytes([entry.uses, entry.eviction_class, 0, 0])
+    }
+
+    fn adopt_history(&mut self, slab: &mut Slab, id: EntryId, history: u32) {
+        let [uses @ 1..=u8::MAX, class, 0, 0] = history.to_le_bytes() else { return };
+        slab[id].uses = uses;
+        // The classes of hints depend on what a node has learned about its own clients.
+        if usize::from(class) >= classes::HISTORY {
+            return;
+        }
+        let levels = Level::BOTH.map(|level| slab[id].resident(level).then_some(level));
+        levels.into_iter().flatten().for_each(|level| self.unlink(slab, id, level));
+        let e = &mut slab[id];
+        self.calendar.take(ClassId(std::mem::replace(&mut e.eviction_class, class)), e.last_access, 1);
+        self.calendar.add(ClassId(class), e.last_access, 1);
+        for level in levels.into_iter().flatten() {
+            if slab[id].resident_children[level as usize] == 0 {
+                self.push(slab, id, level, false);
+            }
+        }
+    }
+
     fn on_evict(&mut self, slab: &mut Slab, id: EntryId, evicted: bool) {
         let e = &mut slab[id];
         let (class, last) = (ClassId(e.eviction_class), e.last_access);

@@ -1,0 +1,220 @@
+//! Calls to another node. Each borrows an idle connection or makes a new one. Pings keep connections ready, measure the round trip,
+//! and notice when a node stalls or answers again.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use kvkeep_cluster::Patience;
+use kvkeep_core::{Error, ErrorKind, Result, TenantId};
+use kvkeep_proto::v1;
+use kvkeep_proto::v1::envelope::Message;
+use kvkeep_proto::v1::node_hello::{Calls, Purpose};
+use kvkeep_wire::calls::{CallConnection, CallError};
+use parking_lot::Mutex;
+
+use super::identity::{DIAL_TIMEOUT, failed};
+use super::{Cluster, RemoteNode};
+
+/// Maximum number of idle connections to one node.
+const MAX_IDLE: usize = 16;
+/// Number of tenants for which connections are made in advance: those whose clients have connected last.
+const EXPECTED_TENANTS: usize = 4;
+/// Number of idle connections for each of them. A lookup can begin while the lease of the last one is released.
+const READY_CONNECTIONS: usize = 2;
+/// Round trips until a new connection is ready: TCP, TLS and the hello.
+const DIAL_ROUND_TRIPS: u32 = 3;
+/// Time between two pings.
+const PING_EVERY: Duration = Duration::from_millis(500);
+/// The same while the node stalls, and the time between two checks whether it still does.
+const STALL_POLL: Duration = Duration::from_millis(20);
+
+/// Idle connections to one node, with the tenant for which they make calls. The oldest one is first.
+#[derive(Default)]
+pub(super) struct IdleCalls(Mutex<VecDeque<(TenantId, CallConnection)>>);
+
+impl IdleCalls {
+    pub(super) fn take(&self, tenant: TenantId) -> Option<CallConnection> {
+        let mut idle = self.0.lock();
+        let at = idle.iter().rposition(|(of, _)| *of == tenant)?;
+        idle.remove(at).map(|(_, connection)| connection)
+    }
+
+    pub(super) fn give_back(&self, tenant: TenantId, connection: CallConnection) {
+        let mut idle = self.0.lock();
+        if idle.len() >= MAX_IDLE {
+            idle.pop_front();
+        }
+        idle.push_back((tenant, connection));
+    }
+
+    pub(super) fn clear(&self) {
+        self.0.lock().clear();
+    }
+
+    fn count(&self, tenant: TenantId) -> usize {
+        self.0.lock().iter().filter(|(of, _)| *of == tenant).count()
+    }
+}
+
+impl RemoteNode {
+    /// Longest time in which nothing arrives during a call. The other node sends a heartbeat every 40 ms.
+    pub(super) fn silence_limit(&self, cluster: &Cluster, patience: Patience) -> Duration {
+        let brief = cluster.silence_timeout + 2 * self.health.lock().round_trip();
+        if patience == Patience::Brief { brief } else { brief.max(DIAL_TIMEOUT) }
+    }
+
+    /// Notes that a connection has failed. Returns whether the node was silent, in contrast to a closed connection.
+    pub(super) fn stalls_after(&self, error: &CallError) -> bool {
+        let is_silent = matches!(error, CallError::Lost(error) if error.kind() == io::ErrorKind::TimedOut);
+        if is_silent {
+            self.stall();
+        }
+        is_silent
+    }
+
+    /// Notes that a lookup or a get has failed. A stall ends with the next answer to a ping, any other failure with the next heartbeat.
+    pub(super) fn failed(&self, cluster: &Cluster) {
+        let mut health = self.health.lock();
+        if !health.stalls() {
+            health.was_late(cluster.now());
+        }
+    }
+
+    fn stall(&self) {
+        self.health.lock().stall();
+        self.ping_now.notify_one();
+    }
+
+    /// Makes a new connection for calls of a tenant.
+    pub(super) async fn connect(
+        &self,
+        cluster: &Cluster,
+        tenant: TenantId,
+        patience: Patience,
+    ) -> Result<CallConnection> {
+        let (address, instance) = (self.address.read().clone(), cluster.instance(tenant));
+        let purpose = Calls { tenant_id: tenant.0, instance_id: Bytes::copy_from_slice(&instance.0) };
+        let silence = self.silence_limit(cluster, patience);
+        let (limit, began) = (silence + DIAL_ROUND_TRIPS * self.health.lock().round_trip(), Instant::now());
+        let dialed = cluster.identity.dial(&address, self.id, Purpose::Calls(purpose), limit).await;
+        if dialed.is_err() && began.elapsed() >= limit {
+            self.stall();
+        }
+        let (mut connection, _) = dialed?;
+        connection.timeout = silence;
+        Ok(connection)
+    }
+
+    /// Makes a call.
+    pub(super) async fn call(
+        &self,
+        cluster: &Cluster,
+        tenant: TenantId,
+        message: Message,
+        patience: Patience,
+    ) -> Result<Message> {
+        self.exchange(cluster, tenant, message, patience).await?
+    }
+
+    /// Makes a call. The outer error means that there is no answer, and the inner one is the answer. An idle connection may have
+    /// been closed in the meantime, so the call is then made again on a new one.
+    pub(super) async fn exchange(
+        &self,
+        cluster: &Cluster,
+        tenant: TenantId,
+        message: Message,
+        patience: Patience,
+    ) -> Result<Result<Message>> {
+        let address = || self.address.read().clone();
+        let mut idle = self.calls.take(tenant);
+        loop {
+            let was_idle = idle.is_some();
+            let mut connection = match idle.take() {
+                Some(connection) => connection,
+                None => self.connect(cluster, tenant, patience).await?,
+            };
+            connection.timeout = self.silence_limit(cluster, patience);
+            match connection.call(message.clone()).await {
+                Err(lost @ CallError::Lost(_)) => {
+                    if self.stalls_after(&lost) || !was_idle {
+                        return Err(failed(&address(), lost));
+                    }
+                }
+                answer => {
+                    self.calls.give_back(tenant, connection);
+                    return Ok(answer.map_err(|e| failed(&address(), e)));
+                }
+            }
+        }
+    }
+
+    /// Connects in advance, and measures one round trip.
+    async fn ping(&self, cluster: &Cluster) -> Result<()> {
+        let tenants = cluster.expected_tenants.lock().clone();
+        let wanted = |tenant| if tenants.contains(&tenant) { READY_CONNECTIONS } else { 1 };
+        let pinged = tenants.back().copied().unwrap_or(TenantId(0));
+        for tenant in tenants.iter().copied().chain([pinged]) {
+            for _ in self.calls.count(tenant)..wanted(tenant) {
+                // The round trip may be unknown, or may have grown.
+                self.calls.give_back(tenant, self.connect(cluster, tenant, Patience::Full).await?);
+            }
+        }
+        let (began, beat) = (Instant::now(), Message::Heartbeat(v1::Heartbeat {}));
+        let patience = if self.health.lock().stalls() { Patience::Full } else { Patience::Brief };
+        // A refusal is a sign of life, too.
+        let _ = self.exchange(cluster, pinged, beat, patience).await?;
+        self.health.lock().pong(began.elapsed());
+        Ok(())
+    }
+
+    /// Waits until the node does not stall.
+    ///
+    /// # Errors
+    /// `Unavailable` if its heartbeats end, or if it does not answer within the time of a patient call.
+    pub(super) async fn wait_until_prompt(&self, cluster: &Cluster) -> Result<()> {
+        let until = Instant::now() + self.silence_limit(cluster, Patience::Full);
+        while self.health.lock().stalls() {
+            if !cluster.answers(self.id) || Instant::now() >= until {
+                return Err(Error::new(ErrorKind::Unavailable, "another node does not answer").with("node", self.id));
+            }
+            tokio::time::sleep(STALL_POLL).await;
+        }
+        Ok(())
+    }
+}
+
+impl Cluster {
+    /// A client of this tenant has connected, so its lookups will need connections to the other nodes.
+    pub(crate) fn expect_tenant(&self, tenant: TenantId) {
+        let mut tenants = self.expected_tenants.lock();
+        if tenants.contains(&tenant) {
+            return;
+        }
+        if tenants.len() >= EXPECTED_TENANTS {
+            tenants.pop_front();
+        }
+        tenants.push_back(tenant);
+        drop(tenants);
+        self.nodes.read().values().for_each(|node| node.ping_now.notify_one());
+    }
+
+    /// Pings a node while it sends heartbeats, until this node stops or the other one is removed.
+    pub(super) async fn keep_pinging(self: Arc<Self>, node: Arc<RemoteNode>) {
+        let pinging = async {
+            while self.node(node.id).is_some() {
+                if self.answers(node.id)
+                    && let Err(error) = node.ping(&self).await
+                {
+                    tracing::debug!(node = %node.id, %error, "another node did not answer a ping");
+                }
+                let stalls = node.health.lock().stalls();
+                let pause = if stalls && self.answers(node.id) { STALL_POLL } else { PING_EVERY };
+                let _ = tokio::time::timeout(pause, node.ping_now.notified()).await;
+            }
+        };
+        self.stop.run_until_cancelled(pinging).await;
+    }
+}

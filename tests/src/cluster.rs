@@ -22,7 +22,11 @@ impl Cluster {
     ///
     /// # Panics
     /// If a node does not start.
-    pub fn start(nodes: usize, options: Options) -> Self {
+    pub fn start(nodes: usize, mut options: Options) -> Self {
+        // On a busy machine, a healthy node can be silent for longer than the default allows.
+        if !options.cluster.contains("silence_timeout_ms") {
+            options.cluster.insert_str(0, "silence_timeout_ms = 2000\n");
+        }
         let mut cluster = Self { nodes: Vec::new(), options };
         (0..nodes).for_each(|_| cluster.add());
         cluster

@@ -15,6 +15,7 @@ use crate::config::{ClientConfig, Route};
 use crate::connection::Hello;
 use crate::error::Result;
 use crate::process::lock;
+use crate::servers::watch_servers;
 use crate::transport::{ClientInner, Counters};
 
 /// A client of one KVKeep server. Clones are cheap and share connections and the retry budget.
@@ -47,9 +48,11 @@ impl Client {
         let client = Self::lazy(config)?;
         let shared = &client.shared;
         let within = shared.config.deadline.min(shared.config.connect_timeout + Duration::from_secs(3));
-        for connection in &shared.connections {
+        shared.servers.find_other(shared.servers.choice()).await;
+        let server = shared.servers.current();
+        for connection in &server.connections {
             let (_, hello) = connection
-                .introduce(&shared.config, &shared.target, within)
+                .introduce(&shared.config, &server.target, within)
                 .await
                 .map_err(|e| e.with("endpoint", shared.config.public_endpoint()))?;
             shared.store_hello(hello);
@@ -60,7 +63,9 @@ impl Client {
     /// Creates a client that connects with its first call. Fails only if the configuration is invalid. While the server
     /// is unreachable, calls on blocks return misses, or errors if [`ClientConfig::on_unreachable`] says so.
     pub fn lazy(config: ClientConfig) -> Result<Self> {
-        Ok(Self { shared: Arc::new(ClientInner::new(config)?) })
+        let shared = Arc::new(ClientInner::new(config)?);
+        watch_servers(&shared);
+        Ok(Self { shared })
     }
 
     /// Returns the transport for blocks, or `None` before the server answered.

@@ -8,7 +8,7 @@ use kvkeep_core::InstanceId;
 use serde::Serialize;
 
 use crate::budget::RetryBudget;
-use crate::endpoint::Target;
+use crate::endpoint::{self, Target};
 use crate::error::{Error, Result};
 
 /// Endpoint of a server with default settings on this host.
@@ -81,6 +81,7 @@ pub struct ClientConfig {
     /// - `http://host:port`, `https://host:port`, or `host:port` for http
     /// - `unix:/path`: the Unix socket of a server on this host
     /// - `local:folder`: a private server, which the client starts if none is running ([`crate::embedded`])
+    /// - several nodes of one cluster, separated by commas: the client uses the first one that answers
     pub endpoint: String,
     /// Bearer token. `Debug` does not show it.
     pub token: Option<String>,
@@ -158,18 +159,12 @@ impl ClientConfig {
 
     /// Returns the endpoint for messages and logs: without the user and password of `[SCHEME://]USER:PASSWORD@HOST`.
     pub fn public_endpoint(&self) -> String {
-        // The path of a socket or a folder can contain `@`.
-        let is_path = ["unix:", "local:", "/"].iter().any(|start| self.endpoint.starts_with(start));
-        let Some((before, host)) = self.endpoint.rsplit_once('@').filter(|_| !is_path) else {
-            return self.endpoint.clone();
-        };
-        let scheme = ["http://", "https://"].into_iter().find(|scheme| before.starts_with(scheme));
-        format!("{}{host}", scheme.unwrap_or_default())
+        endpoint::split(&self.endpoint).into_iter().map(endpoint::without_password).collect::<Vec<_>>().join(",")
     }
 
     /// Parses the endpoint.
-    pub(crate) fn target(&self) -> Result<Target> {
-        Target::parse(&self.endpoint)
+    pub(crate) fn targets(&self) -> Result<Vec<Target>> {
+        Target::parse_all(&self.endpoint)
     }
 
     /// Checks the configuration.
@@ -193,7 +188,7 @@ impl ClientConfig {
                 .with("ratio", r.ratio)
                 .with("max_attempts", r.max_attempts));
         }
-        self.target().map(|_| ())
+        self.targets().map(|_| ())
     }
 }
 
@@ -217,19 +212,20 @@ mod tests {
     #[test]
     fn an_endpoint_without_a_scheme_is_http() {
         for (endpoint, uri) in [("host:7070", "http://host:7070"), ("https://host:7070", "https://host:7070")] {
-            let target = ClientConfig::to(endpoint).target().unwrap();
+            let target = ClientConfig::to(endpoint).targets().unwrap().remove(0);
             assert!(matches!(&target, Target::Tcp(said) if said == uri), "{endpoint}: {target:?}");
         }
-        assert!(matches!(ClientConfig::to("unix:///socket").target().unwrap(), Target::Unix(_)));
-        assert!(matches!(ClientConfig::to("local:/folder").target().unwrap(), Target::Local(_)));
-        assert!(ClientConfig::to("ftp://host").target().is_err());
-        assert!(ClientConfig::to("").target().is_err());
+        assert!(matches!(ClientConfig::to("unix:///socket").targets().unwrap().remove(0), Target::Unix(_)));
+        assert!(matches!(ClientConfig::to("local:/folder").targets().unwrap().remove(0), Target::Local(_)));
+        assert!(ClientConfig::to("ftp://host").targets().is_err());
+        assert!(ClientConfig::to("").targets().is_err());
     }
 
     #[test]
     fn the_password_of_an_endpoint_is_not_shown() {
         for (endpoint, shown) in [
             ("https://me:hunter2@host:7070", "https://host:7070"),
+            ("unix:/kv.sock,https://me:hunter2@host", "unix:/kv.sock,https://host"),
             ("me:hunter2@@host:7070", "host:7070"),
             ("unix:/run/user@1/kv.sock", "unix:/run/user@1/kv.sock"),
         ] {

@@ -123,6 +123,8 @@ pub(crate) struct Greeting {
     max_prompt_keys: usize,
     /// Size of a request without its payload, in bytes.
     max_envelope_bytes: usize,
+    /// 0: the server is not a node of a cluster, or does not say so.
+    pub(crate) cluster_id: u64,
 }
 
 impl std::ops::Deref for Greeting {
@@ -201,6 +203,7 @@ impl Greeting {
             public,
             max_prompt_keys: or(l.max_prompt_keys, or(l.max_batch_keys, 256)) as usize,
             max_envelope_bytes: or(l.max_envelope_bytes, 64 << 10) as usize,
+            cluster_id: reply.cluster_id,
         })
     }
 
@@ -340,10 +343,7 @@ impl GrpcConnection {
             if held != 0 {
                 return Ok((held, None)); // another call sent it in the meantime
             }
-            let mut request = tonic::Request::new(hello_request(config));
-            request.set_timeout(within);
-            let reply = blocks(self.channel()).hello(request).await.map_err(|s| Error::from_status("hello", s))?;
-            let hello = Arc::new(Greeting::from_proto(reply.into_inner())?);
+            let hello = Arc::new(self.hello(config, within).await?);
             *last += 1;
             self.greeted.store(*last, Ordering::Release);
             Ok((*last, Some(hello)))
@@ -353,6 +353,15 @@ impl GrpcConnection {
             .await
             .unwrap_or_else(|_| Err(Error::late("hello")))
             .map_err(Error::in_hello)
+    }
+
+    /// Sends a hello, also if one is valid.
+    pub(crate) async fn hello(&self, config: &ClientConfig, within: Duration) -> Result<Greeting> {
+        let mut request = tonic::Request::new(hello_request(config));
+        request.set_timeout(within);
+        let reply = tokio::time::timeout(within, blocks(self.channel()).hello(request)).await;
+        let reply = reply.map_or(Err(Error::late("hello")), |reply| reply.map_err(|s| Error::from_status("hello", s)));
+        Greeting::from_proto(reply.map_err(Error::in_hello)?.into_inner())
     }
 
     /// Makes the next call send a new hello, because another server may answer now.

@@ -1,5 +1,6 @@
 //! Parsing of endpoints, and connections to them.
 
+use std::fmt;
 use std::io::ErrorKind as IoErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,7 +17,10 @@ use crate::unix_socket;
 /// The `:authority` of a connection that has no host name.
 pub(crate) const NO_HOST: &str = "http://localhost";
 
-/// A parsed endpoint.
+/// Maximum number of servers in an endpoint: the nodes of the largest cluster.
+const MAX_SERVERS: usize = 64;
+
+/// One server of an endpoint.
 #[derive(Clone, Debug)]
 pub(crate) enum Target {
     /// A server over TCP: a URI with its scheme.
@@ -27,9 +31,59 @@ pub(crate) enum Target {
     Local(LocalEndpoint),
 }
 
+/// Splits an endpoint into its servers. A path or a password can contain commas too, so a server must look like one.
+pub(crate) fn split(endpoint: &str) -> Vec<&str> {
+    let begins_server = |rest: &str| {
+        let word = rest.split(',').next().unwrap_or_default().trim();
+        let has_port = word.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+        ["unix:", "http://", "https://", embedded::SCHEME].iter().any(|scheme| word.starts_with(scheme))
+            || has_port && !word.contains(['/', '@'])
+    };
+    let commas = endpoint.match_indices(',').map(|(at, _)| at).filter(|at| begins_server(&endpoint[at + 1..]));
+    let (mut servers, mut start) = (Vec::new(), 0);
+    for comma in commas {
+        servers.push(endpoint[start..comma].trim());
+        start = comma + 1;
+    }
+    servers.push(if start == 0 { endpoint } else { endpoint[start..].trim() });
+    servers
+}
+
+/// Returns a server without the user and password of `[SCHEME://]USER:PASSWORD@HOST`.
+pub(crate) fn without_password(server: &str) -> String {
+    // The path of a socket or a folder can contain `@`.
+    let is_path = ["unix:", "local:", "/"].iter().any(|start| server.starts_with(start));
+    let Some((before, host)) = server.rsplit_once('@').filter(|_| !is_path) else { return server.to_owned() };
+    let scheme = ["http://", "https://"].into_iter().find(|scheme| before.starts_with(scheme));
+    format!("{}{host}", scheme.unwrap_or_default())
+}
+
+impl fmt::Display for Target {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Tcp(uri) => f.write_str(&without_password(uri)),
+            Self::Unix(path) => write!(f, "unix:{}", path.display()),
+            Self::Local(local) => write!(f, "unix:{}", local.socket().display()),
+        }
+    }
+}
+
 impl Target {
-    /// Parses an endpoint.
-    pub(crate) fn parse(endpoint: &str) -> Result<Self> {
+    /// Parses all servers of an endpoint.
+    pub(crate) fn parse_all(endpoint: &str) -> Result<Vec<Self>> {
+        let targets = split(endpoint).into_iter().map(Self::parse).collect::<Result<Vec<_>>>()?;
+        if targets.len() > MAX_SERVERS {
+            return Err(Error::config("an endpoint can list at most 64 servers").with("servers", targets.len()));
+        }
+        if targets.len() > 1 && targets.iter().any(|target| matches!(target, Self::Local(_))) {
+            return Err(Error::config(
+                "a list of servers must name the nodes of one cluster, and a local: server has none",
+            ));
+        }
+        Ok(targets)
+    }
+
+    fn parse(endpoint: &str) -> Result<Self> {
         if let Some(path) = endpoint.strip_prefix("unix:") {
             let path = absolute_path(path).ok_or_else(|| {
                 Error::config("the endpoint needs the absolute path of the socket: unix:/run/kvkeep/kvkeepd.sock")
@@ -99,6 +153,20 @@ pub(crate) fn channel(endpoint: &Endpoint, target: Target, within: Duration) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn commas_separate_servers_but_not_the_words_of_a_path_or_a_password() {
+        assert_eq!(
+            split("unix:/a,b/kv.sock, b:7070,https://c,[::1]:1"),
+            ["unix:/a,b/kv.sock", "b:7070", "https://c", "[::1]:1"]
+        );
+        for one in ["local:/a,b?dram=1GiB", "https://me:pass,word@host:7070", "unix:/a,b:1/kv.sock"] {
+            assert_eq!(split(one), [one]);
+        }
+        assert!(Target::parse_all("local:/a,b:7070").unwrap_err().to_string().contains("one cluster"));
+        assert!(Target::parse_all(",b:7070").unwrap_err().to_string().contains("empty"));
+        assert!(Target::parse_all(&["a:1"; 65].join(",")).unwrap_err().to_string().contains("at most 64"));
+    }
 
     #[test]
     fn a_unix_endpoint_is_an_absolute_path() {

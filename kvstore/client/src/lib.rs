@@ -57,6 +57,7 @@ mod process;
 pub mod put;
 pub mod region;
 mod region_io;
+mod servers;
 pub mod sessions;
 mod transport;
 mod unix_socket;

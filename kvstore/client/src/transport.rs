@@ -18,11 +18,11 @@ use crate::budget::Bucket;
 use crate::call::Call;
 use crate::config::{ClientConfig, OnUnreachable, Route};
 use crate::connection::{Greeting, GrpcChannel, GrpcConnection};
-use crate::endpoint::Target;
 use crate::error::{Error, ErrorKind, Result};
 use crate::region::cancel_flags::CancelFlags;
 use crate::region::mapped::Files;
 use crate::region::unshared::UnsharedMemory;
+use crate::servers::{Servers, left_server};
 
 pub(crate) use blocks::{BlockRequest, bounded};
 pub(crate) use control::ControlRequest;
@@ -61,8 +61,7 @@ pub struct Counters {
 
 pub(crate) struct ClientInner {
     pub(crate) config: ClientConfig,
-    pub(crate) connections: Vec<GrpcConnection>,
-    pub(crate) target: Target,
+    pub(crate) servers: Servers,
     pub(crate) pool: Pool,
     /// The transport for blocks, once it is known.
     pub(crate) route: RwLock<Option<Route>>,
@@ -106,10 +105,8 @@ impl ClientInner {
     /// Prepares a client without connecting.
     pub(crate) fn new(config: ClientConfig) -> Result<Self> {
         config.check()?;
-        let target = config.target()?;
-        let lazy = |_| GrpcConnection::lazy(&config, &target);
-        let connections = (0..config.connections).map(lazy).collect::<Result<Vec<_>>>()?;
         Ok(Self {
+            servers: Servers::new(&config)?,
             pool: Pool::new(config.block_connections),
             route: RwLock::new(None),
             route_lookup: tokio::sync::Mutex::new(()),
@@ -118,8 +115,6 @@ impl ClientInner {
             unshared: UnsharedMemory::default(),
             bucket: Bucket::new(config.retry),
             config,
-            connections,
-            target,
             next: AtomicUsize::new(0),
             reserve_first: AtomicBool::new(false),
             warned_of_long_prompt: AtomicBool::new(false),
@@ -132,6 +127,15 @@ impl ClientInner {
     fn forget_route(&self) {
         self.pool.set_address(None);
         *self.route.write() = None;
+    }
+
+    /// Lets `change` choose another server, and ends the use of the last one. For the caller, this is like a restart of the server.
+    pub(crate) async fn change_server(&self, change: impl FnOnce()) {
+        let _lookup = self.route_lookup.lock().await;
+        change();
+        self.servers.current().connections.iter().for_each(GrpcConnection::doubt);
+        self.forget_route();
+        self.pool.breaker.answered();
     }
 
     pub(crate) fn hello(&self) -> Arc<Greeting> {
@@ -161,6 +165,7 @@ impl ClientInner {
     pub(crate) fn store_hello(&self, hello: Option<Arc<Greeting>>) {
         let Some(hello) = hello else { return };
         self.counts.lock().hellos += 1;
+        self.servers.greeted_by(&hello);
         let mut known = self.hello.write();
         if known.server_epoch != 0 && known.server_epoch != hello.server_epoch {
             self.counts.lock().restarts += 1;
@@ -197,9 +202,10 @@ impl ClientInner {
     {
         let mut tries = self.begin(call);
         loop {
+            let (choice, connections) = (self.servers.choice(), &self.servers.current().connections);
             let attempt = async {
                 // Calls use the connections in turn.
-                let connection = &self.connections[self.next.fetch_add(1, Ordering::Relaxed) % self.connections.len()];
+                let connection = &connections[self.next.fetch_add(1, Ordering::Relaxed) % connections.len()];
                 let (hello_number, hello) = connection.greet(&self.config, tries.left(method)?).await?;
                 self.store_hello(hello);
                 let left = tries.left(method)?;
@@ -212,9 +218,20 @@ impl ClientInner {
                     error
                 })
             };
-            match attempt.await {
+            let answer = tokio::select! {
+                biased;
+                answer = attempt => answer,
+                () = self.servers.failed_over(choice) => Err(left_server(method)),
+            };
+            let error = match answer {
                 Ok(reply) => return Ok(reply.into_inner()),
-                Err(e) => tries.retry(e, safety).await?,
+                Err(error) => error,
+            };
+            let may_repeat =
+                error.kind() == ErrorKind::Unreachable && (safety == Safety::Repeatable || !error.may_have_run());
+            let other = tokio::time::timeout_at(tries.deadline.into(), self.servers.find_other(choice));
+            if !(may_repeat && other.await == Ok(true)) {
+                tries.retry(error, safety).await?;
             }
         }
     }

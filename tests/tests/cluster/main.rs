@@ -1,6 +1,8 @@
 //! Tests of several nodes that form a cluster, with the real server.
 //!
 //! - `shared_cache` tests that each node finds and reads what the others have.
+//! - `spread` tests prefixes whose pieces are on several nodes, and which node keeps them.
+//! - `failover` tests that clients and votes leave a node that is lost.
 //! - `sessions` tests that sessions are the same on every node, and survive the loss of one.
 //! - `durable` tests that durable sessions survive lost disks, and that lost copies are restored.
 //! - `copies` tests that an acknowledged append has all its copies.
@@ -14,10 +16,12 @@
 
 mod copies;
 mod durable;
+mod failover;
 mod life;
 mod recovery;
 mod restarts;
 mod sessions;
 mod shared_cache;
 mod spill;
+mod spread;
 mod strangers;

@@ -13,7 +13,7 @@ use kvkeep_tests::{Node, Options, layouts, payload};
 const BYTES: usize = 40_000;
 
 /// Looks a prefix up until it has this many blocks.
-async fn lookup_until(ns: &Namespace, keys: &[Bytes], blocks: u32) -> CachedPrefix {
+pub async fn lookup_until(ns: &Namespace, keys: &[Bytes], blocks: u32) -> CachedPrefix {
     let began = Instant::now();
     loop {
         let query = LookupQuery { statuses: true, ..LookupQuery::of(keys.to_vec()) }.leased(Duration::from_secs(10));

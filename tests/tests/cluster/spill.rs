@@ -21,14 +21,12 @@ const FIT: u64 = 2 * SMALL / (BLOCKS * BLOCK_BYTES as u64);
 /// A node that offers nothing for this time has copied all prefixes that it will evict next.
 const SETTLED: Duration = Duration::from_millis(250);
 
-/// Number of further lookups for a prefix that was not found.
-const MORE_LOOKUPS: usize = 5;
-
 /// A cluster whose nodes have NVMe tiers of these sizes. 0: the node has no NVMe.
 fn cluster(nvme_bytes: &[u64]) -> Cluster {
     // Nothing is used again while these tests store prefixes. The policy `sage` would learn that no prefix is worth a transfer.
     let arguments = vec!["--policy".to_owned(), "lru".to_owned()];
-    let mut cluster = Cluster::start(0, Options { dram_bytes: SMALL, arguments, ..Options::default() });
+    let cluster = "lookup_timeout_ms = 5000".into();
+    let mut cluster = Cluster::start(0, Options { dram_bytes: SMALL, arguments, cluster, ..Options::default() });
     for bytes in nvme_bytes {
         let mut node = cluster.next_node();
         match bytes {
@@ -84,14 +82,7 @@ async fn fill_slowly(node: &Node, engine: &Namespace, prefixes: Range<u64>) {
 async fn is_found(engine: &Namespace, prefix: u64) -> bool {
     let keys: Vec<Bytes> = payload::prefix(prefix, BLOCKS);
     let query = LookupQuery::of(keys.clone()).leased(Duration::from_secs(10));
-    let mut found = engine.lookup(&query, &Call::default()).await.unwrap();
-    // A node waits only a few milliseconds for another one, which can be too short on a busy machine.
-    for _ in 0..MORE_LOOKUPS {
-        if u64::from(found.prefix_blocks) < BLOCKS {
-            let query = LookupQuery { release: found.lease_id(), ..query.clone() };
-            found = engine.lookup(&query, &Call::default()).await.unwrap();
-        }
-    }
+    let found = engine.lookup(&query, &Call::default()).await.unwrap();
     let items: Vec<_> = keys.iter().map(|key| GetItem::of(key.clone())).collect();
     let items = &items[..found.prefix_blocks as usize];
     let parts = engine.get(items, found.lease_id(), &Call::default()).await.unwrap();

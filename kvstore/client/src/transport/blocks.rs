@@ -111,11 +111,12 @@ impl ClientInner {
 
     /// Returns the address for a transport, or the reason why there is none.
     fn address(&self, transport: Transport, hello: &Hello) -> std::result::Result<Address, &'static str> {
-        let host = match &self.target {
+        let target = &self.servers.current().target;
+        let host = match target {
             Target::Tcp(uri) => host_of(uri),
             Target::Unix(_) | Target::Local(_) => Some(("127.0.0.1".into(), false)),
         };
-        match (transport, &self.target) {
+        match (transport, target) {
             (Transport::Socket, Target::Unix(path)) => Ok(Address::Unix(path.clone())),
             (Transport::Socket, Target::Local(local)) => Ok(Address::Unix(local.socket())),
             (Transport::Socket, _) if host.as_ref().is_some_and(|(host, _)| !is_loopback(host)) => {
@@ -178,8 +179,9 @@ impl ClientInner {
             self.pool.check_breaker_since(opened)?;
             if self.route.read().is_none() {
                 let lookup = async {
-                    let Some(connection) = self.connections.first() else { return Ok(()) };
-                    if let Target::Local(local) = &self.target {
+                    let server = self.servers.current();
+                    let Some(connection) = server.connections.first() else { return Ok(()) };
+                    if let Target::Local(local) = &server.target {
                         crate::embedded::ensure(local).await?;
                     }
                     let hello = connection.greet(&self.config, self.answer_timeout().await).await;
@@ -204,7 +206,8 @@ impl ClientInner {
             self.pool.breaker.lost(Instant::now());
             self.pool.drop_idle();
             self.files.unmap_unused(Duration::ZERO);
-            self.connections.iter().for_each(GrpcConnection::doubt);
+            self.servers.current().connections.iter().for_each(GrpcConnection::doubt);
+            self.servers.doubt();
             self.forget_route();
         }
     }

@@ -196,7 +196,8 @@ test-procedures: build wheel ## Draw sequences of backups, restores, lost disks 
 ROUNDS ?= 100
 
 .PHONY: test-network
-test-network: build wheel ## Lose disks of clusters with delay, packet loss and busy processors (needs root, installs vde and nftables)
+test-network: build wheel ## Test clusters with delay, packet loss, partitions and lost disks (needs root, installs vde and nftables)
+	@tests/network/run scenarios
 	@tests/network/run --rounds $(ROUNDS) $(ARGS)
 
 # Duration of `make soak` in minutes.

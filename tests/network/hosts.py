@@ -1,10 +1,9 @@
-"""Three hosts on a bridge, each in a network namespace. The caller must have a network namespace of its own."""
+"""Hosts on a bridge, each in a network namespace. The caller must have a network namespace of its own."""
 
 import os
 import subprocess
 import time
 
-HOSTS = range(3)
 TIMEOUT_S = 90
 
 
@@ -12,12 +11,12 @@ def shell(script, **options):
     return subprocess.run(["sh", "-ec", script], check=True, capture_output=True, text=True, timeout=60, **options)
 
 
-def wait_until(condition, what):
+def wait_until(condition, what, pause=0.1):
     end = time.monotonic() + TIMEOUT_S
     while not (result := condition()):
         if time.monotonic() > end:
             raise TimeoutError(what)
-        time.sleep(0.1)
+        time.sleep(pause)
     return result
 
 
@@ -30,8 +29,10 @@ class Hosts:
         """`delays_ms`: the delay on the link of each host, in each direction."""
         if shell("ip -o link show up").stdout:
             raise RuntimeError("this needs a new network namespace")
-        shell("ip link add network type bridge; ip link set network up")
-        self.holders = [subprocess.Popen(["unshare", "--net", "sleep", "infinity"]) for _ in HOSTS]
+        # The caller is on the bridge too, as an engine on a further host.
+        shell("ip link add network type bridge; ip addr add 10.77.0.200/24 dev network; ip link set network up")
+        self.all = range(len(delays_ms))
+        self.holders = [subprocess.Popen(["unshare", "--net", "sleep", "infinity"]) for _ in self.all]
         self.relays = []
         for host, holder in enumerate(self.holders):
             namespace = f"/proc/{holder.pid}/ns/net"
@@ -70,13 +71,16 @@ class Hosts:
     def run(self, host, script, **options):
         subprocess.run([*self.enter(host), "sh", "-ec", script], check=True, text=True, timeout=60, **options)
 
+    def drop(self, host, arriving=None, leaving=None):
+        """A host drops the packets on its link that match these conditions of nftables. None: no packets."""
+        rules = "flush ruleset\nadd table ip faults\n"
+        for hook, link, condition in (("input", "iif", arriving), ("output", "oif", leaving)):
+            if condition is not None:
+                rules += f"add chain ip faults {hook} {{ type filter hook {hook} priority 0; }}\n"
+                rules += f"add rule ip faults {hook} {link} eth0 {condition} drop\n"
+        self.run(host, "nft -f -", input=rules)
+
     def set_loss(self, percent):
         """Each host drops this share of the packets that arrive."""
-        rules = f"""flush ruleset
-            table ip faults {{
-              chain arriving {{
-                type filter hook input priority 0; iif eth0 numgen random mod 100 < {percent} drop
-              }}
-            }}"""
-        for host in HOSTS:
-            self.run(host, "nft -f -", input=rules if percent else "flush ruleset")
+        for host in self.all:
+            self.drop(host, f"numgen random mod 100 < {percent}" if percent else None)

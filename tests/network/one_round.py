@@ -10,9 +10,11 @@ from contextlib import suppress
 from pathlib import Path
 
 import kvkeep
-from hosts import HOSTS, TIMEOUT_S, Hosts, wait_until
+from engine import Engine, keys_of
+from hosts import TIMEOUT_S, Hosts, wait_until
 from nodes import Nodes
 
+HOSTS = range(3)
 BLOCK_BYTES, TOKENS_PER_BLOCK, BLOCKS_PER_TURN = 32 << 10, 512, 2
 DELAYS_MS, LOSS_PERCENT = (0, 6, 40), 5
 WRITERS_PER_HOST, MAX_TURNS, PROMPTS = 2, 3, 30
@@ -20,23 +22,9 @@ MIN_SESSIONS = 20
 """The disk is not lost before this many sessions are acknowledged, so that a slow round proves something, too."""
 
 
-def connect(endpoint):
-    group = kvkeep.Group(TOKENS_PER_BLOCK, BLOCK_BYTES)
-    layout = kvkeep.KvLayout(
-        "model", [group], dtype="bf16", memory_layout="test", hash_algorithm="sha256", tokens_per_block=TOKENS_PER_BLOCK
-    )
-    namespace = kvkeep.Client(endpoint, deadline=TIMEOUT_S, liveness_timeout=10).namespace("chat", layout, "weights")
-    if not namespace.ready(TIMEOUT_S):
-        raise TimeoutError(f"no engine can connect to {endpoint}")
-    return namespace
-
-
-def keys_of(name, blocks):
-    return [f"{name}/{block}".encode() for block in range(blocks)]
-
-
-def payload(key):
-    return random.Random(key).randbytes(BLOCK_BYTES)
+def connect(nodes, host):
+    patient = {"deadline": TIMEOUT_S, "liveness_timeout": 10}
+    return Engine(nodes.endpoint(host), nodes.token, BLOCK_BYTES, TOKENS_PER_BLOCK, **patient)
 
 
 def tokens_of(name, blocks):
@@ -44,20 +32,15 @@ def tokens_of(name, blocks):
     return range(first, first + blocks * TOKENS_PER_BLOCK)
 
 
-def put(namespace, keys, first=0):
-    parent = keys[first - 1] if first else None
-    namespace.put_from(keys[first:], [payload(key) for key in keys[first:]], parent=parent, first_block=first)
-
-
 class Traffic:
-    def __init__(self, seed, namespaces):
-        self.seed, self.namespaces, self.ended = seed, namespaces, threading.Event()
+    def __init__(self, seed, engines):
+        self.seed, self.engines, self.ended = seed, engines, threading.Event()
         self.acknowledged = {}
         """The number of blocks of each session."""
         self.appends, self.failures = [], []
-        for host, namespace in enumerate(namespaces):
+        for host, engine in enumerate(engines):
             for prompt in range(PROMPTS):
-                put(namespace, keys_of(f"prompt-{host}-{prompt}", BLOCKS_PER_TURN))
+                engine.put(keys_of(f"prompt-{host}-{prompt}", BLOCKS_PER_TURN))
         work = [(self.look_up, host) for host in HOSTS]
         work += [(self.write, writer) for writer in range(WRITERS_PER_HOST * len(HOSTS))]
         for function, number in work:
@@ -67,7 +50,7 @@ class Traffic:
         draw = random.Random(f"{self.seed}/{host}")
         while not self.ended.wait(0.03):
             other = draw.choice([other for other in HOSTS if other != host])
-            self.namespaces[host].lookup(keys_of(f"prompt-{other}-{draw.randrange(PROMPTS)}", BLOCKS_PER_TURN))
+            self.engines[host].namespace.lookup(keys_of(f"prompt-{other}-{draw.randrange(PROMPTS)}", BLOCKS_PER_TURN))
 
     def write(self, writer):
         draw, number = random.Random(f"{self.seed}/writer/{writer}"), 0
@@ -80,28 +63,29 @@ class Traffic:
                     self.failures.append(str(error))
 
     def converse(self, name, host, draw):
-        self.namespaces[host].sessions.open(name, durability="durable")
+        self.engines[host].namespace.sessions.open(name, durability="durable")
         for first in range(0, draw.randint(1, MAX_TURNS) * BLOCKS_PER_TURN, BLOCKS_PER_TURN):
-            namespace, blocks, token = self.namespaces[host], first + BLOCKS_PER_TURN, first * TOKENS_PER_BLOCK
+            engine, blocks, token = self.engines[host], first + BLOCKS_PER_TURN, first * TOKENS_PER_BLOCK
             keys = keys_of(name, blocks)
-            put(namespace, keys, first)
+            engine.put(keys, first)
             token_ids = tokens_of(name, blocks)[token:]
-            namespace.sessions.append(name, keys[first:], from_block=first, token_ids=token_ids, from_token=token)
+            engine.namespace.sessions.append(
+                name, keys[first:], from_block=first, token_ids=token_ids, from_token=token
+            )
             self.acknowledged[name] = blocks
             self.appends.append(name)
             # Some conversations continue on another host.
             host = draw.choice([host, host, *HOSTS])
 
 
-def is_whole(namespace, name, blocks):
+def is_whole(engine, name, blocks):
     """Whether all acknowledged blocks and token ids can be read. Wrong ones are an error."""
     keys, tokens = keys_of(name, blocks), list(tokens_of(name, blocks))
-    buffers = [bytearray(BLOCK_BYTES) for _ in keys]
     with suppress(kvkeep.Error):
-        namespace.sessions.restore(name)
-        ids = list(namespace.sessions.tokens(name, count=len(tokens)).ids)
-        if namespace.get_into(keys, buffers).all_hit and len(ids) == len(tokens):
-            assert ids == tokens and buffers == [payload(key) for key in keys], f"{name} has wrong bytes"
+        engine.namespace.sessions.restore(name)
+        ids = list(engine.namespace.sessions.tokens(name, count=len(tokens)).ids)
+        if engine.get(keys) == blocks and len(ids) == len(tokens):
+            assert ids == tokens, f"{name} has wrong token ids"
             return True
     return False
 
@@ -111,12 +95,10 @@ def run(seed, programs, folder, memory):
     slow = draw.sample(HOSTS, draw.randint(1, len(HOSTS)))
     hosts = Hosts(folder, [delay_ms * (host in slow) for host in HOSTS])
     nodes = Nodes(hosts, programs, folder, memory)
-    for host in HOSTS:
-        nodes.start(host)
-    nodes.wait_until_healthy()
-    namespaces = [connect(nodes.endpoint(host)) for host in HOSTS]
+    nodes.start_all()
+    engines = [connect(nodes, host) for host in HOSTS]
     hosts.set_loss(LOSS_PERCENT)
-    traffic = Traffic(seed, namespaces)
+    traffic = Traffic(seed, engines)
     wait_until(lambda: len(traffic.acknowledged) >= MIN_SESSIONS, "sessions are acknowledged")
     time.sleep(draw.uniform(0, 3))
 
@@ -132,12 +114,12 @@ def run(seed, programs, folder, memory):
         nodes.start(host)
     reader = draw.choice(others)
     wait_until(lambda: nodes.status(reader).get("state") == "degraded", "the others have a majority")
-    namespace, acknowledged = connect(nodes.endpoint(reader)), dict(traffic.acknowledged)
+    engine, acknowledged = connect(nodes, reader), dict(traffic.acknowledged)
     lost = list(acknowledged)
     # A read can miss while the nodes find each other again.
     for pause in (0, 2, 5):
         time.sleep(pause if lost else 0)
-        lost = [name for name in lost if not is_whole(namespace, name, acknowledged[name])]
+        lost = [name for name in lost if not is_whole(engine, name, acknowledged[name])]
     counts = {"sessions": len(acknowledged), "appends": len(traffic.appends), "lost": len(lost)}
     return {"delay_ms": delay_ms, **counts, "failures": traffic.failures}
 

@@ -1,0 +1,132 @@
+"""The engine of one host during a fault. It stores prompts, loads those of the other hosts, and has conversations.
+
+Arguments: the store, the host, the address, the token, and the start and the end on the monotonic clock. Each call is one
+line of JSON."""
+
+import itertools
+import json
+import random
+import sys
+import threading
+import time
+
+from hosts import address
+
+HOSTS, BLOCK_BYTES, TOKENS_PER_BLOCK, BLOCKS, TURNS = range(3), 32 << 10, 256, 4, 4
+STORE_EVERY_S, LOAD_EVERY_S, TURN_EVERY_S = 0.05, 0.02, 0.1
+OLDEST_S, NEWEST_S = 3, 0.5
+"""The age of the prompts that are loaded."""
+
+
+def keys_of(name, blocks=BLOCKS):
+    return [f"{name}/{block}".encode() for block in range(blocks)]
+
+
+class KvKeep:
+    def __init__(self, _host, endpoint, token):
+        from engine import Engine
+
+        self.engine = Engine(endpoint, token, BLOCK_BYTES, TOKENS_PER_BLOCK)
+        self.put, self.get, self.sessions = self.engine.put, self.engine.get, self.engine.namespace.sessions
+
+    def look_up(self, keys):
+        return self.engine.namespace.lookup(keys).prefix_blocks
+
+    def turn(self, name, keys, first):
+        import kvkeep
+
+        try:
+            self.sessions.restore(name) if first else self.sessions.open(name, durability="durable")
+            self.put(keys, self.get(keys[:first]))
+            self.sessions.append(name, keys[first:], from_block=first)
+        except kvkeep.Error:
+            return False
+        return True
+
+
+class Mooncake:
+    """It has no sessions and no disk here. A turn stores two copies in memory."""
+
+    def __init__(self, host, master, _token):
+        from mooncake.store import MooncakeDistributedStore, ReplicateConfig
+
+        self.store, self.copies = MooncakeDistributedStore(), {count: ReplicateConfig() for count in (1, 2)}
+        for count, config in self.copies.items():
+            config.replica_num = count
+        assert self.store.setup(f"{address(host)}:7100", "P2PHANDSHAKE", 256 << 20, 64 << 20, "tcp", "", master) == 0
+
+    def payload(self, key):
+        return random.Random(key).randbytes(1024) * (BLOCK_BYTES // 1024)
+
+    def put(self, keys, copies=1):
+        return (
+            self.store.put_batch([key.decode() for key in keys], list(map(self.payload, keys)), self.copies[copies])
+            == 0
+        )
+
+    def look_up(self, keys):
+        return len(
+            list(
+                itertools.takewhile(lambda found: found == 1, self.store.batch_is_exist([key.decode() for key in keys]))
+            )
+        )
+
+    def get(self, keys):
+        blocks = list(itertools.takewhile(bool, self.store.get_batch([key.decode() for key in keys]))) if keys else []
+        assert blocks == list(map(self.payload, keys[: len(blocks)]))
+        return len(blocks)
+
+    def turn(self, _name, keys, first):
+        return self.put(keys[self.get(keys[:first]) :], copies=2)
+
+
+class Traffic:
+    def __init__(self, store, host, start, end):
+        self.store, self.host, self.start, self.end = store, host, start, end
+        self.draw, self.conversation, self.blocks = random.Random(host), 0, 0
+
+    def timed(self, kind, function, *arguments, **fields):
+        began = time.monotonic()
+        result = function(*arguments)
+        line = {"kind": kind, "at": began, "seconds": time.monotonic() - began, "result": result, **fields}
+        sys.stdout.write(json.dumps(line) + "\n")
+        sys.stdout.flush()
+        return result
+
+    def repeat(self, function, every_s):
+        time.sleep(max(0, self.start - time.monotonic()))
+        while time.monotonic() < self.end:
+            function()
+            time.sleep(every_s - (time.monotonic() - self.start) % every_s)
+
+    def prompt(self, host, age_s):
+        return keys_of(f"prompt-{host}-{int((time.monotonic() - self.start - age_s) / STORE_EVERY_S)}")
+
+    def store_prompt(self):
+        self.store.put(self.prompt(self.host, 0))
+
+    def load_prompt(self):
+        source = self.draw.choice([host for host in HOSTS if host != self.host])
+        keys = self.prompt(source, self.draw.uniform(NEWEST_S, OLDEST_S))
+        if found := self.timed("lookup", self.store.look_up, keys, source=source):
+            self.timed("get", self.store.get, keys[:found], source=source)
+
+    def converse(self):
+        name, blocks = f"chat-{self.host}-{self.conversation}", self.blocks + BLOCKS
+        if self.timed("turn", self.store.turn, name, keys_of(name, blocks), self.blocks, name=name, blocks=blocks):
+            self.conversation, self.blocks = self.conversation + (blocks == TURNS * BLOCKS), blocks % (TURNS * BLOCKS)
+
+
+def main(store, host, endpoint, token, start, end):
+    store = {"KVKeep": KvKeep, "Mooncake": Mooncake}[store](int(host), endpoint, token)
+    traffic = Traffic(store, int(host), float(start), float(end))
+    work = {traffic.store_prompt: STORE_EVERY_S, traffic.load_prompt: LOAD_EVERY_S, traffic.converse: TURN_EVERY_S}
+    threads = [threading.Thread(target=traffic.repeat, args=each) for each in work.items()]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

@@ -1,0 +1,72 @@
+"""Uses a cluster as engines do, on slow networks and with faults, and prints what they notice. It fails on wrong bytes,
+lost sessions, and blocks or nodes that are not found. Times are only printed. Each case has its own namespaces."""
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import faults
+import pooling
+import shared_cache
+
+CASE_TIMEOUT_S = 1800
+
+
+def cases(options):
+    """Yields the name of each case, its function, and the arguments after the folders."""
+    for delay_ms in (0, 5, 20):
+        yield f"spread, round trip {2 * delay_ms} ms", shared_cache.spread, [delay_ms]
+    yield "hanging holder", shared_cache.hanging_holder, []
+    yield "engine fails over", shared_cache.failover, []
+    yield "voters", shared_cache.voters, []
+    for fault in faults.FAULTS:
+        for is_leader in (False, True):
+            whose = "leader" if is_leader else "other node"
+            yield f"fault, KVKeep, {fault}, {whose}", faults.of_kvkeep, [fault, is_leader]
+            if options.mooncake and fault != "full disk":
+                yield f"fault, Mooncake, {fault}, {whose}", faults.of_mooncake, [fault, is_leader, options.mooncake]
+    for trace in pooling.TRACES if options.traces else ():
+        for count in (3, 7):
+            yield f"pooling, {trace}, {count} nodes", pooling.compare, [options.traces, trace, count]
+
+
+def run_case(name):
+    """Runs this program again in new namespaces, so that no process, link or mount outlives the case."""
+    command = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", sys.executable, "-B", *sys.argv]
+    done = subprocess.run(
+        [*command, "--case", name], capture_output=True, text=True, timeout=CASE_TIMEOUT_S, check=False
+    )
+    print(f"{name}: {done.stdout.strip()}", flush=True)
+    if done.returncode:
+        print(f"FAILED\n{done.stderr}", flush=True)
+    return done.returncode == 0
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="tests/network/run scenarios", description=__doc__)
+    add = parser.add_argument
+    add("words", nargs="*", help="run only the cases with all these words in their names")
+    add("--programs", type=Path, default="target/release", help="folder with the programs (default: target/release)")
+    add("--traces", type=Path, default=os.getenv("KVKEEP_TRACES"), help="folder with the public traces, for pooling")
+    add("--mooncake", type=Path, metavar="VENV", help="a virtual environment with Mooncake, to give it the same faults")
+    add("--case", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    chosen = {name: case for name, *case in cases(options) if all(word in name for word in options.words)}
+    if not chosen:
+        parser.error("no case has these words")
+    if not options.case:
+        failed = [name for name in chosen if not run_case(name)]
+        print(f"{len(chosen)} cases, {len(failed)} failed, load average {os.getloadavg()[0]:.1f}")
+        return bool(failed)
+    function, arguments = chosen[options.case]
+    subprocess.run(["mount", "-t", "tmpfs", "memory", "/dev/shm"], check=True)
+    with tempfile.TemporaryDirectory(prefix="kvkeep-network-", dir="/var/tmp", ignore_cleanup_errors=True) as folder:
+        function((options.programs.resolve(), Path(folder), Path("/dev/shm")), *arguments)
+    return False
+
+
+if __name__ == "__main__":
+    sys.exit(main())

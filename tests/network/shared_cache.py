@@ -1,0 +1,125 @@
+"""Cases with one fault or none. `places` has the folders of the programs, of the data, and for the nodes' memory."""
+
+import itertools
+import random
+import signal
+import time
+from contextlib import suppress
+
+import kvkeep
+from engine import Engine, keys_of
+from hosts import Hosts, wait_until
+from nodes import Nodes
+
+BLOCK_BYTES, LARGE_BYTES, TOKENS_PER_BLOCK = 4 << 10, 256 << 10, 16
+PROMPTS, MAX_BLOCKS, MAX_PIECES = 100, 200, 6
+ADVERTISED_S = 1
+MIN_FOUND = 0.99
+
+
+def start(places, delays_ms, block_bytes=BLOCK_BYTES, **sizes):
+    nodes = Nodes(Hosts(places[1], delays_ms), *places)
+    nodes.start_all(**sizes)
+    return nodes, [Engine(nodes.endpoint(host), nodes.token, block_bytes, TOKENS_PER_BLOCK) for host in nodes.hosts.all]
+
+
+def spread(places, delay_ms):
+    """The pieces of each prompt are on random nodes, and its lookup skips a random number of blocks."""
+    _, engines = start(places, [delay_ms, 0, 0])
+    draw, prompts = random.Random(1), []
+    for number in range(PROMPTS):
+        keys = keys_of(number, draw.randint(MAX_PIECES, MAX_BLOCKS))
+        cuts = [0, *sorted(draw.sample(range(1, len(keys)), draw.randrange(MAX_PIECES))), len(keys)]
+        for first, end in itertools.pairwise(cuts):
+            assert draw.choice(engines).put(keys[:end], first).all_kept
+        prompts.append(keys[draw.randrange(len(keys)) :])
+    time.sleep(ADVERTISED_S)
+    found, loaded, seconds = 0, 0, []
+    for keys in prompts:
+        began = time.monotonic()
+        prefix = engines[0].namespace.lookup(keys, lease=10)
+        seconds.append(time.monotonic() - began)
+        found += prefix.prefix_blocks
+        loaded += engines[0].get(keys[: prefix.prefix_blocks], lease=prefix.lease_id)
+    total, median = sum(map(len, prompts)), sorted(seconds)[PROMPTS // 2]
+    print(f"found {found} and loaded {loaded} of {total} blocks, median lookup {median * 1e3:.1f} ms")
+    assert loaded >= MIN_FOUND * total
+
+
+def hanging_holder(places):
+    nodes, engines = start(places, [0, 0, 0], LARGE_BYTES, dram_mib=512)
+    memory = kvkeep.Region(256 * LARGE_BYTES)
+    memoryview(memory)[:] = bytes(256 * LARGE_BYTES)
+    buffers = [memory.slice(n * LARGE_BYTES, LARGE_BYTES) for n in range(256)]
+    for blocks, has_copy in itertools.product((4, 256), (False, True)):
+        keys = keys_of(f"{blocks}-{has_copy}", blocks)
+        engines[1].put(keys)
+        time.sleep(2 * ADVERTISED_S)
+        prefix = engines[0].namespace.lookup(keys, lease=30)
+        assert prefix.prefix_blocks == blocks
+        if has_copy:
+            engines[2].put(keys)
+        time.sleep(ADVERTISED_S)
+        nodes.processes[1].send_signal(signal.SIGSTOP)
+        began = time.monotonic()
+        hits = engines[0].namespace.get_into(keys, buffers[:blocks], lease=prefix.lease_id).hits
+        print(f"\n  {hits} of {blocks} blocks after {(time.monotonic() - began) * 1e3:.0f} ms", end="")
+        nodes.processes[1].send_signal(signal.SIGCONT)
+        assert memoryview(memory)[: hits * LARGE_BYTES] == b"".join(map(engines[0].payload, keys[: blocks * has_copy]))
+
+
+def failover(places):
+    """The third node has the blocks. The engine lists all nodes, and the first one fails."""
+    nodes, engines = start(places, [0, 0, 0])
+    prompts = (keys_of(number, 8) for number in itertools.count())
+    stored = [keys for keys in itertools.islice(prompts, 2000) if engines[2].put(keys).all_kept]
+    pause, resume = (lambda s=s: nodes.processes[0].send_signal(s) for s in (signal.SIGSTOP, signal.SIGCONT))
+    faults = {
+        "kill": (lambda: nodes.cut_power([0]), lambda: nodes.start(0)),
+        "stop": (pause, resume),
+        "partition": (lambda: nodes.hosts.drop(0, "", ""), lambda: nodes.hosts.drop(0)),
+    }
+    for first, fault in [(first, fault) for first in (nodes.port(0), nodes.endpoint(0)) for fault in faults]:
+        if first.startswith("unix:") and fault == "partition":
+            continue
+        endpoint = ",".join([first, nodes.port(1), nodes.port(2)])
+        engine = Engine(endpoint, nodes.token, BLOCK_BYTES, TOKENS_PER_BLOCK, ca_file=nodes.folder / "ca.pem")
+
+        def hits_through(host, engine=engine):
+            keys = stored.pop()
+            found = engine.namespace.lookup(keys).prefix_blocks == 8 and engine.get(keys) == 8
+            route = engine.namespace.describe()["route"]
+            return found and route and any(text in route["to"] for text in (f"/{host}/", f"10.77.0.{host + 1}:"))
+
+        wait_until(lambda: hits_through(0), "the engine uses the first node")
+        faults[fault][0]()
+        began = time.monotonic()
+        wait_until(lambda: hits_through(1), "the engine uses the second node", pause=0.02)
+        print(f"\n  {first.split(':')[0]}, {fault}: hits again after {time.monotonic() - began:.2f} s", end="")
+        faults[fault][1]()
+        wait_until(lambda: hits_through(0), "the engine returns to the first node")
+
+
+def voters(places):
+    """Five of seven nodes are lost: two voters at once, and then one after the other."""
+    nodes, engines = start(places, [0] * 7)
+
+    def voting(host):
+        return [
+            int(node["name"].removeprefix("host-"))
+            for node in nodes.status(host).get("nodes", [])
+            if node["session_log"] != "learner"
+        ]
+
+    def can_open(host, name):
+        with suppress(kvkeep.Error):
+            return engines[host].namespace.sessions.open(name)
+
+    running = set(nodes.hosts.all)
+    for step, at_once in enumerate((2, 1, 1, 1)):
+        wait_until(lambda: (now := voting(max(running))) and set(now) <= running, "only running nodes vote")
+        before = voting(max(running))
+        nodes.cut_power(before[:at_once])
+        running.difference_update(before[:at_once])
+        wait_until(lambda step=step: can_open(max(running), f"step-{step}"), "a session can be opened")
+        print(f"\n  {at_once} of {len(before)} voters lost, sessions work on {len(running)} nodes", end="")

@@ -132,6 +132,6 @@ mod tests {
         assert_eq!(settle(&mut members, "aab"), [1, 2, 3]);
         assert_eq!(settle(&mut members, "aabc"), [1, 3, 4]);
         assert_eq!(settle(&mut members, "aabC"), [1, 2, 3]);
-        assert_eq!(settle(&mut members, "aabcaaaabbc"), [1, 3, 4, 9, 11]);
+        assert_eq!(settle(&mut members, "aabcaaaab"), [1, 2, 3, 4, 9]);
     }
 }

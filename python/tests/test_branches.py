@@ -1,5 +1,6 @@
 """Whole conversations in sessions: `Sessions.save`, the branches that it keeps, and their deletion."""
 
+import glob
 import hashlib
 import json
 import os
@@ -309,7 +310,7 @@ def test_the_archive_has_the_branches_and_deletes_them_with_their_session(monkey
         server.start()
         ns = open_namespace(server)
     assert ns.sessions.delete("bob")
-    folders = lambda: {path.parent for path in tmp_path.glob("archive/v1/*/sessions/*/*")}
+    folders = lambda: {path.parent for path in archived_files(tmp_path)}
     eventually(lambda: archived() == [5, 70] and len(folders()) == 2)
     assert ns.sessions.restore(branches["ada"]).usable_blocks == 4 and stored(ns, branches["ada"]) == [chat]
     with pytest.raises(kvkeep.Error, match="does not exist"):
@@ -322,6 +323,11 @@ def start_with(settings, monkeypatch, tmp_path, request):
     server = Server()
     request.addfinalizer(server.end)
     return server
+
+
+def archived_files(folder):
+    """Unlike `Path.glob`, this does not fail if the server deletes a folder meanwhile."""
+    return [folder / name for name in glob.glob("archive/v1/*/sessions/*/*", root_dir=folder)]
 
 
 def archived_tokens(server):
@@ -362,7 +368,7 @@ def test_the_archive_keeps_a_conversation_that_moves_between_session_and_branch(
     watch_until([30, 40, 950])
     say(ns, chat + [1])
     assert ns.sessions.delete("bob") and ns.sessions.list() == []
-    eventually(lambda: not list(tmp_path.glob("archive/v1/*/sessions/*/*")))
+    eventually(lambda: not archived_files(tmp_path))
 
 
 def test_an_id_that_only_looks_like_that_of_a_branch_is_an_ordinary_session(ns):

@@ -31,19 +31,31 @@ pub(crate) enum Target {
     Local(LocalEndpoint),
 }
 
-/// Splits an endpoint into its servers. A path or a password can contain commas too, so a server must look like one.
+fn has_port(server: &str) -> bool {
+    server.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok())
+}
+
+/// Whether the comma between `server` and `rest` ends the server. A path or a password can contain commas too.
+fn ends_server(server: &str, rest: &str) -> bool {
+    let next = rest.split(',').next().unwrap_or_default().trim();
+    if ["unix:", "http://", "https://", embedded::SCHEME].iter().any(|scheme| next.starts_with(scheme)) {
+        return true;
+    }
+    match server.starts_with("unix:") || server.starts_with(embedded::SCHEME) {
+        true => server.ends_with(".sock") || has_port(next) && !next.contains('/'),
+        false => !rest.split("://").next().unwrap_or_default().contains('@'),
+    }
+}
+
+/// Splits an endpoint into its servers.
 pub(crate) fn split(endpoint: &str) -> Vec<&str> {
-    let begins_server = |rest: &str| {
-        let word = rest.split(',').next().unwrap_or_default().trim();
-        let has_port = word.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-        ["unix:", "http://", "https://", embedded::SCHEME].iter().any(|scheme| word.starts_with(scheme))
-            || has_port && !word.contains(['/', '@'])
-    };
-    let commas = endpoint.match_indices(',').map(|(at, _)| at).filter(|at| begins_server(&endpoint[at + 1..]));
     let (mut servers, mut start) = (Vec::new(), 0);
-    for comma in commas {
-        servers.push(endpoint[start..comma].trim());
-        start = comma + 1;
+    for (comma, _) in endpoint.match_indices(',') {
+        let server = endpoint[start..comma].trim();
+        if ends_server(server, &endpoint[comma + 1..]) {
+            servers.push(server);
+            start = comma + 1;
+        }
     }
     servers.push(if start == 0 { endpoint } else { endpoint[start..].trim() });
     servers
@@ -71,7 +83,14 @@ impl fmt::Display for Target {
 impl Target {
     /// Parses all servers of an endpoint.
     pub(crate) fn parse_all(endpoint: &str) -> Result<Vec<Self>> {
-        let targets = split(endpoint).into_iter().map(Self::parse).collect::<Result<Vec<_>>>()?;
+        let servers = split(endpoint);
+        let is_incomplete = |server: &&&str| !has_port(server) && !server.contains('/');
+        if let Some(server) = servers.iter().find(is_incomplete).filter(|_| servers.len() > 1) {
+            let message =
+                "each server in a list must be host:port, a URL or unix:/path, with one comma between two of them";
+            return Err(Error::config(message).with("server", without_password(server)));
+        }
+        let targets = servers.into_iter().map(Self::parse).collect::<Result<Vec<_>>>()?;
         if targets.len() > MAX_SERVERS {
             return Err(Error::config("an endpoint can list at most 64 servers").with("servers", targets.len()));
         }
@@ -160,11 +179,13 @@ mod tests {
             split("unix:/a,b/kv.sock, b:7070,https://c,[::1]:1"),
             ["unix:/a,b/kv.sock", "b:7070", "https://c", "[::1]:1"]
         );
-        for one in ["local:/a,b?dram=1GiB", "https://me:pass,word@host:7070", "unix:/a,b:1/kv.sock"] {
+        for one in ["local:/a,b?dram=1GiB", "https://me:pass,w:1,rd@host:7070", "unix:/a,b:1/kv.sock"] {
             assert_eq!(split(one), [one]);
         }
         assert!(Target::parse_all("local:/a,b:7070").unwrap_err().to_string().contains("one cluster"));
-        assert!(Target::parse_all(",b:7070").unwrap_err().to_string().contains("empty"));
+        for wrong in [",b:7070", "a:7070,", "a:7070,b", "unix:/kv.sock,b", "unix:/kv.sock,,unix:/other.sock"] {
+            assert!(Target::parse_all(wrong).unwrap_err().to_string().contains("each server in a list"), "{wrong}");
+        }
         assert!(Target::parse_all(&["a:1"; 65].join(",")).unwrap_err().to_string().contains("at most 64"));
     }
 

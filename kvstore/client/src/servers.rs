@@ -22,8 +22,8 @@ use crate::transport::ClientInner;
 
 /// Time between two rounds of pings.
 const PING_EVERY: Duration = Duration::from_millis(200);
-/// A ping may take this many times as long as a block connection may be silent.
-const PING_FACTOR: u32 = 3;
+/// A ping may take this much longer than a block connection may be silent.
+const PING_MARGIN: Duration = Duration::from_millis(200);
 /// The client returns to a server that has answered all pings for this time.
 const RETURN_AFTER: Duration = Duration::from_secs(2);
 
@@ -111,7 +111,8 @@ impl Servers {
         if index == self.choice().index {
             *cluster = Some((index, hello.cluster_id));
         }
-        cluster.is_none_or(|(known, id)| known == index || id != 0 && id == hello.cluster_id)
+        let is_member = hello.cluster_id != 0;
+        cluster.map_or(is_member, |(known, id)| known == index || is_member && id == hello.cluster_id)
     }
 
     /// Returns the first server in the list that answers. The chosen one gets another chance, in case this process has stalled.
@@ -148,7 +149,7 @@ async fn choose(client: Weak<ClientInner>, ping_now: Arc<Notify>) {
     let mut answers_since = Vec::new();
     while let Some(client) = client.upgrade() {
         let (servers, config, current) = (&client.servers, &client.config, client.servers.choice().index);
-        let within = config.liveness_timeout * PING_FACTOR;
+        let within = config.liveness_timeout + PING_MARGIN;
         let answers = join_all((0..=current).map(|index| servers.ping(index, config, within))).await;
         answers_since.resize(current, None);
         for (since, answer) in answers_since.iter_mut().zip(&answers) {

@@ -33,6 +33,10 @@ enum Protocol {
 
 /// Returns the reason why the connection to an endpoint failed, and the next step. `None`: it is unknown.
 pub async fn explain(endpoint: &str) -> Option<(String, String)> {
+    // The client has tried all servers of a list.
+    if endpoint.contains(',') {
+        return None;
+    }
     if let Some(path) = endpoint.strip_prefix("unix:") {
         return explain_socket(path).await;
     }

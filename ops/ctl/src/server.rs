@@ -37,7 +37,7 @@ impl Server {
         let public = ClientConfig::to(&connection.endpoint).public_endpoint();
         let endpoint = match connection.endpoint.as_str() {
             // Messages and the live views quote the endpoint.
-            named if named != public => {
+            named if named.matches('@').count() > public.matches('@').count() => {
                 let _ = writeln!(
                     std::io::stderr(),
                     "kvkeepctl: warning: the endpoint's user and password are ignored: set KVKEEP_TOKEN"

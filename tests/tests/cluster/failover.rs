@@ -57,7 +57,7 @@ async fn a_client_leaves_a_silent_or_dead_node_and_returns_to_the_first_one() {
 
 /// The handle of a namespace would mean another model there.
 #[tokio::test]
-async fn a_client_begins_with_any_server_but_never_changes_to_another_cluster() {
+async fn a_client_never_changes_to_another_cluster_or_to_a_single_server() {
     let (mut ours, foreign) = (Cluster::start(1, Options::default()), Cluster::start(1, Options::default()));
     let (endpoints, client) = (
         [&ours.nodes[0], &foreign.nodes[0]].map(Node::endpoint),
@@ -65,7 +65,10 @@ async fn a_client_begins_with_any_server_but_never_changes_to_another_cluster() 
     );
     ours.nodes[0].kill();
     assert_eq!(client.stats(&Call::default()).await.unwrap_err().kind(), ErrorKind::Unreachable);
-    let late = foreign.nodes[0].client_with(|config| config.endpoint = endpoints.join(",")).await;
+    // A new client cannot know which cluster is meant, but a single server belongs to none.
+    let single = Node::start(Options::default());
+    let list = [&*endpoints[0], &single.endpoint(), &endpoints[1]].join(",");
+    let late = foreign.nodes[0].client_with(|config| config.endpoint = list).await;
     assert_eq!(late.server_epoch(), foreign.nodes[0].client().await.server_epoch());
 }
 

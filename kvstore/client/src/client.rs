@@ -15,7 +15,6 @@ use crate::config::{ClientConfig, Route};
 use crate::connection::Hello;
 use crate::error::Result;
 use crate::process::lock;
-use crate::servers::watch_servers;
 use crate::transport::{ClientInner, Counters};
 
 /// A client of one KVKeep server. Clones are cheap and share connections and the retry budget.
@@ -64,7 +63,7 @@ impl Client {
     /// is unreachable, calls on blocks return misses, or errors if [`ClientConfig::on_unreachable`] says so.
     pub fn lazy(config: ClientConfig) -> Result<Self> {
         let shared = Arc::new(ClientInner::new(config)?);
-        watch_servers(&shared);
+        shared.watch_servers();
         Ok(Self { shared })
     }
 

@@ -4,7 +4,7 @@
 //! one in the list that answers, and it returns to an earlier one that has answered for a while. So all processes of an engine
 //! agree on a node without talking to each other.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
@@ -18,10 +18,7 @@ use crate::config::ClientConfig;
 use crate::connection::{Greeting, GrpcConnection};
 use crate::endpoint::Target;
 use crate::error::{Error, Result};
-use crate::transport::ClientInner;
 
-/// Time between two rounds of pings.
-const PING_EVERY: Duration = Duration::from_millis(200);
 /// A ping may take this much longer than a block connection may be silent.
 const PING_MARGIN: Duration = Duration::from_millis(200);
 /// The client returns to a server that has answered all pings for this time.
@@ -36,7 +33,7 @@ pub(crate) struct Server {
 /// The state after a round of pings.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct ServerChoice {
-    index: usize,
+    pub(crate) index: usize,
     /// How often a server was left because it did not answer.
     failovers: u64,
     rounds: u64,
@@ -136,45 +133,43 @@ impl Servers {
         }
         answers.iter().position(|answer| *answer == Some(true))
     }
-}
 
-/// Starts to choose among the servers of a client, until it is dropped.
-pub(crate) fn watch_servers(client: &Arc<ClientInner>) {
-    if client.servers.all.len() > 1 {
-        tokio::spawn(choose(Arc::downgrade(client), Arc::clone(&client.servers.ping_now)));
-    }
-}
-
-async fn choose(client: Weak<ClientInner>, ping_now: Arc<Notify>) {
-    let mut answers_since = Vec::new();
-    while let Some(client) = client.upgrade() {
-        let (servers, config, current) = (&client.servers, &client.config, client.servers.choice().index);
-        let within = config.liveness_timeout + PING_MARGIN;
-        let answers = join_all((0..=current).map(|index| servers.ping(index, config, within))).await;
+    /// Makes a round of pings, and returns the choice after it. `answers_since`: for the servers before the chosen one.
+    pub(crate) async fn ping_all(
+        &self,
+        config: &ClientConfig,
+        answers_since: &mut Vec<Option<Instant>>,
+    ) -> ServerChoice {
+        let (mut choice, within) = (self.choice(), config.liveness_timeout + PING_MARGIN);
+        let current = choice.index;
+        let answers = join_all((0..=current).map(|index| self.ping(index, config, within))).await;
         answers_since.resize(current, None);
         for (since, answer) in answers_since.iter_mut().zip(&answers) {
             *since = since.or(Some(Instant::now())).filter(|_| *answer);
         }
         let next = match answers[current] {
             true => answers_since.iter().position(|since| since.is_some_and(|since| since.elapsed() >= RETURN_AFTER)),
-            false => servers.find_first(config, within).await,
+            false => self.find_first(config, within).await,
         };
         if let Some(index) = next.filter(|next| *next != current) {
-            let (from, to) = (&servers.all[current].target, &servers.all[index].target);
+            let (from, to) = (&self.all[current].target, &self.all[index].target);
             match answers[current] {
                 true => tracing::info!(%from, %to, "the client returns to a server that answers again"),
                 false => tracing::warn!(%from, %to, "a server does not answer, so the client uses another one"),
             }
-            let failovers = servers.choice().failovers + u64::from(!answers[current]);
-            client
-                .change_server(|| {
-                    servers.choice.send_modify(|choice| (choice.index, choice.failovers) = (index, failovers))
-                })
-                .await;
+            (choice.index, choice.failovers) = (index, choice.failovers + u64::from(!answers[current]));
         }
-        servers.choice.send_modify(|choice| choice.rounds += 1);
-        drop(client);
-        let _ = tokio::time::timeout(PING_EVERY, ping_now.notified()).await;
+        ServerChoice { rounds: choice.rounds + 1, ..choice }
+    }
+
+    /// Lets calls follow the result of [`Self::ping_all`].
+    pub(crate) fn choose(&self, choice: ServerChoice) {
+        self.choice.send_replace(choice);
+    }
+
+    /// Notified when a round of pings is wanted at once. `None`: there is only one server.
+    pub(crate) fn doubts(&self) -> Option<Arc<Notify>> {
+        (self.all.len() > 1).then(|| Arc::clone(&self.ping_now))
     }
 }
 

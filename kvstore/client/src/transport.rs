@@ -22,13 +22,15 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::region::cancel_flags::CancelFlags;
 use crate::region::mapped::Files;
 use crate::region::unshared::UnsharedMemory;
-use crate::servers::{Servers, left_server};
+use crate::servers::{ServerChoice, Servers, left_server};
 
 pub(crate) use blocks::{BlockRequest, bounded};
 pub(crate) use control::ControlRequest;
 
 /// Maximum number of additional hellos in one call.
 const MAX_HELLOS_PER_CALL: u32 = 3;
+/// Time between two rounds of pings, if the endpoint lists several servers.
+const PING_EVERY: Duration = Duration::from_millis(200);
 
 /// Counters of a client since its creation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
@@ -129,10 +131,26 @@ impl ClientInner {
         *self.route.write() = None;
     }
 
-    /// Lets `change` choose another server, and ends the use of the last one. For the caller, this is like a restart of the server.
-    pub(crate) async fn change_server(&self, change: impl FnOnce()) {
+    /// Starts to choose among the servers of the endpoint, until the client is dropped.
+    pub(crate) fn watch_servers(self: &Arc<Self>) {
+        let (Some(doubts), client) = (self.servers.doubts(), Arc::downgrade(self)) else { return };
+        tokio::spawn(async move {
+            let mut answers_since = Vec::new();
+            while let Some(client) = client.upgrade() {
+                client.follow(client.servers.ping_all(&client.config, &mut answers_since).await).await;
+                drop(client);
+                let _ = tokio::time::timeout(PING_EVERY, doubts.notified()).await;
+            }
+        });
+    }
+
+    /// If the choice is another server, this ends the use of the last one. For the caller, that is like a restart of the server.
+    async fn follow(&self, choice: ServerChoice) {
+        if choice.index == self.servers.choice().index {
+            return self.servers.choose(choice);
+        }
         let _lookup = self.route_lookup.lock().await;
-        change();
+        self.servers.choose(choice);
         self.servers.current().connections.iter().for_each(GrpcConnection::doubt);
         self.forget_route();
         self.pool.breaker.answered();

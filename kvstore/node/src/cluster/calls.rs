@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvkeep_cluster::Patience;
-use kvkeep_core::{Error, ErrorKind, Result, TenantId};
+use kvkeep_core::{Error, ErrorKind, LeaseId, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::node_hello::{Calls, Purpose};
@@ -20,9 +20,7 @@ use super::{Cluster, RemoteNode};
 
 /// Maximum number of idle connections to one node.
 const MAX_IDLE: usize = 16;
-/// Number of tenants for which connections are made in advance: those whose clients have connected last.
-const EXPECTED_TENANTS: usize = 4;
-/// Number of idle connections for each of them. A lookup can begin while the lease of the last one is released.
+/// Number of idle connections for each expected tenant. A lookup can begin while the lease of the last one is released.
 const READY_CONNECTIONS: usize = 2;
 /// Round trips until a new connection is ready: TCP, TLS and the hello.
 const DIAL_ROUND_TRIPS: u32 = 3;
@@ -184,37 +182,30 @@ impl RemoteNode {
         }
         Ok(())
     }
-}
 
-impl Cluster {
-    /// A client of this tenant has connected, so its lookups will need connections to the other nodes.
-    pub(crate) fn expect_tenant(&self, tenant: TenantId) {
-        let mut tenants = self.expected_tenants.lock();
-        if tenants.contains(&tenant) {
-            return;
-        }
-        if tenants.len() >= EXPECTED_TENANTS {
-            tenants.pop_front();
-        }
-        tenants.push_back(tenant);
-        drop(tenants);
-        self.nodes.read().values().for_each(|node| node.ping_now.notify_one());
+    /// Ends a lease on the node, in the background. If this fails, it ends by itself.
+    pub(super) fn release(self: Arc<Self>, cluster: Arc<Cluster>, tenant: TenantId, lease: LeaseId) {
+        tokio::spawn(async move {
+            let request = v1::ReleaseRequest { lease_ids: vec![lease.0], ..Default::default() };
+            let releasing = self.call(&cluster, tenant, Message::Release(request), Patience::Full);
+            let _ = tokio::time::timeout(DIAL_TIMEOUT, releasing).await;
+        });
     }
 
-    /// Pings a node while it sends heartbeats, until this node stops or the other one is removed.
-    pub(super) async fn keep_pinging(self: Arc<Self>, node: Arc<RemoteNode>) {
+    /// Pings the node while it sends heartbeats, until it is removed or this one stops.
+    pub(super) async fn keep_pinging(self: Arc<Self>, cluster: Arc<Cluster>) {
         let pinging = async {
-            while self.node(node.id).is_some() {
-                if self.answers(node.id)
-                    && let Err(error) = node.ping(&self).await
+            while cluster.node(self.id).is_some() {
+                if cluster.answers(self.id)
+                    && let Err(error) = self.ping(&cluster).await
                 {
-                    tracing::debug!(node = %node.id, %error, "another node did not answer a ping");
+                    tracing::debug!(node = %self.id, %error, "another node did not answer a ping");
                 }
-                let stalls = node.health.lock().stalls();
-                let pause = if stalls && self.answers(node.id) { STALL_POLL } else { PING_EVERY };
-                let _ = tokio::time::timeout(pause, node.ping_now.notified()).await;
+                let stalls = self.health.lock().stalls();
+                let pause = if stalls && cluster.answers(self.id) { STALL_POLL } else { PING_EVERY };
+                let _ = tokio::time::timeout(pause, self.ping_now.notified()).await;
             }
         };
-        self.stop.run_until_cancelled(pinging).await;
+        cluster.stop.run_until_cancelled(pinging).await;
     }
 }

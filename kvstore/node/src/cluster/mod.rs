@@ -66,6 +66,8 @@ pub(crate) use transfer::{stored_part, whole};
 
 /// Number of changes that are kept for nodes that receive them late. Beyond it, they get the whole list again.
 const MAX_ADVERTISEMENT_LOG: usize = 65_536;
+/// Number of tenants for which connections are made in advance: those whose clients have connected last.
+const EXPECTED_TENANTS: usize = 4;
 
 /// The connections of this node to the others.
 pub(crate) struct Cluster {
@@ -225,7 +227,7 @@ impl Cluster {
         }
         nodes.insert(id, Arc::clone(&node));
         drop(nodes);
-        tokio::spawn(Arc::clone(self).keep_pinging(Arc::clone(&node)));
+        tokio::spawn(Arc::clone(&node).keep_pinging(Arc::clone(self)));
         tokio::spawn(Arc::clone(self).control(node, queue));
     }
 
@@ -235,6 +237,20 @@ impl Cluster {
             tracing::info!(node = %id, "another node was removed from the cluster");
             self.addresses.notify_waiters();
         }
+    }
+
+    /// A client of this tenant has connected, so its lookups will need connections to the other nodes.
+    pub(crate) fn expect_tenant(&self, tenant: TenantId) {
+        let mut tenants = self.expected_tenants.lock();
+        if tenants.contains(&tenant) {
+            return;
+        }
+        if tenants.len() >= EXPECTED_TENANTS {
+            tenants.pop_front();
+        }
+        tenants.push_back(tenant);
+        drop(tenants);
+        self.nodes.read().values().for_each(|node| node.ping_now.notify_one());
     }
 
     /// The state of each other node, for operators.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::future::{join_all, try_join_all};
 use kvkeep_cluster::Patience;
-use kvkeep_core::{Digest, Error, ErrorKind, InstanceId, LeaseId, MemberId, RequestId, Result, TenantId};
+use kvkeep_core::{Digest, Error, ErrorKind, InstanceId, LeaseId, RequestId, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_store::{BlockStore, Caller};
@@ -82,7 +82,11 @@ impl RemoteBlocks {
 
     pub(super) fn release(&self, leases: Vec<RemoteLease>) {
         for lease in leases {
-            lease.holders.into_iter().for_each(|(member, id)| self.cluster.release(member, lease.tenant, id));
+            for (member, id) in lease.holders {
+                if let Some(node) = self.cluster.node(member) {
+                    node.release(Arc::clone(&self.cluster), lease.tenant, id);
+                }
+            }
         }
     }
 
@@ -102,17 +106,5 @@ impl RemoteBlocks {
         });
         let answered = join_all(removals).await;
         answered.into_iter().filter(|answered| !answered).count() as u32
-    }
-}
-
-impl Cluster {
-    /// Ends a lease on another node, in the background. If this fails, it ends by itself.
-    pub(super) fn release(self: &Arc<Self>, member: MemberId, tenant: TenantId, lease: LeaseId) {
-        let (Some(node), cluster) = (self.node(member), Arc::clone(self)) else { return };
-        tokio::spawn(async move {
-            let request = v1::ReleaseRequest { lease_ids: vec![lease.0], ..Default::default() };
-            let releasing = node.call(&cluster, tenant, Message::Release(request), Patience::Full);
-            let _ = tokio::time::timeout(BACKGROUND_TIMEOUT, releasing).await;
-        });
     }
 }

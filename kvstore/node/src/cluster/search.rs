@@ -175,7 +175,7 @@ impl PrefixSearch<'_> {
             match node.call(&cluster, tenant, message, Patience::Brief).await {
                 Ok(Message::LookupReply(mut reply)) => {
                     if let Err(Some(v1::LookupResult { lease: Some(late), .. })) = done.send(reply.results.pop()) {
-                        cluster.release(member, tenant, LeaseId(late.lease_id));
+                        node.release(cluster, tenant, LeaseId(late.lease_id));
                     }
                 }
                 Ok(_) => {}

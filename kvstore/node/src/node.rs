@@ -113,7 +113,7 @@ impl Node {
         // Without other nodes, nobody has newer namespaces.
         let has_others = cluster.is_some() && !catalogue.group().is_alone()?;
         let known = recovery::KnownNamespaces {
-            keys: keys.as_ref().map(|keys| keys.for_parts(&views)),
+            keys: keys.as_ref().map(|keys| keys.for_parts(&views, &catalogue)),
             views,
             quotas: catalogue.quotas().borrow().clone(),
             secret: catalogue.digest_key(),

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvkeep_core::catalogue::WeightsAge;
-use kvkeep_core::{Handle, NamespaceId, Result, WeightsVersion};
+use kvkeep_core::{NamespaceId, Result};
 
 use super::namespaces::Namespaces;
 use crate::tasks::cut_short;
@@ -27,11 +26,7 @@ impl Namespaces {
     /// Destroys the keys that this node has of removed namespaces. The next start expects all other keys.
     pub(super) async fn destroy_keys_of_removed(&self) -> Result<()> {
         let Some(keys) = &self.keys else { return Ok(()) };
-        let is_removed = |namespace: &NamespaceId| {
-            // The order matters: a namespace that the catalogue has known is in the views, unless it was removed.
-            let first = Handle { namespace: *namespace, weights_version: WeightsVersion(1) };
-            self.catalogue.weights_age(first) != WeightsAge::Ahead && self.blocks.views.any(*namespace).is_none()
-        };
+        let is_removed = |namespace: &NamespaceId| self.catalogue.shared.is_removed(*namespace);
         let (mut expected, folder) = (Arc::clone(&keys.expected).lock_owned().await, Arc::clone(&keys.folder));
         let (removed, kept) = folder.list().into_iter().map(|(namespace, _)| namespace).partition(is_removed);
         let destroy = move || {

@@ -15,6 +15,7 @@ use kvkeep_tiers::nvme::PartKeys;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
 
+use super::Registry;
 use crate::config::Config;
 
 /// The result of a [`KeyPass`] that no call has returned counts for this long.
@@ -102,13 +103,14 @@ impl NodeKeys {
     }
 
     /// Returns the keys for the NVMe tier. Token ids get the key of their session, so that they are destroyed with its blocks.
-    pub fn for_parts(&self, views: &Arc<Views>) -> PartKeys {
-        let views = Arc::clone(views);
+    pub fn for_parts(&self, views: &Arc<Views>, catalogue: &Registry) -> PartKeys {
+        let (views, catalogue) = (Arc::clone(views), Arc::clone(&catalogue.shared));
+        let is_removed = Arc::new(move |namespace| catalogue.is_removed(namespace));
         let owner = move |meta: &PartMeta| {
             let namespace = meta.handle.namespace;
             owner_of_tokens(&meta.key).filter(|_| views.is_system(namespace)).unwrap_or(namespace)
         };
-        PartKeys { folder: Arc::clone(&self.folder), owner: Arc::new(owner) }
+        PartKeys { folder: Arc::clone(&self.folder), owner: Arc::new(owner), is_removed }
     }
 
     /// Counts the data keys of the archive. With `rotate`, it first reads the master keys again, and wraps all data keys of this node

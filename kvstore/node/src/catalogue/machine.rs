@@ -19,10 +19,12 @@
 use std::sync::Arc;
 
 use kvkeep_core::catalogue::{
-    Catalogue, CatalogueCommand, CatalogueOutcome, CatalogueParts, MemberRecord, NamespaceRecord,
+    Catalogue, CatalogueCommand, CatalogueOutcome, CatalogueParts, MemberRecord, NamespaceRecord, WeightsAge,
 };
 use kvkeep_core::versions::FormatVersions;
-use kvkeep_core::{DigestKey, Error, ErrorKind, Handle, MemberId, NamespaceId, Result, TenantId, TenantQuota};
+use kvkeep_core::{
+    DigestKey, Error, ErrorKind, Handle, MemberId, NamespaceId, Result, TenantId, TenantQuota, WeightsVersion,
+};
 use kvkeep_raft::{ApplyOutput, CommittedEntry, StateMachine, StateMachineError, StateWrites};
 use parking_lot::RwLock;
 use serde::Serialize;
@@ -61,6 +63,12 @@ impl SharedCatalogue {
     pub fn new(views: Arc<Views>) -> Self {
         let catalogue = RwLock::new(Catalogue::new(DigestKey::from_bytes([0; 16])));
         Self { catalogue, members: watch::Sender::default(), quotas: watch::Sender::default(), views }
+    }
+
+    /// Whether a namespace was removed. One that this node has not heard of yet was not.
+    pub fn is_removed(&self, namespace: NamespaceId) -> bool {
+        let (catalogue, first) = (self.catalogue.read(), Handle { namespace, weights_version: WeightsVersion(1) });
+        catalogue.weights_age(first) != WeightsAge::Ahead && catalogue.namespace(namespace).is_none()
     }
 }
 

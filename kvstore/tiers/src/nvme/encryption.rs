@@ -29,6 +29,8 @@ pub struct PartKeys {
     pub folder: Arc<KeyFolder>,
     /// Returns the namespace whose key encrypts a part.
     pub owner: Arc<dyn Fn(&PartMeta) -> NamespaceId + Send + Sync>,
+    /// Returns whether a namespace was removed.
+    pub is_removed: Arc<dyn Fn(NamespaceId) -> bool + Send + Sync>,
 }
 
 impl PartKeys {
@@ -37,6 +39,12 @@ impl PartKeys {
         let (folder, owner) = (Arc::clone(&self.folder), (self.owner)(meta));
         if let Some(key) = folder.get(owner) {
             return Ok(key);
+        }
+        // Parts can outlive their namespace in DRAM. A new key would make them readable on the disk again.
+        if (self.is_removed)(owner) {
+            let error =
+                Error::new(ErrorKind::UnknownNamespace, "the namespace was removed, and its data key destroyed");
+            return Err(error.with("namespace_id", owner));
         }
         let stopped = |_| Error::new(ErrorKind::Unavailable, "the runtime stopped while a data key was written");
         tokio::task::spawn_blocking(move || folder.get_or_create(owner)).await.map_err(stopped)?

@@ -269,6 +269,7 @@ async fn a_missing_data_key_stops_the_start_and_a_destroyed_one_does_not() {
     assert!(private.sessions().delete("private", &call).await.unwrap());
     node.kill();
     node.restart();
+    eventually(&node, "one key is left", async || files(&folder).len() == 1).await;
     node.terminate().await;
 
     let (key, aside) = (files(&folder).remove(0), node.beside("key"));
@@ -289,6 +290,19 @@ async fn a_missing_data_key_stops_the_start_and_a_destroyed_one_does_not() {
     node.options_mut().arguments.pop();
     node.restart();
     assert_eq!(found(&engine(&node).await, &keys(1, 0..4), BLOCK_BYTES).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocks_that_still_wait_for_the_disk_get_no_new_key_after_their_namespace_was_removed() {
+    let (vault, call) = (Vault::new(), Call::default());
+    vault.set_keys("a");
+    let mut node = Node::start(small(Options { sections: String::new(), ..vault.encrypted_options() }));
+    let (private, ..) = engine(&node).await.sessions().open_private("private", &durable(), &call).await.unwrap();
+    extend(&private, "private", 2, 0..4).await.unwrap();
+    store(&private, &keys(3, 0..64), BLOCK_BYTES, Durability::Cached).await;
+    assert!(private.sessions().delete("private", &call).await.unwrap());
+    node.terminate().await;
+    assert_eq!(files(&node.data_dir().join("nvme/keys")), Vec::<PathBuf>::new());
 }
 
 /// A node once deleted such a key at its first listing, and then the objects that arrived after it.

@@ -38,6 +38,7 @@ impl BlockStore {
             nvme: self.storage.nvme.as_ref().map(|nvme| nvme.usage()),
             dram_refused_bytes: self.dram_refused.get(),
             nvme_refused_bytes: self.nvme_writer.refused.get(),
+            nvme_gap_bytes: self.nvme_evictor.gap_bytes(),
         }
     }
 

@@ -45,6 +45,7 @@ pub(super) struct NvmeEvictor {
     /// Lets one task at a time evict.
     turn: tokio::sync::Mutex<()>,
     made: AtomicU64,
+    gap_bytes: AtomicU64,
 }
 
 impl NvmeEvictor {
@@ -63,12 +64,18 @@ impl NvmeEvictor {
             nvme_bytes,
             turn: tokio::sync::Mutex::default(),
             made: AtomicU64::new(0),
+            gap_bytes: AtomicU64::new(0),
         })
     }
 
     /// Number of evictions that have freed space. Read it before a write is attempted.
     pub(super) fn made(&self) -> u64 {
         self.made.load(Ordering::Acquire)
+    }
+
+    /// The bytes that were free when a part last found no space.
+    pub(super) fn gap_bytes(&self) -> u64 {
+        self.gap_bytes.load(Ordering::Relaxed)
     }
 
     /// Frees space on NVMe for a part that found none when `made` evictions had freed space. Only one caller evicts at a
@@ -78,6 +85,8 @@ impl NvmeEvictor {
         if self.made() != made {
             return MadeRoom::Elsewhere;
         }
+        let free_bytes = self.storage.nvme.as_ref().map_or(0, |nvme| nvme.usage().free_bytes);
+        self.gap_bytes.store(free_bytes, Ordering::Relaxed);
         let bytes = nvme_batch(self.nvme_bytes).max(u64::from(len));
         // If nothing can be evicted of those who exceed their share, the tenant loses blocks of its own.
         if self.evict_nvme(None, bytes).await == 0 && self.evict_nvme(Some(tenant), u64::from(len)).await == 0 {

@@ -43,6 +43,8 @@ pub struct StoreUsage {
     pub dram_refused_bytes: u64,
     /// The same for NVMe.
     pub nvme_refused_bytes: u64,
+    /// Free bytes on NVMe that were in gaps too short for a part when it last had to evict.
+    pub nvme_gap_bytes: u64,
 }
 
 /// Size of the last part if a tier had no space for it and could evict nothing. 0: it was stored.

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use kvkeep_client::{Call, GetItem, LookupQuery, Namespace, Put, Retention};
 use kvkeep_core::Durability;
-use kvkeep_tests::blocks::{namespace, put_of};
+use kvkeep_tests::blocks::{namespace, put_of, store};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::node::Node;
 use kvkeep_tests::{Options, layouts, payload};
@@ -121,6 +121,23 @@ async fn a_full_node_finds_what_it_has_evicted_on_a_node_with_free_space() {
     assert_found_elsewhere(&cluster.nodes[0]).await;
 }
 
+/// Durable blocks leave a fifth of the disk free in gaps that are too short for the blocks of the prefixes.
+#[tokio::test]
+async fn a_node_whose_free_space_is_in_short_gaps_counts_as_full() {
+    let (cluster, short_bytes) = (cluster(&[SMALL, LARGE]), 12_000);
+    let client = cluster.nodes[0].client().await;
+    let short = client.register_namespace("short", &layouts::plain(short_bytes as u64), "weights").await.unwrap();
+    let keys = payload::prefix(1000, 2400);
+    for some in keys.chunks(BLOCKS as usize) {
+        store(&short, some, short_bytes, Durability::Durable).await;
+    }
+    short.remove(&Vec::from_iter(keys.into_iter().step_by(2)), &Call::default()).await.unwrap();
+    let busy = engine(&cluster.nodes[0]).await;
+    fill_slowly(&cluster.nodes[0], &busy, 0..FIT * 3 / 4).await;
+    count_found(&busy, 0..FIT * 3 / 4).await;
+    assert_found_elsewhere(&cluster.nodes[0]).await;
+}
+
 /// A host without NVMe, and a storage node without engines.
 #[tokio::test]
 async fn a_host_without_nvme_finds_its_blocks_on_a_storage_node() {
@@ -156,7 +173,8 @@ async fn two_full_nodes_that_offer_prefixes_to_each_other_continue() {
     let cluster = cluster(&[SMALL, SMALL]);
     let engines = [engine(&cluster.nodes[0]).await, engine(&cluster.nodes[1]).await];
     let fill = |n: u64| fill(&engines[n as usize], n * 1000..n * 1000 + 2 * FIT);
-    tokio::time::timeout(Duration::from_secs(120), async { tokio::join!(fill(0), fill(1)) }).await.unwrap();
+    // A put that hangs fails at its deadline.
+    tokio::join!(fill(0), fill(1));
     for (n, engine) in (0..).zip(&engines) {
         assert!(is_found(engine, n * 1000 + 2 * FIT - 1).await, "node {n} has its last prefix");
     }

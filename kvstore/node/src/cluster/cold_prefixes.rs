@@ -37,7 +37,7 @@ impl ColdPrefixes {
     pub(crate) fn last_tier(&self, usage: &StoreUsage) -> (Level, LastTier) {
         match &usage.nvme {
             Some(nvme) => {
-                let free_bytes = nvme.free_bytes + nvme.growable_bytes;
+                let free_bytes = nvme.free_bytes.saturating_sub(usage.nvme_gap_bytes) + nvme.growable_bytes;
                 (Level::Lower, LastTier { capacity_bytes: nvme.segment_bytes + nvme.growable_bytes, free_bytes })
             }
             None => {

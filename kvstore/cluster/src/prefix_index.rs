@@ -42,6 +42,8 @@ enum ListState {
     Free,
     /// The prefixes of this member.
     Of(MemberId),
+    /// The member has a newer list. The number stays reserved, because the connection of this one can still use it.
+    Replaced,
     /// Its entries are being removed.
     Ended,
 }
@@ -81,10 +83,11 @@ impl PrefixIndex {
         &self.shards[(prefix.0 >> 58) as usize % SHARDS]
     }
 
-    /// Begins an empty list of a member. An earlier list of this member ends. `None`: there are too many lists.
+    /// Begins an empty list of a member. It replaces an earlier one, which must still be [ended](Self::end). `None`: there are too
+    /// many lists.
     pub fn begin(&self, member: MemberId) -> Option<ListId> {
         let mut lists = self.lists.write();
-        lists.iter_mut().filter(|list| **list == ListState::Of(member)).for_each(|list| *list = ListState::Ended);
+        lists.iter_mut().filter(|list| **list == ListState::Of(member)).for_each(|list| *list = ListState::Replaced);
         let free = lists.iter().position(|list| *list == ListState::Free);
         let at = match free {
             Some(at) => at,
@@ -100,9 +103,15 @@ impl PrefixIndex {
 
     /// Ends a list: its entries are not used any more. [`Self::sweep`] removes them.
     pub fn end(&self, list: ListId) {
-        if let Some(state @ ListState::Of(_)) = self.lists.write().get_mut(usize::from(list.0)) {
+        if let Some(state @ (ListState::Of(_) | ListState::Replaced)) = self.lists.write().get_mut(usize::from(list.0))
+        {
             *state = ListState::Ended;
         }
+    }
+
+    /// Whether lookups use this list.
+    pub fn is_current(&self, list: ListId) -> bool {
+        matches!(self.lists.read().get(usize::from(list.0)), Some(ListState::Of(_)))
     }
 
     /// Changes a list.
@@ -269,6 +278,17 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_connection_that_ends_late_does_not_end_the_list_of_another_node() {
+        let index = PrefixIndex::default();
+        let (old, new) = (index.begin(A).unwrap(), index.begin(A).unwrap());
+        assert!(!index.is_current(old) && index.is_current(new));
+        index.sweep();
+        index.change(index.begin(B).unwrap(), &prefixes(0..3), &[]);
+        index.end(old);
+        assert_eq!(find(&index, 0, &[A, B]), [(B, 0, 2)]);
+    }
+
     /// A node that restarts with an empty disk sends an empty list.
     #[test]
     fn a_new_list_replaces_the_old_one_at_once() {
@@ -279,6 +299,7 @@ mod tests {
         assert_ne!(old, new, "its entries are still there");
         assert_eq!(find(&index, 0, &[A]), []);
         index.change(new, &prefixes([1]), &[]);
+        index.end(old);
         index.sweep();
         assert_eq!((index.len(), find(&index, 0, &[A])), (1, vec![(A, 1, 1)]));
         index.end(new);

@@ -105,8 +105,8 @@ impl Cluster {
         let node = self.node(sender).ok_or_else(|| io::Error::other("the sender has no address"))?;
         node.starts.lock().push(start);
         let _open = OpenStart { node: &node, start };
-        let list = self.index.begin(sender).ok_or_else(|| io::Error::other("there are too many lists of prefixes"))?;
-        let mut list = EndList { cluster: self, list };
+        // The first heartbeat begins the list. After a pause, this node also accepts connections that the sender has given up.
+        let mut list = None;
         frames.timeout = Some(CONTROL_TIMEOUT);
         loop {
             let next = tokio::select! {
@@ -141,10 +141,10 @@ impl Cluster {
         }
     }
 
-    fn receive_heartbeat(
-        &self,
+    fn receive_heartbeat<'a>(
+        &'a self,
         node: &RemoteNode,
-        list: &mut EndList<'_>,
+        list: &mut Option<EndList<'a>>,
         heartbeat: &v1::NodeHeartbeat,
     ) -> io::Result<()> {
         let v1::NodeHeartbeat { load, free_bytes, checked, stopping, copies, ref zone, ref host, .. } = *heartbeat;
@@ -157,9 +157,13 @@ impl Cluster {
         node.health.lock().heartbeat(self.now(), status);
         *node.location.lock() = (zone.clone(), host.clone());
         if heartbeat.restart {
-            let begun = self.index.begin(node.id);
-            list.list = begun.ok_or_else(|| io::Error::other("there are too many lists of prefixes"))?;
+            let begun =
+                self.index.begin(node.id).ok_or_else(|| io::Error::other("there are too many lists of prefixes"))?;
+            *list = Some(EndList { cluster: self, list: begun });
         }
+        // If the sender still uses this connection, it makes another one and sends its whole list.
+        let list = list.as_ref().filter(|list| self.index.is_current(list.list));
+        let list = list.ok_or_else(|| io::Error::other("another connection has replaced the list of prefixes"))?;
         let prefixes = |numbers: &[u64]| numbers.iter().copied().map(PrefixHash).collect::<Vec<_>>();
         self.index.change(list.list, &prefixes(&heartbeat.added), &prefixes(&heartbeat.removed));
         Ok(())

@@ -15,6 +15,8 @@ use super::policy::obstacle;
 const MAX_LOOKS: usize = 1024;
 /// A block is clearly more valuable than another one if it has this many times its value.
 const CLEARLY: f32 = 2.0;
+/// Number of prefixes whose colder half stands for those that the prefixes of other nodes would replace.
+const SAMPLED_ENDS: usize = 64;
 /// No block that was unused for longer than this is more valuable than others: about a day.
 const MAX_IDLE: Duration = Duration::from_secs(1 << 17);
 
@@ -86,12 +88,15 @@ impl Directory {
         }
     }
 
-    /// A block that another node has last used within this time is clearly more valuable than the next one that is evicted from
+    /// A block that another node has last used within this time is clearly more valuable than the next ones that are evicted from
     /// `level`. Zero: no block is.
     pub fn replaced_within(&self, level: Level, now: Instant) -> Duration {
-        let Some(next) = self.coldest(level, now, 1).pop() else { return Duration::ZERO };
-        let Some(value) = next.value else { return next.idle.div_f32(CLEARLY) };
-        let times = std::iter::successors(Some(MAX_IDLE), |idle| Some(*idle / 2));
+        // The very next victim says little: on a busy node, it is often the worthless last block of a prompt.
+        let mut next = self.coldest(level, now, SAMPLED_ENDS);
+        next.truncate(next.len().div_ceil(2));
+        let longest = next.iter().map(|end| end.idle).min().unwrap_or_default().div_f32(CLEARLY);
+        let Some(value) = next.iter().filter_map(|end| end.value).reduce(f32::max) else { return longest };
+        let times = std::iter::successors(Some(longest.min(MAX_IDLE)), |idle| Some(*idle / 2));
         let is_better = |idle: &Duration| self.policy.value_of_new(*idle).is_some_and(|new| new > CLEARLY * value);
         times.take_while(|idle| *idle >= Duration::from_secs(1)).find(is_better).unwrap_or_default()
     }
@@ -172,6 +177,16 @@ mod tests {
             assert_eq!(dir.victim(Level::Lower, Instant(120_000)).unwrap().digest, digest(11));
             let within = dir.replaced_within(Level::Lower, Instant(120_000));
             assert!((1..60).contains(&within.as_secs()), "{kind:?}: {within:?}");
+        }
+    }
+
+    #[test]
+    fn one_old_victim_does_not_make_room_for_prefixes_that_are_older_than_the_next_ones() {
+        for kind in [PolicyKind::Lru, PolicyKind::Sage] {
+            let mut dir = Directory::new(DirectoryLimits::default(), kind);
+            (0..8).for_each(|n| put(&mut dir, &plain(), n, None, 0, true));
+            (1..8).for_each(|n| assert!(dir.access(&digest(n), &RequestInfo::NONE, Instant(3_600_000))));
+            assert!(dir.replaced_within(Level::Lower, Instant(3_620_000)) <= Duration::from_secs(10), "{kind:?}");
         }
     }
 

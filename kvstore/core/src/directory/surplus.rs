@@ -85,6 +85,12 @@ impl Directory {
         }
     }
 
+    /// Tells the policy that other nodes have stored the blocks with these [hashes](Digest::as_table_hash). An evicted block mostly
+    /// returns on another node, so without this the policy would learn that whatever it evicts is never needed again.
+    pub fn stored_elsewhere(&mut self, hashes: &[u64], now: Instant) {
+        hashes.iter().for_each(|hash| self.policy.stored_elsewhere(*hash, now));
+    }
+
     /// Leaves a block to the policy, if it is the next victim of [`Self::surplus_victim`].
     pub(super) fn defer_surplus(&mut self, digest: &Digest, level: Level) {
         self.surplus[level as usize].pop_front_if(|end| end.digest == *digest);
@@ -136,6 +142,22 @@ mod tests {
         dir.evict_first(digest(11), Instant(60_000));
         [11, 10, 0].into_iter().for_each(|n| assert!(dir.access(&digest(n), &RequestInfo::NONE, Instant(60_001))));
         assert_eq!([(); 4].map(|()| evict(&mut dir)), [2, 1, 20, 3].map(digest));
+    }
+
+    #[test]
+    fn blocks_gain_value_if_evicted_ones_return_on_other_nodes() {
+        let value_after = |returned: &[u32]| {
+            let mut dir = directory(PolicyKind::Sage);
+            assert_eq!(evict(&mut dir), digest(20));
+            let hashes = Vec::from_iter(returned.iter().map(|n| digest(*n).as_table_hash()));
+            dir.stored_elsewhere(&hashes, Instant(180_000));
+            put(&mut dir, &plain(), 21, None, 0, true);
+            // The policy learns at this access.
+            dir.access(&digest(0), &RequestInfo::NONE, Instant(600_000));
+            dir.index_value(&digest(21), Instant(150_000)).unwrap()
+        };
+        assert!(value_after(&[20]) > value_after(&[]));
+        assert_eq!(value_after(&[3, 99]), value_after(&[]), "this node has not evicted them");
     }
 
     #[test]

@@ -24,6 +24,8 @@ const TWO_NODES: &str =
     "two nodes have the same number: one of them runs on a copy of the other's data folder. Stop the copy";
 /// Largest frame with raft messages or advertisements, in bytes.
 const MAX_CONTROL_BYTES: usize = 128 << 20;
+/// Maximum number of new advertisements that wait for the eviction policy. It does not learn from further ones.
+const MAX_STORED_ELSEWHERE: usize = 65_536;
 
 impl Cluster {
     /// Checks the hello of another node, and returns the answer. `membership`: `None` until this node is open.
@@ -164,6 +166,11 @@ impl Cluster {
         // If the sender still uses this connection, it makes another one and sends its whole list.
         let list = list.as_ref().filter(|list| self.index.is_current(list.list));
         let list = list.ok_or_else(|| io::Error::other("another connection has replaced the list of prefixes"))?;
+        if !heartbeat.restart {
+            let mut stored = self.stored_elsewhere.lock();
+            let room = MAX_STORED_ELSEWHERE - stored.len();
+            stored.extend(heartbeat.added.iter().take(room));
+        }
         let prefixes = |numbers: &[u64]| numbers.iter().copied().map(PrefixHash).collect::<Vec<_>>();
         self.index.change(list.list, &prefixes(&heartbeat.added), &prefixes(&heartbeat.removed));
         Ok(())

@@ -131,6 +131,15 @@ impl Advertiser {
         spacing
     }
 
+    /// Tells the eviction policy what the other nodes have stored.
+    async fn inform_policy(&self) {
+        let stored = std::mem::take(&mut *self.cluster.stored_elsewhere.lock());
+        for slice in stored.chunks(SLICE_KEYS) {
+            self.blocks.directory().stored_elsewhere(slice, self.blocks.clock.policy());
+            tokio::task::yield_now().await;
+        }
+    }
+
     /// Measures load and free space of this node for the others, and removes old entries from the prefix index, until this node stops.
     pub(super) async fn measure_load(self: Arc<Self>) {
         let mut before = self.blocks.counters.get_bytes.get();
@@ -151,6 +160,7 @@ impl Advertiser {
                 self.cluster.advertised.send_modify(|_| {});
             }
             self.cluster.index.sweep();
+            self.inform_policy().await;
             if self.blocks.stopping().run_until_cancelled(tokio::time::sleep(MEASURE_EVERY)).await.is_none() {
                 return;
             }

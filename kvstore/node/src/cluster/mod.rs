@@ -76,6 +76,8 @@ pub(crate) struct Cluster {
     /// Raft groups that can receive messages.
     groups: RwLock<HashMap<u64, GroupHandle>>,
     index: PrefixIndex,
+    /// The blocks that other nodes have begun to advertise, until the eviction policy has heard of them.
+    stored_elsewhere: Mutex<Vec<u64>>,
     advertisements: Mutex<Advertisements>,
     /// Notified when the advertisements have changed.
     advertised: watch::Sender<u64>,
@@ -138,6 +140,7 @@ impl Cluster {
             nodes: RwLock::default(),
             groups: RwLock::default(),
             index: PrefixIndex::default(),
+            stored_elsewhere: Mutex::default(),
             advertisements: Mutex::new(Advertisements::new(max, MAX_ADVERTISEMENT_LOG)),
             advertised: watch::Sender::default(),
             status: Mutex::new(status),

@@ -132,6 +132,9 @@ pub(crate) trait Policy: Send {
     /// Replaces this knowledge with that of another node. It may be invalid.
     fn adopt_history(&mut self, _slab: &mut Slab, _id: EntryId, _history: u32) {}
 
+    /// Another node has stored the block whose digest begins with these eight bytes.
+    fn stored_elsewhere(&mut self, _print: u64, _now: Instant) {}
+
     /// Updates an order to the time of a search for victims.
     fn update(&mut self, _slab: &mut Slab, _order: usize, _level: Level, _now: Instant) {}
 

@@ -160,7 +160,11 @@ impl Ghosts {
 
     /// Removes the ghost of a block that came back. Returns it with the number of ghosts that it represents.
     pub(super) fn take(&mut self, digest: &Digest) -> Option<(Ghost, u32)> {
-        let print = digest.as_table_hash();
+        self.take_print(digest.as_table_hash())
+    }
+
+    /// The same by the first eight bytes of its digest.
+    pub(super) fn take_print(&mut self, print: u64) -> Option<(Ghost, u32)> {
         for (r, weight) in [(0, 1), (1, SAMPLED)] {
             let ring = &mut self.rings[r];
             let found = self.tables[r][table_of(print)].find_entry(print, |number| ring.get(*number).print == print);

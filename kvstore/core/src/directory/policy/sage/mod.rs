@@ -284,6 +284,12 @@ impl Policy for Sage {
         }
     }
 
+    fn stored_elsewhere(&mut self, print: u64, now: Instant) {
+        let Some((ghost, weight)) = self.ghosts.take_print(print) else { return };
+        self.calendar.take(ghost.class, ghost.last, weight);
+        self.hazards.used(ghost.class, self.ages.since(now, ghost.last), weight);
+    }
+
     fn on_evict(&mut self, slab: &mut Slab, id: EntryId, evicted: bool) {
         let e = &mut slab[id];
         let (class, last) = (ClassId(e.eviction_class), e.last_access);

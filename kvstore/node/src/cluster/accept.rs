@@ -10,7 +10,7 @@ use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::node_hello::{Join, Purpose};
-use kvkeep_raft::{SnapshotSink as _, transport};
+use kvkeep_raft::{MessageType, SnapshotSink as _, transport};
 use kvkeep_wire::reader::FrameReader;
 
 use super::membership::Membership;
@@ -120,7 +120,7 @@ impl Cluster {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "a frame is too large"));
             }
             match frames.envelope(head.envelope as usize).await?.message {
-                Some(Message::Raft(v1::RaftMessages { group, messages })) => self.receive_raft(group, &messages),
+                Some(Message::Raft(v1::RaftMessages { group, messages })) => self.receive_raft(&node, group, &messages),
                 Some(Message::NodeHeartbeat(heartbeat)) => self.receive_heartbeat(&node, &mut list, &heartbeat)?,
                 _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "this message needs another connection")),
             }
@@ -131,11 +131,14 @@ impl Cluster {
         }
     }
 
-    fn receive_raft(&self, group: u64, messages: &[bytes::Bytes]) {
+    fn receive_raft(&self, sender: &RemoteNode, group: u64, messages: &[bytes::Bytes]) {
         // A group that is not open yet gets the messages again.
         let Some(handle) = self.groups.read().get(&group).cloned() else { return };
+        // A leader that nobody can reach would put off the election with its heartbeats, until it steps down by itself.
+        let is_out_of_reach = sender.has_stalled_within(SILENT_AFTER);
         for message in messages {
             match transport::decode(message) {
+                Ok(message) if is_out_of_reach && message.get_msg_type() == MessageType::MsgHeartbeat => {}
                 Ok(message) if message.to == self.member().0 => handle.receive(message),
                 Ok(message) => tracing::warn!(group, to = message.to, "received a raft message for another node"),
                 Err(error) => tracing::warn!(group, %error, "received a damaged raft message"),

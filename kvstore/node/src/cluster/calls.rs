@@ -82,8 +82,17 @@ impl RemoteNode {
     }
 
     fn stall(&self) {
-        self.health.lock().stall();
+        let mut health = self.health.lock();
+        if !health.stalls() {
+            *self.stalled_at.lock() = Instant::now();
+        }
+        health.stall();
         self.ping_now.notify_one();
+    }
+
+    /// Whether the node stalls, and began to do so within this time.
+    pub(super) fn has_stalled_within(&self, time: Duration) -> bool {
+        self.health.lock().stalls() && self.stalled_at.lock().elapsed() < time
     }
 
     /// Makes a new connection for calls of a tenant.

@@ -112,6 +112,8 @@ struct RemoteNode {
     raft: RaftQueue,
     calls: calls::IdleCalls,
     ping_now: Notify,
+    /// When its last stall began.
+    stalled_at: Mutex<Instant>,
     transfers: Transfers,
     /// The numbers of its starts whose control connections are open.
     starts: Mutex<Vec<u32>>,
@@ -219,6 +221,7 @@ impl Cluster {
             raft,
             calls: calls::IdleCalls::default(),
             ping_now: Notify::new(),
+            stalled_at: Mutex::new(Instant::now()),
             transfers: Transfers::default(),
             starts: Mutex::default(),
             refusal: Mutex::default(),

@@ -113,3 +113,11 @@ def test_a_local_endpoint_needs_nothing_started():
         # The server ends when no client is connected, and releases the lock of its folder.
         with open(f"{folder}/lock") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
+
+
+def test_the_first_lookup_after_a_restart_hits(own):
+    ns, keys = own.namespace(), prefix(4)
+    assert ns.put_from(keys, blocks(4), durability="durable").all_kept
+    own.kill()
+    own.start()
+    assert ns.lookup(keys).prefix_blocks == 4

@@ -400,7 +400,7 @@ class PrefixStore:
         return lengths.pop()
 
     def _call(self, session: str, order: kvkeep.GpuOrder | None = None) -> kvkeep.Call:
-        return self._calls.new(self._deadline, info=kvkeep.RequestInfo(session=session), order=order)
+        return self._calls.new(self._deadline, info=kvkeep.RequestInfo(session=session or ""), order=order)
 
 
 def _after_fork() -> None:

@@ -119,6 +119,22 @@ impl Io {
         self.check_result(answer, epoch)
     }
 
+    /// Runs a lookup, and repeats it if it is the call that notices a restart or a change of the node.
+    async fn run_lookup<T, F>(
+        &self,
+        call: &Call,
+        until: Instant,
+        method: impl FnOnce(Namespace, Call) -> F + Copy,
+    ) -> Result<Result<T, Miss>>
+    where
+        F: Future<Output = Result<T>>,
+    {
+        match self.run(call, until, method).await? {
+            Err(miss) if miss.reason == Some(MissReason::Restart) => self.run(call, until, method).await,
+            answer => Ok(answer),
+        }
+    }
+
     /// Converts the result of a call, and checks the server if necessary.
     fn check_result<T>(&self, answer: Result<T>, epoch: u64) -> Result<Result<T, Miss>> {
         let miss = match answer {
@@ -197,7 +213,7 @@ impl Io {
         let method = async |ns: Namespace, call: Call| ns.lookup_many(queries, &call).await;
         let answer = match self.refused_before(queries) {
             Some(miss) => Err(miss),
-            None => self.run(call, until, method).await?,
+            None => self.run_lookup(call, until, method).await?,
         };
         let results = match answer {
             Err(miss) => return Ok(queries.iter().map(|q| Ok(miss.cached_prefix(q.status_count()))).collect()),
@@ -241,7 +257,7 @@ impl Io {
             return Ok(Err(miss));
         }
         let method = async |ns: Namespace, call: Call| ns.lookup_mapped(query, &call).await;
-        let answer = self.run(call, until, method).await?;
+        let answer = self.run_lookup(call, until, method).await?;
         answer.as_ref().err().into_iter().for_each(|miss| self.note_refusal(miss));
         self.check_after(answer.as_ref().ok().and_then(|mapped| mapped.found.reason));
         Ok(answer)

@@ -149,6 +149,8 @@ mod tests {
         let value_after = |returned: &[u32]| {
             let mut dir = directory(PolicyKind::Sage);
             assert_eq!(evict(&mut dir), digest(20));
+            let part = dir.parts(&digest(20)).next().unwrap();
+            dir.drop_slot(&part.id, part.slot.unwrap(), MissReason::Evicted);
             let hashes = Vec::from_iter(returned.iter().map(|n| digest(*n).as_table_hash()));
             dir.stored_elsewhere(&hashes, Instant(180_000));
             put(&mut dir, &plain(), 21, None, 0, true);

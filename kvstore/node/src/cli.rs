@@ -1,7 +1,6 @@
 //! The command line of `kvkeepd`.
 
 mod flags;
-mod log;
 
 use std::fs::File;
 use std::io::IsTerminal as _;
@@ -118,7 +117,7 @@ pub fn main() -> ExitCode {
         eprintln!("kvkeepd: cannot detach from the program that started it: {error}");
         return ExitCode::FAILURE;
     }
-    log::to_stderr();
+    kvkeep_help::log_to_stderr("kvkeepd");
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
     let names = names.filter(|name| !kvkeep_deprecated::is_variable(name));
     let run = check_environment(names).and_then(|()| match cli.command {

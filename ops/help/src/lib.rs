@@ -1,10 +1,11 @@
-//! What the command lines of all programs share: shell completion, man pages, examples, and the report of a wrong argument.
+//! What the command lines of all programs share: shell completion, man pages, examples, the report of a wrong argument, and the log.
 //!
 //! A program adds [`HelpCommand`] to its subcommands with `#[command(flatten)]`, sets `max_term_width` to [`WIDTH`], writes its
 //! [`examples()`] into `after_help`, and calls [`assert_help`] in a test.
 
 mod completion;
 mod examples;
+mod log;
 mod man;
 
 use std::io::{self, Write as _};
@@ -15,6 +16,7 @@ use clap_complete::Shell;
 use kvkeep_input::printable_lines;
 
 pub use self::examples::{assert_help, examples};
+pub use self::log::log_to_stderr;
 
 /// Most columns that a help text uses.
 pub const WIDTH: usize = 100;

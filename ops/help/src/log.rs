@@ -1,4 +1,4 @@
-//! Sets up the log of `kvkeepd`.
+//! Sets up the log of a server.
 
 use std::fmt;
 use std::io::{self, IsTerminal as _};
@@ -10,11 +10,11 @@ use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 /// Sends the log to standard error. Must come first, because reading the configuration can log warnings.
-pub(super) fn to_stderr() {
+pub fn log_to_stderr(program: &str) {
     let written = std::env::var("KVKEEP_LOG").unwrap_or_default();
     let filter = filter(&written).unwrap_or_else(|| {
         let written = printable(&written);
-        eprintln!("kvkeepd: warning: ignored KVKEEP_LOG={written}: write error, warn, info, debug, or for example kvkeep_tiers=debug");
+        eprintln!("{program}: warning: ignored KVKEEP_LOG={written}: write error, warn, info, debug, or for example kvkeep_tiers=debug");
         EnvFilter::new("info")
     });
     tracing_subscriber::fmt()

@@ -71,6 +71,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "kvkeep-deprecated",
         ],
     ),
+    ("kvkeep-gateway", &["kvkeep-client", "kvkeep-help", "kvkeep-input", "kvkeep-core"]),
     ("kvkeep-python", &["kvkeep-agent", "kvkeep-client", "kvkeep-input", "kvkeep-core"]),
     ("kvkeep-sim", &["kvkeep-cluster", "kvkeep-raft", "kvkeep-core"]),
     // A CUDA driver for tests.
@@ -95,6 +96,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("kvkeep-client", &["rocksdb", "librocksdb-sys", "io-uring"]),
     ("kvkeep-ctl", &["rocksdb", "librocksdb-sys"]),
     ("kvkeep-agent", &["rocksdb", "librocksdb-sys"]),
+    ("kvkeep-gateway", &["rocksdb", "librocksdb-sys"]),
     ("kvkeep-python", &["rocksdb", "librocksdb-sys"]),
     ("kvkeep-sim", &["rocksdb", "librocksdb-sys", "tonic"]),
 ];

@@ -1,0 +1,103 @@
+//! Takes the fields of a JSON object one by one, so that each error names its `param`.
+
+use std::ops::RangeInclusive;
+
+use axum::http::StatusCode;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use crate::error::{ApiError, Result, quoted};
+
+/// OpenAI's limits for `metadata`.
+const MAX_PAIRS: usize = 16;
+const MAX_KEY_CHARS: usize = 64;
+const MAX_VALUE_CHARS: usize = 512;
+/// Longest explanation of a wrong value, in characters. It can quote the value.
+const MAX_CAUSE: usize = 200;
+
+pub struct Fields {
+    /// Where the object is in the request, such as `input[2]`. Empty for the body.
+    path: String,
+    rest: Map<String, Value>,
+}
+
+impl Fields {
+    pub fn new(path: &str, rest: Map<String, Value>) -> Self {
+        Self { path: path.to_owned(), rest }
+    }
+
+    pub fn of(path: &str, value: Value) -> Result<Self> {
+        match value {
+            Value::Object(object) => Ok(Self::new(path, object)),
+            _ => Err(ApiError::invalid(path, format!("'{path}' must be an object."))),
+        }
+    }
+
+    pub fn param(&self, name: &str) -> String {
+        if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) }
+    }
+
+    /// A `null` counts as absent.
+    pub fn value(&mut self, name: &str) -> Option<Value> {
+        self.rest.shift_remove(name).filter(|value| !value.is_null())
+    }
+
+    pub fn optional<T: DeserializeOwned>(&mut self, name: &str) -> Result<Option<T>> {
+        self.value(name).map(serde_json::from_value).transpose().map_err(|error| {
+            let (param, cause) = (self.param(name), error.to_string().chars().take(MAX_CAUSE).collect::<String>());
+            ApiError::invalid(&param, format!("Invalid '{param}': {cause}."))
+        })
+    }
+
+    pub fn required<T: DeserializeOwned>(&mut self, name: &str) -> Result<T> {
+        self.optional(name)?.ok_or_else(|| missing(&self.param(name)))
+    }
+
+    pub fn number(&mut self, name: &str, range: RangeInclusive<f64>) -> Result<Option<f64>> {
+        match self.optional(name)? {
+            Some(number) if !range.contains(&number) => {
+                let (param, (low, high)) = (self.param(name), range.into_inner());
+                Err(ApiError::invalid(&param, format!("'{param}' must be between {low} and {high}, not {number}.")))
+            }
+            number => Ok(number),
+        }
+    }
+
+    pub fn metadata(&mut self) -> Result<Map<String, Value>> {
+        let metadata: Map<String, Value> = self.optional("metadata")?.unwrap_or_default();
+        let fits = |(key, value): (&String, &Value)| {
+            key.chars().count() <= MAX_KEY_CHARS && value.as_str().is_some_and(|v| v.chars().count() <= MAX_VALUE_CHARS)
+        };
+        if metadata.len() <= MAX_PAIRS && metadata.iter().all(fits) {
+            return Ok(metadata);
+        }
+        let message = format!(
+            "'metadata' holds at most {MAX_PAIRS} strings of {MAX_VALUE_CHARS} characters, with keys of {MAX_KEY_CHARS}."
+        );
+        Err(ApiError::invalid("metadata", message))
+    }
+
+    pub fn contains(&self, name: &str) -> bool {
+        self.rest.contains_key(name)
+    }
+
+    pub fn into_rest(self) -> Map<String, Value> {
+        self.rest
+    }
+
+    /// Refuses the fields that nobody has taken, which the client would otherwise believe to have an effect.
+    pub fn finish(self) -> Result<()> {
+        match self.rest.iter().find(|(_, value)| !value.is_null()) {
+            Some((name, _)) => {
+                let param = self.param(&name.chars().take(MAX_CAUSE).collect::<String>());
+                Err(ApiError::unsupported(&param, &format!("the parameter {}", quoted(&param))))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+pub fn missing(param: &str) -> ApiError {
+    let message = format!("Missing required parameter: '{param}'.");
+    ApiError::new(StatusCode::BAD_REQUEST, "missing_required_parameter", message).at(param)
+}

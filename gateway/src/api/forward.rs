@@ -1,0 +1,136 @@
+//! The stateless routes, whose replies pass through unchanged. They work while KVKeep is down.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
+use axum::http::{HeaderMap, HeaderName, Uri};
+use axum::response::{IntoResponse as _, Response};
+use kvkeep_core::types::RequestKind;
+use serde_json::{Map, Value};
+
+use super::streams::{self, DONE, Lines};
+use super::{Caller, Gateway};
+use crate::cache::{Ending, RunningTurn, Turn};
+use crate::engine::next_chunk;
+use crate::error::{ApiError, Result, json_response};
+
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+const TRACE: HeaderName = HeaderName::from_static("traceparent");
+const SESSION: HeaderName = HeaderName::from_static("x-session-id");
+
+pub async fn generation(
+    State(gateway): State<Arc<Gateway>>,
+    uri: Uri,
+    headers: HeaderMap,
+    mut caller: Caller,
+) -> Result<Response> {
+    let mut body = std::mem::take(&mut caller.body);
+    caller.isolate(&mut body);
+    // A session's id is not the client's to choose if tenants share the engine.
+    let passed = if caller.tenant.name.is_some() { &[REQUEST_ID, TRACE][..] } else { &[REQUEST_ID, TRACE, SESSION] };
+    let headers = select(&headers, passed);
+    let key = body.get("prompt_cache_key").and_then(Value::as_str).filter(|_| !headers.contains_key(SESSION));
+    let session = key.and_then(|key| caller.session_of_key(key));
+    let turn = Turn { tenant: Arc::clone(&caller.tenant), session, kind: kind_of(&body) };
+    let running = gateway.cache.begin(&turn, uri.path(), &mut body).await;
+    let reply = gateway.engine.post_with(uri.path(), &body, headers).await?;
+    let watch = reply.status().is_success().then(|| EndWatch {
+        running: Some(running),
+        lines: Lines::new(gateway.limits.max_body_bytes),
+        ending: Ending::Answer,
+    });
+    Ok(relay(reply, caller, watch))
+}
+
+pub async fn embeddings(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> Result<Response> {
+    let mut body = std::mem::take(&mut caller.body);
+    caller.isolate(&mut body);
+    Ok(relay(gateway.engine.post("/v1/embeddings", &body).await?, caller, None))
+}
+
+pub async fn models(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
+    Ok(relay(gateway.engine.get("/v1/models").await?, caller, None))
+}
+
+/// The id is looked up in the list, because as a part of a path it could name another route of the engine.
+pub async fn model(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
+    let models = gateway.engine.json(gateway.engine.get("/v1/models").await?).await?;
+    let found = models["data"].as_array().into_iter().flatten().find(|model| model["id"] == caller.id(0));
+    found.map(json_response).ok_or_else(|| ApiError::not_found("Model", caller.id(0)))
+}
+
+fn kind_of(body: &Map<String, Value>) -> RequestKind {
+    let list = |name| body.get(name).and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+    match list("messages").last() {
+        None => RequestKind::Unspecified,
+        Some(last) if last["role"] == "tool" => RequestKind::Tool,
+        Some(_) if list("tools").is_empty() => RequestKind::Chat,
+        Some(_) => RequestKind::User,
+    }
+}
+
+fn select(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
+    names.iter().filter_map(|name| Some((name.clone(), headers.get(name)?.clone()))).collect()
+}
+
+fn relay(mut reply: reqwest::Response, caller: Caller, mut watch: Option<EndWatch>) -> Response {
+    let (status, headers) =
+        (reply.status(), select(reply.headers(), &[CONTENT_TYPE, CACHE_CONTROL, RETRY_AFTER, REQUEST_ID]));
+    let body = streams::body(|client| async move {
+        let _memory = caller;
+        loop {
+            match next_chunk(&mut reply).await {
+                Ok(Some(chunk)) => {
+                    watch.iter_mut().for_each(|watch| watch.read(&chunk));
+                    client.write(chunk).await;
+                }
+                Ok(None) => return watch.into_iter().for_each(EndWatch::finish),
+                Err(error) => {
+                    tracing::warn!(code = error.code, "a reply was cut off: {error}");
+                    return client.abort().await;
+                }
+            }
+        }
+    });
+    (status, headers, body).into_response()
+}
+
+/// Notices when and how a reply ends, whether it is a stream or one JSON object.
+struct EndWatch {
+    running: Option<RunningTurn>,
+    lines: Lines,
+    ending: Ending,
+}
+
+impl EndWatch {
+    fn read(&mut self, chunk: &[u8]) {
+        for line in self.lines.push(chunk).unwrap_or_default() {
+            match streams::data(&line) {
+                // Clients disconnect at this event, without waiting for the end of the body.
+                Some(DONE) => self.end(),
+                data => self.look_for_call(data.unwrap_or(&line)),
+            }
+        }
+    }
+
+    fn finish(mut self) {
+        let rest = self.lines.rest().to_vec();
+        self.look_for_call(&rest);
+        self.end();
+    }
+
+    fn look_for_call(&mut self, json: &[u8]) {
+        let Some(json) = str::from_utf8(json).ok().filter(|json| json.contains("tool_calls")) else { return };
+        let reply: Value = serde_json::from_str(json).unwrap_or_default();
+        if ["delta", "message"].iter().any(|field| reply["choices"][0][field]["tool_calls"][0].is_object()) {
+            self.ending = Ending::ToolCall;
+        }
+    }
+
+    fn end(&mut self) {
+        if let Some(running) = self.running.take() {
+            running.end(self.ending);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Lets the engine answer a history.
+
+use axum::http::StatusCode;
+use serde_json::{Map, Value};
+
+use super::output::Output;
+use super::streams::{self, BodyWriter, DONE, Lines};
+use super::{Gateway, prompt, truncation};
+use crate::cache::{RunningTurn, Turn};
+use crate::engine::{next_chunk, refusal};
+use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
+use crate::item::Item;
+
+const ROUTE: &str = "/v1/chat/completions";
+
+pub struct Prompt<'a> {
+    /// The request without its messages.
+    pub chat: Map<String, Value>,
+    pub instructions: Option<&'a str>,
+    pub items: Vec<&'a Item>,
+    pub may_truncate: bool,
+    /// The first item that the model saw in the last turn, if that was truncated.
+    pub former_cut: Option<&'a str>,
+}
+
+/// A request that the engine has accepted. Dropping it cancels the request.
+pub struct Generation {
+    reply: reqwest::Response,
+    running: RunningTurn,
+    lines: Lines,
+    /// The first item that the model sees, if the history was truncated.
+    pub cut: Option<String>,
+}
+
+impl Generation {
+    /// Only the engine knows whether a prompt fits, so a history is shortened until it is accepted.
+    pub async fn start(gateway: &Gateway, turn: &Turn, prompt: Prompt<'_>) -> Result<Self> {
+        let (Gateway { engine, cache, limits, .. }, items, mut cut) = (gateway, &prompt.items, 0);
+        loop {
+            let mut body = prompt.chat.clone();
+            body.insert("messages".into(), prompt::messages(prompt.instructions, &truncation::kept(items, cut)).into());
+            let running = cache.begin(turn, ROUTE, &mut body).await;
+            match engine.accepted(engine.post(ROUTE, &body).await?).await {
+                Ok(reply) => {
+                    let cut = (cut > 0).then(|| items[cut].id.clone());
+                    return Ok(Self { reply, running, lines: Lines::new(limits.max_body_bytes), cut });
+                }
+                Err(error) if error.code == CONTEXT_EXCEEDED && prompt.may_truncate => {
+                    cut = truncation::next_cut(items, cut, prompt.former_cut).ok_or(error)?;
+                }
+                Err(error) if error.code == CONTEXT_EXCEEDED => {
+                    let message =
+                        format!("{} (With truncation=\"auto\", the oldest turns are left out.)", error.message);
+                    return Err(ApiError { message, ..error });
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Reads the answer to its end, and sends its events to the client.
+    pub async fn read(mut self, output: &mut Output, client: Option<&BodyWriter>) -> Result<()> {
+        loop {
+            if let (Some(events), Some(client)) = (output.events.take(), client) {
+                client.write(events).await;
+            }
+            let Some(chunk) = next_chunk(&mut self.reply).await? else { break };
+            for line in self.lines.push(&chunk)? {
+                let Some(data) = streams::data(&line).filter(|data| *data != DONE) else { continue };
+                let chunk: Value = serde_json::from_slice(data)
+                    .map_err(|error| ApiError::engine(format!("The engine sent an event that is no JSON: {error}.")))?;
+                if !chunk["error"].is_null() {
+                    return Err(refusal(StatusCode::BAD_GATEWAY, &chunk));
+                }
+                if let Some(reason @ ("abort" | "error")) = chunk["choices"][0]["finish_reason"].as_str() {
+                    return Err(ApiError::engine(format!("The engine has given up its answer ({reason}).")));
+                }
+                output.add(&chunk)?;
+            }
+        }
+        if !output.is_finished() {
+            return Err(ApiError::engine("The engine's stream has ended before its answer."));
+        }
+        self.running.end(output.ending());
+        Ok(())
+    }
+}

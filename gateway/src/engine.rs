@@ -1,0 +1,166 @@
+//! The HTTP client of the engine.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use bytes::Bytes;
+use reqwest::{RequestBuilder, Response, Url};
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::args::Args;
+use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// vLLM and llama.cpp close an idle connection after 5 s, which would fail a request that is sent in that moment.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longest message of the engine that is passed on, in characters.
+const MAX_MESSAGE: usize = 2000;
+/// How vLLM, SGLang and llama.cpp say that a prompt is too long.
+const TOO_LONG: [&str; 5] =
+    ["context length", "context size", "maximum model length", "max_model_len", "maximum allowed length"];
+
+/// Clones share their connections. Dropping a reply closes its connection, which makes the engine cancel the request.
+#[derive(Clone)]
+pub struct Engine {
+    http: reqwest::Client,
+    /// Without `/v1`, and without a slash at the end.
+    address: String,
+    max_reply_bytes: usize,
+}
+
+impl Engine {
+    pub fn new(args: &Args) -> anyhow::Result<Self> {
+        let scheme = if args.engine.contains("://") { "" } else { "http://" };
+        let url = Url::parse(&format!("{scheme}{}", args.engine.trim())).ok();
+        let url = url.filter(|url| matches!(url.scheme(), "http" | "https") && url.query().is_none());
+        let url = url.context("--engine must be an address like http://127.0.0.1:8000")?;
+        ensure!(
+            url.username().is_empty() && url.password().is_none(),
+            "--engine cannot contain credentials: put the engine's key into KVKEEP_ENGINE_KEY"
+        );
+        let mut headers = HeaderMap::new();
+        if let Some(key) = std::env::var("KVKEEP_ENGINE_KEY").ok().filter(|key| !key.trim().is_empty()) {
+            let value = HeaderValue::try_from(format!("Bearer {}", key.trim()));
+            let mut value = value.context("KVKEEP_ENGINE_KEY has a character that a header cannot contain")?;
+            value.set_sensitive(true);
+            headers.insert(AUTHORIZATION, value);
+        }
+        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+        let builder = reqwest::Client::builder()
+            .default_headers(headers)
+            .no_proxy()
+            .redirect(reqwest::redirect::Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .read_timeout(args.limits.engine_timeout)
+            .pool_idle_timeout(IDLE_TIMEOUT);
+        // A host without root certificates can still reach an engine over http.
+        let builder = if url.scheme() == "http" { builder.tls_certs_only([]) } else { builder };
+        Ok(Self {
+            http: builder.build()?,
+            address: url.as_str().trim_end_matches('/').trim_end_matches("/v1").to_owned(),
+            max_reply_bytes: usize::try_from(args.limits.max_body_bytes)?,
+        })
+    }
+
+    pub fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Returns the reply with any status, except that a refusal of the gateway's key is an error.
+    pub async fn get(&self, path: &str) -> Result<Response> {
+        send(self.http.get(format!("{}{path}", self.address))).await
+    }
+
+    /// As [`Self::get`].
+    pub async fn post(&self, path: &str, body: &impl Serialize) -> Result<Response> {
+        self.post_with(path, body, HeaderMap::new()).await
+    }
+
+    /// As [`Self::get`].
+    pub async fn post_with(&self, path: &str, body: &impl Serialize, headers: HeaderMap) -> Result<Response> {
+        let body = serde_json::to_vec(body).map_err(|error| ApiError::engine(error.to_string()))?;
+        let request = self.http.post(format!("{}{path}", self.address)).headers(headers);
+        send(request.header(CONTENT_TYPE, "application/json").body(body)).await
+    }
+
+    /// Returns a successful reply, and turns any other into its error.
+    pub async fn accepted(&self, reply: Response) -> Result<Response> {
+        let status = reply.status();
+        if status.is_success() {
+            return Ok(reply);
+        }
+        let bytes = self.bytes(reply).await?;
+        let body = serde_json::from_slice(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into());
+        Err(refusal(status, &body))
+    }
+
+    /// Reads a successful reply.
+    pub async fn json(&self, reply: Response) -> Result<Value> {
+        let bytes = self.bytes(self.accepted(reply).await?).await?;
+        serde_json::from_slice(&bytes).map_err(|error| ApiError::engine(format!("The engine sent no JSON: {error}.")))
+    }
+
+    async fn bytes(&self, mut reply: Response) -> Result<Vec<u8>> {
+        let mut bytes = Vec::new();
+        while let Some(chunk) = next_chunk(&mut reply).await? {
+            if bytes.len() + chunk.len() > self.max_reply_bytes {
+                return Err(too_large(self.max_reply_bytes));
+            }
+            bytes.extend_from_slice(&chunk);
+        }
+        Ok(bytes)
+    }
+}
+
+async fn send(request: RequestBuilder) -> Result<Response> {
+    let reply = request.send().await.map_err(failure)?;
+    match reply.status() {
+        // The client would take this for a refusal of its own key.
+        StatusCode::UNAUTHORIZED => Err(ApiError::engine("The engine refuses the gateway: set KVKEEP_ENGINE_KEY.")),
+        _ => Ok(reply),
+    }
+}
+
+pub async fn next_chunk(reply: &mut Response) -> Result<Option<Bytes>> {
+    reply.chunk().await.map_err(failure)
+}
+
+fn failure(error: reqwest::Error) -> ApiError {
+    if error.is_timeout() && !error.is_connect() {
+        let message = "The engine has sent nothing within the gateway's --engine-timeout.";
+        return ApiError::new(StatusCode::GATEWAY_TIMEOUT, "engine_timeout", message);
+    }
+    let what = if error.is_connect() { "cannot be reached" } else { "has broken off its answer" };
+    let cause = anyhow::Error::new(error.without_url()).root_cause().to_string();
+    let message = format!("The engine {what} ({cause}). Check that it runs at the gateway's --engine.");
+    ApiError::new(StatusCode::BAD_GATEWAY, "engine_unavailable", message)
+}
+
+pub fn too_large(limit: usize) -> ApiError {
+    ApiError::engine(format!("The engine's answer exceeds {limit} bytes, the gateway's --max-body-bytes."))
+}
+
+/// Translates an error of the engine, from the body of a reply or from an event of a stream.
+pub fn refusal(status: StatusCode, body: &Value) -> ApiError {
+    let error = body.get("error").unwrap_or(body);
+    let text = error["message"].as_str().or(error.as_str()).map_or_else(|| error.to_string(), str::to_owned);
+    let message = format!("The engine reports: {}", text.chars().take(MAX_MESSAGE).collect::<String>());
+    if TOO_LONG.iter().any(|words| text.to_lowercase().contains(words)) && status != StatusCode::INTERNAL_SERVER_ERROR {
+        return ApiError::new(StatusCode::BAD_REQUEST, CONTEXT_EXCEEDED, message).at("input");
+    }
+    match status {
+        StatusCode::NOT_FOUND if text.contains("model") => {
+            ApiError::new(status, "model_not_found", message).at("model")
+        }
+        StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY => {
+            ApiError::new(StatusCode::BAD_REQUEST, "invalid_value", message)
+        }
+        StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
+            ApiError::new(status, "engine_busy", message)
+        }
+        _ => ApiError::engine(format!("{message} (status {})", status.as_u16())),
+    }
+}

@@ -1,0 +1,190 @@
+//! Stores each conversation as a log of records, in the token ids of a durable session.
+//!
+//! Token ids are replicated, archived and encrypted with their session, and unlike blocks they outlive new weights and `drop-blocks`. An append
+//! names the length that it expects, which orders the writes of several gateways.
+
+mod frames;
+mod history;
+
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use kvkeep_client::ErrorKind::Refused;
+use kvkeep_client::sessions::{Append, Restore};
+use kvkeep_client::{Call, OpenSession, Sessions};
+use kvkeep_core::layout::{Group, Rule, SizeRule, Topology};
+use kvkeep_core::{Durability, ErrorKind, KvLayout};
+
+pub use self::history::{ConversationHead, History, Record, ResponseHead, Settings, StoredResponse};
+use crate::error::{ApiError, Result};
+use crate::ids::LogId;
+use crate::memory::Reservation;
+use crate::tenants::Tenant;
+
+/// The namespace of a tenant's conversations.
+pub const NAMESPACE: &str = "gateway/conversations";
+/// The code of the error for a log that is damaged or too new.
+pub const UNREADABLE: &str = "conversation_unreadable";
+/// Longest wait for the return of a conversation from the archive, and for a turn among other writers.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+/// Time between two attempts to append.
+const RETRY_AFTER: Duration = Duration::from_millis(2);
+
+/// The logs of one tenant.
+#[derive(Clone)]
+pub struct Logs {
+    sessions: Sessions,
+}
+
+/// A log as it was read.
+pub struct Log {
+    pub id: LogId,
+    pub history: History,
+    words: u64,
+}
+
+impl Log {
+    pub fn bytes(&self) -> u64 {
+        4 * self.words
+    }
+}
+
+impl Logs {
+    /// Each request registers the namespace again, because the server may have been replaced, or the namespace removed.
+    pub async fn open(tenant: &Tenant) -> Result<Self> {
+        Ok(Self { sessions: tenant.register(NAMESPACE, &layout(), "1").await?.sessions() })
+    }
+
+    /// Returns `None` if there is no such log.
+    pub async fn read(&self, id: LogId, memory: &Reservation) -> Result<Option<Log>> {
+        let (name, call) = (id.to_string(), Call::default().within(MAX_WAIT).uncounted());
+        // Unlike `get`, this brings a session back from the archive, and unlike `open`, it creates none.
+        let restoring = async { self.sessions.restore(&name, &Restore::default(), &call).await?.finish().await };
+        let Some(restored) = if_known(restoring.await)? else { return Ok(None) };
+        if restored.late {
+            let message = "The conversation is still being restored from the archive. Try again.";
+            return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", message));
+        }
+        memory.grow(4 * restored.tokens)?;
+        let Some(words) = if_known(self.sessions.tokens_all(&name, &call).await)? else { return Ok(None) };
+        if words.damaged {
+            // A deletion in the meantime also makes token ids unreadable.
+            return match if_known(self.sessions.get(&name, &call).await)? {
+                Some(_) => Err(unreadable(id, "has lost data, or its nodes do not answer. Run `kvkeepctl fsck`")),
+                None => Ok(None),
+            };
+        }
+        let foreign = || unreadable(id, "was written by a newer gateway or another program. Upgrade this gateway");
+        let mut history = History::default();
+        for record in frames::decode(&words.ids).ok_or_else(foreign)? {
+            history.apply(serde_json::from_slice(&record).map_err(|_| foreign())?);
+        }
+        Ok(Some(Log { id, history, words: words.ids.len() as u64 }))
+    }
+
+    /// Creates a log with its first record. Returns when that is durable.
+    pub async fn create(&self, id: LogId, ttl: Option<Duration>, record: &Record) -> Result<()> {
+        let (logs, record) = (self.clone(), encode(record)?);
+        uninterrupted(async move {
+            let (name, call) = (id.to_string(), Call::default());
+            let open = OpenSession { durability: Some(Durability::Durable), ttl, ..OpenSession::default() };
+            let (session, _) = logs.sessions.open(&name, &open, &call).await?;
+            let written = logs.write(id, 0, &record).await;
+            if written.is_err() {
+                let _ = logs.sessions.undo_creation(&session, &call).await;
+            }
+            written
+        })
+        .await
+    }
+
+    /// Adds a record after those of `log` and of other writers. Returns when it is durable.
+    pub async fn append(&self, log: &Log, record: &Record) -> Result<()> {
+        let (logs, id, words, record) = (self.clone(), log.id, log.words, encode(record)?);
+        uninterrupted(async move { logs.write(id, words, &record).await }).await
+    }
+
+    pub async fn delete(&self, id: LogId) -> Result<()> {
+        self.sessions.delete(&id.to_string(), &Call::default()).await?;
+        Ok(())
+    }
+
+    async fn write(&self, id: LogId, mut words: u64, record: &[u8]) -> Result<()> {
+        let (name, call) = (id.to_string(), Call::default());
+        let deleted = || ApiError::not_found("Conversation", &name);
+        for frame in frames::encode(record) {
+            let (mut append, until) = (Append { token_ids: frame, ..Append::default() }, Instant::now() + MAX_WAIT);
+            loop {
+                append.from_token = words;
+                let error = match self.sessions.append(&name, &append, &call).await {
+                    Ok(appended) => break words = appended.tokens,
+                    Err(error) if Instant::now() >= until => return Err(error.into()),
+                    Err(error) => error,
+                };
+                match error.kind() {
+                    Refused(ErrorKind::UnknownSession) => return Err(deleted()),
+                    Refused(ErrorKind::Conflict) => {
+                        tokio::time::sleep(RETRY_AFTER).await;
+                        let session = if_known(self.sessions.get(&name, &call).await)?.ok_or_else(deleted)?;
+                        if session.tokens == words {
+                            // No other writer is the cause, but for example an operator who has closed the session.
+                            return Err(error.into());
+                        }
+                        words = session.tokens;
+                    }
+                    // `drop-blocks` has given the namespace a new version, to which a session moves without its blocks.
+                    Refused(ErrorKind::StaleWeights) => drop(self.sessions.truncate(&name, 0, true, &call).await?),
+                    _ => return Err(error.into()),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Finishes a write whose client has left, so that it leaves no empty session and no half record.
+async fn uninterrupted(write: impl Future<Output = Result<()>> + Send + 'static) -> Result<()> {
+    tokio::spawn(write).await.unwrap_or_else(|error| Err(internal(&error)))
+}
+
+fn encode(record: &Record) -> Result<Vec<u8>> {
+    serde_json::to_vec(record).map_err(|error| internal(&error))
+}
+
+fn internal(error: &dyn std::error::Error) -> ApiError {
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "store_error", format!("The write has failed: {error}."))
+}
+
+fn unreadable(id: LogId, why: &str) -> ApiError {
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, UNREADABLE, format!("The session {id} {why}."))
+}
+
+fn if_known<T>(result: kvkeep_client::Result<T>) -> Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == Refused(ErrorKind::UnknownSession) => Ok(None),
+        result => Ok(Some(result?)),
+    }
+}
+
+/// The namespace holds no blocks, but every namespace has a layout.
+fn layout() -> KvLayout {
+    KvLayout {
+        model: "kvkeep-gateway".into(),
+        dtype: "u8".into(),
+        memory_layout: "conversations in token ids".into(),
+        hash_algorithm: "none".into(),
+        hash_seed: String::new(),
+        tokens_per_block: 1,
+        topology: Topology { canonical: true, tp: 1, pp: 1, cp: 1 },
+        groups: vec![Group {
+            rule: Rule::All,
+            tokens_per_part: 1,
+            ranks: 1,
+            replicated: false,
+            size: SizeRule::UpTo(4096),
+        }],
+        prefill_us_per_token: 0,
+        prefill_doubles_at_tokens: 0,
+        near_row_values: 0,
+    }
+}

@@ -1,0 +1,145 @@
+//! Maps a client's token to its tenant and to that tenant's connection to KVKeep.
+//!
+//! The gateway checks tokens itself, so that stateless requests need no server. A connection to the server keeps the identity of its first
+//! hello, so each token has a client of its own.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use anyhow::ensure;
+use axum::http::StatusCode;
+use kvkeep_client::{Client, ClientConfig, Namespace};
+use kvkeep_core::access::TokenHash;
+use kvkeep_core::{ErrorKind, KvLayout, Role};
+use kvkeep_input::secrets;
+use kvkeep_input::tokens::parse_tokens;
+use parking_lot::RwLock;
+
+use crate::args::Args;
+use crate::error::{ApiError, Result};
+use crate::memory::Budget;
+
+/// Time between two readings of the tokens file.
+const RELOAD_EVERY: Duration = Duration::from_secs(2);
+
+/// A client of the gateway.
+pub struct Tenant {
+    /// `None`: the gateway has no tokens, and all clients use its own credentials.
+    pub name: Option<String>,
+    pub client: Client,
+    pub memory: Arc<Budget>,
+}
+
+impl Tenant {
+    /// Registers a namespace. Fails if the server takes the token for another tenant's, as one without tokens does with all of them.
+    pub async fn register(&self, name: &str, layout: &KvLayout, weights_id: &str) -> kvkeep_client::Result<Namespace> {
+        let namespace = self.client.register_namespace(name, layout, weights_id).await?;
+        match &self.name {
+            Some(name) if *name != self.client.hello().tenant => {
+                let message =
+                    "the server and the gateway give a token different tenants: pass both the same tokens file";
+                Err(kvkeep_core::Error::new(ErrorKind::Config, message).into())
+            }
+            _ => Ok(namespace),
+        }
+    }
+}
+
+/// A line of the tokens file.
+struct Token {
+    tenant: String,
+    role: Role,
+    memory: Arc<Budget>,
+    /// Needs the token itself, which only a request brings.
+    connected: OnceLock<Arc<Tenant>>,
+}
+
+pub struct Tenants {
+    own: Arc<Tenant>,
+    tokens: Option<RwLock<BTreeMap<TokenHash, Arc<Token>>>>,
+    bytes_of_tenant: u64,
+}
+
+impl Tenants {
+    pub fn open(args: &Args) -> anyhow::Result<Arc<Self>> {
+        let name = concat!("kvkeep-gateway/", env!("CARGO_PKG_VERSION")).to_owned();
+        let client = Client::lazy(ClientConfig { endpoint: args.endpoint.clone(), name, ..ClientConfig::from_env() })?;
+        let bytes = args.limits.max_buffered_bytes;
+        let tenants = Arc::new(Self {
+            own: Arc::new(Tenant { name: None, client, memory: Budget::new(bytes) }),
+            tokens: args.tokens_file.as_ref().map(|_| RwLock::default()),
+            bytes_of_tenant: bytes / 4 * 3,
+        });
+        if let Some(path) = &args.tokens_file {
+            let count = tenants.read(path)?;
+            ensure!(count > 0, "{} has no token: add one with `kvkeepctl token create`", path.display());
+            tokio::spawn(Self::follow_file(Arc::downgrade(&tenants), path.clone()));
+        }
+        Ok(tenants)
+    }
+
+    /// Returns the gateway's own identity, which is also that of the engine.
+    pub fn own(&self) -> &Arc<Tenant> {
+        &self.own
+    }
+
+    pub fn need_tokens(&self) -> bool {
+        self.tokens.is_some()
+    }
+
+    /// Returns the tenant and the role of an API key.
+    pub fn identify(&self, key: Option<&str>) -> Result<(Arc<Tenant>, Role)> {
+        let Some(tokens) = &self.tokens else { return Ok((Arc::clone(&self.own), Role::Admin)) };
+        // The time of the search depends on the hash, from which no token follows.
+        let found = key.and_then(|key| tokens.read().get(&TokenHash::of(key.as_bytes())).cloned());
+        let Some(token) = found else {
+            let message = "The API key is missing or wrong. Use a token from `kvkeepctl token create`.";
+            return Err(ApiError::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message));
+        };
+        if let Some(tenant) = token.connected.get() {
+            return Ok((Arc::clone(tenant), token.role));
+        }
+        let own = self.own.client.config();
+        // Leases belong to an instance, so each tenant gets another.
+        let instance = ClientConfig::default().instance;
+        let client = Client::lazy(ClientConfig { token: key.map(str::to_owned), instance, ..own.clone() })?;
+        let tenant = Tenant { name: Some(token.tenant.clone()), client, memory: Arc::clone(&token.memory) };
+        Ok((Arc::clone(token.connected.get_or_init(|| Arc::new(tenant))), token.role))
+    }
+
+    /// Replaces the tokens by those of the file, and returns their number. Unchanged ones keep their connections.
+    fn read(&self, path: &Path) -> kvkeep_core::Result<usize> {
+        let Some(tokens) = &self.tokens else { return Ok(0) };
+        let lines = secrets::read(path, "--tokens-file", |bytes| parse_tokens(&secrets::decode(bytes)?))?;
+        let old = tokens.read().clone();
+        let mut budgets: BTreeMap<_, _> = old.values().map(|t| (t.tenant.clone(), Arc::clone(&t.memory))).collect();
+        let mut new = BTreeMap::new();
+        for (_, line) in lines {
+            let same = old.get(&line.hash).filter(|token| (&token.tenant, token.role) == (&line.tenant, line.role));
+            let token = same.cloned().unwrap_or_else(|| {
+                let memory = budgets.entry(line.tenant.clone()).or_insert_with(|| Budget::new(self.bytes_of_tenant));
+                let memory = Arc::clone(memory);
+                Arc::new(Token { tenant: line.tenant, role: line.role, memory, connected: OnceLock::new() })
+            });
+            new.insert(line.hash, token);
+        }
+        let count = new.len();
+        *tokens.write() = new;
+        Ok(count)
+    }
+
+    async fn follow_file(tenants: Weak<Self>, path: PathBuf) {
+        let mut reported = None;
+        loop {
+            tokio::time::sleep(RELOAD_EVERY).await;
+            let Some(tenants) = tenants.upgrade() else { return };
+            let error = tokio::task::block_in_place(|| tenants.read(&path)).err();
+            if let Some(error) = error.as_ref().filter(|_| error != reported) {
+                tracing::warn!(%error, "cannot reload the tokens file, so the former tokens stay valid");
+            }
+            reported = error;
+        }
+    }
+}

@@ -66,9 +66,11 @@ def test_no_tenant_reaches_the_conversation_of_another(engine, tmp_path, transpo
 
 def test_tenants_are_not_merged_by_a_server_without_tokens(engine, server, tmp_path):
     key = token(tmp_path / "tokens", "ada")
-    with Gateway(engine.url, server.tcp, "--tokens-file", tmp_path / "tokens") as gateway:
-        with pytest.raises(openai.InternalServerError, match="same tokens file"):
-            gateway.client(key).conversations.create()
+    with (
+        Gateway(engine.url, server.tcp, "--tokens-file", tmp_path / "tokens") as gateway,
+        pytest.raises(openai.InternalServerError, match="same tokens file"),
+    ):
+        gateway.client(key).conversations.create()
 
 
 def test_tokens_are_added_and_revoked_while_the_gateway_runs(engine, server, tmp_path):

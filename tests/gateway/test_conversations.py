@@ -104,7 +104,7 @@ def test_a_conversation_is_encrypted_and_returns_from_the_archive_to_an_empty_se
     ):
         conversation = client.conversations.create().id
         say(client, conversation, secret)
-        eventually(lambda: [s["state"] for s in server.ctl("archive", "list")["sessions"]] == ["current"])
+        eventually(lambda: [s["state"] for s in server.ctl("archive", "list")["archived_sessions"]] == ["current"])
         server.kill()
         files = [path for folder in (server.folder, tmp_path) for path in folder.rglob("*") if path.is_file()]
         assert not [path for path in files if secret.encode() in path.read_bytes()]
@@ -131,7 +131,7 @@ def test_a_conversation_survives_the_node_that_stored_it(engine, tmp_path):
         Gateway(engine.url, f"{a.tcp},{b.tcp},{c.tcp}") as gateway,
         gateway.client() as client,
     ):
-        eventually(lambda: a.ctl("cluster", "status", check=False).get("ok"), 60)
+        eventually(lambda: a.is_ok("cluster", "status"), 60)
         conversation = client.conversations.create().id
         say(client, conversation, "one")
         a.kill()

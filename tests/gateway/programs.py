@@ -156,18 +156,12 @@ class Server(Program):
         shutil.rmtree(self.memory)
         self.memory.mkdir(mode=0o700)
 
-    def ctl(self, *words):
+    def ctl(self, *words, check=True):
         """Returns the JSON that kvkeepctl prints."""
-        done = self._ctl(words)
-        assert done.returncode == 0, done.stdout + done.stderr
-        return json.loads(done.stdout or "null")
-
-    def is_ok(self, *words):
-        return self._ctl(words).returncode == 0
-
-    def _ctl(self, words):
         command = [program("kvkeepctl"), "--json", "--endpoint", self.endpoint, *map(str, words)]
-        return subprocess.run(command, capture_output=True, text=True, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert not check or done.returncode == 0, done.stdout + done.stderr
+        return json.loads(done.stdout or "null")
 
 
 class Gateway(Program):

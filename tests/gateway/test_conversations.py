@@ -131,7 +131,7 @@ def test_a_conversation_survives_the_node_that_stored_it(engine, tmp_path):
         Gateway(engine.url, f"{a.tcp},{b.tcp},{c.tcp}") as gateway,
         gateway.client() as client,
     ):
-        eventually(lambda: a.is_ok("cluster", "status"), 60)
+        eventually(lambda: a.ctl("cluster", "status", check=False).get("nodes_that_can_fail"), 60)
         conversation = client.conversations.create().id
         say(client, conversation, "one")
         a.kill()

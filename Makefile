@@ -70,7 +70,7 @@ test: ## Check format, structure, lints and documentation, and run all tests
 	@$(DEBUG)
 	@# The tests mostly wait, so the slow lints use the idle processors. They begin once `cargo test` has released cargo's lock.
 	@(sleep 10; CARGO_TERM_QUIET=true exec nice -n 19 $(MAKE) clippy doc) & lints=$$!; trap 'kill $$lints' INT TERM; status=0; \
-	  $(MAKE) unit python compatibility || status=$$?; \
+	  $(MAKE) unit python compatibility test-gateway || status=$$?; \
 	  wait $$lints || { status=1; printf 'kvkeep: `make clippy doc` failed: its messages are above\n' >&2; }; exit $$status
 
 .PHONY: fmt
@@ -129,6 +129,11 @@ python: ## Test the Python package, gRPC from Python, and some sequences of an o
 .PHONY: compatibility
 compatibility: python ## Check that programs written against the releases keep working (`make unit` opens their stored data)
 	@tests/compatibility/run
+
+.PHONY: test-gateway
+test-gateway: ## Test the gateway with OpenAI's client and llama.cpp (installs both, and a small model)
+	@$(DEBUG)
+	@tests/gateway/run
 
 # Folder with the programs for the wheel. Not set: those of `make build`
 PROGRAMS ?=

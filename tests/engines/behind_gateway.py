@@ -1,0 +1,48 @@
+"""vLLM with the trained model behind kvkeep-gateway, started as docs/gateway.md says."""
+
+import contextlib
+import os
+import sys
+from pathlib import Path
+
+from download import download
+from harness import free_port
+from services import Services
+
+sys.path.append(str(Path(__file__).parents[1] / "gateway"))
+os.environ.setdefault("KVKEEP_PROGRAMS", str(Path(os.environ["KVKEEP_KVKEEPD"]).parent))
+
+from programs import Gateway, Server, eventually
+
+__all__ = ["Deployment", "eventually", "rooms"]
+
+
+def rooms(count):
+    return " ".join(f"Room {n} is on floor {n // 10 + 1}." for n in range(1, count + 1))
+
+
+class Deployment(contextlib.ExitStack):
+    """`server`, `gateway` and `client`. `restart` starts the engine."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self._folder, self._port, self._engine = folder, free_port(), self.enter_context(contextlib.ExitStack())
+        self.server = self.enter_context(Server(dram="1GiB", nvme="2GiB"))
+        self.gateway = self.enter_context(Gateway(f"http://127.0.0.1:{self._port}", self.server.endpoint))
+        self.client = self.gateway.client()
+
+    def restart(self, *flags, context=2048):
+        """Kills all three programs, deletes the server's memory, and starts them."""
+        self._engine.close()
+        self.server.lose_memory()
+        self.server.start()
+        self.gateway.restart()
+        services, model = self._engine.enter_context(Services(self._folder)), download()
+        sizes = ["--max-model-len", context, "--kv-cache-memory-bytes", 1 << 30, "--block-size", 128]
+        own = ["--endpoint", self.server.endpoint, "--durable", "--tokenizer", model, "--served-model-name", "smol"]
+        services.engine(model, *own, *sizes, *flags, port=self._port)
+        services.wait()
+
+    def kv_sessions(self, id):
+        """Returns the sessions that the connector has stored for a conversation."""
+        return [s for s in self.server.ctl("session", "list", "--prefix", id)["sessions"] if s["blocks"]]

@@ -1,0 +1,74 @@
+"""Time to first token of a conversation of 4,096 tokens behind the gateway, after a restart of vLLM, gateway and server.
+
+  tests/engines/run bench_gateway.py [--rounds 3]
+
+The lower bound is a hit in vLLM's own cache, plus the time in which the disk delivers the bytes. The timed request is the first one that the
+restarted programs get.
+"""
+
+import argparse
+import mmap
+import os
+import statistics
+import tempfile
+import time
+from pathlib import Path
+
+from behind_gateway import Deployment, eventually, rooms
+
+TOKEN_BYTES = 30 * 2 * 192 * 4
+BLOCK_TOKENS = 128
+CONTEXT = 4608
+
+
+def first_token(client, **options):
+    """Returns the seconds until the first text, and the response."""
+    started, seconds = time.monotonic(), None
+    for event in client.responses.create(model="smol", temperature=0, max_output_tokens=4, stream=True, **options):
+        if event.type == "response.output_text.delta":
+            seconds = seconds or time.monotonic() - started
+    return seconds, event.response
+
+
+def read_seconds(path):
+    file, buffer, started = os.open(path, os.O_RDONLY | os.O_DIRECT), mmap.mmap(-1, 8 << 20), time.monotonic()
+    while os.readv(file, [buffer]):
+        pass
+    os.close(file)
+    return time.monotonic() - started
+
+
+def main():
+    parser = argparse.ArgumentParser()
+    parser.add_argument("--rounds", type=int, default=3)
+    rounds = parser.parse_args().rounds
+    with tempfile.TemporaryDirectory() as name, Deployment(Path(name)) as deployment:
+        deployment.restart(context=CONTEXT)
+        client, plain = deployment.client, Path(name, "bytes")
+        computed, root = first_token(client, input=f"{rooms(362)} Where is room 7?")
+        blocks = root.usage.input_tokens // BLOCK_TOKENS
+        eventually(lambda: [s["blocks"] for s in deployment.kv_sessions(f"conv_{root.id[5:37]}")] >= [blocks], 120)
+        plain.write_bytes(os.urandom(blocks * BLOCK_TOKENS * TOKEN_BYTES))
+        os.sync()
+        print(f"{root.usage.input_tokens} tokens, computed in {computed:.2f} s", flush=True)
+        ratios = []
+        for _ in range(rounds):
+            deployment.restart(context=CONTEXT)
+            (restored, first), *hits = (
+                first_token(client, previous_response_id=root.id, input=f"And room {n}?", store=False)
+                for n in range(1, 7)
+            )
+            [cached] = {
+                response.usage.input_tokens_details.cached_tokens for response in [first, *(r for _, r in hits)]
+            }
+            own, read = statistics.median(seconds for seconds, _ in hits), read_seconds(plain)
+            ratios.append(((restored - read) / own, restored / computed))
+            print(
+                f"{cached} cached: restored {restored:.3f} s, own cache {own:.3f} s, reading {read:.3f} s", flush=True
+            )
+        to_own, to_computed = map(statistics.median, zip(*ratios, strict=True))
+        print(f"without the reading, {to_own:.2f} times a hit in the own cache; {to_computed:.3f} times computing")
+
+
+if __name__ == "__main__":
+    main()

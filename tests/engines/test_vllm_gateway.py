@@ -1,0 +1,67 @@
+"""A conversation continues by its id in front of vLLM."""
+
+import json
+
+import openai
+import pytest
+from behind_gateway import Deployment, eventually, rooms
+
+TOOL_FLAGS = ("--enable-auto-tool-choice", "--tool-call-parser", "hermes")
+TOOL = {
+    "type": "function",
+    "name": "open",
+    "parameters": {
+        "type": "object",
+        "properties": {"box": {"enum": ["blue", "red"]}},
+        "required": ["box"],
+        "additionalProperties": False,
+    },
+}
+
+
+def cached(response):
+    return response.usage.input_tokens_details.cached_tokens
+
+
+def test_a_conversation_outlives_all_programs_and_its_kv_cache(tmp_path):
+    with Deployment(tmp_path) as deployment:
+        deployment.restart()
+        client = deployment.client
+        conversation = client.conversations.create().id
+
+        def ask(text, **options):
+            return client.responses.create(input=text, **{"temperature": 0, "max_output_tokens": 8} | options)
+
+        first = ask(f"The key is in the blue box. {rooms(60)} What color is the box?", conversation=conversation)
+        assert "blue" in first.output_text
+        eventually(lambda: [s["blocks"] for s in deployment.kv_sessions(conversation)] == [4])
+        own_hit = ask("Where is the key?", previous_response_id=first.id, store=False)
+
+        deployment.restart(*TOOL_FLAGS)
+        *_, last = ask("Where is the key?", conversation=conversation, stream=True)
+        assert (last.response.output_text, cached(last.response)) == (own_hit.output_text, cached(own_hit))
+        assert cached(own_hit) >= 512
+
+        called = ask(
+            "Open the blue box.", tools=[TOOL], tool_choice={"type": "function", "name": "open"}, max_output_tokens=40
+        )
+        [call] = [item for item in called.output if item.type == "function_call"]
+        assert (call.name, list(json.loads(call.arguments))) == ("open", ["box"])
+        result = [{"type": "function_call_output", "call_id": call.call_id, "output": "a key"}]
+        assert ask(result, previous_response_id=called.id).output_text
+
+        too_long = [{"role": "user", "content": rooms(300)}, {"role": "user", "content": "Hello"}]
+        with pytest.raises(openai.BadRequestError) as error:
+            ask(too_long)
+        assert error.value.code == "context_length_exceeded"
+        assert ask(too_long, truncation="auto").usage.input_tokens < 100
+
+        # Another computation finds nothing, and computes the history once.
+        deployment.restart("--dtype", "bfloat16")
+        turns = [ask("What color is the box?", conversation=conversation) for _ in range(2)]
+        assert "blue" in turns[0].output_text
+        assert (cached(turns[0]), cached(turns[1]) >= 512) == (0, True)
+
+        eventually(lambda: len(deployment.kv_sessions(conversation)) == 2)
+        client.conversations.delete(conversation)
+        eventually(lambda: not deployment.server.ctl("session", "list", "--prefix", conversation)["sessions"])

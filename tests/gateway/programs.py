@@ -14,6 +14,7 @@ import urllib.request
 from pathlib import Path
 
 import openai
+import pytest
 
 REPOSITORY = Path(__file__).parents[2]
 START_SECONDS = 120
@@ -29,6 +30,8 @@ def program(name):
 @functools.cache
 def llama(what):
     """Returns the path of llama.cpp's `server`, or of a small real `model`."""
+    if not (shutil.which("micromamba") or shutil.which("llama-server")):
+        pytest.skip("needs llama-server, or micromamba to install it")
     return subprocess.run(
         [REPOSITORY / "ops/deps/llama", what], check=True, stdout=subprocess.PIPE, text=True
     ).stdout.strip()

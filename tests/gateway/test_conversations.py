@@ -113,6 +113,31 @@ def test_a_conversation_is_encrypted_and_returns_from_the_archive_to_an_empty_se
         assert [text for _, text in engine.prompt()] == [secret, f"re: {secret}", "two"]
 
 
+def test_a_conversation_is_not_reported_as_missing_while_the_archive_is_unreachable(engine, tmp_path):
+    (tmp_path / "kvkeep.toml").write_text("[archive]\ndelay_ms = 100\nlist_interval_ms = 200\n")
+    flags, archive = ["--config", tmp_path / "kvkeep.toml", "--archive", tmp_path / "archive"], tmp_path / "archive"
+    with Server(*flags) as server, Gateway(engine.url, server.endpoint) as gateway:
+        conversation = gateway.client().conversations.create(items=user("one")).id
+        eventually(lambda: [s["state"] for s in server.ctl("archive", "list")["archived_sessions"]] == ["current"])
+    with Server(*flags) as server, Gateway(engine.url, server.endpoint) as gateway:
+        server.kill()
+        archive.rename(tmp_path / "unmounted")
+        server.start()
+        with pytest.raises(openai.InternalServerError, match="archive"):
+            gateway.client().conversations.retrieve(conversation)
+        (tmp_path / "unmounted").rename(archive)
+        assert texts(gateway.client(max_retries=30), conversation) == ["one"]
+
+
+def test_a_conversation_moves_to_another_server_in_a_session_file(client, engine, server, tmp_path):
+    conversation = client.conversations.create(items=user("one")).id
+    server.ctl("session", "export", conversation, tmp_path / "file")
+    with Server() as other, Gateway(engine.url, other.endpoint) as gateway:
+        other.ctl("session", "import", tmp_path / "file", "--register")
+        say(gateway.client(), conversation, "two")
+        assert texts(gateway.client(), conversation) == ["one", "two", "re: two"]
+
+
 def test_a_conversation_survives_the_node_that_stored_it(engine, tmp_path):
     (tmp_path / "secret").write_text(os.urandom(32).hex())
     (tmp_path / "secret").chmod(0o600)

@@ -10,7 +10,7 @@ use kvkeep_wire::convert;
 
 use super::sessions::named;
 use super::{Api, ApiCall};
-use crate::archive::RunningRestore;
+use crate::archive::{OnUnreadArchive, RunningRestore};
 use crate::read::WantedSession;
 use crate::read::local::{DramLoad, MAX_RUNS, PROGRESS_EVERY, ProgressSender, Stop, missing_run, missing_runs};
 use crate::tasks::cut_short;
@@ -29,7 +29,7 @@ impl Api {
         }
         let (blocks, caller, info) = (Arc::clone(&self.blocks), call.caller, call.context.info);
         let mut lost_blocks = 0;
-        if let Some(restore) = self.restore_if_archived(call, &name).await? {
+        if let Some(restore) = self.restore_if_archived(call, &name, OnUnreadArchive::Fail).await? {
             let report = || v1::RestoreProgress {
                 blocks: restore.blocks(),
                 total_blocks: restore.total_blocks,
@@ -115,8 +115,9 @@ impl Api {
         &self,
         call: &ApiCall,
         name: &SessionName,
+        on_unread: OnUnreadArchive,
     ) -> Result<Option<RunningRestore>> {
         let Some(tier) = &self.archive else { return Ok(None) };
-        tier.restores.restore_if_archived(call.caller, name).await
+        tier.restores.restore_if_archived(call.caller, name, on_unread).await
     }
 }

@@ -14,6 +14,7 @@ use kvkeep_store::{Caller, SLICE_KEYS};
 use kvkeep_wire::convert;
 
 use super::{Api, ApiCall, check_keys, finish, page_size, unknown_page};
+use crate::archive::OnUnreadArchive;
 use crate::sessions::group::SessionFilter;
 use crate::sessions::private::private_namespace;
 use crate::sessions::{AppendRequest, is_private};
@@ -105,7 +106,7 @@ impl Api {
     ) -> Result<()> {
         for id in std::iter::once(&name.id).chain(from.map(|(parent, _)| parent)) {
             let name = SessionName { namespace: name.namespace, id: id.clone() };
-            if let Some(restore) = self.restore_if_archived(call, &name).await?
+            if let Some(restore) = self.restore_if_archived(call, &name, OnUnreadArchive::AssumeNew).await?
                 && !restore.wait(call.deadline).await?
             {
                 let message = "the session is being restored from the archive; try again";

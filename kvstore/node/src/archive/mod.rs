@@ -62,7 +62,7 @@ use view::ArchiveView;
 pub(crate) use better_copies::BetterCopy;
 pub(crate) use loads::{ArchiveReads, Loads};
 pub use removals::Removals;
-pub(crate) use restores::{OnDamage, RunningRestore, id_in_use};
+pub(crate) use restores::{OnDamage, OnUnreadArchive, RunningRestore, id_in_use};
 
 /// A listing that is younger than this is never reported as old, however short `archive.list_interval_ms` is.
 const MIN_STALE_AGE: Duration = Duration::from_secs(10);

@@ -49,6 +49,15 @@ pub(crate) enum OnDamage {
     KeepRest,
 }
 
+/// What a call does with a session that the cluster lacks, if the archive could not be read since the start.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnUnreadArchive {
+    /// The session counts as new, so that new sessions do not depend on the archive. `archive list` later shows a copy with its id as `replaced`.
+    AssumeNew,
+    /// The call fails, because a client that hears of a missing session gives it up.
+    Fail,
+}
+
 /// The end of a session that a repair has given up.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct LostEnd {
@@ -161,14 +170,12 @@ impl Restores {
         self: &Arc<Self>,
         caller: Caller,
         name: &SessionName,
+        on_unread: OnUnreadArchive,
     ) -> Result<Option<RunningRestore>> {
         let namespace = self.blocks.views.of_client(caller.tenant, name.namespace)?;
         let folder = self.view.session_folder(&namespace, &name.id);
         let session = self.group.stored().get(name).cloned();
-        if self.archive.listed().is_none() {
-            // Sessions must not depend on the archive. If this fails, `archive list` later shows a copy with this id as `replaced`.
-            self.loads.list_early(folder).await;
-        }
+        let is_read = self.archive.listed().is_some() || self.loads.list_early(folder).await;
         if let Some(session) = session {
             let better = self.view.find_better_copy(name).await.filter(|_| !self.loads.is_paused());
             let Some((_, copy)) = better else { return Ok(None) };
@@ -176,6 +183,10 @@ impl Restores {
             let is_readable = !self.view.is_damaged(name, &session).await;
             let patience = is_readable.then(|| Duration::from_millis(self.archive.config.get_timeout_ms.into()));
             return Ok(Some(RunningRestore { is_optional: true, patience, ..repair }));
+        }
+        if !is_read && on_unread == OnUnreadArchive::Fail && self.group.get(name).await?.is_none() {
+            let message = "the cluster does not have the session, and the archive, which may have it, cannot be read: see `kvkeepctl archive status`";
+            return Err(Error::new(ErrorKind::Unavailable, message).with("session", &name.id));
         }
         let newest = self.archive.inventory().newest_copy(folder);
         // Neither an empty session nor an older state may take the place of one that only needs the right key or storage class.

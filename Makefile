@@ -37,7 +37,7 @@ help: ## List all commands
 TARGETS :=
 
 .PHONY: build
-build: ## Build kvkeepd, kvkeepctl, kvkeep-bench, kvkeep-agent and the Python module in release mode
+build: ## Build the programs and the Python module in release mode
 	@printf 'kvkeep: building in release mode (about 12 minutes the first time, on two cores) ...\n' >&2
 	@started=$$SECONDS; $(WITH) cargo release-build $(LOCK) $(TARGETS) && \
 	  printf 'kvkeep: built in %s s\n' "$$((SECONDS - started))" >&2

@@ -15,7 +15,7 @@ from typing import Any
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-PROGRAMS = ("kvkeepd", "kvkeepctl", "kvkeep-agent", "kvkeep-bench")
+PROGRAMS = ("kvkeepd", "kvkeepctl", "kvkeep-agent", "kvkeep-bench", "kvkeep-gateway")
 MODULE = "_native.abi3.so"
 
 GLIBC_WITH_GLIBCXX = {29: (2, 34), 30: (2, 35), 33: (2, 39)}

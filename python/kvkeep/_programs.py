@@ -1,4 +1,4 @@
-"""The programs `kvkeepd`, `kvkeepctl`, `kvkeep-agent` and `kvkeep-bench`, which the wheel includes."""
+"""The programs `kvkeepd`, `kvkeepctl`, `kvkeep-agent`, `kvkeep-bench` and `kvkeep-gateway`, which the wheel includes."""
 
 import os
 import shutil
@@ -69,3 +69,8 @@ def kvkeep_agent() -> None:
 def kvkeep_bench() -> None:
     """Entry point of the command `kvkeep-bench`."""
     _run("kvkeep-bench")
+
+
+def kvkeep_gateway() -> None:
+    """Entry point of the command `kvkeep-gateway`."""
+    _run("kvkeep-gateway")

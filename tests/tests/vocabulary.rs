@@ -146,7 +146,8 @@ fn help(program: &Path, command: &mut Vec<String>) -> String {
 }
 
 fn help_texts() -> String {
-    ["kvkeepd", "kvkeepctl", "kvkeep-bench"].map(|program| help(&binary(program), &mut Vec::new())).concat()
+    let programs = ["kvkeepd", "kvkeepctl", "kvkeep-bench", "kvkeep-gateway"];
+    programs.map(|program| help(&binary(program), &mut Vec::new())).concat()
 }
 
 #[test]

@@ -14,7 +14,7 @@ ADVICE = "Keep the old name as a hidden alias (clap: `alias`, `hide`). A new arg
 ABOUT = """\
 COMMAND: FACT. The facts are a flag, with `=` if it takes a value and with each of its possible values; `$VARIABLE`;
 the number of positional arguments; and what the command requires. `global` also applies to all subcommands."""
-PROGRAMS = ("kvkeepd", "kvkeepctl", "kvkeep-agent", "kvkeep-bench")
+PROGRAMS = ("kvkeepd", "kvkeepctl", "kvkeep-agent", "kvkeep-bench", "kvkeep-gateway")
 # Variables that no help lists, with the code that reads them.
 VARIABLES = {
     "kvkeepd": ("kvstore/node/src", ["KVKEEP_LOG"]),
@@ -63,8 +63,10 @@ def walk(build: Build, command: tuple[str, ...]) -> Iterator[tuple[str, set[str]
 
 @cache
 def commands(build: Build) -> dict[str, set[str]]:
-    found = {command: facts for program in PROGRAMS for command, facts in walk(build, (program,))}
-    for program in PROGRAMS:
+    # A release can be older than a program.
+    programs = [program for program in PROGRAMS if (build.programs / program).exists()]
+    found = {command: facts for program in programs for command, facts in walk(build, (program,))}
+    for program in programs:
         family = [facts for command, facts in found.items() if command.split()[0] == program]
         found[program] |= {f"global {fact}" for fact in set.intersection(*family) if fact[0] in "-$"}
     for reader, (folder, names) in VARIABLES.items():

@@ -27,9 +27,9 @@ class Engine:
         self.attempts += 1
         return self.ns
 
-    def finish(self, ids, session="bob", blocks=True, replace=False):
+    def finish(self, ids, session="bob", blocks=True, **hints):
         keys = b"".join(keys_of(ids)) if blocks else b""
-        self.queue.append(SessionHints(session, replace=replace), ids, keys, 32 if blocks else 0)
+        self.queue.append(SessionHints(session, **hints), ids, keys, 32 if blocks else 0)
 
 
 @pytest.fixture
@@ -53,6 +53,20 @@ def test_an_engine_that_stops_saves_its_waiting_requests_in_their_order(ns, capl
     assert (kept[0], kept[1], kept[-1], len(kept)) == (text(11, 5), text(9, 5), chat, 1 + MAX_BRANCHES)
     assert engine.counts == {"sessions_appended": 312, "session_branches": 10, "session_branches_dropped": 2}
     assert caplog.text.count("with 5 tokens was deleted") == 2
+
+
+def test_a_request_can_give_its_session_a_time_to_live_or_leave_it_unstored(ns):
+    engine = Engine(ns)
+    engine.finish([1], "for ever")
+    engine.finish([1], "hint", store=False)
+    engine.finish([1], "limited", ttl=3600.0)
+    engine.finish([1, 2], "limited")
+    engine.finish([1], "renewed", ttl=3600.0)
+    engine.finish([1, 2], "renewed", ttl=7200.0)
+    engine.queue.close()
+    found = [(each.id, each.tokens, each.ttl, each.durability) for each in ns.sessions.list()]
+    assert found == [("for ever", 1, None, "durable"), ("limited", 2, 3600, "durable"), ("renewed", 2, 7200, "durable")]
+    assert engine.counts == {"sessions_appended": 5}
 
 
 def test_a_request_is_repeated_until_the_server_is_back(own, monkeypatch):

@@ -10,6 +10,7 @@ from array import array
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import Literal
 
 import kvkeep
 
@@ -76,6 +77,8 @@ class Conversations:
 
     def append(self, hints: SessionHints, token_ids: Iterable[int], keys: bytes, key_len: int) -> None:
         """Adds a finished request: all its token ids, and the joined keys of its saved blocks. Never waits."""
+        if not hints.store:
+            return
         turn = _Turn(hints, array("I", token_ids), keys, key_len or 1, time.monotonic())
         with self._changed:
             if self._is_closed:
@@ -164,14 +167,17 @@ class Conversations:
             if (before.uid, before.appends) != (now.uid, now.appends):
                 turn.problem = "another client has changed the session"
                 return True
+        # None: a new session is `cached`, and one that another program has made `durable` stays so.
+        durability: Literal["durable"] | None = "durable" if self._is_durable else None
+        if turn.saved is None and turn.hints.ttl is not None:
+            sessions.open(session, durability=durability, ttl=turn.hints.ttl, call=call)
         is_last_attempt = time.monotonic() - turn.ended > self._block_seconds
         turn.saved = saved = sessions.save(
             session,
             turn.token_ids,
             turn.keys,
             key_len=turn.key_len,
-            # None: a new session is `cached`, and one that another program has made `durable` stays so.
-            durability="durable" if self._is_durable else None,
+            durability=durability,
             replace=turn.hints.replace,
             call=call,
         )

@@ -22,8 +22,9 @@ from .option_values import seconds
 
 MAX_SESSION_BYTES = 256
 MAX_DUE_SECONDS = 365 * 86_400
+MAX_TTL_SECONDS = 100 * 365 * 86_400
 KINDS = ("unspecified", "chat", "user", "tool", "subagent", "batch")
-FIELDS = ("session", "kind", "replace", "paused", "due_in_s", "finished")
+FIELDS = ("session", "kind", "replace", "store", "ttl_s", "paused", "due_in_s", "finished")
 """If several fields describe the next request, the last one in this order counts."""
 ACTION = "kvkeep.session"
 """Type of the action with these fields in the `kv_hints` of a request."""
@@ -40,6 +41,10 @@ class SessionHints:
     """When the next request comes: "finished" (never), "paused" (at an unknown time), or in this number of seconds."""
     replace: bool = False
     """The request replaces the stored conversation, which is not kept as a branch."""
+    store: bool = True
+    """False: the session only names the request for the eviction policy, and is not stored."""
+    ttl: float | None = None
+    """The stored session is deleted this many seconds after its last change. None: it keeps its time to live."""
 
     def info(self, input_tokens: int = 0) -> kvkeep.RequestInfo:
         return kvkeep.RequestInfo(self.kind, input_tokens=input_tokens, session=self.session, hint=self.next)
@@ -85,12 +90,14 @@ def _parsed(field: str, value: Any) -> dict[str, Any]:
             return {"session": value}
         case "kind", str() if value in KINDS:
             return {"kind": value}
-        case "replace", bool():
-            return {"replace": value}
+        case "replace" | "store", bool():
+            return {field: value}
         case "paused" | "finished", bool():
             return {"next": field} if value else {}
-        case "due_in_s", str():
+        case "due_in_s" | "ttl_s", str():
             return _parsed(field, seconds(field, value))
         case "due_in_s", int() | float() if not isinstance(value, bool) and 0 <= value <= MAX_DUE_SECONDS:
             return {"next": float(value)}
+        case "ttl_s", int() | float() if not isinstance(value, bool) and 1 <= value <= MAX_TTL_SECONDS:
+            return {"ttl": float(value)}
     raise ValueError(field)

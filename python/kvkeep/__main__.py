@@ -4,7 +4,7 @@ import argparse
 import sys
 from typing import NoReturn
 
-from . import _native, _serve, doctor
+from . import _chat, _native, _serve, doctor
 
 
 class _Parser(argparse.ArgumentParser):
@@ -22,7 +22,7 @@ def _seconds(text: str) -> float:
 
 def main() -> int:
     """Runs the command line."""
-    parser = _Parser(prog="kvkeep", description="Runs vLLM with KVKeep, and checks the installation.")
+    parser = _Parser(prog="kvkeep", description="Runs vLLM with KVKeep, chats with a model, and checks the installation.")
     parser.add_argument("--version", action="version", version=f"kvkeep {_native.__version__}")
     commands = parser.add_subparsers(dest="command", required=True)
     check = commands.add_parser("doctor", help="check the installation and the server, and print the next step")
@@ -37,6 +37,13 @@ def main() -> int:
         allow_abbrev=False,
     )
     _serve.add_flags(serve)
+    chat = commands.add_parser(
+        "chat",
+        help="chat through kvkeep-gateway, or continue a stored conversation",
+        description=_chat.ABOUT,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    _chat.add_flags(chat)
     args, others = parser.parse_known_args()
     if args.command == "serve":
         try:
@@ -45,6 +52,8 @@ def main() -> int:
             sys.exit(f"kvkeep serve: {_native._printable(str(e))}")
     if others:
         parser.error(f"unrecognized arguments: {' '.join(others)}")
+    if args.command == "chat":
+        return _chat.chat(args)
     return 0 if doctor(args.endpoint, timeout=args.timeout) else 1
 
 

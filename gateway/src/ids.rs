@@ -4,6 +4,8 @@ use std::fmt;
 
 use ring::digest::{SHA256, digest};
 
+/// The namespace of a tenant's conversations.
+pub const LOG_NAMESPACE: &str = "gateway/conversations";
 const LOG_DIGITS: usize = 32;
 const OWN_DIGITS: usize = 16;
 

@@ -76,8 +76,9 @@ fn whole(fields: &Map<String, Value>, settings: &Map<String, Value>, output: Vec
 
 /// A response that the engine is generating.
 struct Draft {
+    gateway: Arc<Gateway>,
     /// Holds the request's share of the memory.
-    _caller: Caller,
+    caller: Caller,
     lineage: Lineage,
     /// `None`: nothing is stored.
     logs: Option<Logs>,
@@ -88,7 +89,7 @@ struct Draft {
 }
 
 impl Draft {
-    async fn begin(gateway: &Gateway, caller: Caller, request: ResponseRequest) -> Result<(Self, Generation)> {
+    async fn begin(gateway: &Arc<Gateway>, caller: Caller, request: ResponseRequest) -> Result<(Self, Generation)> {
         let ResponseRequest { continues, instructions, settings, mut chat, .. } = request;
         let lineage = Lineage::read(gateway, &caller, &continues, request.is_stored).await?;
         let (history, input) = (lineage.history(), input::resolve(&caller, request.input, lineage.id).await?);
@@ -131,12 +132,12 @@ impl Draft {
             "metadata": request.metadata,
             "usage": null,
         }));
-        Ok((Self { _caller: caller, lineage, logs, id, fields, settings, input }, generation))
+        Ok((Self { gateway: Arc::clone(gateway), caller, lineage, logs, id, fields, settings, input }, generation))
     }
 
     /// Returns the finished response, after it has become durable.
     async fn complete(self, generation: Generation, output: &mut Output, client: Option<&BodyWriter>) -> Result<Value> {
-        let Self { lineage, logs, id, mut fields, settings, input, _caller } = self;
+        let Self { gateway, caller, lineage, logs, id, mut fields, settings, input } = self;
         let cut = generation.cut.clone();
         generation.read(output, client).await?;
         fields.extend(output.finish());
@@ -144,7 +145,12 @@ impl Draft {
         let response = whole(&fields, &settings, output.items.iter().collect());
         if let Some(logs) = logs {
             let output = std::mem::take(&mut output.items);
-            lineage.store(&logs, Finished { id, fields, settings, cut, input, output }).await?;
+            let stored = lineage.store(&logs, Finished { id, fields, settings, cut, input, output }).await;
+            // The conversation was deleted during the answer, whose end makes the engine store its session again.
+            if stored.as_ref().is_err_and(|error| error.code.ends_with("not_found")) {
+                gateway.cache.forget(&caller.tenant, &lineage.id.to_string()).await;
+            }
+            stored?;
         }
         Ok(response)
     }

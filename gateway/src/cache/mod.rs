@@ -1,6 +1,8 @@
 //! What the gateway does for the engine's KV cache. None of it fails a request.
 
 mod connector;
+mod deletions;
+mod namespaces;
 mod pace;
 
 use std::sync::Arc;
@@ -80,7 +82,9 @@ impl Cache {
     }
 
     /// Waits for the work in the background.
-    pub async fn close(&self) {}
+    pub async fn close(&self) {
+        self.connector.close().await;
+    }
 }
 
 impl RunningTurn {

@@ -17,12 +17,10 @@ use kvkeep_core::{Durability, ErrorKind, KvLayout};
 
 pub use self::history::{ConversationHead, History, Record, ResponseHead, Settings, StoredResponse};
 use crate::error::{ApiError, Result};
-use crate::ids::LogId;
+use crate::ids::{LOG_NAMESPACE, LogId};
 use crate::memory::Reservation;
 use crate::tenants::Tenant;
 
-/// The namespace of a tenant's conversations.
-pub const NAMESPACE: &str = "gateway/conversations";
 /// The code of the error for a log that is damaged or too new.
 pub const UNREADABLE: &str = "conversation_unreadable";
 /// Longest wait for the return of a conversation from the archive, and for a turn among other writers.
@@ -52,7 +50,7 @@ impl Log {
 impl Logs {
     /// Each request registers the namespace again, because the server may have been replaced, or the namespace removed.
     pub async fn open(tenant: &Tenant) -> Result<Self> {
-        Ok(Self { sessions: tenant.register(NAMESPACE, &layout(), "1").await?.sessions() })
+        Ok(Self { sessions: tenant.register(LOG_NAMESPACE, &layout(), "1").await?.sessions() })
     }
 
     /// Returns `None` if there is no such log.

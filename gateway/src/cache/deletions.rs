@@ -1,0 +1,99 @@
+//! Deletes the sessions with the KV cache of a deleted conversation, whose token ids reveal its text.
+//!
+//! A connector saves a request in the background, and can thereby create a session again just after its deletion. The gateway therefore keeps
+//! looking for the session for as long as a connector retries.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use kvkeep_client::sessions::ListSessions;
+use kvkeep_client::{Call, Client, Result};
+use tokio::sync::{Semaphore, oneshot};
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use super::namespaces;
+
+/// Seconds before each further search. Their sum exceeds `RETRY_SECONDS` of the connectors.
+const PAUSES: [u64; 6] = [1, 3, 10, 30, 90, 200];
+/// Deleted conversations that are watched. Further ones are deleted only once.
+const MAX_WATCHED: usize = 65_536;
+/// Deletions and searches that run at the same time, and the calls of each.
+const MAX_RUNNING: usize = 8;
+/// Longest wait of a request for its deletion, and of a stopping gateway for all of them.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+
+pub struct Deletions {
+    running: Arc<Semaphore>,
+    tasks: TaskTracker,
+    stop: CancellationToken,
+}
+
+/// A session in the namespaces of one tenant.
+struct Deletion {
+    client: Client,
+    session: String,
+    /// Whether every namespace has deleted the session once, and with it the archived copy.
+    is_swept: bool,
+}
+
+impl Deletions {
+    pub fn new() -> Self {
+        let running = Arc::new(Semaphore::new(MAX_RUNNING));
+        Self { running, tasks: TaskTracker::new(), stop: CancellationToken::new() }
+    }
+
+    /// Begins a deletion, which continues if the result is dropped. The result waits for the first attempt.
+    pub fn begin(&self, client: &Client, session: &str) -> impl Future<Output = ()> + use<> {
+        let mut deletion = Deletion { client: client.clone(), session: session.to_owned(), is_swept: false };
+        let (running, stop) = (Arc::clone(&self.running), self.stop.clone());
+        let pauses = if self.tasks.len() < MAX_WATCHED { &PAUSES[..] } else { &[] };
+        let (attempted, first_attempt) = oneshot::channel::<()>();
+        self.tasks.spawn(async move {
+            let mut result = deletion.attempt(&running).await;
+            drop(attempted);
+            for pause in pauses {
+                let is_last = stop.run_until_cancelled(tokio::time::sleep(Duration::from_secs(*pause))).await.is_none();
+                result = deletion.attempt(&running).await;
+                if is_last {
+                    break;
+                }
+            }
+            if let Err(error) = result {
+                let (session, advice) = (deletion.session, "find it with `kvkeepctl session list`, and delete it");
+                tracing::warn!(%error, %session, "the KV cache of a deleted conversation may remain: {advice}");
+            }
+        });
+        async { drop(tokio::time::timeout(MAX_WAIT, first_attempt).await) }
+    }
+
+    /// Makes a last search for each watched session.
+    pub async fn close(&self) {
+        self.stop.cancel();
+        self.tasks.close();
+        if tokio::time::timeout(MAX_WAIT, self.tasks.wait()).await.is_err() {
+            let (count, advice) = (self.tasks.len(), "check `kvkeepctl session list`");
+            tracing::warn!(count, "stopping before the KV cache of all deleted conversations is gone: {advice}");
+        }
+    }
+}
+
+impl Deletion {
+    async fn attempt(&mut self, running: &Semaphore) -> Result<()> {
+        let (_turn, call) = (running.acquire().await, Call::default());
+        let mut handles = namespaces::of_engines(&self.client, &call).await?;
+        // A deletion is a write to the session log even if there is no session, whereas a listing only reads.
+        if let Some(any) = handles.first().filter(|_| self.is_swept) {
+            let which = ListSessions { all_namespaces: true, id_prefix: self.session.clone(), ..Default::default() };
+            let (found, _) = self.client.attach(*any).sessions().list(&which, usize::MAX, &call).await?;
+            handles.retain(|handle| found.iter().any(|session| session.handle.namespace == handle.namespace));
+        }
+        let delete = async |handle| self.client.attach(handle).sessions().delete(&self.session, &call).await;
+        // One namespace that refuses must not spare the others.
+        let results: Vec<_> = stream::iter(handles).map(delete).buffer_unordered(MAX_RUNNING).collect().await;
+        results.into_iter().try_for_each(|result| result.map(drop))?;
+        self.is_swept = true;
+        Ok(())
+    }
+}

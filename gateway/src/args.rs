@@ -9,6 +9,8 @@ use kvkeep_core::size::ByteSize;
 use kvkeep_help::{HelpCommand, WIDTH, examples};
 use kvkeep_input::units;
 
+use crate::llama::LlamaArgs;
+
 /// Serve OpenAI's Responses and Conversations in front of an inference engine, and store the conversations in KVKeep
 ///
 /// KVKEEP_ENGINE_KEY is the engine's API key, if it needs one. KVKEEP_TOKEN and KVKEEP_CA are the gateway's own credentials for KVKeep,
@@ -35,6 +37,8 @@ pub struct Args {
     /// Delete responses outside a conversation this long after they were last continued; 0: never
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = duration)]
     pub response_ttl: Duration,
+    #[command(flatten)]
+    pub llama: LlamaArgs,
     #[command(flatten)]
     pub limits: Limits,
     #[command(subcommand)]

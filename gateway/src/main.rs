@@ -6,7 +6,7 @@
 //! 1. `http`: connections, routes, and the admission of a request.
 //! 2. `api`: Responses, Conversations, and the routes that pass through.
 //! 3. `store`: conversations as logs in durable sessions.
-//! 4. `cache`: what the gateway does for the engine's KV cache.
+//! 4. `cache`: what the gateway does for the engine's KV cache. `llama` does it for llama-server.
 //! 5. `engine`, `tenants`: the clients of the engine and of KVKeep.
 //! 6. `item`, `ids`, `memory`, `error`, `args`: shared types.
 
@@ -18,6 +18,7 @@ mod error;
 mod http;
 mod ids;
 mod item;
+mod llama;
 mod memory;
 mod store;
 mod tenants;

@@ -15,6 +15,7 @@ use self::connector::Connector;
 use self::pace::Pace;
 use crate::args::Args;
 use crate::engine::Engine;
+use crate::llama::{SlotTurn, Slots};
 use crate::tenants::{Tenant, Tenants};
 
 /// The session under which a request's KV cache is kept.
@@ -45,44 +46,64 @@ pub enum Ending {
 pub struct Cache {
     pace: Arc<Pace>,
     connector: Arc<Connector>,
+    /// For llama-server, which has no connector.
+    slots: Option<Arc<Slots>>,
 }
 
 /// A request that the engine is working on. Dropping it means that the request was refused or cancelled.
 pub struct RunningTurn {
     turn: Turn,
     pace: Arc<Pace>,
-    connector: Arc<Connector>,
+    connector: Option<Arc<Connector>>,
+    slot: Option<SlotTurn>,
 }
 
 impl Cache {
-    pub fn new(_args: &Args, _engine: &Engine, tenants: &Tenants) -> anyhow::Result<Self> {
-        Ok(Self { pace: Arc::default(), connector: Connector::new(tenants.own()) })
+    pub fn new(args: &Args, engine: &Engine, tenants: &Tenants) -> anyhow::Result<Self> {
+        let slots = Slots::new(&args.llama, engine, tenants);
+        Ok(Self { pace: Arc::default(), connector: Connector::new(tenants.own()), slots })
     }
 
     /// Whether the engine can be told which of its tools to call.
     pub fn engine_takes_named_tool(&self) -> bool {
-        true
+        self.slots.is_none()
     }
 
     /// Starts to load the KV cache of a stored conversation whose request has just arrived.
     pub fn preload(&self, turn: &Turn) {
-        self.connector.preload(turn);
+        match &self.slots {
+            Some(slots) => slots.preload(turn),
+            None => self.connector.preload(turn),
+        }
     }
 
     /// Prepares the engine and the body of a request to `route`, which is for Chat Completions or Completions.
-    pub async fn begin(&self, turn: &Turn, _route: &str, body: &mut Map<String, Value>) -> RunningTurn {
+    pub async fn begin(&self, turn: &Turn, route: &str, body: &mut Map<String, Value>) -> RunningTurn {
         self.pace.arrived(turn);
-        self.connector.add_hints(turn, body);
-        RunningTurn { turn: turn.clone(), pace: Arc::clone(&self.pace), connector: Arc::clone(&self.connector) }
+        let (connector, slot) = match &self.slots {
+            Some(slots) => (None, slots.begin(turn, route, body).await),
+            None => {
+                self.connector.add_hints(turn, body);
+                (Some(Arc::clone(&self.connector)), None)
+            }
+        };
+        RunningTurn { turn: turn.clone(), pace: Arc::clone(&self.pace), connector, slot }
     }
 
     /// Deletes the sessions with the KV cache of a conversation that the tenant has deleted.
     pub async fn forget(&self, tenant: &Arc<Tenant>, session: &str) {
+        if let Some(slots) = &self.slots {
+            // A save that is still running would create the session again.
+            slots.settle().await;
+        }
         self.connector.forget(tenant, session).await;
     }
 
     /// Waits for the work in the background.
     pub async fn close(&self) {
+        if let Some(slots) = &self.slots {
+            slots.settle().await;
+        }
         self.connector.close().await;
     }
 }
@@ -91,6 +112,11 @@ impl RunningTurn {
     /// The engine has sent its last token.
     pub fn end(self, ending: Ending) {
         let hint = self.pace.ended(&self.turn, ending);
-        self.connector.ended(&self.turn, hint);
+        if let Some(connector) = self.connector {
+            connector.ended(&self.turn, hint);
+        }
+        if let Some(slot) = self.slot {
+            slot.end(hint);
+        }
     }
 }

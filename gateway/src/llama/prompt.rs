@@ -1,0 +1,36 @@
+//! Finds the token ids of a request.
+
+use serde_json::{Map, Value};
+
+use super::server::Server;
+
+/// Returns the token ids of a Chat Completion or a Completion. They are empty if they do not describe its KV cache, or if the engine
+/// refuses the request, which the client then learns from the engine.
+pub async fn tokens_of(server: &Server, body: &Map<String, Value>, is_chat: bool) -> Vec<u32> {
+    // A client's own size of a context shift would hide the shift.
+    if body.contains_key("n_discard") {
+        return Vec::new();
+    }
+    let tokens = match body.get(if is_chat { "messages" } else { "prompt" }) {
+        Some(Value::Array(messages)) if is_chat && messages.iter().all(is_text) => server.tokenize_chat(body).await,
+        Some(text @ Value::String(_)) if !is_chat => server.tokenize(text).await,
+        Some(ids @ Value::Array(_)) if !is_chat => Ok(serde_json::from_value(ids.clone()).unwrap_or_default()),
+        _ => Ok(Vec::new()),
+    };
+    tokens.inspect_err(|error| tracing::debug!("a request has no token ids: {error:#}")).unwrap_or_default()
+}
+
+fn is_text(message: &Value) -> bool {
+    message["content"].as_array().is_none_or(|parts| parts.iter().all(|part| part["type"] == "text"))
+}
+
+/// Returns token ids that begin like every prompt with the system messages and tools of this body.
+pub async fn system_tokens(server: &Server, body: &Map<String, Value>) -> Vec<u32> {
+    let messages = body.get("messages").and_then(Value::as_array).into_iter().flatten();
+    let is_system = |message: &&Value| matches!(message["role"].as_str(), Some("system" | "developer"));
+    let question = serde_json::json!({"role": "user", "content": "\u{1}"});
+    let mut opening: Map<_, _> =
+        body.iter().filter(|(name, _)| *name != "messages").map(|(n, v)| (n.clone(), v.clone())).collect();
+    opening.insert("messages".to_owned(), messages.take_while(is_system).cloned().chain([question]).collect());
+    server.tokenize_chat(&opening).await.unwrap_or_default()
+}

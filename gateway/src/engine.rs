@@ -1,9 +1,11 @@
 //! The HTTP client of the engine.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, SERVER};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use bytes::Bytes;
 use reqwest::{RequestBuilder, Response, Url};
@@ -29,6 +31,7 @@ pub struct Engine {
     /// Without `/v1`, and without a slash at the end.
     address: String,
     max_reply_bytes: usize,
+    is_llama_server: Arc<AtomicBool>,
 }
 
 impl Engine {
@@ -62,6 +65,7 @@ impl Engine {
             http: builder.build()?,
             address: url.as_str().trim_end_matches('/').trim_end_matches("/v1").to_owned(),
             max_reply_bytes: usize::try_from(args.limits.max_body_bytes)?,
+            is_llama_server: Arc::default(),
         })
     }
 
@@ -71,7 +75,7 @@ impl Engine {
 
     /// Returns the reply with any status, except that a refusal of the gateway's key is an error.
     pub async fn get(&self, path: &str) -> Result<Response> {
-        send(self.http.get(format!("{}{path}", self.address))).await
+        self.send(self.http.get(format!("{}{path}", self.address))).await
     }
 
     /// As [`Self::get`].
@@ -83,7 +87,7 @@ impl Engine {
     pub async fn post_with(&self, path: &str, body: &impl Serialize, headers: HeaderMap) -> Result<Response> {
         let body = serde_json::to_vec(body).map_err(|error| ApiError::engine(error.to_string()))?;
         let request = self.http.post(format!("{}{path}", self.address)).headers(headers);
-        send(request.header(CONTENT_TYPE, "application/json").body(body)).await
+        self.send(request.header(CONTENT_TYPE, "application/json").body(body)).await
     }
 
     /// Returns a successful reply, and turns any other into its error.
@@ -103,6 +107,29 @@ impl Engine {
         serde_json::from_slice(&bytes).map_err(|error| ApiError::engine(format!("The engine sent no JSON: {error}.")))
     }
 
+    async fn send(&self, mut request: RequestBuilder) -> Result<Response> {
+        // llama-server has only a few threads, and an idle connection keeps one of them from the next request for seconds.
+        if self.is_llama_server.load(Ordering::Relaxed) {
+            request = request.header(CONNECTION, "close");
+        }
+        let again = request.try_clone();
+        let reply = match (request.send().await, again) {
+            // llama-server closes a connection after each stream without announcing it, so the next request can find it closed.
+            (Err(error), Some(again)) if error.is_request() && !error.is_connect() && !error.is_timeout() => {
+                again.send().await
+            }
+            (reply, _) => reply,
+        };
+        let reply = reply.map_err(failure)?;
+        self.is_llama_server
+            .store(reply.headers().get(SERVER).is_some_and(|name| name == "llama.cpp"), Ordering::Relaxed);
+        match reply.status() {
+            // The client would take this for a refusal of its own key.
+            StatusCode::UNAUTHORIZED => Err(ApiError::engine("The engine refuses the gateway: set KVKEEP_ENGINE_KEY.")),
+            _ => Ok(reply),
+        }
+    }
+
     async fn bytes(&self, mut reply: Response) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         while let Some(chunk) = next_chunk(&mut reply).await? {
@@ -112,15 +139,6 @@ impl Engine {
             bytes.extend_from_slice(&chunk);
         }
         Ok(bytes)
-    }
-}
-
-async fn send(request: RequestBuilder) -> Result<Response> {
-    let reply = request.send().await.map_err(failure)?;
-    match reply.status() {
-        // The client would take this for a refusal of its own key.
-        StatusCode::UNAUTHORIZED => Err(ApiError::engine("The engine refuses the gateway: set KVKEEP_ENGINE_KEY.")),
-        _ => Ok(reply),
     }
 }
 

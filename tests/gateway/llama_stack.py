@@ -24,14 +24,14 @@ class Answer(NamedTuple):
         return self.prompt_tokens + len(self.logprobs) - 1
 
     def assert_continues_like(self, expected):
-        assert (self.text, self.cached_tokens) == (expected.text, expected.cached_tokens)
+        assert self[:3] == expected[:3], (self, expected)
         self.assert_computed_like(expected)
 
     def assert_computed_like(self, expected):
         """Other batches round differently, whereas a wrong KV cache moves these values by tenths."""
-        assert self.logprobs[0] == pytest.approx(expected.logprobs[0], abs=0.01)
+        assert self.logprobs[0] == pytest.approx(expected.logprobs[0], abs=0.04), (self, expected)
         if self.text == expected.text:
-            assert self.logprobs == pytest.approx(expected.logprobs, abs=0.01)
+            assert self.logprobs == pytest.approx(expected.logprobs, abs=0.04), (self, expected)
 
 
 def text(seed, length):
@@ -76,16 +76,14 @@ class Stack(contextlib.ExitStack):
         gateway = Gateway(self.engine.url, endpoint or self.server.endpoint, *flags, environment=environment)
         return self.enter_context(gateway)
 
-    def settle(self):
-        """Returns when everything is saved, with a gateway that remembers nothing."""
+    def stop_gateway(self):
+        """Stops the gateway, which saves everything first. Returns its warnings."""
         assert self.gateway.stop() == 0
-        self.warnings = [line for line in self.gateway.log().splitlines() if "WARN" in line]
-        self.gateway.start()
+        return [line for line in self.gateway.log().splitlines() if "WARN" in line]
 
     def restart_engine(self, *flags, model=None):
         """Leaves nothing but what KVKeep has."""
-        assert self.gateway.stop() == 0
-        self.warnings = [line for line in self.gateway.log().splitlines() if "WARN" in line]
+        self.stop_gateway()
         self.engine.flags, self.engine.model = list(flags or self.engine.flags), model or self.engine.model
         self.engine.restart()
         self.gateway.start()

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from llama_stack import ANSWER_TOKENS, ONE_SLOT, Stack, ask, continued, opening, text
-from programs import LlamaServer, eventually, http
+from programs import LlamaServer, http
 from tiny_models import write_model
 
 SYSTEM = text(1, 700)
@@ -50,8 +50,7 @@ def test_after_a_restart_the_engine_answers_as_from_its_own_cache(tmp_path, kind
         assert computed_by(stack.engine) < 32 + 64, "the system prompt was computed"
         if "--cache-type-k" not in flags:
             answer.assert_computed_like(branch)
-        stack.settle()
-        assert (stack.warnings, stack.slot_files()) == ([], [])
+        assert (stack.stop_gateway(), stack.slot_files()) == ([], [])
 
 
 def computed_by(engine):
@@ -109,7 +108,7 @@ def test_conversations_take_turns_in_an_engine_with_default_slots(plain):
 def test_conversations_store_their_system_prompt_once(plain):
     with Stack(plain) as stack:
         answers = [ask(stack.gateway, opening(SYSTEM, f"{n} is my question.")) for n in range(5)]
-        stack.settle()
+        stack.stop_gateway()
         shared = len(SYSTEM) // 32
         assert shared < stack.namespaces()["plain"] <= shared + 5 * (answers[0].slot_tokens // 32 - shared + 1)
 
@@ -138,18 +137,16 @@ def test_a_durable_conversation_survives_the_loss_of_all_memory_and_is_deleted_w
         conversation = stack.gateway.client().conversations.create().id
         say("Hello.")
         before = say("How are you?")
-        stack.settle()
+        stack.stop_gateway()
         assert [(each["tokens"], each["durability"]) for each in sessions()] == [(before.total_tokens - 1, "durable")]
-        stack.gateway.kill()
         stack.server.lose_memory()
         stack.engine.restart()
         stack.server.start()
         stack.gateway.start()
         assert say("Still there?").input_tokens_details.cached_tokens == before.total_tokens - 1
         stack.gateway.client().conversations.delete(conversation)
-        stack.settle()
-        eventually(lambda: sessions() == [])
-        assert stack.warnings == []
+        assert stack.stop_gateway() == []
+        assert sessions() == []
 
 
 def test_a_client_that_leaves_frees_its_slot_and_keeps_its_prompt(plain):

@@ -139,8 +139,7 @@ def test_an_unknown_version_of_the_file_is_not_stored(plain):
         Relay.insert(stack).after = rewrite
         stack.gateway.start()
         ask(stack.gateway, QUESTION)
-        stack.settle()
-        assert any("version 99" in line for line in stack.warnings)
+        assert any("version 99" in line for line in stack.stop_gateway())
         assert not any(stack.namespaces().values())
 
 
@@ -149,7 +148,7 @@ def test_a_shifted_context_is_not_stored(plain, keep):
     with Stack(plain, ("--parallel", "1", "--ctx-size", "768", "--context-shift")) as stack:
         answer = ask(stack.gateway, QUESTION, max_tokens=300, n_keep=keep)
         assert answer.slot_tokens > 768
-        stack.settle()
+        stack.stop_gateway()
         assert stack.namespaces() == {"plain": -(-answer.prompt_tokens // 32) if keep else 0}
 
 
@@ -177,8 +176,7 @@ def test_a_prompt_beyond_the_context_is_refused_without_a_restore(plain):
 def test_an_engine_with_an_adapter_has_no_persistent_cache(plain, tmp_path):
     with Stack(plain, (*ONE_SLOT, "--lora", write_adapter(tmp_path / "adapter.gguf"))) as stack:
         ask(stack.gateway, QUESTION, lora=[{"id": 0, "scale": 0.5}])
-        stack.settle()
-        assert any("LoRA" in line for line in stack.warnings)
+        assert any("LoRA" in line for line in stack.stop_gateway())
         assert stack.namespaces() == {}
 
 
@@ -246,14 +244,17 @@ def test_damage_on_the_disk_leads_to_a_shorter_hit(tmp_path, kind):
         assert saved[1]["n_saved"] == first.slot_tokens
         # The last bytes are those of the state, or of the last token's values.
         last = (stack.engine.slot_dir / "copy").read_bytes()[-64:]
-        stack.restart_engine()
+        stack.stop_gateway()
         damage(stack.server, last)
+        stack.restart_engine()
         answer = ask(stack.gateway, continued(QUESTION, first))
         assert len(QUESTION[0]["content"]) < answer.cached_tokens < first.slot_tokens
         answer.assert_computed_like(ask(stack.engine, continued(QUESTION, first), cache_prompt=False))
 
 
-@pytest.mark.parametrize(("folder", "advice"), [("", "must be the engine's --slot-save-path"), ("gone", "No such file")])
+@pytest.mark.parametrize(
+    ("folder", "advice"), [("", "must be the engine's --slot-save-path"), ("gone", "No such file")]
+)
 def test_a_wrong_slot_folder_is_reported_and_costs_only_hits(plain, tmp_path, folder, advice):
     with Stack(plain, gateway_flags=["--slot-dir", tmp_path / folder]) as stack:
         assert ask(stack.gateway, QUESTION).text == ask(stack.engine, QUESTION, cache_prompt=False).text

@@ -8,10 +8,8 @@ use serde_json::{Map, Value, json};
 
 use crate::engine::Engine;
 
-/// Limit for `/props`, which the engine answers even while it computes.
-const PROPS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Limit for a call that waits for the engine's current batch, and reads or writes at most one slot file.
-const SLOT_TIMEOUT: Duration = Duration::from_secs(120);
+/// Limit for a call, which can wait for the engine's current batch, and read or write one slot file.
+const CALL_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_SLOTS: u64 = 1024;
 
 /// What the engine says about itself.
@@ -38,8 +36,8 @@ impl Props {
 pub struct Server(pub Engine);
 
 impl Server {
-    async fn get(&self, path: &str, limit: Duration) -> Result<Value> {
-        within(path, limit, async { self.0.json(self.0.get(path).await?).await }).await
+    async fn get(&self, path: &str) -> Result<Value> {
+        within(path, CALL_TIMEOUT, async { self.0.json(self.0.get(path).await?).await }).await
     }
 
     async fn post(&self, path: &str, body: &impl Serialize, limit: Duration) -> Result<Value> {
@@ -47,7 +45,7 @@ impl Server {
     }
 
     pub async fn props(&self) -> Result<Props> {
-        let props = self.get("/props", PROPS_TIMEOUT).await?;
+        let props = self.get("/props").await?;
         let text = |name: &str| props[name].as_str().unwrap_or_default().to_owned();
         let slots = props["total_slots"].as_u64().filter(|slots| (1..=MAX_SLOTS).contains(slots));
         let (slots, context) = slots
@@ -63,17 +61,17 @@ impl Server {
     }
 
     pub async fn has_adapters(&self) -> Result<bool> {
-        Ok(self.get("/lora-adapters", SLOT_TIMEOUT).await? != json!([]))
+        Ok(self.get("/lora-adapters").await? != json!([]))
     }
 
     /// Returns the token ids that the engine will compute for the body of a Chat Completion.
     pub async fn tokenize_chat(&self, body: &Map<String, Value>) -> Result<Vec<u32>> {
-        self.tokenize(&self.post("/apply-template", body, SLOT_TIMEOUT).await?["prompt"]).await
+        self.tokenize(&self.post("/apply-template", body, CALL_TIMEOUT).await?["prompt"]).await
     }
 
     pub async fn tokenize(&self, text: &Value) -> Result<Vec<u32>> {
         let body = json!({"content": text, "add_special": true, "parse_special": true});
-        Ok(serde_json::from_value(self.post("/tokenize", &body, SLOT_TIMEOUT).await?["tokens"].take())?)
+        Ok(serde_json::from_value(self.post("/tokenize", &body, CALL_TIMEOUT).await?["tokens"].take())?)
     }
 
     /// Leaves exactly these tokens in a slot, and returns the time that the engine has computed.
@@ -89,23 +87,23 @@ impl Server {
 
     /// Returns the number of tokens that the last request of a slot has generated.
     pub async fn generated(&self, slot: usize) -> Option<usize> {
-        let slots = self.get("/slots", SLOT_TIMEOUT).await.ok()?;
+        let slots = self.get("/slots").await.ok()?;
         slots[slot]["next_token"][0]["n_decoded"].as_u64().map(|count| count as usize)
     }
 
     pub async fn erase(&self, slot: usize) -> Result<()> {
-        self.post(&format!("/slots/{slot}?action=erase"), &json!({}), SLOT_TIMEOUT).await.map(drop)
+        self.post(&format!("/slots/{slot}?action=erase"), &json!({}), CALL_TIMEOUT).await.map(drop)
     }
 
     /// Returns the number of tokens and of bytes that the engine has written.
     pub async fn save(&self, slot: usize, name: &str) -> Result<(u64, u64)> {
-        let reply = self.post(&format!("/slots/{slot}?action=save"), &json!({"filename": name}), SLOT_TIMEOUT).await?;
+        let reply = self.post(&format!("/slots/{slot}?action=save"), &json!({"filename": name}), CALL_TIMEOUT).await?;
         reply["n_saved"].as_u64().zip(reply["n_written"].as_u64()).context("the engine does not say what it has saved")
     }
 
     pub async fn restore(&self, slot: usize, name: &str, tokens: usize) -> Result<()> {
         let path = format!("/slots/{slot}?action=restore");
-        let restored = self.post(&path, &json!({"filename": name}), SLOT_TIMEOUT).await?["n_restored"].take();
+        let restored = self.post(&path, &json!({"filename": name}), CALL_TIMEOUT).await?["n_restored"].take();
         ensure!(restored == tokens, "the engine has restored {restored} of {tokens} tokens");
         Ok(())
     }

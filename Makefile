@@ -47,6 +47,10 @@ run: TARGETS := --bin kvkeepd --bin kvkeep-bench
 run: build ## Run a workload against a server that is killed half-way, and compare every byte
 	@$(BIN)/kvkeep-bench main $(if $(TRACE),--trace "$(TRACE)") $(ARGS)
 
+.PHONY: demo
+demo: build ## Chat with a small model, kill everything, and continue the conversation by its id (installs llama.cpp and the model)
+	@ops/demo $(BIN)
+
 # Workload and model for `make plan`. `make plan TRACE=file` uses a trace instead of the description.
 WORKLOAD ?= bench/workloads/chat.toml
 MODEL    ?= llama-3.3-70b

@@ -2,8 +2,8 @@
 
   tests/engines/run bench_gateway.py [--rounds 3]
 
-The lower bound is a hit in vLLM's own cache, plus the time in which the disk delivers the bytes. The timed request is the first one that the
-restarted programs get.
+The lower bound is a hit in vLLM's own cache, plus the time in which the disk delivers the bytes. Two conversations continue: the first
+one with the first request that the restarted programs get.
 """
 
 import argparse
@@ -44,30 +44,35 @@ def main():
     rounds = parser.parse_args().rounds
     with tempfile.TemporaryDirectory() as name, Deployment(Path(name)) as deployment:
         deployment.restart(context=CONTEXT)
-        client, plain = deployment.client, Path(name, "bytes")
-        computed, root = first_token(client, input=f"{rooms(362)} Where is room 7?")
-        blocks = root.usage.input_tokens // BLOCK_TOKENS
-        eventually(lambda: [s["blocks"] for s in deployment.kv_sessions(f"conv_{root.id[5:37]}")] >= [blocks], 120)
+        client, plain, roots = deployment.client, Path(name, "bytes"), []
+        for house in "AB":
+            computed, root = first_token(client, input=f"House {house}. {rooms(355)} Where is room 7?")
+            blocks, session = root.usage.input_tokens // BLOCK_TOKENS, f"conv_{root.id[5:37]}"
+            eventually(lambda n=blocks, id=session: [s["blocks"] for s in deployment.kv_sessions(id)] >= [n], 120)
+            print(f"{root.usage.input_tokens} tokens, computed in {computed:.2f} s", flush=True)
+            roots.append(root)
         plain.write_bytes(os.urandom(blocks * BLOCK_TOKENS * TOKEN_BYTES))
         os.sync()
-        print(f"{root.usage.input_tokens} tokens, computed in {computed:.2f} s", flush=True)
-        ratios = []
+        ratios = {"first": [], "second": []}
         for _ in range(rounds):
             deployment.restart(context=CONTEXT)
-            (restored, first), *hits = (
-                first_token(client, previous_response_id=root.id, input=f"And room {n}?", store=False)
-                for n in range(1, 7)
-            )
-            [cached] = {
-                response.usage.input_tokens_details.cached_tokens for response in [first, *(r for _, r in hits)]
-            }
-            own, read = statistics.median(seconds for seconds, _ in hits), read_seconds(plain)
-            ratios.append(((restored - read) / own, restored / computed))
+            for which, root in zip(ratios, roots, strict=True):
+                options = {"previous_response_id": root.id, "store": False}
+                times, responses = zip(
+                    *(first_token(client, input=f"And room {n}?", **options) for n in range(1, 7)), strict=True
+                )
+                [cached] = {response.usage.input_tokens_details.cached_tokens for response in responses}
+                restored, own, read = times[0], statistics.median(times[1:]), read_seconds(plain)
+                ratios[which].append(((restored - read) / own, restored / computed))
+                print(
+                    f"{which}: {cached} cached, restored {restored:.3f} s, own cache {own:.3f} s, reading {read:.3f} s",
+                    flush=True,
+                )
+        for which, found in ratios.items():
+            to_own, to_computed = map(statistics.median, zip(*found, strict=True))
             print(
-                f"{cached} cached: restored {restored:.3f} s, own cache {own:.3f} s, reading {read:.3f} s", flush=True
+                f"{which} conversation: {to_own:.2f} times a hit in the own cache, plus the reading; {to_computed:.3f} times computing"
             )
-        to_own, to_computed = map(statistics.median, zip(*ratios, strict=True))
-        print(f"without the reading, {to_own:.2f} times a hit in the own cache; {to_computed:.3f} times computing")
 
 
 if __name__ == "__main__":

@@ -142,6 +142,10 @@ impl ArenaConfig {
         // Use whole huge pages, unless the arena is tiny.
         let step = if bytes >= 8 * HUGE_PAGE_BYTES { HUGE_PAGE_BYTES } else { UNIT_BYTES as u64 };
         let step = step.max(self.file_unit_bytes);
+        // Each extent has its own table. Without room for these, a file for 128 MiB would hold only three parts of 32 MiB.
+        let tables = if one >= 8 * HUGE_PAGE_BYTES { file::EXTENTS_PER_FILE * UNIT_BYTES as u64 } else { 0 };
+        let with_tables = (one + tables).next_multiple_of(self.file_unit_bytes);
+        let one = if with_tables <= self.capacity_bytes.min(MAX_FILE_BYTES) { with_tables } else { one };
         (bytes / step * step).max(one.next_multiple_of(self.file_unit_bytes))
     }
 

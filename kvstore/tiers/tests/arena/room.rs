@@ -51,6 +51,14 @@ fn files_follow_the_rule_of_their_size() {
 }
 
 #[test]
+fn a_file_for_the_largest_part_also_holds_its_quarters() {
+    let dir = folder();
+    let arena = open_empty(&ArenaConfig::new(dir.path().join("arena"), 65 * MIB, 32 * MIB));
+    let reserved = Vec::from_iter(std::iter::from_fn(|| reserve(&arena, A, 8 * MIB as usize, Purpose::Put).ok()));
+    assert_eq!(reserved.len(), 8);
+}
+
+#[test]
 fn an_arena_takes_memory_only_as_it_is_used() {
     let dir = folder();
     let config = ArenaConfig::new(dir.path().join("arena"), 32 * MIB, 512 * KIB);

@@ -19,6 +19,8 @@ use super::tasks::Tasks;
 const SCRUB_BLOCKS: usize = 16;
 /// Limits the steps of a background scrub, because those with small parts cost more than their bytes.
 const MAX_STEPS_PER_S: u64 = 50;
+/// Limits the bytes of a step on NVMe, which reads at full speed and would otherwise delay gets for as long as 16 large parts take.
+const MIN_STEPS_PER_S: u64 = 8;
 /// Nice value of the scrub thread, so that requests come first.
 const SCRUB_NICE: i32 = 19;
 /// Copies on NVMe that a requested scrub checks at a time.
@@ -232,7 +234,7 @@ impl Scrubber {
         let Some(nvme) = self.storage.nvme.clone().filter(|_| rate != 0) else { return };
         let (budget, mut cursor) = (RateBudget::new(rate), None);
         loop {
-            let bytes = match nvme.scrub(cursor, SCRUB_BLOCKS).await {
+            let bytes = match nvme.scrub_up_to(cursor, SCRUB_BLOCKS, rate / MIN_STEPS_PER_S).await {
                 Ok(report) => {
                     self.take_scrub(&report);
                     cursor = report.next;

@@ -53,26 +53,36 @@ impl NvmeStore {
     /// # Errors
     /// `Io` or `Corrupt` if the index cannot be read.
     pub async fn scrub(&self, cursor: Option<ScrubCursor>, parts: usize) -> Result<ScrubReport> {
+        self.scrub_up_to(cursor, parts, u64::MAX).await
+    }
+
+    /// As [`Self::scrub`], but stops after the part with which it reaches `bytes`.
+    ///
+    /// # Errors
+    /// As [`Self::scrub`].
+    pub async fn scrub_up_to(&self, cursor: Option<ScrubCursor>, parts: usize, bytes: u64) -> Result<ScrubReport> {
         let parts = parts.clamp(1, MAX_SCRUB_BLOCKS);
         let shared = Arc::clone(&self.shared);
         let listing = tokio::task::spawn_blocking(move || {
-            let mut entries = Vec::with_capacity(parts);
+            let (mut entries, mut listed_bytes, mut is_full) = (Vec::with_capacity(parts), 0, false);
             let from = cursor.map_or(Vec::new(), |c| c.0.to_vec());
             shared.index.scan(&from, &mut |key, value| {
                 if let Ok(key) = <&IndexKey>::try_from(key)
                     && cursor.is_none_or(|c| c.0 != *key)
                     && let Ok(entry) = IndexEntry::decode(key, value)
                 {
+                    listed_bytes += u64::from(entry.meta.len);
                     entries.push(entry);
+                    is_full = entries.len() == parts || listed_bytes >= bytes;
                 }
-                if entries.len() == parts { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+                if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             })?;
-            Ok::<_, Error>(entries)
+            Ok::<_, Error>((entries, is_full))
         });
         let stopped = |_| Error::new(ErrorKind::Unavailable, "the runtime stopped during a scrub");
-        let entries = listing.await.map_err(stopped)??;
+        let (entries, is_full) = listing.await.map_err(stopped)??;
         let mut report = ScrubReport {
-            next: entries.last().filter(|_| entries.len() == parts).map(|e| ScrubCursor(e.index_key())),
+            next: entries.last().filter(|_| is_full).map(|e| ScrubCursor(e.index_key())),
             ..ScrubReport::default()
         };
         for entry in entries {

@@ -235,6 +235,22 @@ async fn a_lost_or_misdirected_write_is_never_a_hit() {
 }
 
 #[tokio::test]
+async fn a_scrub_with_a_limit_of_bytes_reads_at_least_one_part_and_continues_with_the_next() {
+    let rig = Rig::new(2, 1);
+    let store = rig.open();
+    for n in 0..5 {
+        durable(n).put(&store).await.unwrap();
+    }
+    let (mut cursor, mut checked) = (None, Vec::new());
+    for bytes in [0, 150_000, 1_000_000] {
+        let report = store.scrub_up_to(cursor, 16, bytes).await.unwrap();
+        checked.push(report.checked);
+        cursor = report.next;
+    }
+    assert_eq!((checked, cursor), (vec![1, 2, 2], None));
+}
+
+#[tokio::test]
 async fn bytes_that_are_not_what_was_summed_are_not_written() {
     let rig = Rig::new(2, 1);
     let store = rig.open();

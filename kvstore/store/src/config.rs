@@ -132,7 +132,8 @@ pub struct NvmeSection {
     /// and not a setting of the file, because it is meant for one start.
     #[serde(skip)]
     pub forget_lost_blocks: bool,
-    /// Parts that are written to each drive in the background at the same time, at least 1. Small parts count as one for each 256KiB.
+    /// Parts that are written to each drive in the background at the same time, at least 1. Small parts count as one for each 256KiB,
+    /// and a large part as one for each 4MiB, up to 8.
     pub write_behind_depth: u32,
     /// Speed at which the blocks that were in DRAM before a stop are loaded again after the start, in bytes per second.
     /// 0: they are loaded when they are used.

@@ -14,6 +14,20 @@ use super::storage::Storage;
 use super::tasks::Tasks;
 use super::write_queue::{DirtyPart, UNIT, WriteBehindJob, WriteQueue};
 
+/// Small parts share a write, so as many of them count as one as fill a pack.
+const PERMITS_PER_WRITE: u32 = PACK_BYTES as u32 / UNIT as u32;
+/// A large part counts as one write for each of these. A write that has begun cannot give way to gets, so a short pause must not
+/// start too many bytes.
+const BYTES_PER_WRITE: u32 = 4 << 20;
+/// Most writes that a part counts as. With the default depth, a drive then writes one part while the next is compressed.
+const MAX_WRITES_PER_PART: u32 = 8;
+
+/// The share of `depth` that a part of `len` bytes takes.
+fn permits(len: u32, depth: u32) -> u32 {
+    let writes = (len / BYTES_PER_WRITE).clamp(1, MAX_WRITES_PER_PART).min(depth);
+    len.div_ceil(UNIT as u32).min(writes * PERMITS_PER_WRITE)
+}
+
 /// Writes the parts of the queue to NVMe in the background.
 pub(super) struct WriteBehind {
     storage: Arc<Storage>,
@@ -68,9 +82,7 @@ impl WriteBehind {
 
     /// Writes queued parts until the node stops, `nvme.write_behind_depth` at a time.
     async fn write_queued(self: Arc<Self>, tasks: Tasks, mut jobs: mpsc::UnboundedReceiver<WriteBehindJob>) {
-        // Small parts share a write, so as many of them count as one as fill a pack.
-        let pack = PACK_BYTES as u32 / UNIT as u32;
-        let depth = Arc::new(Semaphore::new(self.depth as usize * pack as usize));
+        let depth = Arc::new(Semaphore::new(self.depth as usize * PERMITS_PER_WRITE as usize));
         loop {
             let job = tokio::select! {
                 biased;
@@ -78,11 +90,11 @@ impl WriteBehind {
                 () = tasks.stopping().cancelled() => None,
             };
             let Some(job) = job else { return };
-            self.queue.wait_until_due(&job).await;
-            let Ok(turn) = Arc::clone(&depth).acquire_many_owned(job.meta.len.div_ceil(UNIT as u32).min(pack)).await
-            else {
+            let Ok(turn) = Arc::clone(&depth).acquire_many_owned(permits(job.meta.len, self.depth)).await else {
                 return;
             };
+            // This comes last, because the pause can end while a part waits for its turn.
+            self.queue.wait_until_due(&job).await;
             let behind = Arc::clone(&self);
             tokio::spawn(async move {
                 behind.write_one(job).await;
@@ -130,5 +142,18 @@ impl WriteBehind {
                 self.push(&meta, slot, true, self.queue.keep_in_dram(&meta)).await;
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fewer_large_parts_than_small_ones_are_written_at_a_time_but_always_one() {
+        let at_a_time =
+            |depth| [4 << 10, 2 << 20, 8 << 20, 128 << 20].map(|len| depth * PERMITS_PER_WRITE / permits(len, depth));
+        assert_eq!(at_a_time(16), [1024, 16, 8, 2]);
+        assert_eq!(at_a_time(1), [64, 1, 1, 1]);
     }
 }

@@ -10,8 +10,9 @@ use crate::io::huge_pages::HugePages;
 
 /// Most bytes of the buffers of one pool that are in use, for each drive. A larger buffer counts as this many.
 pub const MAX_BUFFER_BYTES: usize = 128 << 20;
-/// Most bytes that a pool keeps for reuse, for each drive. Further buffers come from the heap.
-const MAX_REUSED_BYTES: usize = 32 << 20;
+/// Most bytes that a pool keeps for reuse, for each drive. Further buffers come from the heap. Two parts of 32 MiB fit,
+/// which is what LMCache stores for 256 tokens of a model with 8 billion parameters.
+const MAX_REUSED_BYTES: usize = 72 << 20;
 
 /// A pool of page-aligned buffers. Their bytes are those of earlier records.
 pub(crate) struct BufferPool {

@@ -226,13 +226,18 @@ EXAMPLES := kvkeep-core/directory_cost kvkeep-tiers/arena_cost kvkeep-store/inde
 bench-archive: build ## Measure the archive with a real S3 server (installs MinIO)
 	@tests/with-s3 --start $(BIN)/kvkeep-bench archive --bucket kvkeep $(ARGS)
 
+# Flags of bench_interfaces.py and bench_first_token.py in `make bench`. Without any, the latter takes half an hour on two cores.
+INTERFACES  ?=
+FIRST_TOKEN ?= --hours 1 --requests 20
+
 .PHONY: bench
 bench: build wheel ## Compare KVKeep with other stores, also in the engines, and measure single crates (installs 7 GB, needs fio and Redis)
 	@for program in fio redis-server; do \
 	  command -v $$program >/dev/null || { printf 'kvkeep: the benchmarks need the package %s\n' $$program >&2; exit 1; }; \
 	done
-	@tests/engines/run bench_interfaces.py
-	@if [[ -n $${KVKEEP_TRACES:-} ]]; then tests/engines/run bench_first_token.py; \
+	@$(WITH) cargo release-build $(LOCK) $(foreach example,$(EXAMPLES),-p $(subst /, --example ,$(example)))
+	@tests/engines/run bench_interfaces.py $(INTERFACES)
+	@if [[ -n $${KVKEEP_TRACES:-} ]]; then tests/engines/run bench_first_token.py $(FIRST_TOKEN); \
 	  else printf 'kvkeep: the time to first token is left out, because KVKEEP_TRACES names no folder with the public traces\n' >&2; fi
 	@for size in 4KiB 16KiB 1MiB; do $(BIN)/kvkeep-bench device --mib 256 --part-bytes $$size; done
 	@if [[ $$(id -u) == 0 ]]; then bench/drives; else printf 'kvkeep: bench/drives is left out, because it needs root\n' >&2; fi
@@ -241,7 +246,6 @@ bench: build wheel ## Compare KVKeep with other stores, also in the engines, and
 	@$(BIN)/kvkeep-bench peers
 	@$(BIN)/kvkeep-bench codec
 	@$(BIN)/kvkeep-bench encryption
-	@$(WITH) cargo build --release $(LOCK) $(foreach example,$(EXAMPLES),-p $(subst /, --example ,$(example)))
 	@for example in $(EXAMPLES); do \
 	  printf '\nkvkeep: %s\n' "$$example" >&2; \
 	  $(BIN)/examples/"$${example#*/}"; \

@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from llama_stack import ANSWER_TOKENS, ONE_SLOT, Stack, ask, continued, opening, text
-from programs import LlamaServer, http
+from programs import LlamaServer, Server, eventually, http
 from tiny_models import write_model
 
 SYSTEM = text(1, 700)
@@ -156,3 +156,19 @@ def test_a_client_that_leaves_frees_its_slot_and_keeps_its_prompt(plain):
         assert len(ask(stack.gateway, opening("Be brief.", "Hello?")).text) == ANSWER_TOKENS
         stack.restart_engine()
         assert ask(stack.gateway, QUESTION).cached_tokens >= len(SYSTEM)
+
+
+def test_an_engine_continues_a_conversation_from_another_node_of_a_cluster(tmp_path):
+    (tmp_path / "secret").write_text(text(5, 64).encode().hex())
+    (tmp_path / "secret").chmod(0o600)
+    flags = ["--node-secret", tmp_path / "secret", "--nodes-listen", "{host}:7073", "--node-name"]
+    with (
+        Stack(write_model(tmp_path / "model.gguf", "hybrid"), server_flags=[*flags, "a"]) as stack,
+        Server(*flags, "b", "--join", f"{stack.server.host}:7073") as other,
+    ):
+        first = ask(stack.gateway, QUESTION)
+        stack.stop_gateway()
+        stack.engine.restart()
+        eventually(lambda: other.ctl("node", "show", 1)["advertised_prefixes"] == stack.namespaces()["model"])
+        answer = ask(stack.add_gateway(endpoint=other.tcp), continued(QUESTION, first))
+        assert answer.cached_tokens == first.slot_tokens

@@ -4,9 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
+use tokio::task::spawn_blocking;
 
 use super::LlamaArgs;
-use super::folder::FileName;
+use super::folder::{FileName, Folder};
 use super::format::{Geometry, SlotFile};
 use super::server::{Props, Server};
 use super::sketch::{Sketch, type_of};
@@ -43,15 +44,6 @@ pub async fn check_engine(server: &Server, props: &Props) -> Result<()> {
     Ok(())
 }
 
-pub async fn digest_weights(args: &LlamaArgs, props: &Props, files: &Weights) -> Result<String> {
-    if let Some(name) = &args.weights_id {
-        // The name of the file still tells models apart if only the engine is restarted.
-        return Ok(digest_of(&[name.as_bytes(), file_stem(props).as_bytes()]));
-    }
-    let files = files.clone();
-    tokio::task::spawn_blocking(move || files.digest()).await?
-}
-
 fn file_stem(props: &Props) -> String {
     Path::new(&props.model_path).file_stem().map_or_else(|| "gguf".into(), |stem| stem.to_string_lossy().into_owned())
 }
@@ -68,16 +60,16 @@ pub async fn saved_file(server: &Server, slot: &Reservation, name: FileName) -> 
     Ok((tokens > 0).then_some(file))
 }
 
-impl Identity {
-    /// Runs the probe in a slot.
-    pub async fn probe(
-        args: &LlamaArgs,
-        server: &Server,
-        props: &Props,
-        (files, weights): (Weights, String),
-        slot: &mut Reservation,
-        name: FileName,
-    ) -> Result<Self> {
+/// The KV cache of a fixed prompt.
+pub struct Probe {
+    geometry: Geometry,
+    sketch: Sketch,
+    time: Duration,
+}
+
+impl Probe {
+    pub async fn run(server: &Server, folder: &Folder, slot: &mut Reservation) -> Result<Self> {
+        const DISPLACED: &str = "another request has displaced the probe";
         slot.check_exclusive()?;
         let advice = "the engine refuses slot files: start it with --slot-save-path, and without --mmproj";
         server.erase(slot.id).await.context(advice)?;
@@ -85,22 +77,35 @@ impl Identity {
         let tokens: Vec<_> = (0..PROBE_TOKENS).map(|n| 100 + n * 37 % 127).collect();
         let time = server.compute(slot.id, &tokens, false).await?;
         slot.claim(Content::default());
-        let file = saved_file(server, slot, name).await?.context("another request has displaced the probe")?;
-        let (geometry, file) = SlotFile::examine(file)?;
-        ensure!(file.tokens == tokens, "another request has displaced the probe");
-        let identity = Self {
+        let file = saved_file(server, slot, folder.probe_name(slot.id)).await?.context(DISPLACED)?;
+        let examine = move || {
+            let (geometry, file) = SlotFile::examine(file)?;
+            ensure!(file.tokens == tokens, DISPLACED);
+            Ok(Self { sketch: Sketch::of(&file, &geometry)?, geometry, time })
+        };
+        spawn_blocking(examine).await?
+    }
+}
+
+impl Identity {
+    pub async fn new(args: &LlamaArgs, props: &Props, files: Weights, probe: Probe) -> Result<Self> {
+        let Probe { geometry, sketch, time } = probe;
+        let weights = match (&args.weights_id, files.clone()) {
+            // The name of the file still tells models apart if only the engine is restarted.
+            (Some(name), _) => digest_of(&[name.as_bytes(), file_stem(props).as_bytes()]),
+            (None, files) => spawn_blocking(move || files.digest()).await??,
+        };
+        Ok(Self {
             props: props.clone(),
             files,
             name: args.namespace.clone().unwrap_or_else(|| file_stem(props)),
             weights,
             configuration: digest_of(&[props.build.as_bytes(), &geometry.signature()]),
             dtype: type_of(geometry.planes().first().map_or(0, |plane| plane.kind))?.0,
-            probe: Sketch::of(&file, &geometry)?,
+            probe: sketch,
             geometry,
             token_time: time / PROBE_TOKENS,
-        };
-        identity.confirm(server).await?;
-        Ok(identity)
+        })
     }
 
     /// Fails unless the engine is still the process that was identified. Call it after a save or a restore: a check before it would miss

@@ -9,7 +9,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::identity::{Identity, check_engine, digest_weights};
+use super::identity::{Identity, Probe, check_engine};
 use super::namespaces::Binding;
 use super::server::Props;
 use super::table::{Table, Wish};
@@ -92,11 +92,14 @@ impl Instance {
         };
         files.check()?;
         check_engine(server, &self.props).await?;
-        let weights = digest_weights(args, &self.props, files).await?;
         let owner = only_tenant.as_deref().map_or(u128::MAX, owner_of);
         let mut slot = self.table.reserve(&Wish { owner, prompt: &[], is_unified: false }).await;
-        let name = folder.probe_name(slot.id);
-        Identity::probe(args, server, &self.props, (files.clone(), weights), &mut slot, name).await
+        // The probe comes first, while requests still wait: in a batch with theirs, it could round differently.
+        let probe = Probe::run(server, folder, &mut slot).await?;
+        drop(slot);
+        let identity = Identity::new(args, &self.props, files.clone(), probe).await?;
+        identity.confirm(server).await?;
+        Ok(identity)
     }
 
     /// Returns the identity if it is known by now.

@@ -68,7 +68,7 @@ pub struct LlamaArgs {
     #[arg(long, value_name = "TEXT", requires = "slot_dir", value_parser = NonEmptyStringValueParser::new())]
     pub weights_id: Option<String>,
     /// Relative difference of the probe up to which engines share a namespace
-    #[arg(long, value_name = "FRACTION", default_value_t = 0.1, value_parser = tolerance)]
+    #[arg(long, value_name = "FRACTION", default_value_t = 0.01, value_parser = tolerance)]
     pub probe_tolerance: f64,
 }
 

@@ -1,7 +1,7 @@
 //! Fills the slot of a request before the engine gets it.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
 use kvkeep_client::Call;
@@ -63,7 +63,8 @@ impl Request {
     }
 
     async fn find(&self, store: &Store, keys: &Keys<'_>) -> Result<Found> {
-        let call = self.call().within(LOOKUP_TIMEOUT);
+        // The call's own deadline would look like a miss. A server waits for other nodes for at most 3/4 of it.
+        let call = self.call().within(LOOKUP_TIMEOUT * 6 / 5);
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, store.find(keys, &call)).await;
         found.with_context(|| format!("KVKeep has not answered within {LOOKUP_TIMEOUT:?}"))?
     }
@@ -83,8 +84,12 @@ impl Request {
     pub async fn fill(self: &Arc<Self>, slot: &mut Reservation, body: &Map<String, Value>) -> bool {
         let Some(binding) = &self.binding else { return false };
         let (mut is_filled, mut stored) = (false, None);
+        let began = Instant::now();
         // After a restart of KVKeep or the loss of a block, a second lookup finds what is left.
         for _ in 0..2 {
+            if began.elapsed() > LOAD_GRACE {
+                break;
+            }
             let Some(store) = binding.store(false).await else { return false };
             let keys = store.keys(self.reusable());
             let found = match self.find(&store, &keys).await {

@@ -14,7 +14,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use kvkeep_client::{Call, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock};
+use kvkeep_client::{CachedPrefix, Call, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock};
 use kvkeep_core::{Group, KvLayout, MissReason, Rule, SizeRule, Topology};
 use tokio::task::spawn_blocking;
 
@@ -134,9 +134,18 @@ impl Store {
         if keys.is_empty() {
             return Ok(0);
         }
-        let found = self.namespace.lookup(&LookupQuery::of(keys.to_vec()), call).await?;
-        check_answered(found.reason)?;
-        Ok(found.prefix_blocks as usize)
+        Ok(self.look_up(&[LookupQuery::of(keys.to_vec())], call).await?[0])
+    }
+
+    /// Returns the number of stored blocks of each query.
+    async fn look_up(&self, queries: &[LookupQuery], call: &Call) -> Result<Vec<usize>> {
+        let count = |found: kvkeep_client::Result<CachedPrefix>| {
+            let found = found?;
+            // The SDK reports a server that does not answer as a miss. `Late` can also mean another node.
+            ensure!(found.reason != Some(MissReason::Unreachable), "KVKeep is unreachable");
+            Ok(found.prefix_blocks as usize)
+        };
+        self.namespace.lookup_many(queries, call).await?.into_iter().map(count).collect()
     }
 
     pub async fn find(&self, keys: &Keys<'_>, call: &Call) -> Result<Found> {
@@ -145,12 +154,8 @@ impl Store {
         let lengths: Vec<_> = (usable + 1..=keys.tokens.len().min(whole + BLOCK_TOKENS - 1)).rev().collect();
         for lengths in lengths.chunks(ENDS_PER_LOOKUP) {
             let queries: Vec<_> = lengths.iter().map(|length| LookupQuery::of(vec![keys.end(*length)])).collect();
-            for (length, found) in lengths.iter().zip(self.namespace.lookup_many(&queries, &aside(call)).await?) {
-                let found = found?;
-                check_answered(found.reason)?;
-                if found.prefix_blocks > 0 {
-                    return Ok(Found { tokens: *length, has_end: true });
-                }
+            if let Some(index) = self.look_up(&queries, &aside(call)).await?.iter().position(|stored| *stored > 0) {
+                return Ok(Found { tokens: lengths[index], has_end: true });
             }
         }
         Ok(Found { tokens: usable, has_end: false })
@@ -305,14 +310,4 @@ impl Store {
 /// Returns the options for a call on something else than whole blocks, which the server would count as tokens of a prompt.
 fn aside(call: &Call) -> Call {
     call.clone().uncounted()
-}
-
-/// The SDK reports a server that does not answer as a miss.
-fn check_answered(reason: Option<MissReason>) -> Result<()> {
-    match reason {
-        Some(reason @ (MissReason::Unreachable | MissReason::Late)) => {
-            bail!("KVKeep has not answered ({})", reason.word())
-        }
-        _ => Ok(()),
-    }
 }

@@ -46,7 +46,7 @@ pub struct Weights(Vec<(PathBuf, Stamp)>);
 impl Weights {
     pub fn find(model_path: &str) -> Result<Self> {
         let stamped = |path: PathBuf| {
-            let stamp = Stamp::of(&path).with_context(|| {
+            let stamp = File::open(&path).and_then(|_| Stamp::of(&path)).with_context(|| {
                 let advice = "start the engine with an absolute path that the gateway can read, or pass --weights-id";
                 format!("cannot identify the weights in {} ({advice})", path.display())
             })?;

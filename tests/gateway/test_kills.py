@@ -109,6 +109,7 @@ def test_every_acknowledged_turn_survives_and_equals_that_of_an_engine_that_was_
             for victim in killed:
                 victim.wait()
             is_new_engine = engine in killed
+        eventually(lambda: "the KV cache is in namespace" in gateway.log(), 120)
         chatter.turn()
         restored += is_new_engine and chatter.acknowledged[-1].response.usage.input_tokens_details.cached_tokens > 0
         assert restored, "no new engine has loaded a cache, so the texts would prove nothing"

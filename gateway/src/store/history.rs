@@ -134,14 +134,13 @@ impl History {
         if self.conversation.is_some() {
             return self.visible(0..response.first_output).collect();
         }
-        let mut ranges = Vec::from_iter([response.items.start..response.first_output]);
-        let mut child = response;
+        let (own, mut ranges, mut child) = (response.items.start..response.first_output, Vec::new(), response);
         // A parent precedes its child, so the walk ends even in a log that somebody has edited.
         while let Some(parent) = self.parent_of(child).filter(|parent| parent.items.start < child.items.start) {
             ranges.push(parent.items.clone());
             child = parent;
         }
-        ranges.into_iter().rev().flat_map(|range| self.visible(range)).collect()
+        ranges.into_iter().rev().chain([own]).flat_map(|range| self.visible(range)).collect()
     }
 
     pub fn output_of(&self, response: &StoredResponse) -> Vec<&Item> {

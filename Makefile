@@ -135,8 +135,7 @@ compatibility: python ## Check that programs written against the releases keep w
 	@tests/compatibility/run
 
 .PHONY: test-gateway
-test-gateway: ## Test the gateway with OpenAI's client and llama.cpp (installs both, and a small model)
-	@$(DEBUG)
+test-gateway: python ## Test the gateway with OpenAI's client and llama.cpp (installs both, and a small model)
 	@tests/gateway/run
 
 # Folder with the programs for the wheel. Not set: those of `make build`

@@ -34,3 +34,19 @@ pub async fn system_tokens(server: &Server, body: &Map<String, Value>) -> Vec<u3
     opening.insert("messages".to_owned(), messages.take_while(is_system).cloned().chain([question]).collect());
     server.tokenize_chat(&opening).await.unwrap_or_default()
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_message_with_any_other_part_than_text_bypasses_the_cache() {
+        let text = json!({"type": "text", "text": "What is this?"});
+        assert!([json!("hi"), Value::Null, json!([text])].iter().all(|content| is_text(&json!({"content": content}))));
+        for kind in ["image_url", "input_audio", "unknown"] {
+            assert!(!is_text(&json!({"content": [text, {"type": kind}]})), "{kind}");
+        }
+    }
+}

@@ -151,7 +151,9 @@ impl Store {
     pub async fn find(&self, keys: &Keys<'_>, call: &Call) -> Result<Found> {
         let whole = self.count_stored(&keys.blocks, call).await? * BLOCK_TOKENS;
         let usable = if self.identity.geometry.has_state { 0 } else { whole };
-        let lengths: Vec<_> = (usable + 1..=keys.tokens.len().min(whole + BLOCK_TOKENS - 1)).rev().collect();
+        // Less than a block is not worth a restore.
+        let lengths: Vec<_> =
+            (BLOCK_TOKENS.max(usable + 1)..=keys.tokens.len().min(whole + BLOCK_TOKENS - 1)).rev().collect();
         for lengths in lengths.chunks(ENDS_PER_LOOKUP) {
             let queries: Vec<_> = lengths.iter().map(|length| LookupQuery::of(vec![keys.end(*length)])).collect();
             if let Some(index) = self.look_up(&queries, &aside(call)).await?.iter().position(|stored| *stored > 0) {
@@ -268,7 +270,8 @@ impl Store {
         };
         self.put_each(&keys.blocks, stored, call, read_blocks).await?;
         let needs_end = self.identity.geometry.has_state || !length.is_multiple_of(BLOCK_TOKENS);
-        let rest = if needs_end { self.save_end(file, &keys, call).await? } else { Vec::new() };
+        let rest =
+            if needs_end && length >= BLOCK_TOKENS { self.save_end(file, &keys, call).await? } else { Vec::new() };
         Ok(SavedKeys { blocks: keys.blocks, rest })
     }
 

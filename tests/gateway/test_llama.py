@@ -70,15 +70,15 @@ def test_a_template_that_rewrites_the_answer_continues_from_the_state_before_it(
         assert computed_by(stack.engine) < 32 + 80
 
 
-@pytest.mark.parametrize("kind", ["hybrid", "window"])
-def test_a_restored_slot_does_not_return_to_a_checkpoint_of_its_former_conversation(tmp_path, kind):
+def test_a_restored_slot_does_not_return_to_a_checkpoint_of_its_former_conversation(tmp_path):
     long, short = opening("Be brief.", text(3, 200)), opening("Be kind.", text(4, 120))
-    with Stack(write_model(tmp_path / "model.gguf", kind)) as stack:
+    with Stack(write_model(tmp_path / "model.gguf", "recurrent")) as stack:
         first = ask(stack.gateway, long)
         ask(stack.gateway, short)
         assert ask(stack.gateway, continued(long, first)).cached_tokens == first.slot_tokens
         edited = opening("Be brief.", long[1]["content"][:-20] + " or not?")
         answer = ask(stack.gateway, edited)
+        assert answer.cached_tokens == 0
         answer.assert_computed_like(ask(stack.engine, edited, cache_prompt=False))
 
 

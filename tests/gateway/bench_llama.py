@@ -12,6 +12,7 @@ import argparse
 import http.client
 import json
 import os
+import re
 import shutil
 import statistics
 import subprocess
@@ -27,7 +28,7 @@ from tiny_models import write_model
 
 HISTORY_TOKENS, SYSTEM_TOKENS = 4096, 1024
 ENGINE_FLAGS = ("--parallel", "1", "--ctx-size", "5120", "--cache-ram", "0")
-QUESTION = "What did I say about the first room? Please answer in one sentence."
+QUESTION = "And the first room?"
 CONNECTED = "the KV cache is in namespace"
 
 
@@ -118,7 +119,7 @@ def restart(options):
         answer = {"role": "assistant", "content": first["output"][0]["content"][0]["text"]}
         messages = [{"role": "user", "content": history}, answer, {"role": "user", "content": QUESTION}]
         body = {"messages": messages, "temperature": 0, "max_tokens": 16, "stream": True}
-        times = {"own": [], "read": [], "ready": [], "at once": []}
+        times = {"own": [], "read": [], "ready": [], "at once": [], "besides": []}
         for _ in range(options.rounds):
             programs.http(f"{stack.engine.url}/slots/0?action=restore", {"filename": "copy"})
             elapsed, lines = post(f"{stack.engine.url}/v1/chat/completions", body, b'"content":"')
@@ -138,6 +139,9 @@ def restart(options):
                 elapsed, said = continue_conversation()
                 assert said == "".join(delta.get("content") or "" for delta in deltas)
                 times[moment].append(elapsed)
+                if moment == "ready":
+                    computing = re.findall(r"prompt eval time = *([\d.]+) ms", stack.engine.log())[-1]
+                    times["besides"].append(elapsed - float(computing))
                 stack.gateway.kill()
             print("round:", {name: round(values[-1]) for name, values in times.items()}, flush=True)
     own, read, ready = (statistics.median(times[name]) for name in ("own", "read", "ready"))
@@ -149,7 +153,8 @@ def restart(options):
     print(
         f"  after a restart of everything     {spread(times['ready'])}, {computed / ready:.0f} times as fast as computed"
     )
-    print(f"  the same, before the probe ends   {spread(times['at once'])}")
+    print(f"  of which the engine did not compute {spread(times['besides'])}")
+    print(f"  sent before the probe has ended   {spread(times['at once'])}")
 
 
 def system(options):
@@ -232,7 +237,7 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("names", nargs="*", default=list(measurements), metavar="NAME")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--threads", type=int, default=2)
+    parser.add_argument("--threads", type=int, default=1)
     arguments = parser.parse_args()
     for name in arguments.names:
         measurements[name](arguments)

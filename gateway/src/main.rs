@@ -1,12 +1,12 @@
 //! `kvkeep-gateway` sits between OpenAI clients and one engine endpoint. It stores conversations in KVKeep, and keeps no state that a
 //! restart or a second gateway would miss.
 //!
-//! Each module uses only those below it:
+//! Read the modules in this order:
 //!
 //! 1. `http`: connections, routes, and the admission of a request.
 //! 2. `api`: Responses, Conversations, and the routes that pass through.
 //! 3. `store`: conversations as logs in durable sessions.
-//! 4. `cache`: what the gateway does for the engine's KV cache. `llama` does it for llama-server.
+//! 4. `cache`: what the gateway does for the engine's KV cache. `llama` does it for llama-server, and both use `preload`.
 //! 5. `engine`, `tenants`: the clients of the engine and of KVKeep.
 //! 6. `item`, `ids`, `memory`, `error`, `args`: shared types.
 
@@ -20,6 +20,7 @@ mod ids;
 mod item;
 mod llama;
 mod memory;
+mod preload;
 mod store;
 mod tenants;
 

@@ -28,7 +28,6 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::ValueHint;
 use clap::builder::NonEmptyStringValueParser;
-use kvkeep_client::sessions::Restore;
 use kvkeep_client::{Call, SessionHint};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
@@ -43,6 +42,7 @@ use self::warnings::Warnings;
 use self::weights::digest_of;
 use crate::cache::Turn;
 use crate::engine::Engine;
+use crate::preload::load_from;
 use crate::tenants::{Tenant, Tenants};
 
 /// Time between two looks at the engine and at a failed KVKeep, so that the first request after their start finds everything ready.
@@ -160,7 +160,7 @@ impl Slots {
             let store = instance.binding(&tenant).await?.store(false).await?;
             let call = Call::default().within(PRELOAD_TIMEOUT);
             // A new conversation has no session yet, and the lookup of the request reports any other problem.
-            store.namespace.sessions().restore(&session.id, &Restore::default(), &call).await.ok()?.finish().await.ok()
+            load_from(&store.namespace.sessions(), &session.id, &call).await.ok()
         });
     }
 

@@ -19,6 +19,7 @@ pub use self::history::{ConversationHead, History, Record, ResponseHead, Setting
 use crate::error::{ApiError, Result};
 use crate::ids::{LOG_NAMESPACE, LogId};
 use crate::memory::Reservation;
+use crate::preload::if_known;
 use crate::tenants::Tenant;
 
 /// The code of the error for a log that is damaged or too new.
@@ -155,13 +156,6 @@ fn internal(error: &dyn std::error::Error) -> ApiError {
 
 fn unreadable(id: LogId, why: &str) -> ApiError {
     ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, UNREADABLE, format!("The session {id} {why}."))
-}
-
-fn if_known<T>(result: kvkeep_client::Result<T>) -> Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == Refused(ErrorKind::UnknownSession) => Ok(None),
-        result => Ok(Some(result?)),
-    }
 }
 
 /// The namespace holds no blocks, but every namespace has a layout.

@@ -236,7 +236,7 @@ async fn a_lost_or_misdirected_write_is_never_a_hit() {
 
 #[tokio::test]
 async fn a_scrub_with_a_limit_of_bytes_reads_at_least_one_part_and_continues_with_the_next() {
-    let rig = Rig::new(2, 1);
+    let rig = Rig::new(3, 1);
     let store = rig.open();
     for n in 0..5 {
         durable(n).put(&store).await.unwrap();

@@ -10,6 +10,7 @@ TOOL_FLAGS = ("--enable-auto-tool-choice", "--tool-call-parser", "hermes")
 TOOL = {
     "type": "function",
     "name": "open",
+    "strict": True,
     "parameters": {
         "type": "object",
         "properties": {"box": {"enum": ["blue", "red"]}},

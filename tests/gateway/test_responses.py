@@ -9,7 +9,7 @@ from programs import Gateway, eventually
 from scripted_engine import CRASH, MODEL, WAIT, arguments, call
 
 SCHEMA = {"type": "object", "properties": {"zip": {"type": "string"}, "city": {"type": "string"}}}
-TOOLS = [{"type": "function", "name": name, "parameters": SCHEMA} for name in ("weather", "time")]
+TOOLS = [{"type": "function", "name": name, "parameters": SCHEMA, "strict": True} for name in ("weather", "time")]
 
 
 def ask(client, text, **options):
@@ -65,6 +65,7 @@ def test_tool_calls_and_their_results_reach_the_engine_as_one_step(client, engin
     first = ask(client, "?", tools=TOOLS, tool_choice={"type": "function", "name": "weather"})
     sent = engine.requests[-1]
     assert sent["tool_choice"] == {"type": "function", "function": {"name": "weather"}}
+    assert sent["tools"][0]["function"]["strict"] is True
     assert list(sent["tools"][0]["function"]["parameters"]["properties"]) == ["zip", "city"]
     results = [
         {"type": "function_call_output", "call_id": item.call_id, "output": item.name} for item in first.output[2:]

@@ -179,11 +179,15 @@ fn function(mut tool: Fields) -> Result<Value> {
         return Err(ApiError::unsupported(&tool.param("type"), &what));
     }
     let no_parameters = || object(json!({"type": "object", "properties": {}}));
-    let function = json!({
+    let mut function = json!({
         "name": tool.required::<String>("name")?,
         "description": tool.optional::<String>("description")?.unwrap_or_default(),
         "parameters": tool.optional("parameters")?.unwrap_or_else(no_parameters),
     });
+    // vLLM enforces the schema only for strict tools.
+    if let Some(is_strict) = tool.optional::<bool>("strict")? {
+        function["strict"] = is_strict.into();
+    }
     Ok(json!({"type": "function", "function": function}))
 }
 

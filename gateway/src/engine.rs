@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, SERVER};
+use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, SERVER, VIA};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use bytes::Bytes;
 use reqwest::{RequestBuilder, Response, Url};
@@ -15,6 +15,8 @@ use serde_json::Value;
 use crate::args::Args;
 use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
 
+/// The header `Via` of all requests, by which the gateway notices that it is its own engine.
+pub const VIA_GATEWAY: HeaderValue = HeaderValue::from_static("1.1 kvkeep-gateway");
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// vLLM and llama.cpp close an idle connection after 5 s, which would fail a request that is sent in that moment.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -32,6 +34,7 @@ pub struct Engine {
     address: String,
     max_reply_bytes: usize,
     is_llama_server: Arc<AtomicBool>,
+    has_slot_dir: bool,
 }
 
 impl Engine {
@@ -44,7 +47,7 @@ impl Engine {
             url.username().is_empty() && url.password().is_none(),
             "--engine cannot contain credentials: put the engine's key into KVKEEP_ENGINE_KEY"
         );
-        let mut headers = HeaderMap::new();
+        let mut headers = HeaderMap::from_iter([(VIA, VIA_GATEWAY)]);
         if let Some(key) = std::env::var("KVKEEP_ENGINE_KEY").ok().filter(|key| !key.trim().is_empty()) {
             let value = HeaderValue::try_from(format!("Bearer {}", key.trim()));
             let mut value = value.context("KVKEEP_ENGINE_KEY has a character that a header cannot contain")?;
@@ -66,6 +69,7 @@ impl Engine {
             address: url.as_str().trim_end_matches('/').trim_end_matches("/v1").to_owned(),
             max_reply_bytes: usize::try_from(args.limits.max_body_bytes)?,
             is_llama_server: Arc::default(),
+            has_slot_dir: args.llama.slot_dir.is_some(),
         })
     }
 
@@ -121,8 +125,12 @@ impl Engine {
             (reply, _) => reply,
         };
         let reply = reply.map_err(failure)?;
-        self.is_llama_server
-            .store(reply.headers().get(SERVER).is_some_and(|name| name == "llama.cpp"), Ordering::Relaxed);
+        let is_llama_server = reply.headers().get(SERVER).is_some_and(|name| name == "llama.cpp");
+        if !self.is_llama_server.swap(is_llama_server, Ordering::Relaxed) && is_llama_server && !self.has_slot_dir {
+            tracing::warn!(
+                "the engine is llama-server, whose KV cache is not stored: pass its --slot-save-path as --slot-dir"
+            );
+        }
         match reply.status() {
             // The client would take this for a refusal of its own key.
             StatusCode::UNAUTHORIZED => Err(ApiError::engine("The engine refuses the gateway: set KVKEEP_ENGINE_KEY.")),

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use axum::http::StatusCode;
+use kvkeep_client::ErrorKind::Refused;
 use kvkeep_client::{Client, ClientConfig, Namespace};
 use kvkeep_core::access::TokenHash;
 use kvkeep_core::{ErrorKind, KvLayout, Role};
@@ -35,14 +36,16 @@ pub struct Tenant {
 impl Tenant {
     /// Registers a namespace. Fails if the server takes the token for another tenant's, as one without tokens does with all of them.
     pub async fn register(&self, name: &str, layout: &KvLayout, weights_id: &str) -> kvkeep_client::Result<Namespace> {
-        let namespace = self.client.register_namespace(name, layout, weights_id).await?;
+        let registered = self.client.register_namespace(name, layout, weights_id).await;
+        // A server that has refused every hello has named no tenant.
+        let has_answered = registered.as_ref().err().is_none_or(|error| error.kind() == Refused(ErrorKind::Denied));
         match &self.name {
-            Some(name) if *name != self.client.hello().tenant => {
+            Some(name) if has_answered && *name != self.client.hello().tenant => {
                 let message =
-                    "the server and the gateway give a token different tenants: pass both the same tokens file";
+                    "the server does not know a token as the gateway does: start both with the same tokens file";
                 Err(kvkeep_core::Error::new(ErrorKind::Config, message).into())
             }
-            _ => Ok(namespace),
+            _ => registered,
         }
     }
 }
@@ -65,6 +68,10 @@ pub struct Tenants {
 impl Tenants {
     pub fn open(args: &Args) -> anyhow::Result<Arc<Self>> {
         let name = concat!("kvkeep-gateway/", env!("CARGO_PKG_VERSION")).to_owned();
+        ensure!(
+            !args.endpoint.starts_with(['/', '.', '~']),
+            "--endpoint is a path: write local:DIR for a data folder, or unix:PATH for a socket"
+        );
         let client = Client::lazy(ClientConfig { endpoint: args.endpoint.clone(), name, ..ClientConfig::from_env() })?;
         let bytes = args.limits.max_buffered_bytes;
         let tenants = Arc::new(Self {

@@ -88,7 +88,11 @@ class _Gateway:
 
 def _refusal(reply: http.client.HTTPResponse) -> str:
     try:
-        message = json.loads(reply.read(_MAX_ERROR_BYTES))["error"]["message"]
+        error = json.loads(reply.read(_MAX_ERROR_BYTES))["error"]
+        # Engines report errors in a similar form, but with a number as their code.
+        message = error["message"] + (
+            "" if isinstance(error["code"], str) else ". Check that --url names kvkeep-gateway"
+        )
     except (ValueError, LookupError, TypeError):
         message = f"{reply.reason}. Check that --url names kvkeep-gateway"
     advice = " Set KVKEEP_TOKEN to your token." if reply.status == http.HTTPStatus.UNAUTHORIZED else ""

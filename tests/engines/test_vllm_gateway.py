@@ -49,7 +49,7 @@ def test_a_conversation_outlives_all_programs_and_its_kv_cache(tmp_path):
         [call] = [item for item in called.output if item.type == "function_call"]
         assert (call.name, list(json.loads(call.arguments))) == ("open", ["box"])
         result = [{"type": "function_call_output", "call_id": call.call_id, "output": "a key"}]
-        assert ask(result, previous_response_id=called.id).output_text
+        assert ask(result, previous_response_id=called.id).usage.input_tokens > called.usage.input_tokens
 
         too_long = [{"role": "user", "content": rooms(300)}, {"role": "user", "content": "Hello"}]
         with pytest.raises(openai.BadRequestError) as error:

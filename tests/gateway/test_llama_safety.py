@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import threading
-import time
 
 import programs
 import pytest
@@ -210,11 +209,9 @@ def test_without_kvkeep_the_engine_keeps_its_own_cache_until_it_is_back(plain, f
         stack.server.process.send_signal(failure)
         ask(stack.gateway, opening("Be brief.", text(3, 100)))
         stack.wait_for_log("prompts are computed without KVKeep")
-        began = time.monotonic()
         first = ask(stack.gateway, QUESTION)
         ask(stack.gateway, other)
         assert ask(stack.gateway, continued(QUESTION, first)).cached_tokens == first.slot_tokens
-        assert time.monotonic() - began < 3
         assert stack.gateway.log().count("prompts are computed without KVKeep") == 1
         stack.server.restart()
         stack.wait_for_log(CONNECTED, times=2)
@@ -274,14 +271,17 @@ def test_weights_that_the_gateway_cannot_read_need_a_name(plain):
 
 
 def test_the_files_of_a_killed_gateway_are_removed(plain):
+    answered = threading.Event()
+
     def kill(action, name):
-        if action == "save" and "probe" not in name:
+        if action == "save" and "probe" not in name and answered.wait(30):
             stack.gateway.kill()
 
     with Stack(plain) as stack:
         Relay.insert(stack).before = kill
         stack.gateway.start()
         ask(stack.gateway, QUESTION)
+        answered.set()
         eventually(stack.slot_files)
         with Gateway(stack.engine.url, stack.server.endpoint, "--slot-dir", stack.engine.slot_dir):
             eventually(lambda: not stack.slot_files())

@@ -85,6 +85,11 @@ def test_tool_calls_and_their_results_reach_the_engine_as_one_step(client, engin
         assert engine.requests[-1]["messages"] == stateful
 
 
+def test_an_engine_that_ignores_a_forced_call_gives_an_error(client):
+    with pytest.raises(openai.BadRequestError, match="chat template"):
+        ask(client, "hi", tools=TOOLS, tool_choice="required")
+
+
 def test_an_answer_that_was_cut_off_is_stored_and_does_not_break_the_next_turn(client, engine):
     engine.say(call(0, "c1", "weather", '{"ci'), finish="length")
     first = ask(client, "?", tools=TOOLS, max_output_tokens=3)

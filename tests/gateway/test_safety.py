@@ -64,10 +64,11 @@ def test_no_tenant_reaches_the_conversation_of_another(engine, tmp_path, transpo
         assert not any(key in f"{[str(headers) for headers in engine.headers]}{gateway.log()}" for key in keys)
 
 
-def test_tenants_are_not_merged_by_a_server_without_tokens(engine, server, tmp_path):
+@pytest.mark.parametrize("transport", ["endpoint", "tcp"])
+def test_tenants_are_not_merged_by_a_server_without_tokens(engine, server, tmp_path, transport):
     key = token(tmp_path / "tokens", "ada")
     with (
-        Gateway(engine.url, server.tcp, "--tokens-file", tmp_path / "tokens") as gateway,
+        Gateway(engine.url, getattr(server, transport), "--tokens-file", tmp_path / "tokens") as gateway,
         pytest.raises(openai.InternalServerError, match="same tokens file"),
     ):
         gateway.client(key).conversations.create()
@@ -105,6 +106,11 @@ def test_without_tokens_only_loopback_is_served(gateway, engine, server):
     ]:
         assert http(f"{gateway.url}/models", headers=headers)[0] == status, headers
     assert http(gateway.url.replace("/v1", "/slots"))[0] == 404
+
+
+def test_a_request_does_not_circle_between_gateways(gateway, server):
+    with Gateway(gateway.url, server.endpoint) as outer, pytest.raises(openai.APIError, match="names a gateway"):
+        outer.client().responses.create(model=MODEL, input="hi")
 
 
 def test_without_kvkeep_stateless_requests_pass_and_stateful_ones_fail_until_it_returns(engine, tmp_path):

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use super::output::Output;
 use super::streams::{self, BodyWriter, DONE, Lines};
 use super::{Gateway, prompt, truncation};
-use crate::cache::{RunningTurn, Turn};
+use crate::cache::{Ending, RunningTurn, Turn};
 use crate::engine::{next_chunk, refusal};
 use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
 use crate::item::Item;
@@ -28,6 +28,7 @@ pub struct Generation {
     reply: reqwest::Response,
     running: RunningTurn,
     lines: Lines,
+    must_call: bool,
     /// The first item that the model sees, if the history was truncated.
     pub cut: Option<String>,
 }
@@ -43,7 +44,8 @@ impl Generation {
             match engine.accepted(engine.post(ROUTE, &body).await?).await {
                 Ok(reply) => {
                     let cut = (cut > 0).then(|| items[cut].id.clone());
-                    return Ok(Self { reply, running, lines: Lines::new(limits.max_body_bytes), cut });
+                    let must_call = body.get("tool_choice").is_some_and(|choice| choice != "auto" && choice != "none");
+                    return Ok(Self { reply, running, lines: Lines::new(limits.max_body_bytes), must_call, cut });
                 }
                 Err(error) if error.code == CONTEXT_EXCEEDED && prompt.may_truncate => {
                     cut = truncation::next_cut(items, cut, prompt.former_cut).ok_or(error)?;
@@ -82,6 +84,10 @@ impl Generation {
             return Err(ApiError::engine("The engine's stream has ended before its answer."));
         }
         self.running.end(output.ending());
+        if self.must_call && output.ending() == Ending::Answer && output.cut_off().is_none() {
+            let message = "The engine has ignored 'tool_choice'. Check that the model's chat template supports tools.";
+            return Err(ApiError::invalid("tool_choice", message));
+        }
         Ok(())
     }
 }

@@ -122,13 +122,18 @@ impl Output {
         if has_call { Ending::ToolCall } else { Ending::Answer }
     }
 
-    /// Closes all items, and returns the fields of the response that describe its end.
-    pub fn finish(&mut self) -> Map<String, Value> {
-        let cut_off = match self.finish_reason.as_deref() {
+    /// Returns why the answer is incomplete.
+    pub fn cut_off(&self) -> Option<&'static str> {
+        match self.finish_reason.as_deref() {
             Some("length") => Some("max_output_tokens"),
             Some("content_filter") => Some("content_filter"),
             _ => None,
-        };
+        }
+    }
+
+    /// Closes all items, and returns the fields of the response that describe its end.
+    pub fn finish(&mut self) -> Map<String, Value> {
+        let cut_off = self.cut_off();
         // Chat templates expect an answer to every message, even an empty one.
         if self.items.iter().all(|item| matches!(item.body, ItemBody::Reasoning { .. })) {
             self.write(Channel::Answer, &Value::Null, "");

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
-use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
+use axum::http::header::{AUTHORIZATION, HOST, ORIGIN, VIA};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, Method, StatusCode, Uri};
 use axum::middleware::Next;
@@ -18,6 +18,7 @@ use serde_json::{Map, Value};
 
 use crate::api::Caller;
 use crate::args::Limits;
+use crate::engine::VIA_GATEWAY;
 use crate::error::{ApiError, Result};
 use crate::memory::{Budget, Reservation};
 use crate::tenants::Tenants;
@@ -56,6 +57,10 @@ impl Admission {
 
     async fn check(&self, request: Request) -> Result<Request> {
         let (mut head, body) = request.into_parts();
+        if head.headers.get_all(VIA).iter().any(|via| via == VIA_GATEWAY) {
+            let message = "The gateway's --engine names a gateway. Point it at the engine.";
+            return Err(ApiError::new(StatusCode::LOOP_DETECTED, "engine_error", message));
+        }
         if !self.tenants.need_tokens() && !is_local(&head.headers) {
             let message =
                 "Without --tokens-file, the gateway accepts only localhost and loopback addresses as Host and Origin.";

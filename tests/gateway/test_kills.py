@@ -15,7 +15,8 @@ from programs import Gateway, LlamaServer, Server, eventually, http
 
 TURNS_OF_CHAT = 5
 ANSWER_TOKENS = 12
-SYSTEM = "You are a guide. " + " ".join(f"Room {n} is on floor {n // 3 + 1}." for n in range(1, 12))
+SYSTEM = "You are a guide. " + " ".join(f"Room {n} is on floor {n // 3 + 1}." for n in range(1, 6))
+CONNECTED = "the KV cache is in namespace"
 TOPICS = ["the sea", "an old castle", "a red fox", "winter", "bread", "the moon", "a violin", "trains"]
 # llama.cpp rounds differently in batches of different sizes, and a stored block may come from an attempt that was killed.
 ENGINE_FLAGS = ("-c", "1024", "-np", "1", "-ub", "1", "-fa", "off")
@@ -87,6 +88,7 @@ def test_every_acknowledged_turn_survives_and_equals_that_of_an_engine_that_was_
         ThreadPoolExecutor(1) as pool,
     ):
         chatter = Chatter(gateway.client(), random.Random(seed + 1))
+        eventually(lambda: CONNECTED in gateway.log(), 120)
         chatter.turn()
         started = time.monotonic()
         chatter.turn()
@@ -109,7 +111,7 @@ def test_every_acknowledged_turn_survives_and_equals_that_of_an_engine_that_was_
             for victim in killed:
                 victim.wait()
             is_new_engine = engine in killed
-        eventually(lambda: "the KV cache is in namespace" in gateway.log(), 120)
+        eventually(lambda: CONNECTED in gateway.log(), 120)
         chatter.turn()
         restored += is_new_engine and chatter.acknowledged[-1].response.usage.input_tokens_details.cached_tokens > 0
         assert restored, "no new engine has loaded a cache, so the texts would prove nothing"

@@ -107,6 +107,25 @@ def test_a_restart_with_other_weights_just_before_an_action_mixes_nothing(plain,
         ask(stack.gateway, QUESTION).assert_computed_like(expected)
 
 
+def test_a_request_does_not_displace_a_slow_probe(plain):
+    probes, answered = [], threading.Event()
+
+    def delay(action, name):
+        if action == "save" and "probe" in name:
+            probes.append(name)
+            stack.wait_for_log("not known yet")
+            answered.wait(1)
+
+    with Stack(plain) as stack:
+        Relay.insert(stack).before = delay
+        stack.gateway.start()
+        eventually(lambda: probes)
+        ask(stack.gateway, QUESTION)
+        answered.set()
+        stack.wait_for_log(CONNECTED)
+        assert len(probes) == 1
+
+
 def test_weights_that_change_under_a_running_engine_end_its_cache(plain, tmp_path):
     with Stack(plain) as stack:
         stack.wait_for_log(CONNECTED)

@@ -1,6 +1,7 @@
 //! One process of the engine, with everything that ends when it restarts.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Result;
@@ -36,6 +37,7 @@ pub struct Instance {
     shared: Arc<Shared>,
     seen_at: Instant,
     identified: watch::Sender<Identified>,
+    is_probing: AtomicBool,
     bindings: Mutex<Vec<Arc<Binding>>>,
 }
 
@@ -49,6 +51,7 @@ impl Instance {
             shared: Arc::clone(shared),
             seen_at: Instant::now(),
             identified: watch::Sender::new(None),
+            is_probing: AtomicBool::new(false),
             bindings: Mutex::default(),
         });
         tokio::spawn(instance.replaced.clone().run_until_cancelled_owned(Arc::clone(&instance).identify()));
@@ -58,7 +61,9 @@ impl Instance {
     async fn identify(self: Arc<Self>) {
         let (mut pause, mut files) = (PAUSES.0, None);
         let identity = loop {
-            match self.attempt(&mut files).await {
+            let attempt = self.attempt(&mut files).await;
+            self.is_probing.store(false, Ordering::Relaxed);
+            match attempt {
                 Ok(identity) => break Arc::new(identity),
                 Err(error) => {
                     self.shared.warnings.warn(NO_IDENTITY, &error);
@@ -93,6 +98,7 @@ impl Instance {
         files.check()?;
         check_engine(server, &self.props).await?;
         let owner = only_tenant.as_deref().map_or(u128::MAX, owner_of);
+        self.is_probing.store(true, Ordering::Relaxed);
         let mut slot = self.table.reserve(&Wish { owner, prompt: &[], is_unified: false }).await;
         // The probe comes first, while requests still wait: in a batch with theirs, it could round differently.
         let probe = Probe::run(server, folder, &mut slot).await?;
@@ -100,6 +106,11 @@ impl Instance {
         let identity = Identity::new(args, &self.props, files.clone(), probe).await?;
         identity.confirm(server).await?;
         Ok(identity)
+    }
+
+    /// Whether requests must reserve their slots even without a cache. Otherwise steady traffic would displace every probe.
+    pub fn is_probing(&self) -> bool {
+        self.is_probing.load(Ordering::Relaxed)
     }
 
     /// Returns the identity if it is known by now.

@@ -181,7 +181,7 @@ impl Slots {
         {
             binding = None;
         }
-        if binding.is_none() && shared.only_tenant.is_some() {
+        if binding.is_none() && shared.only_tenant.is_some() && !instance.is_probing() {
             // The engine uses its own cache in RAM only if it chooses the slot.
             instance.table.forget();
             return None;

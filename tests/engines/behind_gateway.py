@@ -42,6 +42,7 @@ class Deployment(contextlib.ExitStack):
         own = ["--endpoint", self.server.endpoint, "--durable", "--tokenizer", model, "--served-model-name", "smol"]
         services.engine(model, *own, *sizes, *flags, port=self._port)
         services.wait()
+        eventually(lambda: "the engine is warmed up" in self.gateway.log())
 
     def kv_sessions(self, id):
         """Returns the sessions that the connector has stored for a conversation."""

@@ -19,6 +19,8 @@ from behind_gateway import Deployment, eventually, rooms
 TOKEN_BYTES = 30 * 2 * 192 * 4
 BLOCK_TOKENS = 128
 CONTEXT = 4608
+IDLE_SECONDS = 3
+"""Between the start and the first request. The engine finishes its probe in this time."""
 
 
 def first_token(client, **options):
@@ -56,6 +58,7 @@ def main():
         ratios = {"first": [], "second": []}
         for _ in range(rounds):
             deployment.restart(context=CONTEXT)
+            time.sleep(IDLE_SECONDS)
             for which, root in zip(ratios, roots, strict=True):
                 options = {"previous_response_id": root.id, "store": False}
                 times, responses = zip(

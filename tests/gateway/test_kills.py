@@ -97,7 +97,10 @@ def test_every_acknowledged_turn_survives_and_equals_that_of_an_engine_that_was_
         for number in range(rounds):
             killed, before = [], len(chatter.acknowledged)
             talking = pool.submit(chatter.talk, killed)
-            time.sleep(rng.uniform(0, 2.5 * turn_seconds))
+            # The first turn after a start is slow, so few kills would otherwise come after an acknowledgement.
+            if rng.random() < 0.6:
+                eventually(lambda n=before, t=talking: len(chatter.acknowledged) > n or t.done(), 300)
+            time.sleep(rng.uniform(0, turn_seconds) * rng.choice([0.02, 1, 2]))
             killed += rng.sample([server, engine, gateway], 3 if (rounds - number) % 2 else rng.randint(1, 2))
             for victim in killed:
                 victim.process.kill()

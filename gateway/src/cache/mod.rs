@@ -4,6 +4,7 @@ mod connector;
 mod deletions;
 mod namespaces;
 mod pace;
+mod warm_up;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,6 +62,9 @@ pub struct RunningTurn {
 impl Cache {
     pub fn new(args: &Args, engine: &Engine, tenants: &Tenants) -> anyhow::Result<Self> {
         let slots = Slots::new(&args.llama, engine, tenants);
+        if slots.is_none() {
+            tokio::spawn(warm_up::warm_up(engine.clone()));
+        }
         Ok(Self { pace: Arc::default(), connector: Connector::new(tenants.own()), slots })
     }
 

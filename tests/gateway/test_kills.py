@@ -120,7 +120,7 @@ def test_every_acknowledged_turn_survives_and_equals_that_of_an_engine_that_was_
         assert restored, "no new engine has loaded a cache, so the texts would prove nothing"
 
         client = chatter.client
-        with LlamaServer(*ENGINE_FLAGS) as reference:
+        with LlamaServer(*ENGINE_FLAGS, "--cache-ram", "0") as reference:
             for turn in chatter.acknowledged:
                 items = list(client.conversations.items.list(turn.conversation, order="asc"))
                 assert [item.role for item in items] == ["system"] + ["user", "assistant"] * (len(items) // 2)

@@ -1082,8 +1082,10 @@ class Sessions:
         attributes: Mapping[str, str] | None = None,
         all_namespaces: bool = False,
         limit: int = 1000,
+        active_only: bool = False,
         call: Call | None = None,
-    ) -> builtins.list[SessionInfo]: ...
+    ) -> builtins.list[SessionInfo]:
+        """Idle sessions follow the others, and are read from the archive. `active_only` leaves them out."""
     def keys(self, id: str, *, call: Call | None = None) -> builtins.list[bytes | None]:
         """Keys of its blocks. None for blocks that are not cached on this node."""
     def restore(

@@ -140,7 +140,7 @@ impl Sessions {
 
     #[pyo3(signature = (
         prefix = String::new(), *, durability = None, state = None, attributes = None, all_namespaces = false, limit = 1000,
-        call = None,
+        active_only = false, call = None,
     ))]
     fn list(
         &self,
@@ -150,6 +150,7 @@ impl Sessions {
         attributes: Option<BTreeMap<String, String>>,
         all_namespaces: bool,
         limit: usize,
+        active_only: bool,
         call: Option<&Call>,
     ) -> PyResult<Vec<SessionInfo>> {
         let which = ListSessions {
@@ -159,8 +160,10 @@ impl Sessions {
             state: state.map(self::state).transpose()?,
             attributes: attributes.unwrap_or_default(),
         };
-        let (found, _) =
-            self.0.get().run(call, async move |ns, call| ns.sessions().list(&which, limit, &call).await)?;
+        let (found, _) = self.0.get().run(call, async move |ns, call| match active_only {
+            true => ns.sessions().list_active(&which, limit, &call).await,
+            false => ns.sessions().list(&which, limit, &call).await,
+        })?;
         Ok(found.into_iter().map(SessionInfo::from).collect())
     }
 

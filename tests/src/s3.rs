@@ -63,6 +63,9 @@ struct ProxyState {
     flipped: HashSet<String>,
     /// The first line of each request.
     requests: Vec<String>,
+    /// For each request, one more than the highest number of a request that was answered before it arrived.
+    rounds: Vec<usize>,
+    answered_round: usize,
     /// Gets of paths with this text fail as for an object in a cold storage class.
     cold: Option<String>,
 }
@@ -99,6 +102,8 @@ impl S3Server {
             injected: HashSet::new(),
             flipped: HashSet::new(),
             requests: Vec::new(),
+            rounds: Vec::new(),
+            answered_round: 0,
             cold: None,
         };
         let proxy = listener.local_addr().expect("it has an address").to_string();
@@ -156,6 +161,14 @@ impl S3Server {
         self.state.lock().expect("the proxy works").requests.clone()
     }
 
+    /// Returns a number for each request so far. It is higher than those of all requests that it may have waited for.
+    ///
+    /// # Panics
+    /// If the proxy has panicked.
+    pub fn rounds(&self) -> Vec<usize> {
+        self.state.lock().expect("the proxy works").rounds.clone()
+    }
+
     /// Returns the faults that have changed a request or a reply so far.
     ///
     /// # Panics
@@ -194,7 +207,12 @@ fn pass_on(mut client: TcpStream, server: &str, state: &Mutex<ProxyState>) -> io
         format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n{body}", body.len())
     };
     let request = head.lines().next().unwrap_or_default();
-    state().requests.push(request.to_owned());
+    let round = {
+        let ProxyState { requests, rounds, answered_round, .. } = &mut *state();
+        requests.push(request.to_owned());
+        rounds.push(*answered_round + 1);
+        *answered_round + 1
+    };
     if request.starts_with("GET")
         && !request.contains('?')
         && state().cold.as_ref().is_some_and(|text| request.contains(text))
@@ -232,6 +250,10 @@ fn pass_on(mut client: TcpStream, server: &str, state: &Mutex<ProxyState>) -> io
             reply[middle] ^= u8::from(injected(is_first));
         }
         _ => {}
+    }
+    {
+        let answered = &mut state().answered_round;
+        *answered = round.max(*answered);
     }
     client.write_all(&reply)
 }

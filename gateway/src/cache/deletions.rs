@@ -86,7 +86,7 @@ impl Deletion {
         // A deletion is a write to the session log even if there is no session, whereas a listing only reads.
         if let Some(any) = handles.first().filter(|_| self.is_swept) {
             let which = ListSessions { all_namespaces: true, id_prefix: self.session.clone(), ..Default::default() };
-            let (found, _) = self.client.attach(*any).sessions().list(&which, usize::MAX, &call).await?;
+            let (found, _) = self.client.attach(*any).sessions().list_active(&which, usize::MAX, &call).await?;
             handles.retain(|handle| found.iter().any(|session| session.handle.namespace == handle.namespace));
         }
         let delete = async |handle| self.client.attach(handle).sessions().delete(&self.session, &call).await;

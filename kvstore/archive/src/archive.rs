@@ -1,8 +1,8 @@
 //! Joins bucket, keys, inventory and block index, and keeps the last two in step with the bucket.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::time::Instant;
+use std::sync::atomic::Ordering;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kvkeep_core::session::text::AppendedTokens;
@@ -10,35 +10,28 @@ use kvkeep_core::{ChunkSums, Digest, Error, ErrorKind, Handle, NamespaceId, Resu
 use kvkeep_crypto::{DataKey, MasterKeys};
 use kvkeep_rate::RateBudget;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use tokio::sync::Semaphore;
 
 use crate::block_index::BlockIndex;
-use crate::bucket::{ArchiveBucket, Download, LIST_PAGE};
+use crate::bucket::{ArchiveBucket, Download, LIST_PAGE, Urgency};
 use crate::config::ArchiveSection;
-use crate::inventory::{ArchivedObject, CurrentBlocks, Inventory, is_locked};
+use crate::idle_mark::IdleMark;
+use crate::inventory::{ArchivedObject, CurrentBlocks, Inventory, SessionCopy, is_locked};
 use crate::keyring::{Keyring, MasterKeyCounts};
-use crate::names::{KeyName, NameHash, ObjectName, ROOT, Scope};
+use crate::known_folders::KnownFolders;
+use crate::names::{KeyName, NameHash, ObjectName, Scope};
 use crate::object::{MAX_HEAD_BYTES, ObjectDescription, ObjectIndex, Section, StoredHead, damaged};
+use crate::pages::Listing;
 
-/// Maximum number of heads that one refresh reads at the same time.
+/// Maximum number of heads that one listing in the background reads at the same time.
 const MAX_HEAD_READS: usize = 16;
-/// Maximum number of unreadable heads that one refresh tries again, unless one of them has become readable.
-const MAX_RETRIED_HEADS: usize = 64;
-/// Maximum number of ranges of a listing, which are listed at the same time.
-const MAX_LIST_RANGES: usize = 16;
+/// The same for all listings for which clients wait, together.
+const MAX_CLIENT_HEAD_READS: usize = 256;
+/// Maximum number of pages that one call of [`Archive::delete_folder`] deletes.
+const MAX_DELETED_PAGES: usize = 8;
 
 /// Returns the digests that keys have in a namespace of this cluster.
 pub type DigestsOfKeys = Box<dyn Fn(Handle, &[&[u8]]) -> Vec<Digest> + Send + Sync>;
-
-/// The results of a listing that the inventory does not have.
-#[derive(Debug)]
-pub struct OtherPaths {
-    /// The number of objects in folders that are being deleted.
-    pub deleted: u64,
-    /// Paths that no node has written.
-    pub foreign: Vec<String>,
-    /// The folders of namespaces that have only keys.
-    pub only_keys: BTreeSet<Scope>,
-}
 
 /// The archive, as one node sees it.
 pub struct Archive {
@@ -46,20 +39,23 @@ pub struct Archive {
     pub config: ArchiveSection,
     /// The storage.
     pub bucket: Arc<ArchiveBucket>,
+    /// Shows that sessions have left for it.
+    pub idle_mark: IdleMark,
     pub(crate) keyring: Keyring,
     pub(crate) write_budget: RateBudget,
     /// Held by the upload that fills its next object. If all filled theirs together, they would send them in one burst.
     pub(crate) filling: tokio::sync::Mutex<()>,
     digests_of_keys: DigestsOfKeys,
-    /// Locked before `block_index`.
-    inventory: RwLock<Inventory>,
+    /// Locked before `deleted`.
+    pub(crate) known: Mutex<KnownFolders>,
+    /// Locked before `known` and `block_index`.
+    pub(crate) inventory: RwLock<Inventory>,
     block_index: RwLock<BlockIndex>,
     /// The handle and the weights id of each namespace of the cluster.
     namespaces: RwLock<HashMap<NameHash, CurrentBlocks>>,
     /// Folders that are being deleted. They count as empty.
     deleted: RwLock<HashSet<Scope>>,
-    /// The start of the last complete listing.
-    listed: Mutex<Option<Instant>>,
+    client_head_reads: Semaphore,
 }
 
 impl Archive {
@@ -73,6 +69,7 @@ impl Archive {
         let bucket = Arc::new(bucket);
         Self {
             config: config.clone(),
+            idle_mark: IdleMark::new(Arc::clone(&bucket)),
             keyring: Keyring::new(Arc::clone(&bucket), masters),
             bucket,
             write_budget: RateBudget::new(config.write_bytes_per_s.0),
@@ -82,7 +79,8 @@ impl Archive {
             block_index: RwLock::default(),
             namespaces: RwLock::default(),
             deleted: RwLock::default(),
-            listed: Mutex::default(),
+            known: Mutex::default(),
+            client_head_reads: Semaphore::new(MAX_CLIENT_HEAD_READS),
         }
     }
 
@@ -94,11 +92,6 @@ impl Archive {
     /// Locks the block index for reading.
     pub fn block_index(&self) -> RwLockReadGuard<'_, BlockIndex> {
         self.block_index.read()
-    }
-
-    /// Returns the start of the last complete listing.
-    pub fn listed(&self) -> Option<Instant> {
-        *self.listed.lock()
     }
 
     /// Returns whether a folder, or that of its namespace, is being deleted.
@@ -117,6 +110,13 @@ impl Archive {
     pub fn add_deleted(&self, scope: Scope) {
         self.deleted.write().insert(scope);
         self.forget_folder(scope);
+    }
+
+    /// Shows a folder again whose deletion, and that of its namespace, has ended.
+    pub fn remove_deleted(&self, scope: Scope) {
+        if self.is_deleted(scope) {
+            self.deleted.write().retain(|deleted| ![scope, scope.of_namespace()].contains(deleted));
+        }
     }
 
     /// Sets the namespaces of the cluster. If they have changed, this returns true, and [`Self::index_blocks`] has work.
@@ -151,22 +151,6 @@ impl Archive {
         names
     }
 
-    /// Lists a folder, or everything, and reads the heads of new objects. Returns the listed paths that the inventory does not have.
-    ///
-    /// # Errors
-    /// If a request fails. The heads that were read until then stay in the inventory.
-    pub async fn refresh(&self, scope: Option<Scope>) -> Result<OtherPaths> {
-        self.list(scope, MAX_RETRIED_HEADS).await
-    }
-
-    /// As [`Self::refresh`], but it tries all heads again that could not be read before.
-    ///
-    /// # Errors
-    /// As [`Self::refresh`].
-    pub async fn reread(&self, scope: Option<Scope>) -> Result<OtherPaths> {
-        self.list(scope, usize::MAX).await
-    }
-
     /// Fails if this node lacks the master key for an object in a folder or anywhere.
     ///
     /// # Errors
@@ -180,104 +164,21 @@ impl Archive {
         })
     }
 
-    /// Returns paths that divide the known objects into ranges of equal size, each with at least one page.
-    fn list_bounds(&self) -> Vec<String> {
-        let inventory = self.inventory();
-        // The page that ends a range should also show the first path after it.
-        let pages = (inventory.totals().objects as usize).div_ceil(MAX_LIST_RANGES * LIST_PAGE).max(1);
-        let step = pages * LIST_PAGE - LIST_PAGE / 10;
-        let mut bounds: Vec<_> =
-            inventory.within(None).skip(step).step_by(step).map(|(name, _)| name.to_string()).collect();
-        bounds.sort_unstable();
-        bounds
-    }
-
-    async fn list(&self, scope: Option<Scope>, max_retries: usize) -> Result<OtherPaths> {
-        let began = Instant::now();
-        let mut unlisted = std::collections::BTreeMap::new();
-        let listing = match scope {
-            Some(scope) => self.bucket.list(&scope.to_string()).await?,
-            None => {
-                let listing = self.bucket.list_in_ranges(ROOT, &self.list_bounds()).await?;
-                let folders = listing
-                    .unlisted
-                    .iter()
-                    .filter_map(|(path, cause)| Some((Scope::around(path)?, crate::bucket::unlisted(path, cause))));
-                unlisted.extend(folders);
-                self.inventory.write().unlisted.clone_from(&unlisted);
-                listing.objects
-            }
-        };
-        let is_listed =
-            |folder: Scope| !unlisted.contains_key(&folder) && !unlisted.contains_key(&folder.of_namespace());
-        if scope.is_none() {
-            let keys: HashSet<_> = listing.iter().filter_map(|(path, _)| KeyName::parse(path)).collect();
-            let is_gone =
-                |key: KeyName| !keys.contains(&key) && is_listed(Scope { namespace: key.namespace, session: None });
-            for namespace in self.keyring.forget(|key, since| since < began && is_gone(key)) {
-                self.forget_folder(Scope { namespace, session: None });
-            }
-        }
-        let sizes: HashMap<_, _> =
-            listing.iter().filter_map(|(path, bytes)| Some((ObjectName::parse(path)?, *bytes))).collect();
-        let gone: Vec<_> = self
-            .inventory()
-            .known_before(scope, began)
-            .filter(|name| !sizes.contains_key(name) && is_listed(name.copy.scope()))
-            .collect();
-        gone.iter().for_each(|name| self.forget(name));
-        let (mut new, mut unreadable) = (Vec::new(), Vec::new());
-        for (name, bytes) in sizes.iter().filter(|(name, _)| !self.is_deleted(name.copy.scope())) {
-            let is_readable = self.inventory().get(name).map(Result::is_ok);
-            if *bytes != name.bytes {
-                self.add_unreadable(*name, torn());
-            } else if is_readable.is_none() {
-                new.push(*name);
-            } else if is_readable == Some(false) {
-                unreadable.push((self.inventory().read_at(name), *name));
-            }
-            tokio::task::consume_budget().await;
-        }
-        self.read_heads(new).await?;
-        unreadable.sort_unstable();
-        let mut first: Vec<_> = unreadable.into_iter().map(|(_, name)| name).collect();
-        let others = first.split_off(max_retries.min(first.len()));
-        self.read_heads(first.clone()).await?;
-        // The operator may have added a master key or changed a policy, which helps the others as well.
-        if first.iter().any(|name| self.inventory().get(name).is_some_and(Result::is_ok)) {
-            self.read_heads(others).await?;
-        }
-        if scope.is_none() {
-            let mut listed = self.listed.lock();
-            *listed = listed.max(Some(began));
-        }
-        let is_foreign = |path: &String| ObjectName::parse(path).is_none() && KeyName::parse(path).is_none();
-        let used: HashSet<_> = sizes
-            .keys()
-            .map(|name| name.copy.namespace)
-            .chain(unlisted.keys().map(|folder| folder.namespace))
-            .collect();
-        let keys =
-            listing.iter().filter_map(|(path, _)| KeyName::parse(path)).filter(|key| !used.contains(&key.namespace));
-        Ok(OtherPaths {
-            only_keys: keys.map(|key| Scope { namespace: key.namespace, session: None }).collect(),
-            deleted: sizes.keys().filter(|name| self.is_deleted(name.copy.scope())).count() as u64,
-            foreign: listing.into_iter().map(|(path, _)| path).filter(is_foreign).collect(),
-        })
-    }
-
-    /// Brings the block index in step with the namespaces of the cluster.
+    /// Brings the block index in step with the namespaces of the cluster: all of it, or one folder for a client that waits.
     ///
     /// # Errors
     /// If a request fails.
-    pub async fn index_blocks(&self) -> Result<()> {
-        let objects: Vec<_> = self.inventory().within(None).filter_map(|(_, head)| head.clone().ok()).collect();
+    pub async fn index_blocks(&self, folder: Option<Scope>) -> Result<()> {
+        let objects: Vec<_> = self.inventory().within(folder).filter_map(|(_, head)| head.clone().ok()).collect();
         let (mut missing, mut blocks) = (Vec::new(), 0);
         for object in objects {
             let (indexed, wanted) =
                 (self.block_index().of_object(&object.name).map(|(handle, _)| handle), self.handle_of(&object));
             if indexed != wanted {
-                self.block_index.write().remove(&object.name);
+                // Another task may have indexed it since.
+                if indexed.is_some() {
+                    self.block_index.write().remove(&object.name);
+                }
                 if wanted.is_some() && self.has_space(blocks + object.blocks as usize) {
                     blocks += object.blocks as usize;
                     missing.push(object.name);
@@ -285,7 +186,7 @@ impl Archive {
             }
             tokio::task::consume_budget().await;
         }
-        self.read_heads(missing).await
+        self.read_heads(missing, if folder.is_some() { Urgency::Client } else { Urgency::Background }).await
     }
 
     /// Returns the handle with which clients of this cluster can use the blocks of an object.
@@ -300,13 +201,21 @@ impl Archive {
         self.block_index().blocks() + blocks <= self.config.max_blocks as usize
     }
 
-    async fn read_heads(&self, names: Vec<ObjectName>) -> Result<()> {
+    /// Reads the head of an object when it is its turn.
+    async fn head_in_turn(&self, name: ObjectName, urgency: Urgency) -> Result<(ObjectReader, ObjectDescription)> {
+        self.bucket.wait_unless_urgent(urgency).await;
+        let _turn = if urgency == Urgency::Client { self.client_head_reads.acquire().await.ok() } else { None };
+        self.begin_read(name, name.head_bytes.into()).await
+    }
+
+    pub(crate) async fn read_heads(&self, names: Vec<ObjectName>, urgency: Urgency) -> Result<()> {
         let read = |name: ObjectName| async move {
-            self.bucket.wait_for_budget().await;
-            match self.begin_read(name, name.head_bytes.into()).await {
+            let _hold = self.hold(name.copy.scope());
+            match self.head_in_turn(name, urgency).await {
                 Ok((reader, description)) => {
                     let known = self.inventory().get(&name).and_then(|head| head.clone().ok());
-                    let new = || Arc::new(ArchivedObject::new(name, description, &reader.index, reader.key.is_some()));
+                    let key = reader.key.as_ref().map(|key| key.id());
+                    let new = || Arc::new(ArchivedObject::new(name, description, &reader.index, key));
                     let object = known.unwrap_or_else(new);
                     self.add(&object, self.handle_of(&object), &reader.index);
                 }
@@ -318,7 +227,23 @@ impl Archive {
             }
             Ok(())
         };
-        stream::iter(names).map(read).buffer_unordered(MAX_HEAD_READS).try_collect().await
+        let at_once = if urgency == Urgency::Client { MAX_CLIENT_HEAD_READS } else { MAX_HEAD_READS };
+        stream::iter(names).map(read).buffer_unordered(at_once).try_collect().await
+    }
+
+    /// Reads the digests that the blocks of a copy have under a handle, for a client that waits.
+    ///
+    /// # Errors
+    /// As [`Self::read`].
+    pub async fn read_digests(&self, copy: &SessionCopy, handle: Handle) -> Result<Vec<Digest>> {
+        let links: Vec<_> = copy.links.iter().map(|link| (link.object.name, link.blocks as usize)).collect();
+        let read = |(name, blocks): (ObjectName, usize)| async move {
+            let index = self.head_in_turn(name, Urgency::Client).await?.0.index;
+            let mut keys = index.keys();
+            keys.truncate(blocks);
+            Ok((self.digests_of_keys)(handle, &keys))
+        };
+        stream::iter(links).map(read).buffered(MAX_CLIENT_HEAD_READS).try_concat().await
     }
 
     /// Adds an object to the inventory, and with a handle also to the block index.
@@ -334,7 +259,7 @@ impl Archive {
         }
     }
 
-    fn add_unreadable(&self, name: ObjectName, why: Error) {
+    pub(crate) fn add_unreadable(&self, name: ObjectName, why: Error) {
         let mut inventory = self.inventory.write();
         if !self.is_deleted(name.copy.scope()) {
             self.block_index.write().remove(&name);
@@ -352,18 +277,22 @@ impl Archive {
         if let Some((_, hashes)) = indexed.filter(|(indexed, _)| *indexed == handle) {
             return Ok(hashes);
         }
-        self.bucket.wait_for_budget().await;
-        Ok(self.hashes(handle, &self.begin_read(object.name, object.name.head_bytes.into()).await?.0.index))
+        Ok(self.hashes(handle, &self.head_in_turn(object.name, Urgency::Background).await?.0.index))
     }
 
     /// Removes an object from the inventory and the block index, until a listing has it again.
     pub fn forget(&self, name: &ObjectName) {
-        let mut inventory = self.inventory.write();
+        self.forget_locked(&mut self.inventory.write(), name);
+    }
+
+    pub(crate) fn forget_locked(&self, inventory: &mut Inventory, name: &ObjectName) {
         inventory.remove(name);
         self.block_index.write().remove(name);
     }
 
-    fn forget_folder(&self, scope: Scope) {
+    /// Forgets a folder that is being deleted.
+    pub(crate) fn forget_folder(&self, scope: Scope) {
+        self.known.lock().set_deleted(scope);
         let names: Vec<_> = self.inventory().within(Some(scope)).map(|(name, _)| *name).collect();
         names.iter().for_each(|name| self.forget(name));
         if scope.session.is_none() {
@@ -378,6 +307,7 @@ impl Archive {
             Err(error) => self.bucket.blame(error).await,
         };
         if error.kind() == ErrorKind::Unavailable {
+            let _hold = self.hold(name.copy.scope());
             self.add_unreadable(name, error.clone());
         }
         Err(error)
@@ -426,14 +356,23 @@ impl Archive {
     /// # Errors
     /// As [`Self::read`].
     pub async fn read_tokens(&self, object: &ArchivedObject) -> Result<Vec<AppendedTokens>> {
-        let (mut reader, _) = self.begin_read(object.name, object.name.head_bytes.into()).await?;
-        let (index, mut all) = (Arc::clone(&reader.index), Vec::new());
-        let bytes: u64 = index.tokens.iter().map(|section| u64::from(section.stored_len)).sum();
-        if bytes > 0 {
-            reader.download =
-                self.bucket.get(&object.name.to_string(), Some(object.name.bytes - bytes..object.name.bytes)).await?;
+        let (name, bytes) =
+            (object.name, object.tokens.iter().map(|section| u64::from(section.stored_len)).sum::<u64>());
+        if bytes == 0 {
+            return Ok(Vec::new());
         }
-        for section in &index.tokens {
+        let key = match object.key {
+            Some(id) => Some(self.keyring.get(KeyName { namespace: name.copy.namespace, id }).await?),
+            None => None,
+        };
+        let download = match self.bucket.get(&name.to_string(), Some(name.bytes - bytes..name.bytes)).await {
+            Ok(download) if download.object_bytes != name.bytes => return Err(torn()),
+            Ok(download) => download,
+            Err(error) => return Err(self.bucket.blame(error).await),
+        };
+        let (mut reader, mut all) =
+            (ObjectReader { index: Arc::default(), download, key, stored: Vec::new() }, Vec::new());
+        for section in &object.tokens {
             all.push(AppendedTokens::decode(&reader.next_decoded(section).await?)?);
         }
         Ok(all)
@@ -465,29 +404,58 @@ impl Archive {
     /// If a request fails.
     pub async fn delete(&self, names: &[ObjectName]) -> Result<()> {
         names.iter().for_each(|name| self.forget(name));
-        self.bucket.delete(&names.iter().map(ToString::to_string).collect::<Vec<_>>()).await
+        self.delete_paths(&names.iter().map(ToString::to_string).collect::<Vec<_>>()).await
     }
 
-    /// Lists a folder, even one that is being deleted, and returns when its oldest object was written.
+    /// Lists the first page of a folder, even one that is being deleted, and returns when its oldest object was written.
     ///
     /// # Errors
     /// If a request fails.
     pub async fn oldest_ms(&self, scope: Scope) -> Result<Option<u64>> {
-        let listing = self.bucket.list(&scope.to_string()).await?;
-        Ok(listing.iter().filter_map(|(path, _)| ObjectName::parse(path)).map(|name| name.written_ms).min())
+        let paths = self.first_paths(scope).await?.0;
+        Ok(paths.iter().filter_map(|path| ObjectName::parse(path)).map(|name| name.written_ms).min())
     }
 
-    /// Deletes everything in a folder, the keys first.
+    /// Returns the first paths in a folder, which begin with its keys, and whether there are more.
+    async fn first_paths(&self, scope: Scope) -> Result<(Vec<String>, bool)> {
+        let first = Listing::new(None, LIST_PAGE - LIST_PAGE / 10);
+        let page = self.bucket.list_page(&scope.to_string(), first, Urgency::Background).await?;
+        match page.unlisted.first() {
+            Some((path, cause)) => Err(crate::bucket::unlisted(path, cause)),
+            None => Ok((page.objects.into_iter().map(|(path, _)| path).collect(), page.is_full)),
+        }
+    }
+
+    /// Deletes the first pages of a folder, the keys first. Returns whether the folder is empty then. `is_wanted` is asked after
+    /// each listing, because a node that was suspended before it could otherwise delete the objects of a later session.
     ///
     /// # Errors
     /// If a request fails.
-    pub async fn delete_folder(&self, scope: Scope) -> Result<()> {
-        let paths = self.bucket.list(&scope.to_string()).await?.into_iter().map(|(path, _)| path);
-        let (keys, objects): (Vec<_>, Vec<_>) = paths.partition(|path| KeyName::parse(path).is_some());
-        self.bucket.delete(&keys).await?;
-        self.bucket.delete(&objects).await?;
-        self.forget_folder(scope);
-        self.bucket.delete_folder(&scope.to_string()).await
+    pub async fn delete_folder<F: Future<Output = Result<bool>>>(
+        &self,
+        scope: Scope,
+        is_wanted: impl Fn() -> F,
+    ) -> Result<bool> {
+        for _ in 0..MAX_DELETED_PAGES {
+            let (paths, has_more) = self.first_paths(scope).await?;
+            if !is_wanted().await? {
+                return Ok(false);
+            }
+            let (keys, objects): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| KeyName::parse(path).is_some());
+            self.bucket.delete(&keys).await?;
+            self.delete_paths(&objects).await?;
+            if !has_more {
+                self.forget_folder(scope);
+                return self.bucket.delete_folder(&scope.to_string()).await.map(|()| true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn delete_paths(&self, paths: &[String]) -> Result<()> {
+        self.bucket.delete(paths).await?;
+        self.bucket.traffic.deleted_objects.fetch_add(paths.len() as u64, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns the number of data keys that each master key wraps. With `rewrap`, the current one first wraps all of them.
@@ -499,7 +467,7 @@ impl Archive {
     }
 }
 
-fn torn() -> Error {
+pub(crate) fn torn() -> Error {
     damaged("it does not have the size in its name")
 }
 

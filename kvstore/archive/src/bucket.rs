@@ -21,8 +21,9 @@ use object_store::{
 };
 use parking_lot::Mutex;
 
-use crate::folder::{ArchiveFolder, Listing};
-use crate::names::ROOT;
+use crate::folder::ArchiveFolder;
+use crate::names::{NameHash, ROOT, Scope};
+use crate::pages::Listing;
 
 /// How often a failed request is repeated. The pauses grow from 100 ms on.
 const MAX_RETRIES: usize = 5;
@@ -72,6 +73,17 @@ pub(crate) fn check_url(url: &str) -> Result<()> {
     if folder_of(url).is_some() { Ok(()) } else { split_url(url).map(drop) }
 }
 
+/// Who waits for a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Urgency {
+    /// Nobody. It counts towards `archive.requests_per_s`.
+    Background,
+    /// An operator's command, which may read the whole archive. It counts as well, and tries all unreadable objects again.
+    Operator,
+    /// A call for one session.
+    Client,
+}
+
 /// The traffic of this node since its start.
 #[derive(Debug, Default)]
 pub struct BucketTraffic {
@@ -83,6 +95,8 @@ pub struct BucketTraffic {
     pub written_bytes: AtomicU64,
     /// Bytes that were read.
     pub read_bytes: AtomicU64,
+    /// Objects that were deleted.
+    pub deleted_objects: AtomicU64,
 }
 
 /// The storage of the archive: a path in a bucket, or a folder.
@@ -139,7 +153,7 @@ impl ArchiveBucket {
     /// Decides whose fault a failed read is. If the storage answers another request, the result is a refusal of that one object,
     /// with the kind `Unavailable`. Stores have too many ways to say that an object is cold or forbidden for a list of their codes.
     pub(crate) async fn blame(&self, error: Error) -> Error {
-        if error.kind() != ErrorKind::Io || self.list(&format!("{ROOT}/probe")).await.is_err() {
+        if error.kind() != ErrorKind::Io || self.list(&format!("{ROOT}/probe"), Urgency::Background).await.is_err() {
             return error;
         }
         let message =
@@ -156,6 +170,12 @@ impl ArchiveBucket {
     /// Waits until the budget allows one more request.
     pub(crate) async fn wait_for_budget(&self) {
         self.budget.spend(1).await;
+    }
+
+    pub(crate) async fn wait_unless_urgent(&self, urgency: Urgency) {
+        if urgency != Urgency::Client {
+            self.wait_for_budget().await;
+        }
     }
 
     /// Writes an object. After a failure, it may exist all the same.
@@ -200,55 +220,75 @@ impl ArchiveBucket {
     }
 
     /// Returns path and size of all objects in a folder.
-    pub(crate) async fn list(&self, folder: &str) -> Result<Vec<(String, u64)>> {
-        let listing = self.list_in_ranges(folder, &[]).await?;
+    pub(crate) async fn list(&self, folder: &str, urgency: Urgency) -> Result<Vec<(String, u64)>> {
+        let listing = self.list_page(folder, Listing::new(None, usize::MAX), urgency).await?;
         listing.unlisted.first().map_or(Ok(listing.objects), |(path, cause)| Err(unlisted(path, cause)))
     }
 
-    /// As [`Self::list`], but it lists the ranges between some sorted paths at the same time, and goes on after an unreadable subfolder.
-    pub(crate) async fn list_in_ranges(&self, folder: &str, bounds: &[String]) -> Result<Listing> {
+    /// Fills a page with the objects in a folder. It goes on after an unreadable subfolder.
+    pub(crate) async fn list_page(&self, folder: &str, mut page: Listing, urgency: Urgency) -> Result<Listing> {
         if let Some(root) = &self.folder {
-            self.wait_for_budget().await;
+            self.wait_unless_urgent(urgency).await;
             self.check_mounted().await?;
-            let (file, path, mut listing) = (root.path.join(folder), folder.to_owned(), Listing::default());
+            let (file, path) = (root.path.join(folder), folder.to_owned());
             let walk = tokio::task::spawn_blocking(move || {
-                listing.walk(&file, path);
-                listing
+                page.walk(&file, path);
+                page
             });
-            let listing = walk.await.map_err(|_| stopping())?;
-            if let Some((_, cause)) = listing.unlisted.iter().find(|(path, _)| path == ROOT) {
+            let page = walk.await.map_err(|_| stopping())?;
+            if let Some((_, cause)) = page.unlisted.iter().find(|(path, _)| path == ROOT) {
                 return Err(self.failed(cause));
             }
             self.check_mounted().await?;
-            return self.count(Ok(listing));
+            return self.count(Ok(page));
         }
-        let bounds = if self.lists_ranges { bounds } else { &[] };
-        let bound = |n: usize| bounds.get(n).map(String::as_str);
-        let ranges = (0..=bounds.len()).map(|n| self.list_range(folder, n.checked_sub(1).and_then(bound), bound(n)));
-        let objects = futures_util::future::try_join_all(ranges).await?.into_iter().flatten().collect();
-        Ok(Listing { objects, unlisted: Vec::new() })
-    }
-
-    /// Lists the paths after `after`, up to and including `last`.
-    async fn list_range(&self, folder: &str, after: Option<&str>, last: Option<&str>) -> Result<Vec<(String, u64)>> {
-        let folder = Path::from(folder);
-        let mut objects = match after {
-            Some(after) => self.store.list_with_offset(Some(&folder), &Path::from(after)),
+        let (folder, mut unsorted) = (Path::from(folder), Vec::new());
+        let mut objects = match page.start() {
+            Some(start) => self.store.list_with_offset(Some(&folder), &Path::from(start)),
             None => self.store.list(Some(&folder)),
         };
-        let mut all = Vec::new();
-        loop {
-            let next = if all.len().is_multiple_of(LIST_PAGE) {
-                self.wait_for_budget().await;
+        for count in 0usize.. {
+            let next = if count.is_multiple_of(LIST_PAGE) {
+                self.wait_unless_urgent(urgency).await;
                 self.count(objects.try_next().await)?
             } else {
                 objects.try_next().await.map_err(|e| self.failed(&e))?
             };
-            match next.filter(|object| last.is_none_or(|last| object.location.as_ref() <= last)) {
-                Some(object) => all.push((object.location.into(), object.size)),
-                None => return Ok(all),
+            match next {
+                Some(object) if self.lists_ranges => page.push(object.location.into(), object.size),
+                Some(object) => unsorted.push((String::from(object.location), object.size)),
+                None => break,
+            }
+            if page.is_full {
+                break;
             }
         }
+        unsorted.sort_unstable();
+        for (path, bytes) in unsorted {
+            if !page.is_full {
+                page.push(path, bytes);
+            }
+        }
+        Ok(page)
+    }
+
+    /// Returns the namespaces that have a folder, in order.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn namespaces(&self) -> Result<Vec<NameHash>> {
+        self.wait_for_budget().await;
+        self.check_mounted().await?;
+        let paths: Vec<String> = match &self.folder {
+            Some(folder) => folder.subfolders().await.map_err(|e| self.failed(&e))?,
+            None => {
+                let listing = self.count(self.store.list_with_delimiter(Some(&Path::from(ROOT))).await)?;
+                listing.common_prefixes.into_iter().map(String::from).collect()
+            }
+        };
+        let mut all: Vec<_> = paths.iter().filter_map(|path| Some(Scope::parse(path)?.namespace)).collect();
+        all.sort_unstable();
+        Ok(all)
     }
 
     /// Deletes objects, also if they do not exist. An object that cannot be deleted does not keep the others.
@@ -266,6 +306,9 @@ impl ArchiveBucket {
                 Err(error) if !has_progress => return Err(error),
                 deleted => result = result.and(deleted),
             }
+        }
+        if let Some(folder) = &self.folder {
+            folder.delete_emptied(paths).await;
         }
         result
     }

@@ -29,11 +29,34 @@ pub struct ArchiveSection {
     /// Time between two listings of the archive, in milliseconds. A listing finds the objects of other nodes. Objects that are
     /// not needed any more are deleted after 10 times as long.
     pub list_interval_ms: u32,
+    /// Every node lists an archive of up to this many objects completely, so that lookups find all its blocks. Of a larger one, it lists
+    /// only the prefixes and the sessions that it works with.
+    pub listed_objects: u32,
+    /// Number of objects of a larger archive that the leader scans in each `archive.list_interval_ms`, to delete expired sessions and
+    /// orphans. Each takes one request, and those that the leader knows already do not count.
+    pub scan_objects: u32,
+    /// The blocks of a durable session leave NVMe after this time without a use, in milliseconds. A session that was used often stays
+    /// up to four times as long. 0: they leave only for space.
+    pub idle_blocks_ms: u64,
+    /// A session leaves the cluster completely after this time without a use, in milliseconds, and up to four times as long if it was
+    /// used often. 0: sessions leave only at `archive.max_active_sessions`.
+    pub idle_ms: u64,
+    /// The sessions that were used least leave the cluster if it has more than this many, or nears another limit. 0: they never leave for that reason.
+    pub max_active_sessions: u32,
+    /// The blocks of the sessions that were used least leave if durable blocks fill more than this percentage of NVMe or of a quota.
+    /// 0: they never leave for space.
+    pub nvme_percent: u32,
+    /// An idle session keeps only its token ids in the archive once its last change is this old, in milliseconds. It must be at
+    /// least `archive.idle_ms`. 0: it keeps its blocks.
+    pub keep_blocks_ms: u64,
     /// Longest time that a get waits while nothing arrives from the archive, in milliseconds. Then its parts are misses.
     pub get_timeout_ms: u32,
     /// Maximum number of objects whose blocks this node reads at the same time.
     pub max_reads: u32,
-    /// Maximum number of objects in the archive. At the limit, nothing more is archived. Each takes about 1 KB of memory on every node.
+    /// Maximum number of sessions that this node uploads at the same time. Each takes up to 32 MiB of memory.
+    pub max_writes: u32,
+    /// Maximum number of archived objects of prefixes and active sessions that a node keeps track of, at about 1 KB of memory each. Near the
+    /// limit, idle sessions leave the cluster, and at the limit no more prefixes are archived.
     pub max_objects: u32,
     /// Maximum number of archived blocks that lookups and gets can find. Each takes about 40 bytes of memory on every node.
     pub max_blocks: u32,
@@ -50,8 +73,16 @@ impl Default for ArchiveSection {
             prefix_bytes: ByteSize::gib(1024),
             prefix_ttl_ms: 7 * 86_400_000,
             list_interval_ms: 60_000,
+            listed_objects: 10_000,
+            scan_objects: 900,
+            idle_blocks_ms: 86_400_000,
+            idle_ms: 7 * 86_400_000,
+            max_active_sessions: 800_000,
+            nvme_percent: 80,
+            keep_blocks_ms: 0,
             get_timeout_ms: 1000,
             max_reads: 8,
+            max_writes: 4,
             max_objects: 1 << 19,
             max_blocks: 1 << 23,
         }
@@ -59,11 +90,17 @@ impl Default for ArchiveSection {
 }
 
 impl ArchiveSection {
-    /// Checks the form of the URL.
+    /// Checks the form of the URL, and the times that depend on each other.
     ///
     /// # Errors
     /// `Config`.
     pub fn check(&self) -> kvkeep_core::Result<()> {
+        if self.keep_blocks_ms != 0 && self.keep_blocks_ms < self.idle_ms.max(1000) {
+            let message = "archive.keep_blocks_ms must be 0, or at least a second and archive.idle_ms; write a unit, as in \"30days\"";
+            return Err(kvkeep_core::Error::new(kvkeep_core::ErrorKind::Config, message)
+                .with("archive.keep_blocks_ms", self.keep_blocks_ms)
+                .with("archive.idle_ms", self.idle_ms));
+        }
         self.url.as_deref().map_or(Ok(()), crate::bucket::check_url)
     }
 

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 
 use kvkeep_core::{Error, ErrorKind, Result};
 
-use crate::names::ROOT;
+use crate::names::{CopyId, ObjectName, ROOT};
+use crate::pages::Listing;
 
 /// The folder of an archive. Its subfolder [`ROOT`] shows that it is mounted.
 pub(crate) struct ArchiveFolder {
@@ -17,17 +18,8 @@ pub(crate) struct ArchiveFolder {
 /// No object lies this deep, so a walk ends there, also in a loop of links.
 const MAX_DEPTH: usize = 6;
 
-/// The result of a listing.
-#[derive(Default)]
-pub(crate) struct Listing {
-    /// Path and size of each object.
-    pub objects: Vec<(String, u64)>,
-    /// The paths that could not be read, and why. Their contents are unknown.
-    pub unlisted: Vec<(String, std::io::Error)>,
-}
-
 impl Listing {
-    /// Adds a file, or everything in a folder. `object_store` would end at the first bad name or unreadable folder. Blocks.
+    /// Adds a file, or everything in a folder, until the page is full. `object_store` would end at the first bad name or unreadable folder. Blocks.
     pub fn walk(&mut self, file: &Path, path: String) {
         match self.try_walk(file, &path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => self.unlisted.push((path, error)),
@@ -40,11 +32,21 @@ impl Listing {
         // `object_store` writes to `NAME#NUMBER`, and renames that file when it is complete.
         let is_unfinished = path.rsplit_once('#').is_some_and(|(_, number)| number.parse::<u64>().is_ok());
         if metadata.is_file() && !is_unfinished {
-            self.objects.push((path.to_owned(), metadata.len()));
+            self.push(path.to_owned(), metadata.len());
         } else if metadata.is_dir() && path.split('/').count() < MAX_DEPTH {
+            let (start, mut entries) = (self.start().unwrap_or_default(), Vec::new());
             for entry in fs::read_dir(file)? {
-                let entry = entry?;
-                self.walk(&entry.path(), format!("{path}/{}", entry.file_name().to_string_lossy().escape_debug()));
+                let name = entry?.file_name();
+                let path = format!("{path}/{}", name.to_string_lossy().escape_debug());
+                if path > start || start.starts_with(&format!("{path}/")) {
+                    entries.push((path, name));
+                }
+            }
+            entries.sort_unstable();
+            for (path, name) in entries {
+                if !self.is_full {
+                    self.walk(&file.join(name), path);
+                }
             }
         }
         Ok(())
@@ -64,6 +66,26 @@ impl ArchiveFolder {
             fs::File::open(record)?.sync_all()?;
         }
         Ok(Self { path: path.canonicalize().unwrap_or(path) })
+    }
+
+    /// Deletes the folders of sessions whose last objects these were. Every listing would have to read them.
+    pub async fn delete_emptied(&self, deleted: &[String]) {
+        let copies = deleted.iter().filter_map(|path| Some(ObjectName::parse(path)?.copy));
+        let mut folders: Vec<_> = copies.filter(|copy| !copy.is_prefixes()).map(CopyId::scope).collect();
+        folders.dedup();
+        for folder in folders {
+            // This fails if it has further objects.
+            let _ = tokio::fs::remove_dir(self.path.join(folder.to_string())).await;
+        }
+    }
+
+    /// Returns the paths directly in [`ROOT`].
+    pub async fn subfolders(&self) -> std::io::Result<Vec<String>> {
+        let (mut entries, mut paths) = (tokio::fs::read_dir(self.path.join(ROOT)).await?, Vec::new());
+        while let Some(entry) = entries.next_entry().await? {
+            paths.push(format!("{ROOT}/{}", entry.file_name().to_string_lossy()));
+        }
+        Ok(paths)
     }
 
     /// Fails if the archive is not there.

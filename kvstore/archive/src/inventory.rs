@@ -5,8 +5,8 @@
 //! upload 2          └── C ── D*             each object names the one with the block before its first one
 //! upload 3     └─────────────── E*          after a truncation within A: the copy is A and E now. B, C and D become orphans
 //! ```
-//! The copy of a session is the chain of its newest object with a `*` in which no object is missing. So an interrupted upload leaves
-//! the former copy valid, and two nodes that upload at the same time do not damage each other's work.
+//! The copy of a session is the chain of the `*` with the newest state in which no object is missing. So an interrupted upload leaves
+//! the former copy valid, and neither two uploads at the same time nor one that arrives late can damage it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -15,9 +15,10 @@ use std::time::Instant;
 
 use kvkeep_core::session::SessionId;
 use kvkeep_core::{Error, ErrorKind, Handle};
+use kvkeep_crypto::KeyId;
 
 use crate::names::{CopyId, NameHash, ObjectName, Scope};
-use crate::object::{ArchivedSession, ObjectDescription, ObjectIndex};
+use crate::object::{ArchivedSession, ObjectDescription, ObjectIndex, Section};
 
 /// An object whose head was read.
 #[derive(Debug)]
@@ -30,7 +31,10 @@ pub struct ArchivedObject {
     pub blocks: u32,
     /// Their size before the compression.
     pub part_bytes: u64,
-    is_encrypted: bool,
+    /// The data key that encrypts it.
+    pub(crate) key: Option<KeyId>,
+    /// The sections with the token ids of its session.
+    pub(crate) tokens: Vec<Section>,
     previous: Option<ObjectName>,
     is_damaged: AtomicBool,
 }
@@ -40,13 +44,14 @@ impl ArchivedObject {
         name: ObjectName,
         description: ObjectDescription,
         index: &ObjectIndex,
-        is_encrypted: bool,
+        key: Option<KeyId>,
     ) -> Self {
         Self {
             name,
             blocks: index.blocks.len() as u32,
             part_bytes: index.part_sections().map(|section| u64::from(section.len)).sum(),
-            is_encrypted,
+            key,
+            tokens: index.tokens.clone(),
             previous: description.previous.as_deref().and_then(ObjectName::parse),
             description,
             is_damaged: AtomicBool::new(false),
@@ -126,7 +131,9 @@ pub struct InventoryTotals {
     pub bytes: u64,
     /// The size of their parts before the compression.
     pub part_bytes: u64,
-    /// The size of the objects with prefixes.
+    /// Objects with prefixes.
+    pub prefix_objects: u64,
+    /// Their size.
     pub prefix_bytes: u64,
     /// Objects that are not encrypted.
     pub unencrypted_objects: u64,
@@ -134,6 +141,33 @@ pub struct InventoryTotals {
     pub unreadable_objects: u64,
     /// Those of them that need another master key.
     pub locked_objects: u64,
+}
+
+impl InventoryTotals {
+    fn count(&mut self, name: &ObjectName, head: &ReadHead, with: fn(u64, u64) -> u64) {
+        let Self {
+            objects,
+            bytes,
+            part_bytes,
+            prefix_objects,
+            prefix_bytes,
+            unencrypted_objects,
+            unreadable_objects,
+            locked_objects,
+        } = self;
+        for (sum, value) in [
+            (objects, 1),
+            (bytes, name.bytes),
+            (part_bytes, head.as_ref().map_or(0, |object| object.part_bytes)),
+            (prefix_objects, name.copy.is_prefixes().into()),
+            (prefix_bytes, if name.copy.is_prefixes() { name.bytes } else { 0 }),
+            (unencrypted_objects, head.as_ref().is_ok_and(|object| object.key.is_none()).into()),
+            (unreadable_objects, head.is_err().into()),
+            (locked_objects, head.as_ref().is_err_and(is_locked).into()),
+        ] {
+            *sum = with(*sum, value);
+        }
+    }
 }
 
 /// An object, or the reason why its head cannot be read.
@@ -149,30 +183,40 @@ fn is_inaccessible(head: &ReadHead) -> bool {
     head.as_ref().is_err_and(|error| error.kind() != ErrorKind::Corrupt)
 }
 
+/// Returns the lowest name that an object in a folder can have.
+fn first_name(folder: Option<Scope>) -> ObjectName {
+    let copy =
+        |folder: Scope| CopyId { namespace: folder.namespace, session: folder.session.unwrap_or_default(), uid: 0 };
+    ObjectName::first_of(folder.map(copy).unwrap_or_default())
+}
+
 /// See the module.
 #[derive(Default)]
 pub struct Inventory {
     /// Each object, and the time since which it is known.
     objects: BTreeMap<ObjectName, (ReadHead, Instant)>,
     totals: InventoryTotals,
-    /// The folders that the last complete listing could not read, and why. They may have any object.
+    /// The folders that their last listing could not read, and why. They may have any object.
     pub(crate) unlisted: BTreeMap<Scope, Error>,
 }
 
 impl Inventory {
+    /// Returns the sums over the objects in these folders.
+    pub fn totals_of(&self, folders: &[Scope]) -> InventoryTotals {
+        let mut totals = InventoryTotals::default();
+        let objects = folders.iter().flat_map(|folder| self.within(Some(*folder)));
+        objects.for_each(|(name, head)| totals.count(name, head, u64::wrapping_add));
+        totals
+    }
+
     /// Returns the sums over all objects.
     pub fn totals(&self) -> InventoryTotals {
         let unreadable_objects = self.totals.unreadable_objects + self.unlisted.len() as u64;
         InventoryTotals { unreadable_objects, ..self.totals }
     }
 
-    /// Returns why folders could not be listed.
-    pub fn unlisted(&self) -> impl Iterator<Item = (&Scope, &Error)> {
-        self.unlisted.iter()
-    }
-
     /// Returns why a folder, or that of its namespace, could not be listed.
-    pub(crate) fn why_unlisted(&self, folder: Scope) -> Option<&Error> {
+    pub fn why_unlisted(&self, folder: Scope) -> Option<&Error> {
         self.unlisted.get(&folder).or_else(|| self.unlisted.get(&folder.of_namespace()))
     }
 
@@ -182,54 +226,38 @@ impl Inventory {
 
     pub(crate) fn insert(&mut self, name: ObjectName, head: ReadHead) {
         self.remove(&name);
-        self.count(&name, &head, u64::wrapping_add);
+        self.totals.count(&name, &head, u64::wrapping_add);
         self.objects.insert(name, (head, Instant::now()));
     }
 
     pub(crate) fn remove(&mut self, name: &ObjectName) {
         if let Some((head, _)) = self.objects.remove(name) {
-            self.count(name, &head, u64::wrapping_sub);
-        }
-    }
-
-    fn count(&mut self, name: &ObjectName, head: &ReadHead, with: fn(u64, u64) -> u64) {
-        let InventoryTotals {
-            objects,
-            bytes,
-            part_bytes,
-            prefix_bytes,
-            unencrypted_objects,
-            unreadable_objects,
-            locked_objects,
-        } = &mut self.totals;
-        for (sum, value) in [
-            (objects, 1),
-            (bytes, name.bytes),
-            (part_bytes, head.as_ref().map_or(0, |object| object.part_bytes)),
-            (prefix_bytes, if name.copy.is_prefixes() { name.bytes } else { 0 }),
-            (unencrypted_objects, head.as_ref().is_ok_and(|object| !object.is_encrypted).into()),
-            (unreadable_objects, head.is_err().into()),
-            (locked_objects, head.as_ref().is_err_and(is_locked).into()),
-        ] {
-            *sum = with(*sum, value);
+            self.totals.count(name, &head, u64::wrapping_sub);
         }
     }
 
     /// Returns the objects in a folder, or all, in the order of their names. An error is the reason why a head cannot be read.
     pub fn within(&self, scope: Option<Scope>) -> impl Iterator<Item = (&ObjectName, &ReadHead)> {
-        let first = scope.map(|scope| CopyId {
-            namespace: scope.namespace,
-            session: scope.session.unwrap_or_default(),
-            uid: 0,
-        });
-        let from = self.objects.range(ObjectName::first_of(first.unwrap_or_default())..);
+        let from = self.objects.range(first_name(scope)..);
         from.take_while(move |(name, _)| scope.is_none_or(|scope| scope.contains(name.copy)))
             .map(|(name, (head, _))| (name, head))
     }
 
-    /// Returns the objects in a folder, or all, that were known before this time.
-    pub(crate) fn known_before(&self, scope: Option<Scope>, time: Instant) -> impl Iterator<Item = ObjectName> {
-        self.within(scope).map(|(name, _)| *name).filter(move |name| self.objects[name].1 < time)
+    /// Returns the objects in a folder that were known before this time.
+    pub(crate) fn known_before(&self, folder: Scope, time: Instant) -> impl Iterator<Item = ObjectName> {
+        self.known_between(Some(folder), Some(folder), time)
+    }
+
+    /// The same for all folders from `first` to `last`.
+    pub(crate) fn known_between(
+        &self,
+        first: Option<Scope>,
+        last: Option<Scope>,
+        time: Instant,
+    ) -> impl Iterator<Item = ObjectName> {
+        let objects = self.objects.range(first_name(first)..);
+        let within = objects.take_while(move |(name, _)| last.is_none_or(|last| name.copy.scope() <= last));
+        within.filter(move |(_, (_, since))| *since < time).map(|(name, _)| *name)
     }
 
     /// Returns the time of the last attempt to read the head of a known object.
@@ -257,6 +285,28 @@ impl Inventory {
     pub fn newest_copy(&self, folder: Scope) -> Option<SessionCopy> {
         let copies = self.copy_ids(Some(folder)).into_iter().filter_map(|id| self.copy(id));
         copies.max_by_key(|copy| copy.last.name.written_ms)
+    }
+
+    /// As [`Self::newest_copy`], for a client. Neither an older state nor none at all may take the place of one that cannot be read.
+    ///
+    /// # Errors
+    /// `Corrupt` if a later upload is damaged or lacks an object; as [`Self::check_accessible`].
+    pub fn certain_copy(&self, folder: Scope) -> Result<Option<SessionCopy>, Error> {
+        let newest = self.newest_copy(folder);
+        let after_ms = newest.as_ref().map_or(0, |copy| copy.last.name.written_ms);
+        self.check_accessible(folder, None, after_ms)?;
+        let is_better = |name: &ObjectName, state: &ArchivedSession| match &newest {
+            Some(copy) if copy.last.name.copy == name.copy => state.order() > copy.session.order(),
+            _ => name.written_ms > after_ms,
+        };
+        let lost = self.within(Some(folder)).find(|(name, head)| match head {
+            Ok(object) => object.description.session.as_ref().is_some_and(|state| is_better(name, state)),
+            Err(_) => name.written_ms > after_ms,
+        });
+        let Some((name, _)) = lost else { return Ok(newest) };
+        let message = "the newest archived state of the session is damaged or incomplete: `kvkeepctl archive restore` restores an older one \
+                       if there is one, or delete the session";
+        Err(Error::new(ErrorKind::Corrupt, message).with("object", name))
     }
 
     /// Returns the ids of the sessions in a folder, or of all, in order.
@@ -287,14 +337,22 @@ impl Inventory {
         Some(links)
     }
 
+    /// Returns the last objects of the uploads of a session, that with the newest state first.
+    fn states(&self, id: CopyId) -> impl Iterator<Item = (&Arc<ArchivedObject>, &ArchivedSession)> {
+        let objects = self.newest_first(id).filter_map(|(_, head)| head.as_ref().ok());
+        let mut states: Vec<_> = objects.filter_map(|last| Some((last, last.description.session.as_ref()?))).collect();
+        states.sort_by_key(|(_, session)| std::cmp::Reverse(session.order()));
+        states.into_iter()
+    }
+
+    /// Returns the newest state of a session, even if an object of it is missing.
+    pub fn last_state(&self, id: CopyId) -> Option<&ArchivedSession> {
+        self.states(id).next().map(|(_, session)| session)
+    }
+
     fn copies(&self, id: CopyId) -> impl Iterator<Item = SessionCopy> {
-        self.newest_first(id).filter_map(|(_, head)| {
-            let last = head.as_ref().ok()?;
-            Some(SessionCopy {
-                session: last.description.session.clone()?,
-                links: self.chain(last)?,
-                last: Arc::clone(last),
-            })
+        self.states(id).filter_map(|(last, session)| {
+            Some(SessionCopy { links: self.chain(last)?, session: session.clone(), last: Arc::clone(last) })
         })
     }
 
@@ -305,8 +363,7 @@ impl Inventory {
 
     /// Returns the last object of the newest upload of a session, and the id of the session, if an object before it is missing.
     pub fn broken_upload(&self, id: CopyId) -> Option<(ObjectName, SessionId)> {
-        let mut objects = self.newest_first(id).filter_map(|(_, head)| head.as_ref().ok());
-        let (last, session) = objects.find_map(|object| Some((object, object.description.session.as_ref()?)))?;
+        let (last, session) = self.states(id).next()?;
         self.chain(last).is_none().then(|| (last.name, session.id.clone()))
     }
 
@@ -383,6 +440,7 @@ mod tests {
             ttl_ms: 0,
             priority: 0,
             attributes: BTreeMap::new(),
+            branches: Vec::new(),
             parent: None,
             created_ms: 0,
             changed_ms: written_ms,
@@ -406,7 +464,7 @@ mod tests {
             ObjectName { written_ms, bytes: 10, ..ObjectName::first_of(ID) },
             description,
             &index,
-            false,
+            None,
         ))
     }
 
@@ -449,6 +507,23 @@ mod tests {
         assert_eq!((inventory.copy(ID).unwrap().blocks(), inventory.orphans(ID, 100, false)), (2, Vec::new()));
         inventory.remove(&names[0]);
         assert!(inventory.copy(ID).is_none() && inventory.orphans(ID, 100, false).is_empty());
+    }
+
+    #[test]
+    fn an_old_state_that_arrives_late_is_not_the_copy_and_a_lost_object_is_an_error_for_clients() {
+        let mut inventory = Inventory::default();
+        let (old, new) = (object(&[], 0, 2, true, 1), object(&[], 0, 4, true, 2));
+        let late = ObjectName { written_ms: 3, ..old.name };
+        let index = ObjectIndex::default();
+        inventory.insert(new.name, Ok(Arc::clone(&new)));
+        inventory.insert(late, Ok(Arc::new(ArchivedObject::new(late, old.description.clone(), &index, None))));
+        assert_eq!(inventory.certain_copy(ID.scope()).unwrap().unwrap().blocks(), 4);
+        assert!(!inventory.orphans(ID, 100, false).contains(&new.name));
+
+        let last = object(&inventory.copy(ID).unwrap().links, 4, 1, true, 4);
+        inventory.insert(last.name, Ok(last));
+        inventory.remove(&new.name);
+        assert_eq!(inventory.certain_copy(ID.scope()).unwrap_err().kind(), ErrorKind::Corrupt);
     }
 
     #[test]

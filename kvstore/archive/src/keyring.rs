@@ -3,7 +3,7 @@
 //! A node creates a key if it has none for a namespace. Two nodes can do this at the same time. The namespace then has two keys, and each
 //! object names its own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -12,8 +12,8 @@ use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_crypto::{DataKey, KeyId, MasterKeys, WRAPPED_KEY_BYTES, WrappedKey};
 use parking_lot::Mutex;
 
-use crate::bucket::{ArchiveBucket, stopping};
-use crate::names::{KeyName, NameHash, ROOT};
+use crate::bucket::{ArchiveBucket, Urgency, stopping};
+use crate::names::{KeyName, NameHash, Scope};
 
 /// Maximum number of keys that a rotation reads or writes at the same time.
 const MAX_KEY_REQUESTS: usize = 16;
@@ -33,13 +33,15 @@ pub(crate) struct Keyring {
     masters: Option<Arc<MasterKeys>>,
     /// The keys that were read or written, and when.
     known: Mutex<BTreeMap<KeyName, (Arc<DataKey>, Instant)>>,
+    /// The namespaces whose keys were listed.
+    listed: Mutex<HashSet<NameHash>>,
     /// Held while a key is read or created, so that many objects do not all do this.
     turn: tokio::sync::Mutex<()>,
 }
 
 impl Keyring {
     pub fn new(bucket: Arc<ArchiveBucket>, masters: Option<Arc<MasterKeys>>) -> Self {
-        Self { bucket, masters, known: Mutex::default(), turn: Default::default() }
+        Self { bucket, masters, known: Mutex::default(), listed: Mutex::default(), turn: Default::default() }
     }
 
     /// Returns the key of an object.
@@ -55,6 +57,27 @@ impl Keyring {
         let key = Arc::new(self.unwrap(self.read(name).await?).await?);
         self.known.lock().insert(name, (Arc::clone(&key), Instant::now()));
         Ok(key)
+    }
+
+    async fn list(&self, namespace: NameHash) -> Result<Vec<KeyName>> {
+        let folder = format!("{}/keys", Scope { namespace, session: None });
+        let listing = self.bucket.list(&folder, Urgency::Background).await?;
+        Ok(listing.iter().filter_map(|(path, _)| KeyName::parse(path)).collect())
+    }
+
+    /// Reads the keys of a namespace, once. Fails if they show that this node lacks the master key of the archive.
+    pub async fn read_keys(&self, namespace: NameHash) -> Result<()> {
+        if self.listed.lock().contains(&namespace) {
+            return Ok(());
+        }
+        let mut locked = None;
+        for name in self.list(namespace).await? {
+            locked = locked.or(self.get(name).await.err().filter(|error| error.kind() == ErrorKind::Config));
+        }
+        // One foreign key does not show that the master key is wrong.
+        locked.filter(|_| !self.has_keys()).map_or(Ok(()), Err)?;
+        self.listed.lock().insert(namespace);
+        Ok(())
     }
 
     /// Returns the key for new objects of a namespace. `None`: encryption is off.
@@ -79,11 +102,10 @@ impl Keyring {
 
     /// Drops the keys for which `is_gone` is true, and returns their namespaces. It also gets the time since which a key is known.
     pub fn forget(&self, is_gone: impl Fn(KeyName, Instant) -> bool) -> Vec<NameHash> {
-        self.known
-            .lock()
-            .extract_if(.., |name, (_, since)| is_gone(*name, *since))
-            .map(|(name, _)| name.namespace)
-            .collect()
+        let is_gone = |name: &KeyName, (_, since): &mut (_, Instant)| is_gone(*name, *since);
+        let gone: Vec<_> = self.known.lock().extract_if(.., is_gone).map(|(name, _)| name.namespace).collect();
+        self.listed.lock().retain(|namespace| !gone.contains(namespace));
+        gone
     }
 
     /// Returns the number of stored keys that each master key wraps. With `rewrap`, the current one wraps all that can be unwrapped.
@@ -92,10 +114,18 @@ impl Keyring {
         rewrap: bool,
         is_deleted: impl Fn(NameHash) -> bool + Sync,
     ) -> Result<MasterKeyCounts> {
-        let listing = self.bucket.list_in_ranges(ROOT, &[]).await?;
-        let names: Vec<_> = listing.objects.iter().filter_map(|(path, _)| KeyName::parse(path)).collect();
+        let (mut names, mut counts) = (Vec::new(), MasterKeyCounts::default());
+        let listings = stream::iter(self.bucket.namespaces().await?).map(|namespace| self.list(namespace));
+        for listing in listings.buffer_unordered(MAX_KEY_REQUESTS).boxed().collect::<Vec<_>>().await {
+            match listing {
+                Ok(keys) => names.extend(keys),
+                Err(error) if error.kind() == ErrorKind::Unavailable => counts.refused.get_or_insert((0, error)).0 += 1,
+                Err(error) => return Err(error),
+            }
+        }
         let is_deleted = &is_deleted;
         let master_of = |name: KeyName| async move {
+            self.bucket.wait_for_budget().await;
             let mut wrapped = self.read(name).await?;
             if let Some(masters) =
                 self.masters.as_ref().filter(|masters| rewrap && masters.current() != wrapped.master())
@@ -108,12 +138,6 @@ impl Keyring {
             Ok(wrapped.master())
         };
         let mut masters = stream::iter(names).map(master_of).buffer_unordered(MAX_KEY_REQUESTS).boxed();
-        let mut counts = MasterKeyCounts::default();
-        for (path, cause) in &listing.unlisted {
-            if crate::names::Scope::around(path).is_some_and(|folder| folder.session.is_none()) {
-                counts.refused.get_or_insert((0, crate::bucket::unlisted(path, cause))).0 += 1;
-            }
-        }
         while let Some(master) = masters.next().await {
             let error = match master {
                 Ok(master) => {
@@ -133,7 +157,6 @@ impl Keyring {
     }
 
     async fn read(&self, name: KeyName) -> Result<WrappedKey> {
-        self.bucket.wait_for_budget().await;
         let mut download = self.bucket.get(&name.to_string(), None).await.map_err(|e| match e.kind() {
             ErrorKind::Expired => {
                 Error::new(ErrorKind::Corrupt, "the data key of an object was deleted").with("key", name)

@@ -33,7 +33,8 @@ impl NameHash {
         Self(hash_of_names(&[id.as_str().as_bytes()]))
     }
 
-    fn parse(text: &str) -> Option<Self> {
+    /// Reads the displayed form.
+    pub fn parse(text: &str) -> Option<Self> {
         Some(Self(hex::decode(text).ok()?.try_into().ok()?))
     }
 }

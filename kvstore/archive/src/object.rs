@@ -66,20 +66,22 @@ pub struct ArchivedSession {
     /// The archive has fewer blocks if some were evicted before the upload.
     pub blocks: u64,
     pub tokens: u64,
+    /// The ids of its branches, whose folders cannot be derived from its own id.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub branches: Vec<SessionId>,
 }
 
 impl ArchivedSession {
-    /// Returns the current properties of a session.
+    /// Returns the current properties of a session, without its branches.
     pub fn of(id: &SessionId, session: &Session) -> Self {
-        let Session { open, finished, durability, ttl_ms, priority, created_ms, changed_ms, appends, tokens, .. } =
-            *session;
+        let Session { open, finished, ttl_ms, priority, created_ms, changed_ms, appends, tokens, .. } = *session;
         let (id, attributes, parent, blocks) =
             (id.clone(), session.attributes.clone(), session.parent.clone(), session.blocks());
         Self {
             id,
             open,
             finished,
-            durability,
+            durability: session.declared_durability(),
             ttl_ms,
             priority,
             attributes,
@@ -89,7 +91,13 @@ impl ArchivedSession {
             appends,
             blocks,
             tokens,
+            branches: Vec::new(),
         }
+    }
+
+    /// Returns a value that grows with the changes of a session. Two changes within a millisecond can have the same.
+    pub fn order(&self) -> (u64, u64) {
+        (self.changed_ms, self.appends)
     }
 
     /// Returns a session with these properties, and with everything else from `built`.
@@ -117,7 +125,7 @@ impl ArchivedSession {
 
     /// Returns whether a session has not changed since the upload. A restore can give it fewer blocks, which is no change.
     pub fn is_state_of(&self, session: &Session) -> bool {
-        *self == Self { blocks: self.blocks, ..Self::of(&self.id, session) }
+        *self == Self { blocks: self.blocks, branches: self.branches.clone(), ..Self::of(&self.id, session) }
     }
 }
 

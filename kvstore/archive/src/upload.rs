@@ -3,16 +3,17 @@
 //! Lower bound for 1 GiB: 32 requests, and one pass for the compression. Encryption and the signature of S3 add one pass each.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use kvkeep_codec::Encoding;
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::{Digest, Error, ErrorKind, Handle, Key, PartMeta, Result};
+use kvkeep_crypto::KeyId;
 use tokio::sync::MutexGuard;
 
 use crate::archive::Archive;
 use crate::bucket::stopping;
 use crate::inventory::{ArchivedObject, ChainLink, CurrentBlocks};
+use crate::known_folders::FolderHold;
 use crate::names::{CopyId, ObjectName};
 use crate::object::{ArchivedSession, ObjectBuilder, ObjectDescription};
 
@@ -32,8 +33,16 @@ impl Archive {
         current: &CurrentBlocks,
         digests: &[Digest],
     ) -> Result<(u32, Option<ObjectName>)> {
-        let chain = self.inventory().newest_chain(id);
-        self.common_blocks(&chain, current, digests).await
+        let (newest, copy) = {
+            let inventory = self.inventory();
+            (inventory.newest_chain(id), inventory.copy(id))
+        };
+        let common = self.common_blocks(&newest, current, digests).await?;
+        // The newest object can belong to a late upload of an older state.
+        match copy.filter(|copy| copy.blocks() > common.0.into()) {
+            Some(copy) => Ok(common.max(self.common_blocks(&copy.links, current, digests).await?)),
+            None => Ok(common),
+        }
     }
 
     /// As [`Self::archived_blocks`], for any chain.
@@ -62,15 +71,10 @@ impl Archive {
         Ok((blocks, last))
     }
 
-    /// Returns whether uploads can rely on the inventory. With an old one, they could continue objects that another node deletes.
-    pub fn is_listed_recently(&self) -> bool {
-        self.listed().is_some_and(|at| at.elapsed() < Duration::from_millis(self.config.grace_ms() / 2))
-    }
-
     /// Begins an upload. `first` describes its first object, and `parent_key` is the key of the block before it.
     ///
     /// # Errors
-    /// `Full` at `archive.max_objects`; `Config` if a master key is missing; errors of requests.
+    /// `Full` for a prefix at `archive.max_objects`; `Config` if a master key is missing; errors of requests.
     pub async fn upload(
         &self,
         id: CopyId,
@@ -78,15 +82,18 @@ impl Archive {
         first: ObjectDescription,
         parent_key: Option<Key>,
     ) -> Result<ArchiveUpload<'_>> {
-        if self.inventory().totals().objects >= self.config.max_objects.into() {
-            let message = "the archive has the maximum number of objects: delete sessions, or raise the limit";
+        if id.is_prefixes() && self.inventory().totals().objects >= self.config.max_objects.into() {
+            let message = "this node knows the maximum number of archived objects: lower archive.prefix_bytes, or raise the limit";
             return Err(Error::new(ErrorKind::Full, message).with("archive.max_objects", self.config.max_objects));
         }
         // Without the right master key, this would add objects that are not encrypted, or that the other nodes cannot read.
         // One foreign key does not show that the master key is wrong.
         self.check_unlocked(self.keyring.has_keys().then_some(id.scope()))?;
+        if self.complete().is_none() {
+            self.keyring.read_keys(id.namespace).await?;
+        }
         let key = self.keyring.for_upload(id.namespace).await?;
-        let (is_encrypted, parent_key) = (key.is_some(), parent_key.map(|key| key.as_bytes().to_vec()));
+        let (key_id, parent_key) = (key.as_ref().map(|key| key.id()), parent_key.map(|key| key.as_bytes().to_vec()));
         let builder = ObjectBuilder::new(Encoding::Exact(self.config.codec), key, parent_key);
         Ok(ArchiveUpload {
             archive: self,
@@ -94,7 +101,8 @@ impl Archive {
             handle,
             description: first,
             builder,
-            is_encrypted,
+            key: key_id,
+            _hold: self.hold(id.scope()),
             parts: 0,
             turn: None,
             written_ms: None,
@@ -110,7 +118,8 @@ pub struct ArchiveUpload<'a> {
     /// The description of the next object.
     description: ObjectDescription,
     builder: ObjectBuilder,
-    is_encrypted: bool,
+    key: Option<KeyId>,
+    _hold: FolderHold,
     /// The number of parts in the next object.
     parts: usize,
     turn: Option<MutexGuard<'a, ()>>,
@@ -197,7 +206,7 @@ impl ArchiveUpload<'_> {
         let written_ms = self.written_ms.take().unwrap_or(now_ms.max(after_ms));
         let name = ObjectName { copy: self.id, written_ms, random: rand::random(), head_bytes, bytes };
         archive.bucket.put(&name.to_string(), vec![head, builder.sections]).await?;
-        let object = Arc::new(ArchivedObject::new(name, self.description.clone(), &builder.index, self.is_encrypted));
+        let object = Arc::new(ArchivedObject::new(name, self.description.clone(), &builder.index, self.key));
         archive.add(&object, Some(self.handle), &builder.index);
         self.description.first_block += object.blocks;
         (self.description.previous, self.parts) = (Some(name.to_string()), 0);

@@ -108,14 +108,25 @@ impl Admin {
     pub async fn archived_sessions(&self, call: &Call) -> Result<Vec<v1::ArchivedSessionInfo>> {
         let (mut all, mut page_token) = (Vec::new(), String::new());
         loop {
-            let request = |ctx| v1::ListArchiveRequest { page_token: page_token.clone(), wait_ms: wait_ms(&ctx) };
-            let page = self.client.shared.unary(call, request).await?;
+            let page = self.archive_page(None, &page_token, call).await?;
             all.extend(page.sessions);
             page_token = page.next_page_token;
             if page_token.is_empty() {
                 return Ok(all);
             }
         }
+    }
+
+    /// Returns a page of the archived sessions, or of those with one id. `page_token` is empty at first, and then that of the last reply, until
+    /// that is empty. A server of release 0.2.0 ignores the id.
+    pub async fn archive_page(&self, id: Option<&str>, page_token: &str, call: &Call) -> Result<v1::ListArchiveReply> {
+        let session_id = id.unwrap_or_default();
+        let request = |ctx| v1::ListArchiveRequest {
+            page_token: page_token.into(),
+            wait_ms: wait_ms(&ctx),
+            session_id: session_id.into(),
+        };
+        self.client.shared.unary(call, request).await
     }
 
     /// Restores an archived session, under another id if one is given. Repeat the call until the reply says `done`.
@@ -136,10 +147,33 @@ impl Admin {
 
     /// Deletes the objects that nobody needs, and these archived sessions, which the cluster must not have.
     pub async fn prune_archive(&self, copy_ids: &[String], call: &Call) -> Result<v1::PruneArchiveReply> {
-        self.client
-            .shared
-            .unary(call, |ctx| v1::PruneArchiveRequest { copy_ids: copy_ids.to_vec(), wait_ms: wait_ms(&ctx) })
-            .await
+        self.prune_copies(copy_ids, false, call).await
+    }
+
+    /// As [`Self::prune_archive`], which spares idle sessions. With `delete_idle`, this deletes them, too.
+    pub async fn prune_copies(
+        &self,
+        copy_ids: &[String],
+        delete_idle: bool,
+        call: &Call,
+    ) -> Result<v1::PruneArchiveReply> {
+        let request = |ctx| v1::PruneArchiveRequest {
+            copy_ids: copy_ids.to_vec(),
+            wait_ms: wait_ms(&ctx),
+            delete_idle,
+            ..Default::default()
+        };
+        self.client.shared.unary(call, request).await
+    }
+
+    /// Continues the search for orphans of [`Self::prune_archive`] in a large archive, with the token of the last reply.
+    pub async fn prune_orphans(&self, page_token: &str, call: &Call) -> Result<v1::PruneArchiveReply> {
+        let request = |ctx| v1::PruneArchiveRequest {
+            page_token: page_token.into(),
+            wait_ms: wait_ms(&ctx),
+            ..Default::default()
+        };
+        self.client.shared.unary(call, request).await
     }
 
     /// Checks the archive. `verify` also reads all bytes. `page_token` is empty at first, and then that of the last reply, until that

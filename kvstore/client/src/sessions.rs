@@ -160,6 +160,17 @@ impl Sessions {
         page_size: u32,
         call: &Call,
     ) -> Result<SessionPage> {
+        self.page(which, false, page_token, page_size, call).await
+    }
+
+    async fn page(
+        &self,
+        which: &ListSessions,
+        active_only: bool,
+        page_token: &Bytes,
+        page_size: u32,
+        call: &Call,
+    ) -> Result<SessionPage> {
         let all = || v1::Handle { namespace_id: 0, weights_version: 0 };
         let request = |ctx| v1::ListSessionsRequest {
             ctx: Some(ctx),
@@ -170,6 +181,7 @@ impl Sessions {
             attributes: which.attributes.clone().into_iter().collect(),
             page_token: page_token.clone(),
             page_size,
+            active_only,
         };
         let reply = self.ask(call, request).await?;
         let sessions = reply.sessions.into_iter().map(|s| SessionInfo::from_proto(Some(s))).collect::<Result<_>>()?;

@@ -187,9 +187,9 @@ pub enum CatalogueCommand {
 
 impl CatalogueCommand {
     /// Version of the list of commands that this program can apply. 1: with `SetQuota`. 2: with short digests and
-    /// `near_row_values`. 3: with `SessionCommand::Replace`. A node that receives an unknown command stops to apply commands.
+    /// `near_row_values`. 3: with `SessionCommand::Replace`. 4: with idle sessions. A node that receives an unknown command stops to apply commands.
     /// So a new command is refused until all nodes have its version.
-    pub const VERSION: u32 = 3;
+    pub const VERSION: u32 = 4;
 }
 
 /// Result of a command.

@@ -140,7 +140,7 @@ async fn append(
     let id = SessionId::new(&format!("session-{n}-{round}"))?;
     let name = SessionName { namespace: handle.namespace, id: id.clone() };
     let declared = Declared { durability: Some(Durability::Durable), ..Declared::default() };
-    node.sessions.open_session(CALLER, handle, id, declared, None).await?;
+    node.sessions.open_session(CALLER, handle, id, declared, None, 0).await?;
     let (mut took, mut at, mut token) = (Vec::new(), 0, 0);
     while Instant::now() < until && at < PREFIX {
         let text = tokens.then(|| AppendedTokens {

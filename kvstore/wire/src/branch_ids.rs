@@ -46,7 +46,20 @@ pub fn prefix_in(id: &str) -> Option<&str> {
 
 /// Returns the id of the session to which a branch belongs, or its beginning and hash if it is too long.
 pub fn stem_in(id: &str) -> Option<&str> {
-    prefix_in(id)?.strip_suffix(MARK)
+    stem_of(prefix_in(id)?)
+}
+
+/// The same for a [`prefix`].
+pub fn stem_of(prefix: &str) -> Option<&str> {
+    prefix.strip_suffix(MARK)
+}
+
+/// Returns how the id of the session begins whose [`prefix`] this is. `None`: it is no such prefix.
+pub fn beginning_in(prefix: &str) -> Option<&str> {
+    let stem = stem_of(prefix)?;
+    let abbreviated =
+        stem.rsplit_once('~').filter(|(_, hash)| hash.len() == 2 * HASH_BYTES && stem.len() + 4 > MAX_STEM_BYTES);
+    Some(abbreviated.map_or(stem, |(beginning, _)| beginning))
 }
 
 /// Returns whether `id` is that of a branch of `session`.

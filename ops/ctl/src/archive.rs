@@ -10,6 +10,7 @@ use kvkeep_client::proto::{ArchivedSessionInfo, CheckArchiveReply, RestoreArchiv
 use kvkeep_help::examples;
 use serde_json::{Value, json};
 
+use crate::archive_pages::{ArchivePass, label};
 use crate::confirm::confirm;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
@@ -20,7 +21,9 @@ use crate::{show, units};
 /// Number of sessions that are restored at the same time.
 const RESTORES: usize = 8;
 /// Number of sessions that one call deletes.
-const PRUNED_PER_CALL: usize = 1000;
+const PRUNED_PER_CALL: usize = 200;
+/// Maximum number of problems that `fsck` shows.
+const MAX_PROBLEMS: usize = 10_000;
 
 #[derive(Debug, Subcommand)]
 pub enum ArchiveCommand {
@@ -60,10 +63,12 @@ pub enum ArchiveCommand {
         copy: Option<String>,
         #[command(flatten)]
         filter: ArchiveFilter,
+        #[command(flatten)]
+        resume: Resume,
     },
     /// Delete objects that no session needs. With an id or --older-than, also delete archived sessions that the cluster does not have
     #[command(after_help = examples(&[
-        "kvkeepctl archive prune --older-than 90days",
+        "kvkeepctl archive prune --older-than 90days --idle",
         "kvkeepctl archive prune bob --namespace llama --yes",
     ]))]
     Prune {
@@ -74,16 +79,31 @@ pub enum ArchiveCommand {
         older_than: Option<Duration>,
         #[command(flatten)]
         filter: ArchiveFilter,
+        /// Also delete idle sessions, which have left this cluster and whose only copy is in the archive
+        #[arg(long)]
+        idle: bool,
         /// Delete sessions without asking
         #[arg(long)]
         yes: bool,
+        #[command(flatten)]
+        resume: Resume,
     },
     /// Look for damaged, missing and orphaned objects
     Fsck {
         /// Also read and verify all bytes of the archive
         #[arg(long)]
         verify: bool,
+        #[command(flatten)]
+        resume: Resume,
     },
+}
+
+/// Continues a pass over the archive
+#[derive(Debug, Default, Args)]
+pub struct Resume {
+    /// Continue an interrupted run of this command at the token that it printed last
+    #[arg(id = "resume", long = "resume", value_name = "TOKEN", default_value = "", hide_default_value = true)]
+    token: String,
 }
 
 /// Selects archived sessions
@@ -99,7 +119,9 @@ pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
     match command {
         ArchiveCommand::Status => status(server).await,
         ArchiveCommand::List { id, filter, limit } => {
-            let all = find(server, id.as_deref(), filter).await?;
+            let mut pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), "");
+            let all = pass.next_sessions(*limit as usize + 1).await?.unwrap_or_default();
+            drop(pass);
             let listed = &all[..all.len().min(*limit as usize)];
             let columns = |session: &_| if server.out.json { session_fields(session) } else { short_fields(session) };
             server.out.print(
@@ -108,38 +130,34 @@ pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
             )?;
             check_readable(server).await
         }
-        ArchiveCommand::Restore { id, new_id, copy, filter, .. } => {
-            restore(server, id.as_deref(), new_id.as_deref(), copy.as_deref(), filter).await
+        ArchiveCommand::Restore { id, new_id, copy, filter, resume, .. } => {
+            let pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), &resume.token);
+            restore(server, pass, new_id.as_deref(), copy.as_deref()).await
         }
-        ArchiveCommand::Prune { id, older_than, filter, yes } => {
-            prune(server, id.as_deref(), *older_than, filter, *yes).await
+        ArchiveCommand::Prune { id, older_than, filter, idle, yes, resume } => {
+            let pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), &resume.token);
+            prune(server, pass, *older_than, *idle, *yes).await
         }
-        ArchiveCommand::Fsck { verify } => fsck(server, *verify).await,
+        ArchiveCommand::Fsck { verify, resume } => {
+            fsck(server, ArchivePass::new(server, None, None, &resume.token), *verify).await
+        }
     }
 }
 
 async fn status(server: &Server) -> Outcome {
     let s = server.client.admin().archive(&server.call).await?;
-    let fields = fields!(s =>
-        url, is_read_completely: s.listed, sessions, pending_sessions, pending_deletions, objects, bytes,
+    let mut fields = fields!(s =>
+        url, is_read_completely: s.listed, sessions, active_sessions, pending_sessions, pending_deletions, objects, bytes,
         uncompressed_bytes: s.part_bytes,
-        prefix_bytes, unencrypted_objects, unreadable_objects, requests, failed_requests, written_bytes, read_bytes, problems,
+        prefix_bytes, unencrypted_objects, unreadable_objects, requests, failed_requests, written_bytes, read_bytes, deleted_objects, departures, returns,
+        problems,
     );
+    if s.scanned {
+        fields["scanned_objects"] = s.scanned_objects.into();
+        fields["scan_ended_unix_ms"] = Some(s.scan_ended_unix_ms).filter(|ms| *ms != 0).into();
+    }
     server.out.print("archive_status", fields)?;
     if s.problems.is_empty() { Ok(()) } else { Err(Failure::failed("the archive has a problem: see above")) }
-}
-
-/// Returns archived sessions, ordered by their names. Of sessions with the same name, the newest one is first.
-async fn find(server: &Server, id: Option<&str>, filter: &ArchiveFilter) -> Outcome<Vec<ArchivedSessionInfo>> {
-    let mut all = server.client.admin().archived_sessions(&server.long_call()).await?;
-    let tenant = server.client.config().tenant.clone();
-    all.retain(|s| {
-        id.is_none_or(|id| s.session_id == id)
-            && tenant.as_ref().is_none_or(|tenant| s.tenant == *tenant)
-            && filter.namespace.as_ref().is_none_or(|name| *name == s.namespace || *name == label(s))
-    });
-    all.sort_by_cached_key(|s| (label(s), s.session_id.clone(), std::cmp::Reverse(s.archived_unix_ms)));
-    Ok(all)
 }
 
 /// Fails if the archive has objects that the server cannot read. A list lacks their sessions.
@@ -156,10 +174,6 @@ async fn check_readable(server: &Server) -> Outcome {
     }
 }
 
-fn label(session: &ArchivedSessionInfo) -> String {
-    format!("{}/{}", session.tenant, session.namespace)
-}
-
 fn is_in_cluster(session: &ArchivedSessionInfo) -> bool {
     matches!(&*session.state, "current" | "outdated")
 }
@@ -170,7 +184,8 @@ fn is_better(session: &ArchivedSessionInfo) -> bool {
 }
 
 fn short_fields(s: &ArchivedSessionInfo) -> Value {
-    let state = if s.damaged { format!("{}, damaged", s.state) } else { s.state.clone() };
+    let notes = [(true, &*s.state), (s.idle, "idle"), (s.blocks_left, "blocks left"), (s.damaged, "damaged")];
+    let state = notes.iter().filter(|(applies, _)| *applies).map(|(_, note)| *note).collect::<Vec<_>>().join(", ");
     fields!(s => namespace: label(s), session_id, state: state, blocks, missing_blocks, tokens, bytes, archived_unix_ms)
 }
 
@@ -178,7 +193,7 @@ fn session_fields(s: &ArchivedSessionInfo) -> Value {
     fields!(s =>
         tenant, namespace, session_id, state, damaged,
         durability: convert::durability_opt_from_proto(s.durability).ok().flatten(),
-        blocks, missing_blocks, tokens, bytes, objects, changed_unix_ms, archived_unix_ms, copy_id,
+        idle, blocks_left, blocks, missing_blocks, tokens, bytes, objects, changed_unix_ms, archived_unix_ms, copy_id,
     )
 }
 
@@ -193,9 +208,9 @@ fn progress(server: &Server, total: u64, template: &str) -> ProgressBar {
 
 /// Restores a session of the own tenant whose namespace does not exist. Returns whether the archive has exactly one such session.
 pub async fn restore_with_namespace(server: &Server, id: &str, namespace: Option<&str>) -> Outcome<bool> {
-    let filter = ArchiveFilter { namespace: namespace.map(str::to_owned) };
     // Only administrators can list the archive.
-    let mut found = find(server, Some(id), &filter).await.unwrap_or_default();
+    let found = ArchivePass::new(server, Some(id), namespace, "").next_sessions(usize::MAX).await;
+    let mut found = found.ok().flatten().unwrap_or_default();
     found.retain(|session| session.tenant == server.client.hello().tenant && session.state == "only_archived");
     found.dedup_by_key(|session| label(session));
     let [session] = &found[..] else { return Ok(false) };
@@ -220,22 +235,33 @@ async fn restore_one(
     }
 }
 
-async fn restore(
+/// The sums over the restored sessions.
+#[derive(Default)]
+struct Restored {
+    attempts: usize,
+    sessions: u64,
+    blocks: u64,
+    tokens: u64,
+    problems: Vec<Value>,
+    is_damaged: bool,
+}
+
+/// Restores those of some sorted sessions that need it.
+async fn restore_some(
     server: &Server,
-    id: Option<&str>,
-    new_id: Option<&str>,
-    copy: Option<&str>,
-    filter: &ArchiveFilter,
+    mut found: Vec<ArchivedSessionInfo>,
+    (id, new_id): (Option<&str>, Option<&str>),
+    all: &mut Restored,
 ) -> Outcome {
-    let mut found = find(server, id, filter).await?;
-    found.retain(|session| copy.is_none_or(|copy| copy == session.copy_id));
-    if let Some(id) = id.filter(|_| found.is_empty()) {
-        return check_readable(server).await.and(Err(no_session(id)));
-    }
     // `--all` cannot restore a session whose id is in use. It is reported, so that nobody assumes that everything is back.
-    found.retain(|session| new_id.is_some() || !is_in_cluster(session));
+    found.retain(|session| new_id.is_some() || !is_in_cluster(session) || session.blocks_left);
     found.sort_by_cached_key(|session| {
-        (label(session), session.session_id.clone(), is_in_cluster(session), !is_better(session))
+        (
+            label(session),
+            session.session_id.clone(),
+            is_in_cluster(session) && new_id.is_some(),
+            !(is_better(session) || session.blocks_left && new_id.is_none()),
+        )
     });
     found.dedup_by_key(|session| (label(session), session.session_id.clone()));
     if id.is_some() && found.len() > 1 {
@@ -250,17 +276,18 @@ async fn restore(
         .collect()
         .await;
     bar.finish_and_clear();
-    let (mut restored, mut blocks, mut tokens, mut failed, mut damaged) = (0, 0, 0, Vec::new(), false);
+    all.attempts += found.len();
     for (session, result) in found.iter().zip(results) {
         let why = match result {
             Err(failure) => Some(failure.message),
             Ok(reply) => {
-                (restored, blocks, tokens) = (restored + 1, blocks + reply.blocks, tokens + reply.tokens);
+                (all.sessions, all.blocks, all.tokens) =
+                    (all.sessions + 1, all.blocks + reply.blocks, all.tokens + reply.tokens);
                 // A repair keeps a truncation that was not archived yet.
                 let is_short = session.state != "needed"
                     && (reply.tokens < session.tokens || (reply.weights_current && reply.blocks < session.blocks));
                 let is_cut = reply.lost_blocks + reply.lost_tokens > 0;
-                damaged |= is_short || is_cut;
+                all.is_damaged |= is_short || is_cut;
                 match (is_short, reply.weights_current) {
                     _ if is_cut => Some(format!(
                         "its last {} blocks and {} token ids were lost, and the archive did not have them",
@@ -275,8 +302,23 @@ async fn restore(
                 }
             }
         };
-        failed.extend(why.map(|why| fields!(session => namespace: label(session), session_id, why: why)));
+        all.problems.extend(why.map(|why| fields!(session => namespace: label(session), session_id, why: why)));
     }
+    Ok(())
+}
+
+async fn restore(server: &Server, mut pass: ArchivePass<'_>, new_id: Option<&str>, copy: Option<&str>) -> Outcome {
+    let (id, mut all) = (pass.id, Restored::default());
+    while let Some(mut found) = pass.next_sessions(0).await? {
+        found.retain(|session| copy.is_none_or(|copy| copy == session.copy_id));
+        if let Some(id) = id.filter(|_| found.is_empty()) {
+            return check_readable(server).await.and(Err(no_session(id)));
+        }
+        pass.hide_progress();
+        restore_some(server, found, (id, new_id), &mut all).await?;
+    }
+    drop(pass);
+    let Restored { attempts, sessions: restored, blocks, tokens, problems: failed, is_damaged: damaged } = all;
     let message = format!("{} not restored completely", counted(failed.len(), "session was", "sessions were"));
     let is_complete = failed.is_empty();
     server.out.print(
@@ -287,7 +329,7 @@ async fn restore(
         check_readable(server).await?;
     }
     match (is_complete, damaged) {
-        (true, _) if found.is_empty() => {
+        (true, _) if attempts == 0 => {
             server.out.line("\nthere was nothing to restore: the cluster has these sessions, or the archive has none")
         }
         (true, _) => Ok(()),
@@ -296,70 +338,94 @@ async fn restore(
     }
 }
 
+/// The start of the tokens with which `prune` continues after it has deleted the sessions.
+const ORPHANS: &str = "orphans:";
+
 async fn prune(
     server: &Server,
-    id: Option<&str>,
+    mut pass: ArchivePass<'_>,
     older_than: Option<Duration>,
-    filter: &ArchiveFilter,
-    yes: bool,
+    delete_idle: bool,
+    mut yes: bool,
 ) -> Outcome {
-    let mut found = if id.is_some() || older_than.is_some() { find(server, id, filter).await? } else { Vec::new() };
-    if let Some(id) = id.filter(|_| found.iter().all(is_in_cluster)) {
-        let exists = || {
-            Failure::failed(format!("the cluster has the session {id}"))
-                .advise("`kvkeepctl session delete` deletes it there and in the archive")
-        };
-        return Err(if found.is_empty() { no_session(id) } else { exists() });
-    }
+    let (admin, id, mut sessions, mut objects, mut bytes) = (server.client.admin(), pass.id, 0, 0, 0);
     let before =
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(older_than.unwrap_or_default());
-    found.retain(|session| {
-        !is_in_cluster(session)
-            && (id.is_some() || !is_better(session))
-            && (older_than.is_none() || u128::from(session.changed_unix_ms) < before.as_millis())
-    });
-    if !found.is_empty() && !yes {
-        let bytes = BinaryBytes(found.iter().map(|session| session.bytes).sum());
-        let sessions = counted(found.len(), "session that exists", "sessions that exist");
-        confirm(&format!("delete {sessions} only in the archive ({bytes})?"))?;
-    }
-    let ids: Vec<_> = found.into_iter().map(|session| session.copy_id).collect();
-    let (mut objects, mut bytes) = (0, 0);
-    for ids in ids.chunks(PRUNED_PER_CALL).chain(ids.is_empty().then_some(&[][..])) {
-        let reply = server.client.admin().prune_archive(ids, &server.long_call()).await?;
-        (objects, bytes) = (objects + reply.objects, bytes + reply.bytes);
-    }
-    server.out.print(
-        "archive_prune",
-        json!({ "deleted_sessions": ids.len(), "deleted_objects": objects, "deleted_bytes": bytes }),
-    )
-}
-
-async fn fsck(server: &Server, verify: bool) -> Outcome {
-    let (admin, mut all) = (server.client.admin(), CheckArchiveReply::default());
-    let bar = progress(
-        server,
-        admin.archive(&server.call).await?.bytes,
-        "verify {wide_bar} {binary_bytes}/{binary_total_bytes}",
-    );
-    loop {
-        let mut page = admin.check_archive(verify, &all.next_page_token, &server.long_call()).await?;
-        bar.inc(page.verified_bytes);
-        all.problems.append(&mut page.problems);
-        all = CheckArchiveReply {
-            objects: all.objects + page.objects,
-            verified_bytes: all.verified_bytes + page.verified_bytes,
-            damaged: all.damaged + page.damaged,
-            orphaned: all.orphaned + page.orphaned,
-            expiring: all.expiring + page.expiring,
-            next_page_token: page.next_page_token,
-            problems: all.problems,
-        };
-        if all.next_page_token.is_empty() {
-            break;
+    let mut spared = 0;
+    while (id.is_some() || older_than.is_some()) && !pass.token().starts_with(ORPHANS) {
+        let Some(mut found) = pass.next_sessions(0).await? else { break };
+        if let Some(id) = id.filter(|_| found.iter().all(is_in_cluster)) {
+            let exists = || {
+                Failure::failed(format!("the cluster has the session {id}"))
+                    .advise("`kvkeepctl session delete` deletes it there and in the archive")
+            };
+            return Err(if found.is_empty() { no_session(id) } else { exists() });
+        }
+        found.retain(|session| {
+            !is_in_cluster(session)
+                && (id.is_some() || !is_better(session))
+                && (older_than.is_none() || u128::from(session.changed_unix_ms) < before.as_millis())
+        });
+        let count = found.len();
+        found.retain(|session| delete_idle || !session.idle);
+        spared += count - found.len();
+        if !found.is_empty() && !std::mem::replace(&mut yes, true) {
+            let bytes = BinaryBytes(found.iter().map(|session| session.bytes).sum());
+            let sessions = counted(found.len(), "session that exists", "sessions that exist");
+            let further = if pass.has_ended() { "" } else { ", and all further ones in the rest of the archive" };
+            pass.hide_progress();
+            confirm(&format!("delete {sessions} only in the archive ({bytes}){further}?"))?;
+        }
+        let ids: Vec<_> = found.into_iter().map(|session| session.copy_id).collect();
+        for ids in ids.chunks(PRUNED_PER_CALL) {
+            let reply = pass.attempt(admin.prune_copies(ids, delete_idle, &server.long_call())).await?;
+            (sessions, objects, bytes) =
+                (sessions + ids.len() as u64 - reply.kept_sessions, objects + reply.objects, bytes + reply.bytes);
         }
     }
-    bar.finish_and_clear();
+    // An id must not make a pass over a large archive necessary.
+    if id.is_none() || !admin.archive(&server.call).await?.scanned {
+        let mut token = pass.token().strip_prefix(ORPHANS).unwrap_or_default().to_owned();
+        loop {
+            pass.advance(format!("{ORPHANS}{token}"), 0);
+            let reply = pass.attempt(admin.prune_orphans(&token, &server.long_call())).await?;
+            (objects, bytes, token) = (objects + reply.objects, bytes + reply.bytes, reply.next_page_token);
+            if token.is_empty() {
+                break;
+            }
+            pass.advance(format!("{ORPHANS}{token}"), reply.checked_objects);
+        }
+    }
+    drop(pass);
+    server.out.print(
+        "archive_prune",
+        json!({ "deleted_sessions": sessions, "deleted_objects": objects, "deleted_bytes": bytes, "kept_idle_sessions": spared }),
+    )?;
+    if spared == 0 {
+        Ok(())
+    } else {
+        server.out.line("\nidle sessions were kept, because this is their only copy. --idle deletes them")
+    }
+}
+
+async fn fsck(server: &Server, mut pass: ArchivePass<'_>, verify: bool) -> Outcome {
+    let (admin, mut all) = (server.client.admin(), CheckArchiveReply::default());
+    loop {
+        let token = pass.token().to_owned();
+        let page = pass.attempt(admin.check_archive(verify, &token, &server.long_call())).await?;
+        all.problems.extend(page.problems.into_iter().take(MAX_PROBLEMS - all.problems.len()));
+        all.objects += page.objects;
+        all.verified_bytes += page.verified_bytes;
+        all.damaged += page.damaged;
+        all.orphaned += page.orphaned;
+        all.expiring += page.expiring;
+        if page.next_page_token.is_empty() {
+            break;
+        }
+        pass.verified_bytes = all.verified_bytes;
+        pass.advance(page.next_page_token, page.objects);
+    }
+    drop(pass);
     let problems = show::list(&all.problems, |problem| fields!(problem => path, why));
     server.out.print(
         "archive_fsck",

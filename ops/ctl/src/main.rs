@@ -9,6 +9,7 @@
 //! connections, and `key` reads and writes keys.
 
 mod archive;
+mod archive_pages;
 mod args;
 mod blocks;
 mod checks;

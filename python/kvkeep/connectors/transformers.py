@@ -28,6 +28,7 @@ import kvkeep
 from .. import _deprecated
 from . import gpu, versions
 from .comparison import Sketch, tolerance_of
+from .idle_sessions import stored_blocks
 from .option_values import microseconds, seconds
 from .store import Calls
 from .transformers_inputs import Prompt, Unsupported
@@ -146,7 +147,7 @@ class PrefixStore:
         inputs: Mapping[str, Any] | None = None,
     ) -> tuple[Cache, int]:
         """Returns a new cache with the longest saved prefix, and its number of tokens. The prefix consists of whole blocks, and at least one
-        token of the prompt remains to be computed. `session`: identifies the conversation, for the eviction policy. `inputs`: what the
+        token of the prompt remains to be computed. `session`: identifies the conversation, for the eviction policy and the archive. `inputs`: what the
         processor returned for a prompt with images, video or audio. The prefix contains all of them or none: see `remaining_inputs`."""
         ids, sharing = _ids(token_ids), self._open()
         cache = DynamicCache(config=self._config)
@@ -164,6 +165,11 @@ class PrefixStore:
                 return cache, 0
             namespace, keys = admission.namespace, self._keys(ids, blocks, admission.suffix, prompt)
             found = namespace.lookup(keys, lease=self._lease_seconds, promote=True, call=self._call(session))
+            if session and found.prefix_blocks < blocks and stored_blocks(namespace, session) > found.prefix_blocks:
+                if found.lease_id is not None:
+                    namespace.release(found.lease_id)
+                call = self._call(session).uncounted()
+                found = namespace.lookup(keys, lease=self._lease_seconds, promote=True, call=call)
             usable = resumable(found.prefix_blocks) if self._probe.allows(namespace) else 0
             keys, tokens = keys[: usable // self._block_tokens], 0
             # For each layer, keys and values with the dimensions heads, tokens, width.

@@ -42,11 +42,32 @@ impl ManifestWalk<'_> {
 impl Sessions {
     /// Returns the first `limit` matching sessions, and whether there are more.
     pub async fn list(&self, which: &ListSessions, limit: usize, call: &Call) -> Result<(Vec<SessionInfo>, bool)> {
-        let (mut sessions, mut token) = (Vec::new(), Bytes::new());
+        self.collect(which, false, limit, call).await
+    }
+
+    /// As [`Self::list`], without the idle sessions that have left the cluster. It makes no request to the archive.
+    pub async fn list_active(
+        &self,
+        which: &ListSessions,
+        limit: usize,
+        call: &Call,
+    ) -> Result<(Vec<SessionInfo>, bool)> {
+        self.collect(which, true, limit, call).await
+    }
+
+    async fn collect(
+        &self,
+        which: &ListSessions,
+        active_only: bool,
+        limit: usize,
+        call: &Call,
+    ) -> Result<(Vec<SessionInfo>, bool)> {
+        let (mut sessions, mut token, mut seen) = (Vec::new(), Bytes::new(), std::collections::HashSet::new());
         loop {
             let want = u32::try_from(limit - sessions.len()).unwrap_or(u32::MAX);
-            let page = self.list_page(which, &token, want, call).await?;
-            sessions.extend(page.sessions);
+            let page = self.page(which, active_only, &token, want, call).await?;
+            // A session that leaves the cluster between two pages appears twice.
+            sessions.extend(page.sessions.into_iter().filter(|s| seen.insert((s.handle.namespace, s.id.clone()))));
             token = page.next_page_token;
             let more = !token.is_empty() || sessions.len() > limit;
             sessions.truncate(limit);

@@ -51,6 +51,8 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
     store_text: impl Fn(Durability) -> F,
 ) -> Result<SessionOutcome> {
     let NewBlocks { name, session, handle, from_block, digests, text } = new;
+    // The session would count as cached, and its blocks could return before the append is committed.
+    session.check_has_blocks(&name.id)?;
     // An empty append only asks whether the session is safe.
     let is_empty = digests.is_empty() && text.is_none();
     let is_durable = session.durability == Durability::Durable;

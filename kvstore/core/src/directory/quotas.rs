@@ -236,7 +236,12 @@ impl Directory {
     /// leave to all tenants without one.
     pub fn share(&self, tenant: TenantId, level: Level, capacity: u64) -> u64 {
         let quota = self.quota(tenant, level).map(|(_, quota)| quota.min(capacity));
-        quota.or_else(|| self.quotas.common_share(level, capacity)).unwrap_or(capacity)
+        quota.unwrap_or_else(|| self.common_share(level, capacity))
+    }
+
+    /// The same for all tenants without a quota together.
+    pub fn common_share(&self, level: Level, capacity: u64) -> u64 {
+        self.quotas.common_share(level, capacity).unwrap_or(capacity)
     }
 
     /// Bytes of the durable blocks of all tenants without a quota on the lower level.

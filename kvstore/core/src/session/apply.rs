@@ -8,8 +8,8 @@ use super::command::{ReplicaAck, SessionChange, SessionCommand, SessionCut, Sess
 use super::stored::{self, Piece};
 use super::table::{SessionTable, Write};
 use super::{
-    Declared, MAX_BLOCKS, MAX_MANIFESTS_BLOCKS, MAX_SESSIONS, MAX_TEXTS, Manifest, RUN_BLOCKS, Replica, Session,
-    SessionId, SessionName, TokenBlock,
+    Declared, MAX_BLOCKS, MAX_MANIFESTS_BLOCKS, MAX_SESSIONS, MAX_TEXTS, Manifest, RUN_BLOCKS, Replica, Residence,
+    Session, SessionId, SessionName, TokenBlock,
 };
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, TenantId, WeightsVersion};
@@ -28,6 +28,21 @@ impl SessionTable {
         now_ms: u64,
         writes: &mut Vec<Write>,
     ) -> Result<SessionOutcome> {
+        self.apply_since(command, 0, index, now_ms, writes)
+    }
+
+    /// `since`: the last departure that the proposer knew of.
+    fn apply_since(
+        &mut self,
+        command: SessionCommand,
+        since: u64,
+        index: u64,
+        now_ms: u64,
+        writes: &mut Vec<Write>,
+    ) -> Result<SessionOutcome> {
+        if self.is_outdated(&command, since) {
+            return Ok(SessionOutcome::Moved);
+        }
         match command {
             SessionCommand::Open { name, tenant, weights_version, uid, declared, from } => {
                 self.open(name, tenant, weights_version, uid, declared, from, now_ms, writes)
@@ -41,8 +56,7 @@ impl SessionTable {
             SessionCommand::Set { name, change } => self.set(&name, change, now_ms, writes),
             SessionCommand::Delete { name } => Ok(SessionOutcome::Deleted(self.delete(&name, writes))),
             SessionCommand::Expire { due_ms, most } => {
-                let due = self.ends.iter().take_while(|(at, _)| *at <= due_ms).take(most as usize);
-                let due: Vec<SessionName> = due.map(|(_, name)| name.clone()).collect();
+                let due: Vec<_> = self.due(due_ms).take(most as usize).map(|(name, _)| name.clone()).collect();
                 due.iter().for_each(|name| {
                     self.delete(name, writes);
                 });
@@ -64,7 +78,27 @@ impl SessionTable {
                 self.rename(&name, id, Session { uid, ..*properties }, writes)
             }
             SessionCommand::Replace { name, id, expected, uid, properties } => {
-                self.replace(&name, id, expected, Session { uid, ..*properties }, writes)
+                self.replace(&name, id, expected, Session { uid, ..*properties }, now_ms, writes)
+            }
+            SessionCommand::Enter { since, command, residence } => {
+                let returning = command.created_name().zip(residence);
+                let outcome = self.apply_since(*command, since, index, now_ms, writes)?;
+                if let Some((name, residence)) = returning.filter(|_| outcome == SessionOutcome::Changed) {
+                    self.settle_in(&name, residence, index, now_ms, writes);
+                }
+                Ok(outcome)
+            }
+            SessionCommand::Leave(leaving) => Ok(self.leave(leaving, index, writes)),
+            SessionCommand::Erase { name, since, only_if_idle, tombstone } => {
+                if if self.all.contains_key(&name) { only_if_idle } else { self.has_departed(&name, since) } {
+                    return Ok(SessionOutcome::Moved);
+                }
+                self.apply(*tombstone, index, now_ms, writes)?;
+                Ok(self.erase(&name, index, writes))
+            }
+            SessionCommand::Observe(seen) => {
+                self.observe(seen, now_ms, writes);
+                Ok(SessionOutcome::Changed)
             }
             SessionCommand::BeginGc { node } => {
                 let epoch = self.gc_epochs.entry(node).or_default();
@@ -94,6 +128,7 @@ impl SessionTable {
         let (blocks, runs, tokens, token_blocks) = (s.blocks(), s.manifest.runs(), s.tokens, s.token_blocks.len());
         change(s);
         s.changed_ms = s.changed_ms.max(now_ms);
+        s.residence.is_archived = false;
         delete_pieces(name, s.uid, s.manifest.runs()..runs, s.token_blocks.len()..token_blocks, writes);
         // If the session is shorter now, its last run and its last text may be shorter, too. Store them again.
         let run = if s.blocks() == blocks { runs } else { s.blocks().min(blocks) as usize / RUN_BLOCKS };
@@ -117,10 +152,12 @@ impl SessionTable {
     ) -> Result<SessionOutcome> {
         declared.check()?;
         if let Some(there) = self.all.get(&name) {
-            if let Some(durability) = declared.durability.filter(|durability| *durability != there.durability) {
+            if let Some(durability) =
+                declared.durability.filter(|durability| *durability != there.declared_durability())
+            {
                 return Err(Error::new(ErrorKind::Conflict, "the session exists with another durability")
                     .with("session", &name.id)
-                    .with("durability", there.durability)
+                    .with("durability", there.declared_durability())
                     .with("asked", durability));
             }
             // A session with another parent is another session, even if the name is the same.
@@ -163,9 +200,11 @@ impl SessionTable {
             token_blocks: Vec::new(),
             manifest: Manifest::default(),
             replicas: Vec::new(),
+            residence: Residence::default(),
         };
         if let Some((parent_id, cut)) = from {
             let parent = self.known(&SessionName { namespace: name.namespace, id: parent_id.clone() })?;
+            parent.check_has_blocks(&parent_id)?;
             let at = cut.blocks.unwrap_or(parent.blocks());
             if at > parent.blocks() {
                 return Err(Error::new(ErrorKind::InvalidArgument, "the fork begins beyond the end of its parent")
@@ -243,6 +282,7 @@ impl SessionTable {
         id: SessionId,
         expected: SessionRevision,
         new: Session,
+        now_ms: u64,
         writes: &mut Vec<Write>,
     ) -> Result<SessionOutcome> {
         let name = SessionName { namespace: from.namespace, id };
@@ -251,7 +291,11 @@ impl SessionTable {
             let message = "the session has changed before it could be replaced; try again";
             return Err(Error::new(ErrorKind::Throttled, message).with("session", &name.id));
         }
-        let session = Session { pinned: old.pinned, ..self.known(from)?.with_properties(new) };
+        let by = self.known(from)?;
+        by.check_has_blocks(&name.id)?;
+        let used_ms = if old.residence.blocks_left { now_ms } else { old.residence.used_ms };
+        let residence = Residence { is_archived: false, blocks_left: false, used_ms, ..old.residence.clone() };
+        let session = Session { pinned: old.pinned, residence, ..by.with_properties(new) };
         self.delete(&name, writes);
         Ok(self.move_session(from, &name, session, writes))
     }
@@ -273,9 +317,14 @@ impl SessionTable {
 
     /// Stores other replicas of a session, and nothing else.
     pub(super) fn store_replicas(&mut self, name: &SessionName, replicas: Vec<Replica>, writes: &mut Vec<Write>) {
+        self.store_head(name, writes, |session| session.replicas = replicas);
+    }
+
+    /// Stores something in the head of a session that does not count as a change of it.
+    pub(super) fn store_head(&mut self, name: &SessionName, writes: &mut Vec<Write>, set: impl FnOnce(&mut Session)) {
         let Some(mut session) = self.all.remove(name) else { return };
         self.count(name, &session, false);
-        Arc::make_mut(&mut session).replicas = replicas;
+        set(Arc::make_mut(&mut session));
         store(name, &session, session.manifest.runs(), session.token_blocks.len(), writes);
         self.enter(name, session);
     }
@@ -310,6 +359,7 @@ impl SessionTable {
         if s.weights_version != weights_version {
             return Err(stale(s, weights_version));
         }
+        s.check_has_blocks(&name.id)?;
         let end = from_block.saturating_add(digests.len() as u64);
         if s.has(from_block, digests, text.as_ref()) {
             return Ok(appended(s, true));
@@ -370,7 +420,11 @@ impl SessionTable {
                 .with("blocks", s.blocks())
                 .with("asked", blocks));
         }
+        if blocks > 0 {
+            s.check_has_blocks(&name.id)?;
+        }
         self.change(name, now_ms, writes, |s| {
+            (s.durability, s.residence.blocks_left) = (s.declared_durability(), false);
             s.weights_version = weights_version;
             s.manifest.truncate(blocks);
             s.tokens = s.tokens.min(cut.tokens);
@@ -388,6 +442,7 @@ impl SessionTable {
     ) -> Result<SessionOutcome> {
         let s = self.known(name)?;
         if let SessionChange::Pinned { tier: Some(_), max_blocks } = change {
+            s.check_has_blocks(&name.id)?;
             let others = self.pinned_blocks(s.tenant) - if s.pinned.is_some() { s.blocks() } else { 0 };
             if others + s.blocks() > max_blocks {
                 return Err(Error::new(ErrorKind::TooLarge, "too many pinned blocks for this tenant; unpin some")
@@ -405,7 +460,7 @@ impl SessionTable {
         Ok(SessionOutcome::Changed)
     }
 
-    fn delete(&mut self, name: &SessionName, writes: &mut Vec<Write>) -> bool {
+    pub(super) fn delete(&mut self, name: &SessionName, writes: &mut Vec<Write>) -> bool {
         let Some(s) = self.all.remove(name) else { return false };
         self.count(name, &s, false);
         self.uids.remove(&s.uid);
@@ -422,10 +477,11 @@ fn appended(s: &Session, repeated: bool) -> SessionOutcome {
 
 impl Session {
     /// Returns a session with the contents of this one, and with the number and the properties of `new`.
-    fn with_properties(&self, new: Self) -> Self {
+    pub(super) fn with_properties(&self, new: Self) -> Self {
         let Self { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, .. } =
             self.clone();
-        Self { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, ..new }
+        let residence = Residence::default();
+        Self { tenant, weights_version, durability, pinned, tokens, token_blocks, manifest, replicas, residence, ..new }
     }
 
     fn declare(&mut self, declared: &Declared) {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Declared, Session, SessionId, SessionName, TokenBlock};
+use super::{Declared, Residence, Session, SessionId, SessionName, TokenBlock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, MemberId, TenantId, WeightsVersion};
 use crate::types::Tier;
@@ -137,6 +137,61 @@ pub enum SessionCommand {
         /// The properties of the result.
         properties: Box<Session>,
     },
+    /// Applies an [`Self::Open`] or a [`Self::Rename`], unless it would create a session whose name has
+    /// [departed](super::SessionTable::has_departed) since it was looked up. Without this wrapper, both count as looked up at index 0.
+    /// This command and those after it need version 4.
+    Enter {
+        /// The last departure before the name was looked up.
+        since: u64,
+        /// The command.
+        command: Box<Self>,
+        /// `Some`: the session returns from the archive.
+        residence: Option<Residence>,
+    },
+    /// Gives up sessions, or their blocks, that the archive has whole. Those that have changed or are pinned stay.
+    Leave(Vec<LeavingSession>),
+    /// Deletes a session in the cluster and in the archive at one moment.
+    Erase {
+        /// The session. The table need not have it.
+        name: SessionName,
+        /// If the table lacks the session, nothing is changed if its name has departed after this index.
+        since: u64,
+        /// Nothing is changed if the table has the session.
+        only_if_idle: bool,
+        /// Opens the internal session that records the deletion in the archive.
+        tombstone: Box<Self>,
+    },
+    /// Records facts about sessions that are no changes of them.
+    Observe(Vec<(SessionName, Observation)>),
+}
+
+/// A session in [`SessionCommand::Leave`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeavingSession {
+    /// Its name.
+    pub name: SessionName,
+    /// The state that the archive has.
+    pub revision: SessionRevision,
+    /// The properties of that state.
+    pub properties: Session,
+    /// Its record and its token ids stay.
+    pub only_blocks: bool,
+    /// The session of which it is a branch. It stays as long as that one does.
+    pub parent: Option<SessionId>,
+}
+
+/// What a node reports about a session.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Observation {
+    /// The archive has this state.
+    Archived(SessionRevision),
+    /// A client has read it.
+    Used,
+    /// All its idle branches have returned, or do not exist.
+    BranchesReturned {
+        /// That of the session at the time when the branches were looked up.
+        returned_ms: u64,
+    },
 }
 
 /// Identifies one state of a session. Changes of its replicas do not count.
@@ -230,9 +285,29 @@ pub enum SessionOutcome {
     Expired(Vec<SessionName>),
     /// The reply to [`SessionCommand::BeginGc`]: the epoch of the garbage collection.
     GcEpoch(u64),
+    /// The reply to [`SessionCommand::Leave`]: the sessions that have left, or whose blocks have.
+    Left(Vec<SessionName>),
+    /// Nothing was changed, because the session may have moved between cluster and archive. The proposer looks it up again.
+    Moved,
 }
 
 impl SessionCommand {
+    /// Makes an [`Self::Open`] or a [`Self::Rename`] depend on the value of [`last_departure`](super::SessionTable::last_departure) at which its name was
+    /// looked up. For 0 it stays as it is, because some nodes may not know [`Self::Enter`] yet.
+    #[must_use]
+    pub fn entering_since(self, since: u64) -> Self {
+        if since == 0 { self } else { Self::Enter { since, command: Box::new(self), residence: None } }
+    }
+
+    /// Returns the name of the session that an [`Self::Open`] or a [`Self::Rename`] can create.
+    pub(super) fn created_name(&self) -> Option<SessionName> {
+        match self {
+            Self::Open { name, .. } => Some(name.clone()),
+            Self::Rename { name, id, .. } => Some(SessionName { namespace: name.namespace, id: id.clone() }),
+            _ => None,
+        }
+    }
+
     /// Encodes a command for the log.
     pub fn encode(&self) -> Vec<u8> {
         // This fails only for types that postcard does not support, and none of these is one.

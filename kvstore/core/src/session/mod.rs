@@ -7,7 +7,8 @@
 //!  ├ text.rs      the format of a block of token ids
 //!  ├ stored.rs    the format of the stored keys and values
 //!  ├ table.rs     SessionTable: the state
-//!  └ apply.rs     applies commands to the state
+//!  ├ apply.rs     applies commands to the state
+//!  └ departures.rs  idle sessions leave for the archive, and return (with `residence` and `departure_log`)
 //! ```
 //! All replicas apply the same commands and must get the same state. So this module reads no clock and creates no random
 //! numbers: the leader puts both into the commands.
@@ -17,10 +18,15 @@
 
 mod apply;
 pub mod command;
+mod departure_log;
+#[cfg(test)]
+mod departure_tests;
+mod departures;
 pub mod manifest;
 #[cfg(test)]
 mod replica_tests;
 pub mod replicas;
+mod residence;
 mod stored;
 pub mod table;
 #[cfg(test)]
@@ -36,9 +42,12 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, Handle, NamespaceId, TenantId, WeightsVersion};
 use crate::types::{Durability, Tier};
 
-pub use command::{ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome, SessionRevision};
+pub use command::{
+    LeavingSession, Observation, ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome, SessionRevision,
+};
 pub use manifest::{CheckedRuns, Manifest, RUN_BLOCKS, SeenRuns};
 pub use replicas::{MAX_REPLICAS, Replica};
+pub use residence::{Residence, needs_archived_blocks};
 pub use table::{SessionTable, Write};
 
 /// Maximum length of a session id, in bytes.
@@ -115,13 +124,16 @@ pub struct SessionName {
 impl SessionName {
     /// The slot of the session: FNV-1a of the namespace's number and the id, modulo [`SLOTS`].
     pub fn slot(&self) -> u16 {
+        // Use the upper bits, because they depend on all bytes.
+        (self.fnv() >> 32) as u16 % SLOTS
+    }
+
+    fn fnv(&self) -> u64 {
         let bytes = self.namespace.0.to_le_bytes();
-        let sum = bytes
+        bytes
             .iter()
             .chain(self.id.0.as_bytes())
-            .fold(0xCBF2_9CE4_8422_2325u64, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01B3));
-        // Use the upper bits, because they depend on all bytes.
-        (sum >> 32) as u16 % SLOTS
+            .fold(0xCBF2_9CE4_8422_2325u64, |h, b| (h ^ u64::from(*b)).wrapping_mul(0x0100_0000_01B3))
     }
 }
 
@@ -214,6 +226,9 @@ pub struct Session {
     /// The nodes that store its durable blocks, at most [`MAX_REPLICAS`].
     #[serde(skip)]
     pub replicas: Vec<Replica>,
+    /// Its relation to the archive.
+    #[serde(skip)]
+    pub residence: Residence,
 }
 
 impl Session {

@@ -9,14 +9,16 @@
 //!
 //! - Head: version 2, then in [postcard](https://postcard.jamesmunns.com/wire-format) the id, the fields of [`Session`] that
 //!   are not skipped, the numbers of its blocks, token blocks and tokens, and its replicas. Version 1 has no replicas.
+//!   Version 3 adds the [`Residence`], and is used only if that differs from its default.
 //! - Run: 1 to 32 digests of 16 bytes.
 //! - Text: version 1, then a [`TokenBlock`](super::TokenBlock) in postcard.
 //!
-//! The garbage collection epochs of all nodes are one value in postcard, under the key `FF FF`.
+//! The garbage collection epochs of all nodes are one value in postcard, under the key `FF FF`. The log index of the last
+//! departure in a bucket of names is under `FF FE` and the bucket's number, and `FF FD` records that a session has left.
 
 use serde::{Deserialize, Serialize};
 
-use super::{RUN_BLOCKS, Replica, Session, SessionId, SessionName};
+use super::{RUN_BLOCKS, Replica, Residence, Session, SessionId, SessionName};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, MemberId, NamespaceId};
 use crate::release_0_1;
@@ -24,11 +26,15 @@ use crate::types::Durability;
 use crate::versions::FormatVersions;
 
 const VALUES: FormatVersions<u8> = FormatVersions { name: "value of the sessions", oldest: 1, current: 1 };
-const HEADS: FormatVersions<u8> = FormatVersions { name: "head of a session", oldest: 1, current: 2 };
+const HEADS: FormatVersions<u8> = FormatVersions { name: "head of a session", oldest: 1, current: 3 };
 pub(super) const KEY_BYTES: usize = 19;
 
 /// The key of the garbage collection epochs. No session is in this slot.
 pub(super) const GC_KEY: [u8; 2] = [0xFF; 2];
+/// The start of the keys of departures.
+pub(super) const DEPARTURES_KEY: [u8; 2] = [0xFF, 0xFE];
+/// This key exists once a session has left for the archive.
+pub(super) const HAS_LEFT_KEY: [u8; 2] = [0xFF, 0xFD];
 
 /// The kind of a stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,14 +81,18 @@ pub(super) fn parse(key: &[u8]) -> Result<(u16, NamespaceId, u64, Piece)> {
 pub(super) fn head(id: &SessionId, s: &Session) -> Vec<u8> {
     let head = (id, s, s.manifest.len(), s.token_blocks.len() as u32, s.tokens, &s.replicas);
     // As in `encode`.
-    postcard::to_extend(&head, vec![HEADS.current]).unwrap_or_default()
+    match s.residence == Residence::default() {
+        true => postcard::to_extend(&head, vec![2]).unwrap_or_default(),
+        false => postcard::to_extend(&(head, &s.residence), vec![HEADS.current]).unwrap_or_default(),
+    }
 }
 
 /// Reads a head. Returns the session without its lists, and their expected lengths.
 pub(super) fn read_head(uid: u64, value: &[u8]) -> Result<(SessionId, Session, Lengths)> {
-    let (rest, replicas): (HeadFields, Option<Vec<Replica>>) = match versioned(value, HEADS)? {
-        (1, fields) => (whole(&release_0_1::session_head(fields).unwrap_or_default())?, None),
-        (_, fields) => whole(fields).map(|(rest, replicas)| (rest, Some(replicas)))?,
+    let (rest, replicas, residence): (HeadFields, Option<Vec<Replica>>, Residence) = match versioned(value, HEADS)? {
+        (1, fields) => (whole(&release_0_1::session_head(fields).unwrap_or_default())?, None, Residence::default()),
+        (2, fields) => whole(fields).map(|(rest, replicas)| (rest, Some(replicas), Residence::default()))?,
+        (_, fields) => whole(fields).map(|(rest, replicas, residence)| (rest, Some(replicas), residence))?,
     };
     let (id, session, blocks, token_blocks, tokens) = rest;
     SessionId::new(id.as_internal().unwrap_or(id.as_str())).map_err(|_| corrupt("the id of a session is not valid"))?;
@@ -90,7 +100,7 @@ pub(super) fn read_head(uid: u64, value: &[u8]) -> Result<(SessionId, Session, L
     let has_durable_blocks = token_blocks > 0 || session.durability == Durability::Durable && blocks > 0;
     let only = || has_durable_blocks.then_some(Replica { node: MemberId::FIRST, incomplete_since: 0 });
     let replicas = replicas.unwrap_or_else(|| only().into_iter().collect());
-    Ok((id, Session { uid, tokens, replicas, ..session }, (blocks, token_blocks)))
+    Ok((id, Session { uid, tokens, replicas, residence, ..session }, (blocks, token_blocks)))
 }
 
 /// A head without replicas, as in version 1.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use super::departure_log::DepartureLog;
 use super::stored::{self, Lengths, Piece, corrupt};
 use super::{RUN_BLOCKS, Session, SessionId, SessionName};
 use crate::error::Result;
@@ -35,6 +36,7 @@ pub struct SessionTable {
     pub(super) incomplete: BTreeSet<SessionName>,
     /// Epoch of the last garbage collection that each node has begun.
     pub(crate) gc_epochs: BTreeMap<MemberId, u64>,
+    pub(super) departures: DepartureLog,
     /// The session that is being loaded. Its head was read, its lists follow.
     loading: Option<(SessionName, Session, Lengths)>,
 }
@@ -108,6 +110,11 @@ impl SessionTable {
         self.ends.first().is_some_and(|(at, _)| *at <= now_ms)
     }
 
+    /// Returns the sessions that [`SessionCommand::Expire`](super::SessionCommand::Expire) with this time would delete, in its order.
+    pub fn due(&self, now_ms: u64) -> impl Iterator<Item = (&SessionName, &Arc<Session>)> {
+        self.ends.iter().take_while(move |(at, _)| *at <= now_ms).filter_map(|(_, name)| self.all.get_key_value(name))
+    }
+
     /// Removes everything.
     pub fn clear(&mut self) {
         *self = Self::default();
@@ -120,6 +127,9 @@ impl SessionTable {
     pub fn load(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
         if key == stored::GC_KEY {
             self.gc_epochs = stored::decode(value)?;
+            return Ok(());
+        }
+        if self.departures.load(key, value)? {
             return Ok(());
         }
         let (slot, namespace, uid, piece) = stored::parse(key)?;

@@ -9,7 +9,7 @@ use crate::ids::{DigestKey, KeyDomain, MemberId};
 
 const TOKENS_PER_KEY: u64 = 16;
 
-fn name(n: u8) -> SessionName {
+pub(super) fn name(n: u8) -> SessionName {
     SessionName { namespace: NamespaceId(7), id: SessionId::new(&format!("s{n}")).unwrap() }
 }
 
@@ -22,26 +22,28 @@ fn digest(n: u64) -> Digest {
 const ACK: ReplicaAck = ReplicaAck { node: MemberId(1), gc_epoch: 1 };
 
 /// The state machine, and the values that it has stored.
-struct Machine {
-    sessions: SessionTable,
+pub(super) struct Machine {
+    pub sessions: SessionTable,
     disk: BTreeMap<Vec<u8>, Vec<u8>>,
-    now_ms: u64,
+    pub now_ms: u64,
+    index: u64,
 }
 
 impl Default for Machine {
     fn default() -> Self {
-        let mut new = Self { sessions: SessionTable::default(), disk: BTreeMap::new(), now_ms: 0 };
+        let mut new = Self { sessions: SessionTable::default(), disk: BTreeMap::new(), now_ms: 0, index: 0 };
         assert_eq!(new.apply(SessionCommand::BeginGc { node: ACK.node }), Ok(SessionOutcome::GcEpoch(ACK.gc_epoch)));
         new
     }
 }
 
 impl Machine {
-    fn apply(&mut self, command: SessionCommand) -> Result<SessionOutcome> {
+    pub fn apply(&mut self, command: SessionCommand) -> Result<SessionOutcome> {
         // Encode and decode the command, as the log does.
         let command = SessionCommand::decode(&command.encode()).unwrap();
         let mut writes = Vec::new();
-        let outcome = self.sessions.apply(command, 1, self.now_ms, &mut writes);
+        self.index += 1;
+        let outcome = self.sessions.apply(command, self.index, self.now_ms, &mut writes);
         if outcome.is_err() {
             assert!(writes.is_empty(), "a refused command stores nothing");
         }
@@ -54,7 +56,7 @@ impl Machine {
         outcome
     }
 
-    fn reloaded(&self) -> SessionTable {
+    pub fn reloaded(&self) -> SessionTable {
         let mut back = SessionTable::default();
         self.disk.iter().for_each(|(key, value)| back.load(key, value).unwrap());
         back.loaded().unwrap();
@@ -72,7 +74,7 @@ impl Machine {
         })
     }
 
-    fn append(&mut self, n: u8, from: u64, count: u64, text: Option<TokenBlock>) -> Result<SessionOutcome> {
+    pub fn append(&mut self, n: u8, from: u64, count: u64, text: Option<TokenBlock>) -> Result<SessionOutcome> {
         let digests = (from..from + count).map(|i| digest(u64::from(n) << 32 | i)).collect();
         let uid = self.uid(n);
         self.apply(SessionCommand::Append {
@@ -91,7 +93,7 @@ impl Machine {
         self.sessions.get(&name(n)).map_or(0, |s| s.uid)
     }
 
-    fn get(&self, n: u8) -> &Session {
+    pub fn get(&self, n: u8) -> &Session {
         self.sessions.get(&name(n)).unwrap()
     }
 }

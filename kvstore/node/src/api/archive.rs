@@ -3,33 +3,36 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kvkeep_archive::{CopyId, ObjectName, SessionCopy};
-use kvkeep_core::session::{SessionId, SessionName};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use kvkeep_archive::{ArchivePage, CopyId, NameHash, ObjectName, Scope, SessionCopy, Urgency};
+use kvkeep_core::session::{Session, SessionId, SessionName};
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_proto::v1;
 use kvkeep_wire::convert;
 use tokio::time::Instant;
 
 use super::{Api, ApiCall, continued, unknown_page};
-use crate::archive::{ArchiveTier, BetterCopy, OnDamage, id_in_use};
+use crate::archive::{ArchiveTier, BetterCopy, Needed, OnDamage, id_in_use};
 use crate::sessions::group::SessionGroup;
 use crate::tasks::cut_short;
 
-/// Sessions in one page of a list.
-const PAGE_SESSIONS: usize = 1000;
-/// Maximum number of problems in one reply.
-const MAX_PROBLEMS: usize = 1000;
+/// Objects in one page. With the rest of its last folder, they usually fit into one listing of the storage.
+pub(super) const PAGE_OBJECTS: usize = 900;
+/// Namespaces in which one page looks for a session id.
+const PAGE_NAMESPACES: usize = 256;
+/// Maximum number of folders with which one call works at the same time.
+const MAX_FOLDERS: usize = 16;
 
 impl Api {
-    fn archive(&self) -> Result<&Arc<ArchiveTier>> {
+    pub(super) fn archive(&self) -> Result<&Arc<ArchiveTier>> {
         let none = || {
             Error::new(ErrorKind::Config, "this server has no archive: start it with --archive URL (docs/archive.md)")
         };
         self.archive.as_ref().ok_or_else(none)
     }
 
-    /// Looks at the whole inventory, on a thread that can block.
-    async fn walk_archive<T: Send + 'static>(
+    /// Looks at the inventory, on a thread that can block.
+    pub(super) async fn walk_archive<T: Send + 'static>(
         &self,
         walk: impl FnOnce(&SessionGroup, &ArchiveTier) -> T + Send + 'static,
     ) -> Result<T> {
@@ -40,28 +43,31 @@ impl Api {
 
     /// Returns the state of the archive, without a request to it.
     pub async fn archive_status(&self, _: &ApiCall, _: v1::ArchiveStatusRequest) -> Result<v1::ArchiveStatusReply> {
-        self.walk_archive(|_, tier| {
+        self.walk_archive(|group, tier| {
             let (archive, traffic) = (&tier.archive, &tier.archive.bucket.traffic);
-            let (totals, ids) = {
-                let inventory = archive.inventory();
-                (inventory.totals(), inventory.copy_ids(None))
-            };
-            let broken = ids.iter().filter(|id| archive.inventory().broken_upload(**id).is_some()).count() as u64;
+            let (totals, scan) = (tier.scan.totals(), tier.scan.progress());
             let of_sessions =
                 tier.view.session_problems().into_iter().map(|p| format!("{}: {}", p.problem, p.next_step));
             v1::ArchiveStatusReply {
                 url: archive.config.url.clone().unwrap_or_default(),
-                listed: archive.listed().is_some(),
+                listed: tier.view.surveyed().is_some(),
                 problems: tier.problems().into_iter().chain(of_sessions).collect(),
-                sessions: ids.into_iter().filter(|id| archive.inventory().copy(*id).is_some()).count() as u64,
-                pending_sessions: tier.uploads.pending_sessions(|_, _| {}),
+                sessions: totals.sessions,
+                active_sessions: group.usage().0 as u64,
+                pending_sessions: tier.uploads.count_pending(),
                 pending_deletions: tier.deletions.pending_deletions(),
                 objects: totals.objects,
                 bytes: totals.bytes,
                 part_bytes: totals.part_bytes,
                 prefix_bytes: totals.prefix_bytes,
                 unencrypted_objects: totals.unencrypted_objects,
-                unreadable_objects: totals.unreadable_objects.max(broken),
+                unreadable_objects: totals.unreadable_objects,
+                scanned: scan.is_some(),
+                scanned_objects: scan.as_ref().map_or(0, |scan| scan.running.objects),
+                scan_ended_unix_ms: scan.map_or(0, |scan| scan.ended_ms),
+                departures: tier.counters.sessions_left.get() + tier.counters.sessions_without_blocks.get(),
+                returns: tier.counters.sessions_returned.get(),
+                deleted_objects: traffic.deleted_objects.load(Ordering::Relaxed),
                 requests: traffic.requests.load(Ordering::Relaxed),
                 failed_requests: traffic.failed_requests.load(Ordering::Relaxed),
                 written_bytes: traffic.written_bytes.load(Ordering::Relaxed),
@@ -73,18 +79,33 @@ impl Api {
 
     /// Returns one page of the archived sessions.
     pub async fn list_archive(&self, call: &ApiCall, request: v1::ListArchiveRequest) -> Result<v1::ListArchiveReply> {
-        let tier = self.archive()?;
-        let after = page_token(&request.page_token, CopyId::parse)?;
-        if after.is_none() {
-            continued(self.end_of_wait(call, request.wait_ms), tier.archive.reread(None)).await?;
-        }
+        let (tier, until) = (self.archive()?, self.end_of_wait(call, request.wait_ms));
+        let (after, mut holds) = (page_token(&request.page_token)?, Vec::new());
+        let page = if request.session_id.is_empty() {
+            continued(until, tier.read_page(None, after, PAGE_OBJECTS, until)).await?
+        } else {
+            let Ok(id) = SessionId::new(&request.session_id) else { return Ok(v1::ListArchiveReply::default()) };
+            let session = Some(NameHash::of_session(&id));
+            let namespaces = continued(until, tier.archive.bucket.namespaces()).await?;
+            let mut rest = namespaces
+                .into_iter()
+                .map(|namespace| Scope { namespace, session })
+                .filter(|folder| Some(*folder) > after);
+            let mut page = ArchivePage::default();
+            page.folders = rest.by_ref().take(PAGE_NAMESPACES).collect();
+            page.next = rest.next().and(page.folders.last().copied());
+            let listings =
+                stream::iter(page.folders.clone()).map(|folder| tier.archive.refresh(folder, Urgency::Client));
+            holds = continued(until, listings.buffer_unordered(MAX_FOLDERS).boxed().try_collect()).await?;
+            page
+        };
         self.walk_archive(move |group, tier| {
             tier.view.follow_namespaces();
-            let ids = tier.archive.inventory().copy_ids(None);
-            let copies =
-                ids.into_iter().filter(|id| Some(*id) > after).filter_map(|id| tier.archive.inventory().copy(id));
-            let sessions: Vec<_> = copies.take(PAGE_SESSIONS).map(|copy| copy_to_proto(group, tier, &copy)).collect();
-            let next_page_token = sessions.get(PAGE_SESSIONS - 1).map(|last| last.copy_id.clone()).unwrap_or_default();
+            let ids = page.folders.iter().flat_map(|folder| tier.archive.inventory().copy_ids(Some(*folder)));
+            let copies = ids.filter_map(|id| tier.archive.inventory().copy(id));
+            let sessions = copies.map(|copy| copy_to_proto(group, tier, &copy)).collect();
+            let next_page_token = page.next.map(|next| next.to_string()).unwrap_or_default();
+            drop((page, holds));
             v1::ListArchiveReply { sessions, next_page_token }
         })
         .await
@@ -98,8 +119,9 @@ impl Api {
     ) -> Result<v1::RestoreArchivedReply> {
         let (tier, until) = (self.archive()?, self.end_of_wait(call, request.wait_ms));
         let id = copy_id(&request.copy_id)?;
+        let _hold = tier.archive.hold(id.scope());
         if tier.archive.inventory().copy(id).is_none() {
-            continued(until, tier.archive.reread(Some(id.scope()))).await?;
+            continued(until, tier.archive.refresh(id.scope(), Urgency::Client)).await?;
         }
         let copy = tier.archive.inventory().copy(id).ok_or_else(|| unknown_copy(&request.copy_id))?;
         let as_id = Some(&request.session_id).filter(|id| !id.is_empty()).map(|id| SessionId::new(id)).transpose()?;
@@ -108,9 +130,11 @@ impl Api {
         let name = SessionName { namespace: namespace.id, id: as_id };
         let weights_current = tier.view.current_blocks(&namespace).includes(&copy.last);
         let better = tier.view.find_better_copy(&name).await.filter(|(_, better)| better.last.name.copy == id);
-        let restore = match better {
-            Some(_) => tier.restores.begin_repair(namespace, name.clone(), id, OnDamage::KeepRest)?,
-            None => tier.restores.begin_restore(namespace, name.clone(), &copy, OnDamage::KeepRest)?,
+        let lacks_blocks =
+            tier.view.stored(&name).is_some_and(|(_, session)| session.uid == id.uid && session.residence.blocks_left);
+        let restore = match better.is_some() || lacks_blocks {
+            true => tier.restores.begin_repair(namespace, name.clone(), id, Needed::Blocks, OnDamage::KeepRest)?,
+            false => tier.restores.begin_restore(namespace, name.clone(), &copy, OnDamage::KeepRest)?,
         };
         let reply = v1::RestoreArchivedReply { weights_current, ..Default::default() };
         if !restore.wait(until).await? {
@@ -134,147 +158,117 @@ impl Api {
         let tier = self.archive()?;
         self.keys_within(request.copy_ids.len())?;
         let ids = request.copy_ids.iter().map(|id| copy_id(id)).collect::<Result<Vec<_>>>()?;
+        let (mut after, until) = (page_token(&request.page_token)?, self.end_of_wait(call, request.wait_ms));
+        let last_start = until - until.duration_since(Instant::now()) / 2;
         let pruning = async {
-            tier.archive.reread(None).await?;
-            self.sessions.group.consensus().barrier().await?;
-            let names = self.walk_archive(move |group, tier| {
-                let is_better = |id: CopyId| {
-                    let copy = tier.archive.inventory().copy(id);
-                    copy.is_some_and(|copy| matches!(state_of(group, tier, &copy), "needed" | "ahead"))
-                };
-                let is_in_use = |id: &&CopyId| group.stored().has_uid(id.uid);
-                if let Some(id) = ids.iter().filter(is_in_use).find(|id| !is_better(**id)) {
-                    let message =
-                        "the cluster has this session: `kvkeepctl session delete` deletes it there and in the archive";
-                    return Err(Error::new(ErrorKind::Conflict, message).with("copy_id", id));
+            let (mut names, kept_sessions) = self.prune_copies(tier, &ids, request.delete_idle).await?;
+            let mut reply = v1::PruneArchiveReply { kept_sessions, ..Default::default() };
+            // Named copies do not make a pass over a large archive necessary.
+            while ids.is_empty() || tier.scan.progress().is_none() {
+                let (since, listed) = (self.sessions.group.stored().last_departure(), std::time::Instant::now());
+                let page = tier.read_page(None, after, PAGE_OBJECTS, until).await?;
+                reply.checked_objects += tier.archive.inventory().totals_of(&page.folders).objects;
+                names.extend(tier.deletions.delete_unneeded(page.folders.clone(), since, listed).await?);
+                tier.scan.drop_old_blocks(&page.folders, since).await?;
+                tier.deletions.delete_unused_keys(page.only_keys).await?;
+                after = page.next;
+                if after.is_none() || Instant::now() >= last_start {
+                    break;
                 }
-                let mut names = tier.deletions.unneeded_objects(tier.archive.config.grace_ms());
-                let inventory = tier.archive.inventory();
-                names.extend(ids.into_iter().flat_map(|id| inventory.newest_first(id)).map(|(name, _)| *name));
-                names.sort_unstable();
-                names.dedup();
-                Ok(names)
-            });
-            let names = names.await??;
-            tier.archive.delete(&names).await?;
-            tier.deletions.delete_unused_keys(tier.archive.refresh(None).await?).await?;
-            Ok(v1::PruneArchiveReply { objects: names.len() as u64, bytes: names.iter().map(|name| name.bytes).sum() })
+            }
+            (reply.objects, reply.bytes) = (names.len() as u64, names.iter().map(|name| name.bytes).sum());
+            Ok(v1::PruneArchiveReply {
+                next_page_token: after.map(|next| next.to_string()).unwrap_or_default(),
+                ..reply
+            })
         };
-        continued(self.end_of_wait(call, request.wait_ms), pruning).await
+        continued(until, pruning).await
     }
 
-    /// Checks the archive. The first page compares the objects with each other. Further pages verify their bytes.
-    pub async fn check_archive(
-        &self,
-        call: &ApiCall,
-        request: v1::CheckArchiveRequest,
-    ) -> Result<v1::CheckArchiveReply> {
-        let (tier, until) = (self.archive()?, self.end_of_wait(call, request.wait_ms));
-        if let Some(after) = page_token(&request.page_token, ObjectName::parse)? {
-            return self.verify_objects(tier, after, until).await;
-        }
-        let others = continued(until, tier.archive.reread(None)).await?;
-        self.sessions.group.consensus().barrier().await?;
-        let mut reply = self.walk_archive(move |_, tier| check_inventory(tier, request.verify)).await?;
-        reply.expiring += others.deleted;
-        for path in others.foreign {
-            reply.orphaned += 1;
-            add_problem(&mut reply, &path, "no node has written this file, so none deletes it");
-        }
-        if request.verify {
-            reply.next_page_token = ObjectName::default().to_string();
-        }
-        Ok(reply)
-    }
-
-    /// Verifies the objects after this one for about half of the time.
-    async fn verify_objects(
+    /// Deletes the named copies. Returns their objects, and the number of those that stay because their session has returned.
+    async fn prune_copies(
         &self,
         tier: &ArchiveTier,
-        after: ObjectName,
-        until: Instant,
-    ) -> Result<v1::CheckArchiveReply> {
-        let (mut reply, last_start) =
-            (v1::CheckArchiveReply::default(), until - until.duration_since(Instant::now()) / 2);
-        let next = move |_: &SessionGroup, tier: &ArchiveTier| {
-            let inventory = tier.archive.inventory();
-            let readable =
-                inventory.within(None).filter(|(name, _)| **name > after).filter_map(|(_, head)| head.clone().ok());
-            readable.take(MAX_PROBLEMS).collect::<Vec<_>>()
-        };
-        for object in self.walk_archive(next).await? {
-            match continued(until, tier.archive.verify(&object)).await {
-                Ok(()) => reply.verified_bytes += object.name.bytes,
-                Err(error) if error.kind() == ErrorKind::Corrupt => {
-                    tier.loads.note_damage(&object, &error);
-                    reply.damaged += 1;
-                    add_problem(&mut reply, &object.name, error);
-                }
-                Err(error) if error.kind() == ErrorKind::Unavailable => {
-                    reply.damaged += 1;
-                    add_problem(&mut reply, &object.name, error);
-                }
-                // The object was deleted in the meantime.
-                Err(error) if error.kind() == ErrorKind::Expired => {}
-                Err(error) => return Err(error),
-            }
-            reply.next_page_token = object.name.to_string();
-            if Instant::now() >= last_start {
-                break;
-            }
+        ids: &[CopyId],
+        delete_idle: bool,
+    ) -> Result<(Vec<ObjectName>, u64)> {
+        let (since, mut folders) =
+            (self.sessions.group.stored().last_departure(), Vec::from_iter(ids.iter().map(|id| id.scope())));
+        folders.sort_unstable();
+        folders.dedup();
+        let listings = stream::iter(folders.clone()).map(|folder| tier.archive.refresh(folder, Urgency::Operator));
+        let _holds: Vec<_> = listings.buffer_unordered(MAX_FOLDERS).boxed().try_collect().await?;
+        self.sessions.group.consensus().barrier().await?;
+        let named = ids.to_vec();
+        let check = self.walk_archive(move |group, tier| {
+            let is_better = |id: CopyId| {
+                let copy = tier.archive.inventory().copy(id);
+                copy.is_some_and(|copy| matches!(state_of(group, tier, &copy), "needed" | "ahead"))
+            };
+            let stays_idle = |id: CopyId| {
+                let copy = tier.archive.inventory().copy(id);
+                !delete_idle && copy.is_some_and(|copy| is_idle(group, tier, &copy))
+            };
+            let is_in_use = |id: &CopyId| {
+                let has_uid = group.stored().has_uid(id.uid);
+                if has_uid { !is_better(*id) } else { stays_idle(*id) }
+            };
+            named.into_iter().filter(is_in_use).collect::<Vec<_>>()
+        });
+        let in_use = check.await?;
+        // A long run must not fail because a client has brought back one of its sessions.
+        if let ([id], [_]) = (&in_use[..], ids) {
+            let message = "the cluster has this session, or it is idle: `kvkeepctl session delete` deletes it there and in the archive";
+            return Err(Error::new(ErrorKind::Conflict, message).with("copy_id", id));
         }
-        Ok(reply)
-    }
-}
-
-/// Finds unreadable, missing and orphaned objects. `will_verify`: later pages report the damaged ones.
-fn check_inventory(tier: &ArchiveTier, will_verify: bool) -> v1::CheckArchiveReply {
-    // The leader has had much time to delete these.
-    let (orphans, unneeded) =
-        (tier.deletions.unneeded_objects(2 * tier.archive.config.grace_ms()), tier.deletions.unneeded_objects(0));
-    let inventory = tier.archive.inventory();
-    let mut reply = v1::CheckArchiveReply {
-        objects: inventory.totals().objects,
-        orphaned: orphans.len() as u64,
-        expiring: unneeded.len().saturating_sub(orphans.len()) as u64,
-        ..Default::default()
-    };
-    for (name, head) in inventory.within(None) {
-        let why = match head {
-            Err(error) => error.to_string(),
-            Ok(object) if object.is_damaged() && !will_verify => "a read has found damage in it".to_owned(),
-            Ok(_) => continue,
+        let in_use = &in_use;
+        let prune = |folder: Scope| async move {
+            let (all, newest, mut names) = {
+                let inventory = tier.archive.inventory();
+                let names = inventory.within(Some(folder)).map(|(name, _)| *name);
+                (inventory.copy_ids(Some(folder)), inventory.newest_copy(folder), names.collect::<Vec<_>>())
+            };
+            names.retain(|name| ids.contains(&name.copy) && !in_use.contains(&name.copy));
+            let is_all = all.iter().all(|id| ids.contains(id) && !in_use.contains(id));
+            let idle = newest.filter(|copy| is_all && in_cluster(&self.sessions.group, tier, copy).is_none());
+            Ok::<_, Error>(match idle {
+                Some(copy) if !tier.removals.prune(&copy, since).await? => None,
+                _ => Some(names),
+            })
         };
-        reply.damaged += 1;
-        add_problem(&mut reply, name, why);
+        let pruned: Vec<_> =
+            stream::iter(folders).map(prune).buffer_unordered(MAX_FOLDERS).boxed().try_collect().await?;
+        let kept = in_use.len() + pruned.iter().filter(|names| names.is_none()).count();
+        let names: Vec<_> = pruned.into_iter().flatten().flatten().collect();
+        tier.archive.delete(&names).await?;
+        Ok((names, kept as u64))
     }
-    for (folder, error) in inventory.unlisted() {
-        reply.damaged += 1;
-        add_problem(&mut reply, folder, error);
-    }
-    for (name, session) in inventory.copy_ids(None).into_iter().filter_map(|id| inventory.broken_upload(id)) {
-        reply.damaged += 1;
-        add_problem(&mut reply, &name, format!("an earlier object of the session {session} is missing or unreadable"));
-    }
-    orphans
-        .iter()
-        .for_each(|name| add_problem(&mut reply, name, "no session needs it: `kvkeepctl archive prune` deletes it"));
-    reply
 }
 
-fn add_problem(reply: &mut v1::CheckArchiveReply, path: &impl ToString, why: impl ToString) {
-    if reply.problems.len() < MAX_PROBLEMS {
-        reply.problems.push(v1::ArchiveProblem { path: path.to_string(), why: why.to_string() });
-    }
+/// Returns whether a copy may be all that is left of a session of this cluster.
+fn is_idle(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -> bool {
+    let id = copy.last.name.copy;
+    let has_idle_sessions = group.stored().has_idle_sessions();
+    has_idle_sessions
+        && tier.archive.namespace_id(id.namespace).is_some()
+        && in_cluster(group, tier, copy).is_none()
+        && tier.archive.inventory().newest_copy(id.scope()).is_some_and(|newest| newest.last.name.copy == id)
+}
+
+/// Returns the name of the session with the id of a copy, and that session, if the cluster has it.
+fn in_cluster(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -> Option<(SessionName, Arc<Session>)> {
+    let name = SessionName {
+        namespace: tier.archive.namespace_id(copy.last.name.copy.namespace)?,
+        id: copy.session.id.clone(),
+    };
+    let stored = group.stored().get(&name).cloned()?;
+    Some((name, stored))
 }
 
 /// Returns the value for `ArchivedSessionInfo::state`. Blocks.
 fn state_of(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -> &'static str {
     let id = copy.last.name.copy;
-    let name =
-        tier.archive.namespace_id(id.namespace).map(|namespace| SessionName { namespace, id: copy.session.id.clone() });
-    let stored = name.as_ref().and_then(|name| group.stored().get(name).cloned());
-    let Some((name, stored)) = name.zip(stored) else { return "only_archived" };
+    let Some((name, stored)) = in_cluster(group, tier, copy) else { return "only_archived" };
     match tier.view.better_copy(&name).filter(|(_, better)| better.last.name.copy == id) {
         Some((BetterCopy::Needed, _)) => "needed",
         Some((BetterCopy::Ahead, _)) => "ahead",
@@ -301,11 +295,15 @@ fn copy_to_proto(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -
         objects: copy.links.len() as u64,
         changed_unix_ms: session.changed_ms,
         archived_unix_ms: last.written_ms,
+        idle: is_idle(group, tier, copy),
+        blocks_left: in_cluster(group, tier, copy)
+            .is_some_and(|(_, own)| own.uid == last.copy.uid && own.residence.blocks_left),
     }
 }
 
-fn page_token<T>(token: &str, parse: fn(&str) -> Option<T>) -> Result<Option<T>> {
-    Some(token).filter(|token| !token.is_empty()).map(|token| parse(token).ok_or_else(unknown_page)).transpose()
+/// Returns the folder after which a page begins.
+pub(super) fn page_token(token: &str) -> Result<Option<Scope>> {
+    Some(token).filter(|token| !token.is_empty()).map(|token| Scope::parse(token).ok_or_else(unknown_page)).transpose()
 }
 
 fn copy_id(text: &str) -> Result<CopyId> {

@@ -2,14 +2,21 @@
 
 use std::collections::BTreeSet;
 
-use kvkeep_archive::{MasterKeyCounts, Scope};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use kvkeep_archive::{ArchivePage, MasterKeyCounts, PageRequest, Scope, Urgency};
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_proto::v1;
 use kvkeep_store::namespaces::SYSTEM_PREFIX;
 use tokio::time::Instant;
 
 use super::{Api, ApiCall, continued};
+use crate::archive::ArchiveTier;
 use crate::catalogue::keys::NodeKeys;
+
+/// Number of keys and objects of a namespace that are read to find its tenant.
+const SAMPLED_OBJECTS: usize = 32;
+/// Maximum number of namespaces that are read at the same time.
+const MAX_SAMPLES: usize = 16;
 
 impl Api {
     fn keys(&self) -> Result<&NodeKeys> {
@@ -62,10 +69,13 @@ impl Api {
             }
         }
         if let Some(tier) = &self.archive {
-            let listing = continued(self.end_of_wait(call, request.wait_ms), tier.archive.reread(None)).await;
             let advice =
                 "the namespaces of the cluster are removed. Repeat the command for those that only the archive has";
-            tier.deletions.delete_unused_keys(listing.map_err(|error| error.with("next_step", advice))?).await?;
+            let sampling = continued(self.end_of_wait(call, request.wait_ms), sample_namespaces(tier));
+            let mut pages = sampling.await.map_err(|error| error.with("next_step", advice))?;
+            tier.deletions
+                .delete_unused_keys(pages.iter_mut().flat_map(|page| std::mem::take(&mut page.only_keys)).collect())
+                .await?;
             let folders: BTreeSet<Scope> = {
                 let inventory = tier.archive.inventory();
                 let objects = inventory.within(None).filter_map(|(_, head)| head.as_ref().ok());
@@ -87,4 +97,20 @@ impl Api {
         }
         Ok(v1::DeleteKeysReply { namespaces })
     }
+}
+
+/// Reads the first objects of each namespace that only the archive has, because they name its tenant.
+async fn sample_namespaces(tier: &ArchiveTier) -> Result<Vec<ArchivePage>> {
+    tier.view.follow_namespaces();
+    let mut namespaces = tier.archive.bucket.namespaces().await?;
+    namespaces.retain(|hash| {
+        tier.archive.namespace_id(*hash).is_none()
+            && !tier.archive.is_deleted(Scope { namespace: *hash, session: None })
+    });
+    let sample = |hash| {
+        let request =
+            PageRequest { namespace: Some(hash), after: None, objects: SAMPLED_OBJECTS, urgency: Urgency::Client };
+        tier.archive.read_page(request)
+    };
+    stream::iter(namespaces).map(sample).buffer_unordered(MAX_SAMPLES).boxed().try_collect().await
 }

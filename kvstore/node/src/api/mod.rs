@@ -4,15 +4,17 @@
 //!
 //! This file has what the requests share: caller, deadline and limits. Then read [`hello`] -> [`roles`] (who can call what) ->
 //! [`namespaces`] -> [`lookup`] (with leases and prefetch) -> [`get`] (measured by `load_meter`) -> [`put`] (reserve and
-//! commit) -> [`sessions`] -> `inspect`, `tenants`, `nodes`, `archive` and `keys` (for operators).
+//! commit) -> [`sessions`] (with `idle_sessions`) -> `inspect`, `tenants`, `nodes`, `archive` and `keys` (for operators).
 
 mod archive;
+mod archive_checks;
 pub mod call_meter;
 mod fsck;
 pub(crate) mod fsck_runs;
 mod gauges;
 pub mod get;
 pub mod hello;
+mod idle_sessions;
 mod inspect;
 mod keys;
 mod load_meter;

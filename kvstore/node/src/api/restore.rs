@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use kvkeep_cluster::sessions::idle::{MAX_LOOKUPS, keeps_moving};
 use kvkeep_core::session::SessionName;
 use kvkeep_core::{Error, ErrorKind, MissReason, Result};
 use kvkeep_proto::v1;
@@ -10,7 +11,7 @@ use kvkeep_wire::convert;
 
 use super::sessions::named;
 use super::{Api, ApiCall};
-use crate::archive::{OnUnreadArchive, RunningRestore};
+use crate::archive::{Needed, RunningRestore};
 use crate::read::WantedSession;
 use crate::read::local::{DramLoad, MAX_RUNS, PROGRESS_EVERY, ProgressSender, Stop, missing_run, missing_runs};
 use crate::tasks::cut_short;
@@ -28,23 +29,15 @@ impl Api {
             return Err(Error::new(ErrorKind::InvalidArgument, "a node restores sessions to dram and nowhere else"));
         }
         let (blocks, caller, info) = (Arc::clone(&self.blocks), call.caller, call.context.info);
-        let mut lost_blocks = 0;
-        if let Some(restore) = self.restore_if_archived(call, &name, OnUnreadArchive::Fail).await? {
-            let report = || v1::RestoreProgress {
-                blocks: restore.blocks(),
-                total_blocks: restore.total_blocks,
-                ..Default::default()
-            };
-            while !restore.wait(call.deadline.min(tokio::time::Instant::now() + PROGRESS_EVERY)).await? {
-                if tokio::time::Instant::now() >= call.deadline {
-                    return Ok(v1::RestoreProgress { weights_current: true, late: true, done: true, ..report() });
-                }
-                // If the client is slow, it gets a later report.
-                let _ = progress.try_send(Ok(report()));
-            }
-            lost_blocks = restore.lost().blocks;
+        let lost_blocks = match self.bring_back_whole(call, &name, progress).await? {
+            Ok(lost_blocks) => lost_blocks,
+            Err(so_far) => return Ok(v1::RestoreProgress { weights_current: true, late: true, done: true, ..so_far }),
+        };
+        let (namespace, session) =
+            self.with_session(call, &name, Needed::Blocks, || self.sessions.session(caller, &name)).await?;
+        if let Some(tier) = &self.archive {
+            tier.returns.find_blocks(&name, &session).await;
         }
-        let (namespace, session) = self.sessions.session(caller, &name).await?;
         if session.priority != 0 {
             self.sessions.hints.apply_priority(&name, &session, 0).await;
         }
@@ -110,14 +103,49 @@ impl Api {
         Ok(reply)
     }
 
-    /// Begins the restore of a session that only the archive has, or the repair of one whose archived copy is better.
-    pub(super) async fn restore_if_archived(
+    /// Brings back a session or its blocks from the archive, and repairs it if its archived copy is better. Returns the number of blocks that
+    /// a repair has given up, or else the progress at the deadline.
+    async fn bring_back_whole(
         &self,
         call: &ApiCall,
         name: &SessionName,
-        on_unread: OnUnreadArchive,
-    ) -> Result<Option<RunningRestore>> {
-        let Some(tier) = &self.archive else { return Ok(None) };
-        tier.restores.restore_if_archived(call.caller, name, on_unread).await
+        progress: &ProgressSender,
+    ) -> Result<Result<u64, v1::RestoreProgress>> {
+        let Some(tier) = &self.archive else { return Ok(Ok(0)) };
+        for _ in 0..MAX_LOOKUPS {
+            match tier.returns.begin(call.caller, name, Needed::Blocks, call.deadline).await? {
+                Err(running) => match follow(call, &running, progress).await? {
+                    Some(so_far) => return Ok(Err(so_far)),
+                    None => continue,
+                },
+                Ok(arrival) if arrival.session.is_none() => {
+                    return Err(
+                        Error::new(ErrorKind::UnknownSession, "the session does not exist").with("session", &name.id)
+                    );
+                }
+                Ok(_) => {}
+            }
+            let Some(repair) = tier.returns.repair_if_better(name).await? else { return Ok(Ok(0)) };
+            return Ok(follow(call, &repair, progress).await?.map_or_else(|| Ok(repair.lost().blocks), Err));
+        }
+        Err(keeps_moving(name))
     }
+}
+
+/// Reports the progress of a restore from the archive until it ends. Returns the progress at the deadline, if that comes first.
+async fn follow(
+    call: &ApiCall,
+    restore: &RunningRestore,
+    progress: &ProgressSender,
+) -> Result<Option<v1::RestoreProgress>> {
+    let report =
+        || v1::RestoreProgress { blocks: restore.blocks(), total_blocks: restore.total_blocks, ..Default::default() };
+    while !restore.wait(call.deadline.min(tokio::time::Instant::now() + PROGRESS_EVERY)).await? {
+        if tokio::time::Instant::now() >= call.deadline {
+            return Ok(Some(report()));
+        }
+        // If the client is slow, it gets a later report.
+        let _ = progress.try_send(Ok(report()));
+    }
+    Ok(None)
 }

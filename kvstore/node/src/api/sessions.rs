@@ -3,18 +3,22 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
+use kvkeep_archive::NameHash;
+use kvkeep_cluster::sessions::idle::{MAX_LOOKUPS, keeps_moving};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::text::{AppendedTokens, Content};
-use kvkeep_core::session::{Declared, Session, SessionChange, SessionCommand, SessionCut, SessionId, SessionName};
+use kvkeep_core::session::{
+    Declared, Session, SessionChange, SessionCommand, SessionCut, SessionId, SessionName, needs_archived_blocks,
+};
 use kvkeep_core::types::Hint;
-use kvkeep_core::{Error, ErrorKind, Handle, NamespaceId, RequestInfo, Result, Tier};
+use kvkeep_core::{Error, ErrorKind, Handle, RequestInfo, Result, Tier};
 use kvkeep_proto::v1;
 use kvkeep_store::{Caller, SLICE_KEYS};
 use kvkeep_wire::convert;
 
-use super::{Api, ApiCall, check_keys, finish, page_size, unknown_page};
-use crate::archive::OnUnreadArchive;
+use super::idle_sessions::{ListCursor, SessionPageToken, can_have_idle_sessions};
+use super::{Api, ApiCall, check_keys, finish, page_size};
+use crate::archive::{Needed, WantedSpace};
 use crate::sessions::group::SessionFilter;
 use crate::sessions::private::private_namespace;
 use crate::sessions::{AppendRequest, is_private};
@@ -63,11 +67,9 @@ impl Api {
             handle = self.private_handle(call.caller, handle, &name.id).await?;
             name.namespace = handle.namespace;
         }
-        self.restore_before_open(call, &name, from.as_ref()).await?;
         let mut opens = 1;
         loop {
-            let (declared, from) = (declared.clone(), from.clone());
-            let created = self.sessions.open_session(call.caller, handle, name.id.clone(), declared, from).await?;
+            let created = self.open(call, handle, &name, &declared, &from).await?;
             match self.session_info(call, &name).await {
                 // Another client has deleted the session in between.
                 Err(error) if error.kind() == ErrorKind::UnknownSession && opens < MAX_OPENS => opens += 1,
@@ -97,25 +99,32 @@ impl Api {
         self.removals.update_weights(caller, own.namespace.handle(), weights_id.clone()).await
     }
 
-    /// Restores a session and its parent if only the archive has them, or has more of them. Otherwise an empty session would take its place.
-    async fn restore_before_open(
+    /// Opens or forks a session, and returns whether it is new.
+    async fn open(
         &self,
         call: &ApiCall,
+        handle: Handle,
         name: &SessionName,
-        from: Option<&(SessionId, Option<u64>)>,
-    ) -> Result<()> {
-        for id in std::iter::once(&name.id).chain(from.map(|(parent, _)| parent)) {
-            let name = SessionName { namespace: name.namespace, id: id.clone() };
-            if let Some(restore) = self.restore_if_archived(call, &name, OnUnreadArchive::AssumeNew).await?
-                && !restore.wait(call.deadline).await?
+        declared: &Declared,
+        from: &Option<(SessionId, Option<u64>)>,
+    ) -> Result<bool> {
+        for _ in 0..MAX_LOOKUPS {
+            let (since, has_parent) =
+                self.prepare_open(call, name, from.as_ref().map(|(parent, _)| parent), declared.ttl_ms).await?;
+            match self
+                .sessions
+                .open_session(call.caller, handle, name.id.clone(), declared.clone(), from.clone(), since)
+                .await
             {
-                let message = "the session is being restored from the archive; try again";
-                return Err(Error::new(ErrorKind::Throttled, message)
-                    .with("session", id)
-                    .with("restored_blocks", restore.blocks()));
+                Ok(Some(created)) => return Ok(created),
+                Ok(None) => {}
+                // The parent has left in the meantime.
+                Err(error)
+                    if has_parent && (error.kind() == ErrorKind::UnknownSession || needs_archived_blocks(&error)) => {}
+                Err(error) => return Err(error),
             }
         }
-        Ok(())
+        Err(keeps_moving(name))
     }
 
     /// Appends stored blocks and token ids to a session.
@@ -136,15 +145,36 @@ impl Api {
         tokens.check()?;
         let (from_block, keys, tokens) = (request.from_block, request.keys, Some(tokens));
         let append = AppendRequest { name, handle, from_block, keys, tokens };
-        let (sessions, caller) = (Arc::clone(&self.sessions), call.caller);
-        let appending = async move { sessions.append_session(caller, append).await };
-        finish(call, "the deadline passed before the append; it may still be made", appending).await?
+        let attempt = |append: AppendRequest| async {
+            let (sessions, caller) = (Arc::clone(&self.sessions), call.caller);
+            let appending = async move { sessions.append_session(caller, append).await };
+            finish(call, "the deadline passed before the append; it may still be made", appending).await?
+        };
+        let Some(tier) = &self.archive else { return attempt(append).await };
+        let attempts = || self.with_session(call, &append.name, Needed::Blocks, || attempt(append.clone()));
+        match attempts().await {
+            Err(error) if error.kind() == ErrorKind::Full => {
+                let (tenant, name) = (call.caller.tenant, append.name.clone());
+                let digests = self.blocks.digests(call.caller, handle, append.keys.iter().map(|key| &key[..]));
+                let bytes =
+                    digests.iter().flat_map(|digest| self.blocks.located(digest)).map(|part| u64::from(part.len)).sum();
+                let wanted = WantedSpace { tenant, name, bytes, was_refused: true };
+                if tier.departures.make_space(wanted, call.deadline).await { attempts().await } else { Err(error) }
+            }
+            result => result,
+        }
     }
 
     /// Returns a session.
     pub async fn get_session(&self, call: &ApiCall, request: v1::GetSessionRequest) -> Result<v1::GetSessionReply> {
         let (_, name) = named(request.name)?;
-        Ok(v1::GetSessionReply { session: self.session_info(call, &name).await? })
+        let (_, session) = self.record(call, &name).await?;
+        if let Some(tier) =
+            self.archive.as_ref().filter(|_| session.residence.is_archived || session.residence.blocks_left)
+        {
+            tier.returns.find_blocks(&name, &session).await;
+        }
+        Ok(v1::GetSessionReply { session: Some(self.session_to_proto(&name, &session)) })
     }
 
     /// Returns one page of the sessions of a tenant. A page can be shorter than requested although it is not the last one.
@@ -154,29 +184,59 @@ impl Api {
         request: v1::ListSessionsRequest,
     ) -> Result<v1::ListSessionsReply> {
         let namespace = self.namespace_filter(call, request.handle)?;
-        let _turn = self.list_turns.acquire().await;
         // Only the namespaces of the tenant are read, so the end of a page shows nothing of other tenants.
-        let ours = self.blocks.views.all().into_iter().filter(|n| n.tenant == call.caller.tenant);
-        let namespaces: Vec<_> = ours.map(|n| n.id).filter(|id| namespace.is_none_or(|asked| asked == *id)).collect();
-        let filter = SessionFilter {
+        let mut namespaces = self.blocks.views.all();
+        namespaces.retain(|n| n.tenant == call.caller.tenant && namespace.is_none_or(|asked| asked == n.id));
+        let may_be_idle =
+            !request.active_only && !self.bring_back_branches(call, &namespaces, &request.id_prefix).await?;
+        let has_idle = || may_be_idle && self.archive.is_some() && self.sessions.group.stored().has_idle_sessions();
+        let SessionPageToken { began_ms, cursor } = match &request.page_token[..] {
+            [] => SessionPageToken {
+                began_ms: if has_idle() { self.blocks.clock.steady_unix_ms() } else { 0 },
+                cursor: ListCursor::Active(None),
+            },
+            token => SessionPageToken::decode(token)?,
+        };
+        let mut filter = SessionFilter {
             id_prefix: request.id_prefix,
             durability: convert::durability_opt_from_proto(request.durability)?,
             open: convert::session_state_opt_from_proto(request.state)?.map(|s| s == convert::SessionState::Open),
             attributes: request.attributes,
-            after: page_from_proto(&request.page_token)?,
+            after: None,
             most: page_size(request.page_size, DEFAULT_PAGE, MAX_PAGE),
         };
-        let (sessions, more_after) = self.sessions.group.list(&namespaces, &filter).await?;
-        Ok(v1::ListSessionsReply {
-            sessions: sessions.iter().map(|(name, session)| self.session_to_proto(name, session)).collect(),
-            next_page_token: more_after.map_or_else(Bytes::new, |name| page_to_proto(&name)),
-        })
+        let mut with_idle: Vec<_> = namespaces.iter().filter(|namespace| can_have_idle_sessions(namespace)).collect();
+        let (sessions, cursor) = match cursor {
+            ListCursor::Active(after) => {
+                let (_turn, ids) =
+                    (self.list_turns.acquire().await, namespaces.iter().map(|n| n.id).collect::<Vec<_>>());
+                filter.after = after;
+                let (sessions, more_after) = self.sessions.group.list(&ids, &filter).await?;
+                let first_idle = with_idle.first().filter(|_| more_after.is_none() && has_idle());
+                let next = first_idle
+                    .map_or(ListCursor::Active(more_after), |first| ListCursor::Idle(first.id, NameHash::PREFIXES));
+                (sessions.iter().map(|(name, session)| self.session_to_proto(name, session)).collect(), next)
+            }
+            ListCursor::Idle(first, after) => {
+                with_idle.retain(|namespace| namespace.id >= first);
+                let after = if with_idle.first().is_some_and(|namespace| namespace.id == first) {
+                    after
+                } else {
+                    NameHash::PREFIXES
+                };
+                self.list_idle(call, &with_idle, (after, began_ms), &filter).await?
+            }
+        };
+        Ok(v1::ListSessionsReply { sessions, next_page_token: SessionPageToken { began_ms, cursor }.encode() })
     }
 
     /// Returns the tier of each block of a session, or why it is missing.
     pub async fn session_manifest(&self, call: &ApiCall, request: v1::ManifestRequest) -> Result<v1::ManifestReply> {
         let (_, name) = named(request.name)?;
-        let (namespace, session) = self.sessions.session(call.caller, &name).await?;
+        let (namespace, session) = self.record(call, &name).await?;
+        if let Some(tier) = &self.archive {
+            tier.returns.find_blocks(&name, &session).await;
+        }
         let _turn = self.list_turns.acquire().await;
         let handle = session.handle(namespace.id);
         let count = page_size(request.count, DEFAULT_MANIFEST, MAX_MANIFEST);
@@ -198,7 +258,7 @@ impl Api {
     /// Returns token ids of a session.
     pub async fn session_tokens(&self, call: &ApiCall, request: v1::TokensRequest) -> Result<v1::TokensReply> {
         let (_, name) = named(request.name)?;
-        let (_, session) = self.sessions.session(call.caller, &name).await?;
+        let (_, session) = self.record(call, &name).await?;
         let _turn = self.list_turns.acquire().await;
         self.sessions.tokens.session_tokens(call.caller, &session, request.first_token, u64::from(request.count)).await
     }
@@ -208,9 +268,7 @@ impl Api {
         let (handle, parent) = named(request.from)?;
         let name = SessionName { namespace: handle.namespace, id: SessionId::new(&request.session_id)? };
         let from = Some((parent.id, (!request.whole).then_some(request.at_block)));
-        self.restore_before_open(call, &name, from.as_ref()).await?;
-        let created =
-            self.sessions.open_session(call.caller, handle, name.id.clone(), Declared::default(), from).await?;
+        let created = self.open(call, handle, &name, &Declared::default(), &from).await?;
         Ok(v1::ForkSessionReply { session: self.session_info(call, &name).await?, created })
     }
 
@@ -229,7 +287,8 @@ impl Api {
             tier.view.before_truncation(&name, cut).await?;
         }
         let truncate = SessionCommand::Truncate { name: name.clone(), weights_version: handle.weights_version, cut };
-        self.sessions.change_with_pins(&name, truncate).await?;
+        let needed = if request.blocks == 0 { Needed::Record } else { Needed::Blocks };
+        self.with_session(call, &name, needed, || self.sessions.change_with_pins(&name, truncate.clone())).await?;
         Ok(v1::TruncateSessionReply { session: self.session_info(call, &name).await? })
     }
 
@@ -256,9 +315,10 @@ impl Api {
 
     async fn pin(&self, call: &ApiCall, name: &SessionName, tier: Option<Tier>) -> Result<Option<v1::SessionInfo>> {
         let max_blocks = u64::from(self.config.limits.max_pinned_blocks);
-        self.sessions.session(call.caller, name).await?;
-        let change = SessionChange::Pinned { tier, max_blocks };
-        self.sessions.change_with_pins(name, SessionCommand::Set { name: name.clone(), change }).await?;
+        self.blocks.views.get(call.caller.tenant, name.namespace)?;
+        let set = SessionCommand::Set { name: name.clone(), change: SessionChange::Pinned { tier, max_blocks } };
+        let needed = if tier.is_some() { Needed::Blocks } else { Needed::Record };
+        self.with_session(call, name, needed, || self.sessions.change_with_pins(name, set.clone())).await?;
         self.session_info(call, name).await
     }
 
@@ -272,17 +332,18 @@ impl Api {
         for hint in request.hints {
             match hint.what {
                 Some(What::Finished(false)) => {
-                    sessions.set_session(caller, &name, SessionChange::Finished(false)).await?;
+                    self.set(call, &name, SessionChange::Finished(false)).await?;
                 }
                 Some(What::Priority(priority)) => {
-                    sessions.set_session(caller, &name, SessionChange::Priority(priority)).await?;
-                    let (_, session) = sessions.session(caller, &name).await?;
+                    self.set(call, &name, SessionChange::Priority(priority)).await?;
+                    let (_, session) = self.record(call, &name).await?;
                     blocks = sessions.hints.apply_priority(&name, &session, 0).await;
                 }
                 _ => {}
             }
             let Some(next) = convert::hint_from_proto(&hint) else { continue };
-            let session = sessions.named_session(caller, &name).await?;
+            let session =
+                self.with_session(call, &name, Needed::Record, || sessions.named_session(caller, &name)).await?;
             // The policy compares the hint with the later requests of this engine.
             let client = session.client.unwrap_or(call.context.info.client);
             let info = RequestInfo { hint: Some(next), client, ..call.context.info };
@@ -293,7 +354,7 @@ impl Api {
             };
             sessions.hints.expect_session(&name, due);
             if next == Hint::Ends && session.is_stored {
-                sessions.set_session(caller, &name, SessionChange::Finished(true)).await?;
+                self.set(call, &name, SessionChange::Finished(true)).await?;
             }
         }
         Ok(v1::HintSessionReply { blocks })
@@ -306,7 +367,7 @@ impl Api {
         request: v1::CloseSessionRequest,
     ) -> Result<v1::CloseSessionReply> {
         let (_, name) = named(request.name)?;
-        self.sessions.set_session(call.caller, &name, SessionChange::Open(false)).await?;
+        self.set(call, &name, SessionChange::Open(false)).await?;
         Ok(v1::CloseSessionReply { session: self.session_info(call, &name).await? })
     }
 
@@ -317,19 +378,34 @@ impl Api {
         request: v1::DeleteSessionRequest,
     ) -> Result<v1::DeleteSessionReply> {
         let (_, name) = named(request.name)?;
+        self.check_without_archive(&name).await?;
+        if let Some(tier) = self.archive.as_ref().filter(|_| request.only_uid != 0 || request.superseded) {
+            tier.returns.bring_back(call.caller, &name, Needed::Record, call.deadline).await?;
+        }
         let deleted = if request.only_uid != 0 {
             self.removals.undo_creation(call.caller, &name, request.only_uid).await?
         } else if request.superseded {
             self.removals.delete_superseded(call.caller, &name).await?
         } else {
-            self.removals.delete_session(call.caller, &name).await?
+            let (removals, caller) = (Arc::clone(&self.removals), call.caller);
+            let deleting = async move { removals.delete_session(caller, &name).await };
+            finish(call, "the deadline passed before the deletion; it may still be made", deleting).await??
         };
         Ok(v1::DeleteSessionReply { deleted })
     }
 
     async fn session_info(&self, call: &ApiCall, name: &SessionName) -> Result<Option<v1::SessionInfo>> {
-        let (_, session) = self.sessions.session(call.caller, name).await?;
+        let (_, session) = self.record(call, name).await?;
         Ok(Some(self.session_to_proto(name, &session)))
+    }
+
+    /// Returns a session and its namespace, even if it is idle.
+    async fn record(&self, call: &ApiCall, name: &SessionName) -> Result<(Arc<NamespaceRecord>, Arc<Session>)> {
+        self.with_session(call, name, Needed::Record, || self.sessions.session(call.caller, name)).await
+    }
+
+    async fn set(&self, call: &ApiCall, name: &SessionName, change: SessionChange) -> Result<()> {
+        self.with_session(call, name, Needed::Record, || self.sessions.set_session(call.caller, name, change)).await
     }
 
     fn session_to_proto(&self, name: &SessionName, s: &Session) -> v1::SessionInfo {
@@ -342,7 +418,7 @@ impl Api {
                 session_id: name.id.as_str().to_owned(),
             }),
             state: if s.open { v1::SessionState::Open } else { v1::SessionState::Closed }.into(),
-            durability: convert::durability_to_proto(s.durability),
+            durability: convert::durability_to_proto(s.declared_durability()),
             blocks: s.blocks(),
             tokens: s.tokens,
             ttl_ms: s.ttl_ms,
@@ -361,21 +437,4 @@ impl Api {
             replicas: s.complete_replicas().map(|node| node.0).collect(),
         }
     }
-}
-
-/// The last session of a page: namespace (4 bytes) and session id.
-fn page_to_proto(name: &SessionName) -> Bytes {
-    [&name.namespace.0.to_le_bytes(), name.id.as_str().as_bytes()].concat().into()
-}
-
-fn page_from_proto(token: &[u8]) -> Result<Option<SessionName>> {
-    if token.is_empty() {
-        return Ok(None);
-    }
-    let name = || {
-        let (namespace, id) = token.split_first_chunk()?;
-        let id = SessionId::new(std::str::from_utf8(id).ok()?).ok()?;
-        Some(SessionName { namespace: NamespaceId(u32::from_le_bytes(*namespace)), id })
-    };
-    name().ok_or_else(unknown_page).map(Some)
 }

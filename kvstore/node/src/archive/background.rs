@@ -10,8 +10,9 @@ use futures_util::FutureExt as _;
 use kvkeep_core::{Error, ErrorKind, Result};
 
 use super::ArchiveTier;
+use super::uploads::SEARCH_PAUSES;
 use super::view::TICK;
-use crate::tasks::cut_short;
+use crate::tasks::{cut_short, spawn_walk};
 
 /// Longest pause after a failed round.
 const MAX_RETRY_PAUSE: Duration = Duration::from_secs(5);
@@ -27,21 +28,28 @@ impl ArchiveTier {
             tokio::task::spawn_blocking(move || tier.view.follow_cluster()).await.map_err(|_| cut_short())
         });
         self.repeat("list its objects", interval, move |tier| async move {
-            let (began, is_first) = (Instant::now(), tier.archive.listed().is_none());
-            let listing = tier.archive.refresh(None).await.inspect_err(|_| tier.loads.pause())?;
+            let (began, is_first) = (Instant::now(), tier.view.surveyed().is_none());
+            let listing = tier.scan.list().await.inspect_err(|_| tier.loads.pause())?;
             let took = began.elapsed();
             // This also covers objects that were being read while a namespace changed.
             tier.view.namespaces_changed.notify_one();
-            tier.view.lineage.forget_deleted(&tier.archive);
-            tier.deletions.delete_unneeded(listing).await?;
+            spawn_walk(&tier.view, |view| {
+                view.lineage.forget_deleted(&view.archive);
+                view.lineage.forget_idle(|name, start| view.has_left(name, start.revision.uid));
+            })
+            .await;
+            tier.scan.tidy(listing, began).await?;
             // A slow storage is listed at most half of the time.
             tokio::time::sleep(if is_first { Duration::ZERO } else { took.saturating_sub(interval) }).await;
             Ok(())
         });
         self.repeat("read its objects", TICK.min(interval), |tier| async move { tier.archive.check_unlocked(None) });
+        self.repeat("be asked for idle sessions", TICK.min(interval), |tier| async move {
+            tier.view.check_idle_mark().await
+        });
         self.repeat("index its blocks", Duration::ZERO, |tier| async move {
             tier.view.namespaces_changed.notified().await;
-            tier.archive.index_blocks().await
+            tier.archive.index_blocks(None).await
         });
         self.repeat("delete objects", TICK.min(interval), |tier| async move {
             let removed = tier.deletions.delete_removed().await;
@@ -50,7 +58,17 @@ impl ArchiveTier {
         });
         self.repeat("repair sessions", TICK.min(interval), |tier| Arc::clone(&tier.restores).repair_sessions());
         self.repeat("store sessions", TICK.min(interval), |tier| Arc::clone(&tier.uploads).upload_sessions());
-        self.repeat("drop blocks", interval, |tier| Arc::clone(&tier.uploads).drop_archived_blocks());
+        self.repeat("record uses of sessions", TICK.min(interval), |tier| async move {
+            tier.departures.report_uses().await
+        });
+        self.repeat("take over idle sessions", TICK.min(interval), |tier| Arc::clone(&tier.departures).release_idle());
+        self.repeat("free NVMe", TICK.min(interval), |tier| Arc::clone(&tier.departures).keep_space());
+        self.repeat("forget idle sessions", (4 * TICK).min(interval), |tier| async move {
+            let began = Instant::now();
+            spawn_walk(&tier.scan, |scan| scan.forget_idle()).await;
+            tokio::time::sleep(began.elapsed() * SEARCH_PAUSES).await;
+            Ok(())
+        });
         self.repeat("store prefixes", TICK.min(interval), |tier| Arc::clone(&tier.uploads).upload_prefixes());
     }
 

@@ -56,7 +56,7 @@ impl ArchiveView {
         damaged.map(|(name, _)| name).collect()
     }
 
-    pub(super) fn stored(&self, name: &SessionName) -> Option<(Arc<NamespaceRecord>, Arc<Session>)> {
+    pub fn stored(&self, name: &SessionName) -> Option<(Arc<NamespaceRecord>, Arc<Session>)> {
         let session = self.group.stored().get(name).cloned();
         self.blocks.views.any(name.namespace).zip(session)
     }
@@ -148,11 +148,11 @@ impl ArchiveView {
     pub async fn before_truncation(self: &Arc<Self>, name: &SessionName, cut: SessionCut) -> Result<()> {
         let Some((namespace, session)) = self.stored(name) else { return Ok(()) };
         let copy = self.archive.inventory().copy(self.copy_id(&namespace, name, &session));
-        let cuts_copy = self.archive.listed().is_none()
+        let cuts_copy = !self.archive.knows_recently(self.session_folder(&namespace, &name.id))
             || copy.is_some_and(|copy| {
                 cut.blocks.is_some_and(|blocks| blocks < copy.blocks()) || cut.tokens < copy.session.tokens
             });
-        if cuts_copy && self.is_damaged(name, &session).await {
+        if cuts_copy && !session.residence.blocks_left && self.is_damaged(name, &session).await {
             self.set_copy_aside(name, &session).await?;
         }
         Ok(())

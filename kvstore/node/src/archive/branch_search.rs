@@ -1,4 +1,4 @@
-//! Finds the branches of a session that only the archive has.
+//! Finds the branches of a session in the complete listing of a small archive. Copies from release 0.2.0 do not name their branches.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use kvkeep_core::Result;
 use kvkeep_core::session::SessionId;
 use kvkeep_wire::branch_ids;
 
+use super::view::ArchiveView;
 use crate::tasks::cut_short;
 
 /// Time between two checks whether the archive was read.
@@ -29,8 +30,10 @@ impl ArchivedBranches {
         namespace: NameHash,
         id: &SessionId,
     ) -> Result<BTreeSet<SessionId>> {
-        let (mut known, listed) = (self.0.lock().await, archive.listed());
-        if listed.is_none() || known.0 != listed {
+        let (mut known, listed) = (self.0.lock().await, archive.complete());
+        if listed.is_none() {
+            *known = Default::default();
+        } else if known.0 != listed {
             let archive = Arc::clone(archive);
             *known = (listed, tokio::task::spawn_blocking(move || search(&archive)).await.map_err(|_| cut_short())?);
         }
@@ -50,13 +53,10 @@ fn search(archive: &Archive) -> ByPrefix {
     found
 }
 
-/// Waits for the first listing as long as a get would, because a new cluster knows the branches of a session only from it.
-pub(super) async fn wait_for_listing(archive: &Archive, id: &SessionId) {
-    let until = Instant::now() + Duration::from_millis(archive.config.get_timeout_ms.into());
-    while archive.listed().is_none() && archive.bucket.failure().is_none() && Instant::now() < until {
+/// Waits for the first listing as long as a get would.
+pub(super) async fn wait_for_listing(view: &ArchiveView) {
+    let until = Instant::now() + Duration::from_millis(view.archive.config.get_timeout_ms.into());
+    while view.surveyed().is_none() && view.archive.bucket.failure().is_none() && Instant::now() < until {
         tokio::time::sleep(LISTING_POLL).await;
-    }
-    if archive.listed().is_none() {
-        tracing::warn!(session = %id, "the archive was not read yet: if only it has branches of this session, delete the session again when `kvkeepctl archive list` works");
     }
 }

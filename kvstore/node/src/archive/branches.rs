@@ -11,7 +11,7 @@ use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{ErrorKind, Result};
 
-use super::uploads::Uploads;
+use super::uploads::{UploadIf, Uploads};
 use crate::sessions::branches;
 
 /// How often one upload looks for new branches. If clients keep making them, the session waits for the next round.
@@ -24,7 +24,9 @@ impl Uploads {
         let Some((owner, namespace)) = owner.zip(self.blocks.views.any(name.namespace)) else { return false };
         let Some(session) = self.group.stored().get(&owner).cloned() else { return false };
         let copy = self.archive.inventory().copy(self.view.copy_id(&namespace, &owner, &session));
-        !copy.is_some_and(|copy| copy.session.is_state_of(&session) || copy.session.changed_ms > branch.changed_ms)
+        !session.residence.is_archived
+            && !copy
+                .is_some_and(|copy| copy.session.is_state_of(&session) || copy.session.changed_ms > branch.changed_ms)
     }
 
     /// Returns the session that uploads this branch before itself, if there is one.
@@ -35,6 +37,7 @@ impl Uploads {
 
     fn lacks(&self, namespace: &NamespaceRecord, name: &SessionName, branch: &Session) -> bool {
         !branches::is_emptied(name, branch)
+            && !branch.residence.is_archived
             && self.archive.inventory().copy(self.view.copy_id(namespace, name, branch)).is_none()
     }
 
@@ -45,8 +48,7 @@ impl Uploads {
         let Some((session, namespace)) = session.zip(self.blocks.views.any(name.namespace)) else { return Ok(None) };
         if branches::is_emptied(name, &session) {
             if !self.waits_for_session(name, &session) {
-                self.removals.delete_copies(&namespace, &name.id, false).await?;
-                self.sessions.drop_session(name).await?;
+                self.removals.delete_with_branches(&namespace, &name.id).await?;
             }
             return Ok(None);
         }
@@ -65,7 +67,7 @@ impl Uploads {
                 if self.archive.is_deleted(self.view.session_folder(&namespace, &branch_name.id)) {
                     return Ok(None);
                 }
-                let Err(error) = self.upload_state(&branch_name, &branch).await else { continue };
+                let Err(error) = self.upload_state(&branch_name, &branch, UploadIf::Changed).await else { continue };
                 if !self.group.stored().has_uid(branch.uid) {
                     continue;
                 }

@@ -4,14 +4,14 @@
 //! *tombstone*: an internal session whose id is the path of a folder. While it exists, no node reads or writes this folder. The leader
 //! deletes the folder at once, and again after the grace time, when all uploads from before have ended. Then it deletes the tombstone.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{Archive, ObjectName, OtherPaths, Scope, SessionCopy};
+use kvkeep_archive::{Archive, ArchivePage, NameHash, ObjectName, PageRequest, Scope, SessionCopy, Urgency};
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::{SessionCommand, SessionId, SessionName};
+use kvkeep_core::session::{SessionCommand, SessionName};
 use kvkeep_core::{Digest, Error, ErrorKind, Handle, Result};
 use kvkeep_store::BlockStore;
 use parking_lot::Mutex;
@@ -27,6 +27,8 @@ use crate::tasks::cut_short;
 
 /// Maximum number of folders that are deleted at the same time.
 const MAX_DELETIONS: usize = 8;
+/// Number of objects from which it is decided whether a namespace has sessions.
+const SAMPLED_OBJECTS: usize = 200;
 /// Maximum number of objects that wait for their deletion without a tombstone.
 const MAX_REMOVED: usize = 65_536;
 
@@ -34,7 +36,7 @@ const MAX_REMOVED: usize = 65_536;
 pub(crate) struct Deletions {
     pub(super) archive: Arc<Archive>,
     pub(super) view: Arc<ArchiveView>,
-    loads: Arc<Loads>,
+    pub(super) loads: Arc<Loads>,
     blocks: Arc<BlockStore>,
     catalogue: Arc<Registry>,
     group: SessionGroup,
@@ -77,10 +79,9 @@ impl Deletions {
             return Ok(());
         };
         let is_damaged = self.view.is_damaged(name, &session).await;
-        if is_damaged
-            && self.archive.listed().is_none()
-            && !self.loads.list_early(self.view.session_folder(&namespace, &name.id)).await
-        {
+        let folder = self.view.session_folder(&namespace, &name.id);
+        let must_list = is_damaged || (self.view.lineage.is_in_doubt(name) && self.view.surveyed().is_some());
+        if must_list && !self.archive.knows(folder) && !self.loads.list_early(folder).await && is_damaged {
             let message = "the session has lost data, and the archive, which may have the only good copy, was not read yet: try again";
             return Err(Error::new(ErrorKind::Unavailable, message).with("session", &name.id));
         }
@@ -92,12 +93,26 @@ impl Deletions {
         Err(Error::new(ErrorKind::Conflict, message).with("session", &name.id).with("archived_blocks", copy.blocks()))
     }
 
-    /// Leaves out the folders that have not had only keys for the whole grace time. Their objects may still be copied into the archive.
-    fn without_recent_keys(&self, mut listing: OtherPaths) -> OtherPaths {
+    /// Returns the folders of a page that have had only keys for the whole grace time. The objects of the others may still be copied
+    /// into the archive. `is_whole`: the page has the whole archive.
+    pub(super) fn old_unused_keys(&self, page: &ArchivePage, is_whole: bool) -> BTreeSet<Scope> {
         let (mut since, grace) = (self.only_keys.lock(), Duration::from_millis(self.archive.config.grace_ms()));
-        since.retain(|folder, _| listing.only_keys.contains(folder));
-        listing.only_keys.retain(|folder| since.entry(*folder).or_insert_with(Instant::now).elapsed() >= grace);
-        listing
+        let used: HashSet<_> = page.folders.iter().map(|folder| folder.of_namespace()).collect();
+        let may_be_unused = |folder: &Scope| !is_whole && !used.contains(folder) && !self.archive.is_deleted(*folder);
+        since.retain(|folder, _| page.only_keys.contains(folder) || may_be_unused(folder));
+        let is_old = |folder: &Scope| since.entry(*folder).or_insert_with(Instant::now).elapsed() >= grace;
+        page.only_keys.iter().copied().filter(is_old).collect()
+    }
+
+    /// Lists the folder of a session, or the first sessions of a namespace.
+    async fn read_first_page(&self, scope: Scope) -> Result<ArchivePage> {
+        if scope.session.is_some() {
+            return self.archive.refresh(scope, Urgency::Operator).await.map(|_| ArchivePage::default());
+        }
+        let (namespace, after) = (Some(scope.namespace), Some(Scope { session: Some(NameHash::PREFIXES), ..scope }));
+        self.archive
+            .read_page(PageRequest { namespace, after, objects: SAMPLED_OBJECTS, urgency: Urgency::Client })
+            .await
     }
 
     /// Hides an object at once, and queues its deletion.
@@ -124,39 +139,23 @@ impl Deletions {
         Ok(())
     }
 
-    /// Deletes all archived sessions with this id, and returns whether one is known. `existed`: the cluster has or had the session, so
-    /// another node may have uploaded it.
-    pub(crate) async fn delete_archived_session(
-        &self,
-        namespace: &NamespaceRecord,
-        id: &SessionId,
-        existed: bool,
-    ) -> Result<bool> {
-        let folder = self.view.session_folder(namespace, id);
-        let is_known = self.archive.inventory().within(Some(folder)).next().is_some();
-        if existed || is_known || self.archive.listed().is_none() {
-            self.view.add_tombstone(folder).await?;
-        }
-        Ok(is_known)
-    }
-
     /// Deletes all objects and keys of a namespace.
     pub(crate) async fn delete_archived_namespace(&self, namespace: &NamespaceRecord) -> Result<()> {
         self.view.add_tombstone(Scope { namespace: self.view.namespace_hash(namespace), session: None }).await
     }
 
     /// Fails if the archive may have sessions of a namespace that the cluster does not have.
-    pub(crate) fn refuse_only_archived(&self, namespace: &NamespaceRecord) -> Result<()> {
-        let ids = self
-            .archive
-            .inventory()
-            .copy_ids(Some(Scope { namespace: self.view.namespace_hash(namespace), session: None }));
+    pub(crate) async fn refuse_only_archived(&self, namespace: &NamespaceRecord) -> Result<()> {
+        let folder = Scope { namespace: self.view.namespace_hash(namespace), session: None };
+        let is_listed = self.archive.complete().is_some() && !self.group.stored().has_idle_sessions();
+        let page = if is_listed { Ok(ArchivePage::default()) } else { self.read_first_page(folder).await };
+        let ids = self.archive.inventory().copy_ids(Some(folder));
         let only_archived = ids.iter().filter(|id| !self.group.stored().has_uid(id.uid)).count();
-        let message = match self.archive.listed() {
-            Some(_) if only_archived == 0 => return Ok(()),
-            Some(_) => "the archive has sessions of the namespace: delete them first, or force the removal",
-            None => {
-                "the archive was not read yet, and may have sessions of the namespace: try again, or force the removal"
+        let message = match page {
+            Ok(page) if only_archived == 0 && page.next.is_none() && page.unlisted.is_empty() => return Ok(()),
+            Ok(_) => "the archive has sessions of the namespace: delete them first, or force the removal",
+            Err(_) => {
+                "the archive cannot be read, and may have sessions of the namespace: try again, or force the removal"
             }
         };
         Err(Error::new(ErrorKind::Conflict, message)
@@ -200,9 +199,12 @@ impl Deletions {
             if !is_applied && self.is_outdated(&tombstone).await? {
                 self.group.change(&SessionCommand::Delete { name: tombstone.name }).await?;
                 self.view.follow_cluster();
-                return self.archive.refresh(Some(tombstone.scope)).await.map(|_| ());
+                return self.read_first_page(tombstone.scope).await.map(drop);
             }
-            self.archive.delete_folder(tombstone.scope).await?;
+            let exists = || async { Ok(self.group.get(&tombstone.name).await?.is_some()) };
+            if !self.archive.delete_folder(tombstone.scope, exists).await? {
+                return Ok(());
+            }
             // A new leader begins again, so that all nodes have had time to see the tombstone.
             if is_applied {
                 self.group.change(&SessionCommand::Delete { name: tombstone.name.clone() }).await?;
@@ -217,25 +219,39 @@ impl Deletions {
         results.fold(Ok(()), |all, result| std::future::ready(all.and(result))).await
     }
 
-    /// Returns the objects that nobody has needed for `since_ms`: orphans, expired sessions, and surplus or dropped prefixes. Blocks.
-    pub(crate) fn unneeded_objects(&self, since_ms: u64) -> Vec<ObjectName> {
+    /// Returns the objects in some sorted folders that nobody has needed for `since_ms`: orphans, expired sessions, and surplus or dropped
+    /// prefixes. `since`: the last departure before their listing. Blocks.
+    pub(crate) fn unneeded_objects(&self, folders: &[Scope], since: u64, since_ms: u64) -> Vec<ObjectName> {
         let (archive, config) = (&self.archive, &self.archive.config);
         let young_ms = self.blocks.clock.steady_unix_ms().saturating_sub(since_ms);
-        let mut names =
-            archive.inventory().surplus_prefixes(young_ms.saturating_sub(config.prefix_ttl_ms), config.prefix_bytes.0);
-        names.extend(archive.dropped_prefixes(young_ms));
-        names.sort_unstable();
-        names.dedup();
-        let ids = archive.inventory().copy_ids(None);
-        for id in ids {
-            let exists = self.group.stored().has_uid(id.uid);
-            let inventory = archive.inventory();
-            let has_expired = |copy: SessionCopy| {
-                self.view.has_expired(&copy.session, since_ms)
-                    && inventory.check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms).is_ok()
+        let mut names = Vec::new();
+        if folders.iter().any(|folder| folder.session == Some(NameHash::PREFIXES)) {
+            names = archive
+                .inventory()
+                .surplus_prefixes(young_ms.saturating_sub(config.prefix_ttl_ms), config.prefix_bytes.0);
+            names.extend(archive.dropped_prefixes(young_ms));
+            names.retain(|name| folders.binary_search(&name.copy.scope()).is_ok());
+            names.sort_unstable();
+            names.dedup();
+        }
+        for id in folders.iter().flat_map(|folder| archive.inventory().copy_ids(Some(*folder))) {
+            let state = archive.inventory().last_state(id).cloned();
+            let name = archive.namespace_id(id.namespace).zip(state.as_ref());
+            let name = name.map(|(namespace, state)| SessionName { namespace, id: state.id.clone() });
+            // A session that has left since the listing can have a newer state that continues these objects.
+            let exists = {
+                let table = self.group.stored();
+                table.has_uid(id.uid) || name.is_some_and(|name| table.has_departed(&name, since))
             };
-            if !exists && inventory.copy(id).is_some_and(has_expired) {
+            let inventory = archive.inventory();
+            let after_ms = inventory.copy(id).map_or(0, |copy| copy.last.name.written_ms);
+            let has_expired = state.is_some_and(|state| self.view.has_expired(&state, since_ms))
+                && inventory.check_accessible(id.scope(), Some(id.uid), after_ms).is_ok();
+            if !exists && has_expired {
+                // The newest state goes last, so that an interruption leaves no older one that has not expired.
+                let first = names.len();
                 names.extend(inventory.newest_first(id).map(|(name, _)| *name));
+                names[first..].reverse();
             } else {
                 names.extend(inventory.orphans(id, young_ms, exists));
             }
@@ -243,12 +259,10 @@ impl Deletions {
         names
     }
 
-    /// Deletes the keys of namespaces that have no objects, and that the cluster does not have. Otherwise an old version of an object
+    /// Deletes the keys of namespaces that have no objects, unless the cluster has them. Otherwise an old version of an object
     /// could still be decrypted.
-    pub(crate) async fn delete_unused_keys(&self, listing: OtherPaths) -> Result<()> {
-        for folder in
-            listing.only_keys.into_iter().filter(|folder| self.archive.namespace_id(folder.namespace).is_none())
-        {
+    pub(crate) async fn delete_unused_keys(&self, only_keys: BTreeSet<Scope>) -> Result<()> {
+        for folder in only_keys.into_iter().filter(|folder| self.archive.namespace_id(folder.namespace).is_none()) {
             self.catalogue.group().barrier().await?;
             self.view.follow_namespaces();
             if self.archive.namespace_id(folder.namespace).is_none() && !self.view.has_tombstone(folder) {
@@ -258,16 +272,22 @@ impl Deletions {
         Ok(())
     }
 
-    /// Deletes the objects and keys that nobody needs, if this node is the leader. Call it directly after a listing.
-    pub(super) async fn delete_unneeded(self: &Arc<Self>, listing: OtherPaths) -> Result<()> {
-        let listing = self.without_recent_keys(listing);
-        let Some(listed) = self.archive.listed().filter(|_| self.group.led().is_some()) else { return Ok(()) };
+    /// Deletes the objects that nobody needs in some sorted folders, directly after their listing, and returns them.
+    pub async fn delete_unneeded(
+        self: &Arc<Self>,
+        folders: Vec<Scope>,
+        since: u64,
+        listed: Instant,
+    ) -> Result<Vec<ObjectName>> {
+        if folders.is_empty() {
+            return Ok(Vec::new());
+        }
         self.group.consensus().barrier().await?;
-        self.delete_unused_keys(listing).await?;
         let deletions = Arc::clone(self);
         // The grace time counts back from the start of the listing, which can lack all later objects.
         let since_ms = self.archive.config.grace_ms() + listed.elapsed().as_millis() as u64;
-        let search = tokio::task::spawn_blocking(move || deletions.unneeded_objects(since_ms));
-        self.archive.delete(&search.await.map_err(|_| cut_short())?).await
+        let search = tokio::task::spawn_blocking(move || deletions.unneeded_objects(&folders, since, since_ms));
+        let names = search.await.map_err(|_| cut_short())?;
+        self.archive.delete(&names).await.map(|()| names)
     }
 }

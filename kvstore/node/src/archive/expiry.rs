@@ -4,7 +4,7 @@
 //! newer, and a `replaced` copy has a time to live of its own. Such copies stay until that has ended, except for a former state that
 //! the session itself has superseded.
 
-use kvkeep_archive::{CopyId, Scope};
+use kvkeep_archive::{CopyId, Scope, Urgency};
 use kvkeep_core::Result;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{SessionId, SessionName};
@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::deletions::Deletions;
 use super::lineage::{AtStart, SetAside};
 
-/// Maximum number of expired sessions that wait for the first listing. The copies of further ones expire by themselves.
+/// Maximum number of expired sessions that wait for a listing. The copies of further ones expire by themselves.
 const MAX_WAITING: usize = 65_536;
 
 #[derive(Clone, Copy)]
@@ -23,26 +23,33 @@ struct ExpiredSession {
     erased: Scope,
     /// `Some`: it was not compared with its copy.
     start: Option<AtStart>,
-    /// This node knew which copies belong to other sessions.
-    was_known: bool,
+    /// Its uid, if it is known to descend from the copy with that number.
+    uid: Option<u64>,
 }
 
-/// The expired sessions that wait for the first listing.
+/// The expired sessions that wait for a listing of their folder.
 #[derive(Default)]
 pub(super) struct Expiries(Mutex<Vec<ExpiredSession>>);
 
 impl Deletions {
     /// Deletes the copy of a session that has expired, or with `owns_namespace` the folder of its namespace. Returns `false`
     /// if a copy stays, or may stay.
-    pub async fn expire(&self, namespace: &NamespaceRecord, id: &SessionId, owns_namespace: bool) -> Result<bool> {
-        let (folder, is_listed) = (self.view.session_folder(namespace, id), self.archive.listed().is_some());
+    pub async fn expire(
+        &self,
+        namespace: &NamespaceRecord,
+        id: &SessionId,
+        uid: Option<u64>,
+        owns_namespace: bool,
+    ) -> Result<bool> {
+        let folder = self.view.session_folder(namespace, id);
         let expired = ExpiredSession {
             folder,
             erased: if owns_namespace { folder.of_namespace() } else { folder },
-            was_known: is_listed && self.view.lineage.has_begun(),
+            uid: uid.filter(|_| self.view.lineage.has_begun()),
             start: self.view.lineage.trust(&SessionName { namespace: namespace.id, id: id.clone() }),
         };
-        if is_listed {
+        let _hold = self.archive.hold(folder);
+        if self.archive.complete().is_some() || self.loads.list_early(folder).await {
             return self.delete_expired(expired).await;
         }
         let mut waiting = self.expiries.0.lock();
@@ -52,11 +59,15 @@ impl Deletions {
         Ok(false)
     }
 
-    /// Deletes the copies of the sessions that have expired before the first listing.
+    /// Deletes the copies of the sessions that have expired while the archive could not be read.
     pub(super) async fn delete_waiting_expiries(&self) -> Result<()> {
         let next = || self.expiries.0.lock().pop();
-        while let Some(expired) = self.archive.listed().and_then(|_| next()) {
-            self.delete_expired(expired).await.inspect_err(|_| self.expiries.0.lock().push(expired))?;
+        while let Some(expired) = self.view.surveyed().and_then(|_| next()) {
+            let deleting = async {
+                let _hold = self.archive.refresh(expired.folder, Urgency::Background).await?;
+                self.delete_expired(expired).await
+            };
+            deleting.await.inspect_err(|_| self.expiries.0.lock().push(expired))?;
         }
         Ok(())
     }
@@ -77,9 +88,9 @@ impl Deletions {
                         && is_accessible
                         && !copy.as_ref().is_some_and(|copy| self.view.lineage.is_lost_state(copy, start))
                 }
-                None => expired.was_known && self.view.lineage.replaced_by(*id).is_none(),
+                None => expired.uid == Some(id.uid),
             };
-            let uid = expired.start.map(|start| start.revision.uid).or_else(|| self.view.lineage.replaced_by(*id));
+            let uid = expired.start.map(|start| start.revision.uid).or(expired.uid);
             let is_own = is_own
                 || (SetAside::Superseded.applies(&self.archive, *id, uid)
                     && !SetAside::Diverged.applies(&self.archive, *id, uid));

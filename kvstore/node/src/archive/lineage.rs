@@ -4,7 +4,7 @@
 //! start, and trusts the session once it has compared that revision, or the contents, with the archive. Neither the time of the last
 //! change nor the number of appends can show this, because clients may change the older state before the archive is read.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashSet};
 
 use kvkeep_archive::{Archive, CopyId, SessionCopy};
 use kvkeep_core::session::{Session, SessionName, SessionRevision};
@@ -67,8 +67,8 @@ pub(super) struct Lineage {
     pub started_ms: u64,
     /// `None`: this node does not have the current sessions yet.
     unchecked: Mutex<Option<BTreeMap<SessionName, AtStart>>>,
-    /// The copies whose id another session has had since the start, and the uid of that session.
-    replaced: Mutex<HashMap<CopyId, u64>>,
+    /// The copies whose id another session has had since the start.
+    replaced: Mutex<HashSet<CopyId>>,
 }
 
 impl Lineage {
@@ -87,6 +87,19 @@ impl Lineage {
 
     pub fn at_start(&self, name: &SessionName) -> Option<AtStart> {
         self.unchecked.lock().as_ref()?.get(name).copied()
+    }
+
+    /// Returns whether a session may be older than its archived copy.
+    pub fn is_in_doubt(&self, name: &SessionName) -> bool {
+        self.unchecked.lock().as_ref().is_none_or(|unchecked| unchecked.contains_key(name))
+    }
+
+    /// Ends the doubts about the sessions for which `has_left` is true. The node that lets a session leave has compared it.
+    pub fn forget_idle(&self, has_left: impl Fn(&SessionName, AtStart) -> bool) {
+        let all: Vec<_> = self.unchecked.lock().iter().flatten().map(|(name, start)| (name.clone(), *start)).collect();
+        for (name, _) in all.iter().filter(|(name, start)| has_left(name, *start)) {
+            self.trust(name);
+        }
     }
 
     /// Returns the first unchecked sessions for which `wanted` is true.
@@ -110,23 +123,18 @@ impl Lineage {
     pub fn note_copies(&self, copies: impl IntoIterator<Item = CopyId>, uid: u64) {
         let mut replaced = self.replaced.lock();
         for id in copies {
-            let _ = if id.uid == uid { replaced.remove(&id) } else { replaced.insert(id, uid) };
+            let _ = if id.uid == uid { replaced.remove(&id) } else { replaced.insert(id) };
         }
-    }
-
-    /// Returns the uid of the last other session with the id of a copy.
-    pub fn replaced_by(&self, id: CopyId) -> Option<u64> {
-        self.replaced.lock().get(&id).copied()
     }
 
     /// Returns some of the copies whose id another session has had.
     pub fn replaced(&self, most: usize) -> Vec<CopyId> {
-        self.replaced.lock().keys().take(most).copied().collect()
+        self.replaced.lock().iter().take(most).copied().collect()
     }
 
     /// Forgets the copies that were deleted.
     pub fn forget_deleted(&self, archive: &Archive) {
-        self.replaced.lock().retain(|id, _| archive.inventory().newest_first(*id).next().is_some());
+        self.replaced.lock().retain(|id| archive.inventory().newest_first(*id).next().is_some());
     }
 
     /// Returns whether a copy has a state that the cluster had lost when this node started.
@@ -153,7 +161,7 @@ impl Lineage {
         session: &Session,
     ) -> (Standing, Option<SessionCopy>) {
         // The order matters: during the first listing, the inventory can have only the older objects of a copy.
-        let (is_listed, has_begun) = (archive.listed().is_some(), self.has_begun());
+        let (is_listed, has_begun) = (archive.knows(id.scope()), self.has_begun());
         let (copy, is_accessible) = {
             let inventory = archive.inventory();
             let copy = inventory.copy(id);

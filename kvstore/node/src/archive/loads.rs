@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{Archive, ArchivedBlock, ArchivedObject, ObjectIndex, ObjectName, Scope, SessionCopy};
+use kvkeep_archive::{Archive, ArchivedBlock, ArchivedObject, ObjectIndex, ObjectName, Scope, SessionCopy, Urgency};
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::{
     Digest, Durability, Error, ErrorKind, GroupId, Handle, Key, Lifetime, MissReason, PartId, PartMeta, PartStatus,
@@ -199,17 +199,32 @@ impl Loads {
         (own == 0 || !is_slower).then_some((end - own, bytes, load_us))
     }
 
-    /// Lists one folder before the first listing has ended, unless the archive is slow to answer. Returns whether it did.
+    /// Lists one folder for a call that can do without it, unless the archive is slow to answer. Returns whether it did.
     pub(super) async fn list_early(&self, folder: Scope) -> bool {
+        self.within_timeout(self.archive.refresh(folder, Urgency::Client)).await
+    }
+
+    /// Adds the blocks of a folder to the index in the same time. Its objects can be known since before their namespace was registered.
+    pub(super) async fn index_early(&self, folder: Scope, needs_listing: bool) {
+        let indexing = async {
+            if needs_listing {
+                self.archive.refresh(folder, Urgency::Client).await?;
+            }
+            self.archive.index_blocks(Some(folder)).await
+        };
+        self.within_timeout(indexing).await;
+    }
+
+    async fn within_timeout<T>(&self, requests: impl Future<Output = Result<T>>) -> bool {
         if self.is_paused() {
             return false;
         }
         let timeout = Duration::from_millis(self.archive.config.get_timeout_ms.into());
-        let is_listed = matches!(tokio::time::timeout(timeout, self.archive.refresh(Some(folder))).await, Ok(Ok(_)));
-        if !is_listed {
+        let is_done = matches!(tokio::time::timeout(timeout, requests).await, Ok(Ok(_)));
+        if !is_done {
             self.pause();
         }
-        is_listed
+        is_done
     }
 
     /// Reads the token ids of a copy. It has none if they are damaged.

@@ -5,18 +5,23 @@
 //! loads      lookup ──> block index;  get ──> objects ──> DRAM ──> client
 //! restores   a session that only the archive has ──> loads ──> appends to an internal session ──> rename
 //! repairs    a session that is damaged or behind its copy ──> the same ──> replace
+//! departures an idle session that the archive has whole ──> its blocks leave ──> its record leaves
+//! returns    a call names it ──> list its folder ──> restore, or repair
 //! deletions  delete ──> tombstone in the raft log ──> the leader deletes the objects
 //! ```
 //! [`ArchiveTier`] has these parts, and `background` runs their tasks. Each uses only those before it:
 //!
 //! | part | files |
 //! |---|---|
-//! | `ArchiveView` | `view`, `tombstones`, `lineage` (may an upload replace the copy?), `better_copies` |
+//! | `ArchiveView` | `view`, `tombstones`, `lineage` (may an upload replace the copy?), `better_copies`, `locator` (where is a session?) |
 //! | `Loads` | `loads` |
 //! | `Deletions` | `deletions`, `expiry` |
 //! | [`Removals`] | `removals`, `branch_search`: deletes in the cluster and in the archive, in the right order |
 //! | `Uploads` | `uploads`, `branches` |
+//! | `Departures` | `departures`, `last_copy` |
 //! | `Restores` | `restores`, `repairs`, `comparison` |
+//! | `Returns` | `returns` |
+//! | `Scan` | `scan`, `old_blocks` |
 //!
 //! Puts never wait for the archive, and lookups make no request to it.
 
@@ -26,13 +31,19 @@ mod branch_search;
 mod branches;
 mod comparison;
 mod deletions;
+mod departures;
 mod expiry;
 mod failures;
+mod last_copy;
 mod lineage;
 mod loads;
+mod locator;
+mod old_blocks;
 mod removals;
 mod repairs;
 mod restores;
+mod returns;
+mod scan;
 mod tombstones;
 mod uploads;
 mod view;
@@ -42,11 +53,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use kvkeep_archive::{Archive, ArchiveBucket, ArchiveSection};
+use kvkeep_archive::{Archive, ArchiveBucket, ArchivePage, ArchiveSection, NameHash, PageRequest, Scope, Urgency};
 use kvkeep_core::{Handle, Result};
 use kvkeep_crypto::MasterKeys;
 use kvkeep_store::{BlockStore, Caller};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::catalogue::Registry;
 use crate::catalogue::namespaces::Namespaces;
@@ -55,17 +67,23 @@ use crate::config::Config;
 use crate::sessions::Sessions;
 use crate::telemetry::counters::NodeCounters;
 use deletions::Deletions;
+use departures::Departures;
 use restores::Restores;
+use returns::Returns;
+use scan::Scan;
 use uploads::Uploads;
 use view::ArchiveView;
 
 pub(crate) use better_copies::BetterCopy;
+pub(crate) use departures::WantedSpace;
 pub(crate) use loads::{ArchiveReads, Loads};
 pub use removals::Removals;
-pub(crate) use restores::{OnDamage, OnUnreadArchive, RunningRestore, id_in_use};
+pub(crate) use restores::{Needed, OnDamage, RunningRestore, id_in_use};
 
 /// A listing that is younger than this is never reported as old, however short `archive.list_interval_ms` is.
 const MIN_STALE_AGE: Duration = Duration::from_secs(10);
+/// Maximum number of calls that read a page of the archive at the same time.
+const MAX_PAGE_READS: usize = 2;
 
 /// The archive, and the work of this node with it.
 pub(crate) struct ArchiveTier {
@@ -74,10 +92,15 @@ pub(crate) struct ArchiveTier {
     pub loads: Arc<Loads>,
     pub uploads: Arc<Uploads>,
     pub restores: Arc<Restores>,
+    pub departures: Arc<Departures>,
+    pub returns: Returns,
+    pub scan: Arc<Scan>,
+    /// Calls that read pages of the archive take turns, because they share the budget of the uploads.
+    page_turns: Semaphore,
     pub deletions: Arc<Deletions>,
     pub removals: Arc<Removals>,
     blocks: Arc<BlockStore>,
-    counters: Arc<NodeCounters>,
+    pub counters: Arc<NodeCounters>,
     started: Instant,
     /// The last error of each background task, until it succeeds again.
     failures: Mutex<BTreeMap<&'static str, String>>,
@@ -132,8 +155,13 @@ impl ArchiveTier {
         let deletions = Deletions::new(&view, &loads, blocks, catalogue, &sessions.group);
         let removals = Removals::new(blocks, namespaces, sessions, Some(&deletions));
         let uploads = Uploads::new(&view, blocks, sessions, &removals, counters, remote);
-        let restores = Restores::new(&view, &loads, blocks, namespaces, sessions, &uploads.failed_uploads);
+        let departures = Departures::new(&view, &loads, &uploads, counters);
+        let restores = Restores::new(&view, &loads, namespaces, &uploads.failed_uploads, &departures, counters);
         Arc::new(Self {
+            returns: Returns::new(&view, &restores),
+            scan: Scan::new(&view, &deletions, counters),
+            page_turns: Semaphore::new(MAX_PAGE_READS),
+            departures,
             archive,
             view,
             loads,
@@ -148,9 +176,23 @@ impl ArchiveTier {
         })
     }
 
+    /// Reads a page with at most about this many objects for a call, and fewer if the budget would not allow them in time.
+    pub async fn read_page(
+        &self,
+        namespace: Option<NameHash>,
+        after: Option<Scope>,
+        objects: usize,
+        until: tokio::time::Instant,
+    ) -> Result<ArchivePage> {
+        let _turn = self.page_turns.acquire().await;
+        let time = until.duration_since(tokio::time::Instant::now()) / (2 * MAX_PAGE_READS as u32);
+        let objects = objects.min((time.as_secs_f64() * f64::from(self.archive.config.requests_per_s)) as usize).max(1);
+        self.archive.read_page(PageRequest { namespace, after, objects, urgency: Urgency::Operator }).await
+    }
+
     /// Returns a sentence if listings take too long.
     fn stale_listing(&self) -> Option<String> {
-        let listed = self.archive.listed();
+        let listed = self.view.surveyed();
         let age = listed.unwrap_or(self.started).elapsed();
         let is_stale = age >= Duration::from_millis(self.archive.config.grace_ms() / 2).max(MIN_STALE_AGE);
         is_stale.then(|| match listed {
@@ -170,7 +212,8 @@ impl ArchiveTier {
     pub fn problems(&self) -> Vec<String> {
         let mut problems: Vec<_> =
             self.failures.lock().iter().map(|(work, error)| format!("cannot {work}: {error}")).collect();
-        let unreadable = self.archive.inventory().totals().unreadable_objects;
+        let scanned = self.scan.progress().map_or(0, |progress| progress.totals().unreadable_objects);
+        let unreadable = self.archive.inventory().totals().unreadable_objects.max(scanned);
         if unreadable > 0 {
             problems.push(format!("{unreadable} objects cannot be read: `kvkeepctl archive fsck` shows why"));
         }
@@ -179,7 +222,7 @@ impl ArchiveTier {
     }
 
     pub fn gauges(&self) -> ArchiveGauges {
-        let totals = self.archive.inventory().totals();
+        let (known, scanned) = (self.archive.inventory().totals(), self.scan.progress().unwrap_or_default().totals());
         let problems = self.problems().len() as u64;
         let (blocks, pending_sessions) =
             (self.archive.block_index().blocks() as u64, self.uploads.pending_sessions.load(Ordering::Relaxed));
@@ -187,8 +230,8 @@ impl ArchiveTier {
         ArchiveGauges {
             loads,
             restores,
-            bytes: totals.bytes,
-            objects: totals.objects,
+            bytes: known.bytes.max(scanned.bytes),
+            objects: known.objects.max(scanned.objects),
             blocks,
             pending_sessions,
             problems,

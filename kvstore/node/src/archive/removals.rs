@@ -15,6 +15,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use kvkeep_archive::{SessionCopy, Urgency};
+use kvkeep_cluster::sessions::idle::{self, SessionArchive as _};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::directory::Usage;
 use kvkeep_core::reserved_names::RETIRED_WEIGHTS;
@@ -25,6 +27,7 @@ use kvkeep_store::{BlockStore, Caller};
 
 use super::branch_search::{ArchivedBranches, wait_for_listing};
 use super::deletions::Deletions;
+use super::locator::{HeldCopy, Locator};
 use crate::catalogue::namespaces::Namespaces;
 use crate::sessions::OnExpired;
 use crate::sessions::dropped_blocks::DroppedBlocks;
@@ -34,6 +37,15 @@ use crate::sessions::{Sessions, branches};
 
 /// If a session has this many emptied branches, because the archive is down, further ones without a known copy are deleted at once.
 const MAX_EMPTIED: usize = 64;
+
+/// What the deletion of a session finds.
+struct SessionFamily {
+    branches: BTreeSet<SessionId>,
+    /// `false`: it is certain that neither the cluster nor the archive has the session.
+    has_anything: bool,
+    /// Only the archive has it, and its time to live has ended.
+    has_expired: bool,
+}
 
 /// Removes sessions and namespaces wherever they are stored. Every node has this, also one without an archive.
 pub struct Removals {
@@ -65,9 +77,9 @@ impl Removals {
     /// Returns the function that deletes the branches and copies of an expired session.
     pub(crate) fn on_expired(self: &Arc<Self>) -> OnExpired {
         let removals = Arc::clone(self);
-        Box::new(move |namespace, id| {
+        Box::new(move |namespace, id, uid| {
             let removals = Arc::clone(&removals);
-            Box::pin(async move { removals.delete_copies(&namespace, &id, true).await.map(drop) })
+            Box::pin(async move { removals.after_expiry(&namespace, &id, uid).await })
         })
     }
 
@@ -79,42 +91,82 @@ impl Removals {
     pub async fn delete_session(&self, caller: Caller, name: &SessionName) -> Result<bool> {
         let namespace = self.blocks.views.get(caller.tenant, name.namespace)?;
         if let Some(deletions) = &self.deletions {
-            wait_for_listing(&deletions.archive, &name.id).await;
+            wait_for_listing(&deletions.view).await;
             deletions.refuse_deletion(name).await?;
         }
-        let exists = self.group.get(name).await?.is_some();
-        // This comes first, so that no crash leaves a copy of a deleted session.
-        let had_copies = self.delete_copies(&namespace, &name.id, false).await?;
-        let dropped = self.sessions.drop_session(name).await?;
-        if dropped && !is_owner(&namespace.name, &name.id) {
-            // A client may have made another branch in the meantime.
-            self.delete_branches(&namespace, &name.id, true).await?;
+        if !is_owner(&namespace.name, &name.id) {
+            return self.delete_with_branches(&namespace, &name.id).await;
         }
-        Ok(dropped || exists || had_copies)
+        let exists = self.group.get(name).await?.is_some();
+        self.remove_namespace(namespace.tenant, namespace.id, true).await?;
+        Ok(self.sessions.drop_session(name).await? || exists)
     }
 
-    /// Deletes the branches and the archived copy of a session, or the namespace of a private one. Returns whether there was a copy
-    /// or a branch. An expiry spares the copies that are newer than the expired session.
-    pub(crate) async fn delete_copies(
-        &self,
-        namespace: &NamespaceRecord,
-        id: &SessionId,
-        has_expired: bool,
-    ) -> Result<bool> {
-        let owns_namespace = is_owner(&namespace.name, id);
-        if let Some(deletions) = self.deletions.as_ref().filter(|_| has_expired) {
-            let is_erased = deletions.expire(namespace, id, owns_namespace).await?;
-            if owns_namespace {
-                return self.namespaces.remove(namespace.tenant, namespace.id).await.map(|()| false);
-            }
-            return self.delete_branches(namespace, id, is_erased).await;
+    /// Deletes a session that owns no namespace, and its branches. Returns whether there was any of them.
+    pub(super) async fn delete_with_branches(&self, namespace: &NamespaceRecord, id: &SessionId) -> Result<bool> {
+        let name = SessionName { namespace: namespace.id, id: id.clone() };
+        let own = self.search(&name, true).await?;
+        let had_branches = self.delete_branches(namespace, own.branches, true).await?;
+        let existed = own.has_anything && self.erase(&name).await?;
+        if existed {
+            // A client may have made another branch in the meantime.
+            self.delete_branches(namespace, self.search(&name, false).await?.branches, true).await?;
         }
+        Ok((existed && !own.has_expired) || had_branches)
+    }
+
+    /// Deletes the branches and the archived copy of a session that has expired, or the namespace of a private one. It spares the copies
+    /// that are newer than the session.
+    async fn after_expiry(&self, namespace: &NamespaceRecord, id: &SessionId, uid: Option<u64>) -> Result<()> {
+        let (name, owns_namespace) =
+            (SessionName { namespace: namespace.id, id: id.clone() }, is_owner(&namespace.name, id));
+        let is_erased = match &self.deletions {
+            Some(deletions) => deletions.expire(namespace, id, uid, owns_namespace).await?,
+            None => false,
+        };
         if owns_namespace {
-            return self.remove_namespace(namespace.tenant, namespace.id, true).await.map(|()| false);
+            return self.namespaces.remove(namespace.tenant, namespace.id).await;
         }
-        let had_branches = self.delete_branches(namespace, id, true).await?;
-        let exists = self.group.stored().get(&SessionName { namespace: namespace.id, id: id.clone() }).is_some();
-        Ok(self.delete_archived_session(namespace, id, exists).await? || had_branches)
+        self.delete_branches(namespace, self.search(&name, false).await?.branches, is_erased).await.map(drop)
+    }
+
+    /// Deletes one session in the cluster and in the archive, and returns whether either had it.
+    async fn erase(&self, name: &SessionName) -> Result<bool> {
+        let Some(deletions) = &self.deletions else { return self.sessions.drop_session(name).await };
+        let locator = Locator::new(&deletions.view, name)?;
+        if deletions.view.has_idle_commands() {
+            return idle::erase(&locator, name).await;
+        }
+        // The tombstone comes first, so that no crash leaves a copy of a deleted session.
+        let exists = self.group.get(name).await?.is_some() || locator.has_objects(name).await?;
+        if exists {
+            deletions.view.add_tombstone(locator.folder).await?;
+            self.sessions.drop_session(name).await?;
+        }
+        Ok(exists)
+    }
+
+    /// Deletes an idle session for `archive prune`, unless it has moved since the listing with this copy. Returns whether its objects may
+    /// be deleted.
+    pub(crate) async fn prune(&self, copy: &SessionCopy, since: u64) -> Result<bool> {
+        let Some(view) = self.deletions.as_ref().map(|deletions| &deletions.view) else { return Ok(false) };
+        let namespace = view.archive.namespace_id(copy.last.name.copy.namespace);
+        let Some(name) = namespace.map(|namespace| SessionName { namespace, id: copy.session.id.clone() }) else {
+            return Ok(true);
+        };
+        if !view.has_idle_commands() {
+            return Ok(true);
+        }
+        let locator = Locator::new(view, &name)?;
+        let tombstone = Box::new(locator.tombstone(&name));
+        let erase = |since| SessionCommand::Erase {
+            name: name.clone(),
+            since,
+            only_if_idle: true,
+            tombstone: tombstone.clone(),
+        };
+        let expected = HeldCopy { copy: copy.clone(), _hold: view.archive.hold(locator.folder) };
+        idle::enter(&locator, &name, (Some(&expected), since), erase).await
     }
 
     /// Deletes or empties a branch whose content its session or another branch has. Returns whether it existed.
@@ -128,8 +180,8 @@ impl Removals {
             .iter()
             .filter(|(name, other)| branches::is_emptied(name, other))
             .count();
-        let has_copy =
-            deletions.archive.inventory().newest_copy(deletions.view.session_folder(&namespace, &name.id)).is_some();
+        let has_copy = branch.residence.is_archived
+            || deletions.archive.inventory().newest_copy(deletions.view.session_folder(&namespace, &name.id)).is_some();
         // The deletion of a damaged branch is refused if the archive can repair it.
         if branch.complete_replicas().next().is_none() || (emptied >= MAX_EMPTIED && !has_copy) {
             return self.delete_session(caller, name).await;
@@ -162,52 +214,57 @@ impl Removals {
         if let Some(deletions) = &self.deletions {
             // A tombstone deletes the whole folder.
             let folder = deletions.view.session_folder(&namespace, &name.id);
-            if deletions.archive.refresh(Some(folder)).await.is_ok()
-                && deletions.archive.inventory().copy_ids(Some(folder)).iter().all(|copy| copy.uid == uid)
-            {
-                deletions.view.add_tombstone(folder).await?;
+            let hold = deletions.archive.refresh(folder, Urgency::Client).await;
+            if hold.is_ok() && deletions.archive.inventory().copy_ids(Some(folder)).iter().all(|copy| copy.uid == uid) {
+                return self.erase(name).await;
             }
         }
         self.sessions.drop_session(name).await
     }
 
-    /// Deletes the branches of a session, and their own branches, in the cluster and with `in_archive` also there. Returns whether there were
-    /// any.
-    async fn delete_branches(&self, namespace: &NamespaceRecord, id: &SessionId, in_archive: bool) -> Result<bool> {
-        let (group, mut family, mut searched) = (&self.group, vec![id.clone()], 0);
-        let name = |id: &SessionId| SessionName { namespace: namespace.id, id: id.clone() };
-        group.consensus().barrier().await?;
-        while let Some(parent) = family.get(searched) {
-            let mut found = match &self.deletions {
-                Some(deletions) => {
-                    self.archived_branches
-                        .of(&deletions.archive, deletions.view.namespace_hash(namespace), parent)
-                        .await?
-                }
-                None => BTreeSet::new(),
-            };
-            found.extend(branches::stored(&group.stored(), &name(parent)).into_iter().map(|(branch, _)| branch.id));
-            family.extend(found);
-            searched += 1;
+    /// Finds the branches of a session. With `may_list`, it reads the archive if the cluster lacks the session.
+    async fn search(&self, name: &SessionName, may_list: bool) -> Result<SessionFamily> {
+        self.group.consensus().barrier().await?;
+        let (is_here, branches) = {
+            let table = self.group.stored();
+            (table.get(name).is_some(), branches::ids(&table, name).into_iter().collect())
+        };
+        let mut family = SessionFamily { branches, has_anything: true, has_expired: false };
+        let Some(Deletions { view, archive, .. }) = self.deletions.as_deref() else { return Ok(family) };
+        let locator = Locator::new(view, name)?;
+        family.branches.extend(self.archived_branches.of(archive, locator.folder.namespace, &name.id).await?);
+        if may_list && !is_here && !view.has_tombstone(locator.folder) {
+            let hold = locator.list(name).await?;
+            family.has_expired = locator.has_expired();
+            let inventory = archive.inventory();
+            let ids = inventory.copy_ids(Some(locator.folder));
+            family.has_anything = !ids.is_empty() || archive.was_hidden(&hold);
+            family.branches.extend(
+                ids.into_iter().filter_map(|id| inventory.last_state(id)).flat_map(|state| state.branches.clone()),
+            );
         }
-        let mut any = false;
-        // A branch goes before the session through which it was found, so a repeated call finds what a crash has left.
-        for branch in family[1..].iter().rev() {
-            let exists = group.stored().get(&name(branch)).is_some();
-            any |= in_archive && self.delete_archived_session(namespace, branch, exists).await?;
-            any |= exists && self.sessions.drop_session(&name(branch)).await?;
-        }
-        Ok(any)
+        Ok(family)
     }
 
-    async fn delete_archived_session(
+    /// Deletes branches, and their own branches, in the cluster and with `in_archive` also there. Returns whether there were any.
+    async fn delete_branches(
         &self,
         namespace: &NamespaceRecord,
-        id: &SessionId,
-        existed: bool,
+        ids: BTreeSet<SessionId>,
+        in_archive: bool,
     ) -> Result<bool> {
-        let Some(deletions) = &self.deletions else { return Ok(false) };
-        deletions.delete_archived_session(namespace, id, existed).await
+        let name = |id: SessionId| SessionName { namespace: namespace.id, id };
+        let (mut all, mut searched, mut any): (Vec<_>, _, _) = (ids.into_iter().map(name).collect(), 0, false);
+        while let Some(branch) = all.get(searched) {
+            let found = self.search(branch, in_archive).await?.branches;
+            all.extend(found.into_iter().map(name));
+            searched += 1;
+        }
+        // A branch goes before the session through which it was found, so a repeated call finds what a crash has left.
+        for branch in all.iter().rev() {
+            any |= if in_archive { self.erase(branch).await? } else { self.sessions.drop_session(branch).await? };
+        }
+        Ok(any)
     }
 
     /// Begins a new weights version of a namespace, because its weights have changed. Retired weights drop its blocks, also in the archive.
@@ -241,7 +298,7 @@ impl Removals {
         }
         if let Some(deletions) = &self.deletions {
             if !force {
-                deletions.refuse_only_archived(&namespace)?;
+                deletions.refuse_only_archived(&namespace).await?;
             }
             deletions.delete_archived_namespace(&namespace).await?;
         }

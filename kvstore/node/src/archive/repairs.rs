@@ -3,6 +3,7 @@
 //! ```text
 //! damaged                      its remains and the copy ──> internal session ──> replaces it
 //! behind, and only a beginning                 the copy ──> internal session ──> replaces it
+//! its blocks have left                         the copy ──> internal session ──> replaces it
 //! behind, and has diverged     it gets a new uid, so that its uploads leave the copy alone as `replaced`
 //! ```
 //! The replacement is one command, which fails if a client has changed the session meanwhile. A crash leaves the session as it was.
@@ -13,7 +14,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{ChainLink, CopyId, SessionCopy};
+use kvkeep_archive::{ChainLink, CopyId, SessionCopy, Urgency};
 use kvkeep_cluster::sessions::LocalBlocks as _;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Session, SessionCut, SessionName};
@@ -22,7 +23,10 @@ use kvkeep_store::{Caller, SLICE_KEYS};
 
 use super::comparison::Comparison;
 use super::lineage::{SetAside, Standing, new_uid};
-use super::restores::{LostEnd, MAX_LOADS_OF_OBJECT, OnDamage, RestoreState, Restores, RunningRestore, no_space};
+use super::restores::{
+    LostEnd, MAX_LOADS_OF_OBJECT, Needed, OnDamage, RestoreState, Restores, RunningRestore, damaged_copy, no_space,
+};
+use super::uploads::SEARCH_PAUSES;
 use crate::sessions::AppendRequest;
 use crate::tasks::cut_short;
 
@@ -38,11 +42,13 @@ impl Restores {
         namespace: Arc<NamespaceRecord>,
         name: SessionName,
         copy: CopyId,
+        needed: Needed,
         on_damage: OnDamage,
     ) -> Result<RunningRestore> {
         let restores = Arc::clone(self);
         self.join_or_begin((name.clone(), copy), on_damage, move |state| async move {
-            Repair { restores: &restores, namespace: &namespace, name: &name, state: &state }.run().await?;
+            let _turn = restores.turns.acquire().await;
+            Repair { restores: &restores, namespace: &namespace, name: &name, needed, state: &state }.run().await?;
             restores.failed_repairs.forget(&name);
             restores.failed_uploads.forget(&name);
             Ok(())
@@ -73,20 +79,24 @@ impl Restores {
         if !self.view.lineage.has_begun() {
             self.view.begin_lineage().await;
         }
-        if self.archive.listed().is_none() {
+        if self.view.surveyed().is_none() {
             return Ok(());
         }
-        let restores = Arc::clone(&self);
+        let (restores, began) = (Arc::clone(&self), tokio::time::Instant::now());
         let due = tokio::task::spawn_blocking(move || restores.due_repairs()).await.map_err(|_| cut_short())?;
+        let next_search = began + began.elapsed() * SEARCH_PAUSES;
         let restores = &self;
         let repair = |(namespace, name, id): (Arc<NamespaceRecord>, SessionName, CopyId)| async move {
-            let result = async { restores.begin_repair(namespace, name.clone(), id, OnDamage::Fail)?.end().await };
+            let result = async {
+                restores.begin_repair(namespace, name.clone(), id, Needed::Record, OnDamage::Fail)?.end().await
+            };
             (result.await, name)
         };
         let mut repairs = stream::iter(due).map(repair).buffer_unordered(MAX_REPAIRS).boxed();
         while let Some((result, name)) = repairs.next().await {
             self.failed_repairs.note(&self.archive, name, result)?;
         }
+        tokio::time::sleep_until(next_search).await;
         self.failed_repairs.result()
     }
 }
@@ -96,6 +106,7 @@ struct Repair<'a> {
     restores: &'a Restores,
     namespace: &'a NamespaceRecord,
     name: &'a SessionName,
+    needed: Needed,
     state: &'a RestoreState,
 }
 
@@ -113,18 +124,35 @@ impl Repair<'_> {
     async fn attempt(&self) -> Result<()> {
         let Self { restores, namespace, name, .. } = *self;
         let (archive, folder) = (&restores.archive, restores.view.session_folder(namespace, &name.id));
-        let was_hidden = archive.is_deleted(folder);
-        archive.refresh(Some(folder)).await?;
-        let Some(session) = restores.group.get(name).await?.filter(|_| !was_hidden) else { return Ok(()) };
+        let hold = archive
+            .refresh(folder, if self.needed == Needed::Blocks { Urgency::Client } else { Urgency::Background })
+            .await;
+        let hold = hold.map_err(|error| match error.kind() {
+            ErrorKind::Io => {
+                Error::new(ErrorKind::Unavailable, "the archive cannot be read: see `kvkeepctl archive status`")
+                    .with("cause", error)
+            }
+            _ => error,
+        })?;
+        let Some(session) = restores.group.get(name).await?.filter(|_| !archive.was_hidden(&hold)) else {
+            return Ok(());
+        };
         let id = restores.view.copy_id(namespace, name, &session);
         let (standing, own_copy) = restores.view.lineage.standing(archive, id, name, &session);
         let is_damaged = restores.view.is_damaged(name, &session).await;
-        if standing == Standing::Continues && !is_damaged {
+        let wants_blocks = self.needed == Needed::Blocks && session.residence.blocks_left;
+        if standing == Standing::Continues && !is_damaged && !wants_blocks {
             return Ok(());
         }
         let start = restores.view.lineage.at_start(name).map(|start| start.revision);
         let after_ms = own_copy.as_ref().map_or(0, |copy| copy.last.name.written_ms);
         let accessible = archive.inventory().check_accessible(folder, Some(id.uid), after_ms);
+        if session.residence.blocks_left {
+            accessible?;
+            self.take_blocks(&session, own_copy, standing == Standing::Behind).await?;
+            restores.view.lineage.trust(name);
+            return Ok(());
+        }
         if let Err(error) = accessible {
             // The refusal may end soon, so only a session with new changes is worth a second copy.
             let has_changed = start.is_some_and(|start| start != session.revision());
@@ -198,7 +226,7 @@ impl Repair<'_> {
         let Self { restores, namespace, .. } = *self;
         let Some((parent, _)) = &session.parent else { return Ok(None) };
         let (archive, folder) = (&restores.archive, restores.view.session_folder(namespace, parent));
-        archive.refresh(Some(folder)).await?;
+        let _hold = archive.refresh(folder, Urgency::Background).await?;
         archive.inventory().check_accessible(folder, None, 0)?;
         let (current, digests) = (restores.view.current_blocks(namespace), session.manifest.iter().collect::<Vec<_>>());
         let (ids, mut best) = (archive.inventory().copy_ids(Some(folder)), (0, None));
@@ -216,11 +244,44 @@ impl Repair<'_> {
         Ok(best.1)
     }
 
+    /// Gives a session its blocks back. They are gone if the weights have changed, or if the archive has kept only its token ids.
+    async fn take_blocks(&self, session: &Session, copy: Option<SessionCopy>, is_behind: bool) -> Result<()> {
+        let Self { restores, namespace, name, state, .. } = *self;
+        let has_content =
+            |copy: &SessionCopy| (copy.session.appends, copy.session.tokens) == (session.appends, session.tokens);
+        let Some(copy) = &copy.filter(|copy| is_behind || has_content(copy)) else {
+            let message = "the archive has lost the blocks of the session: truncate it to 0 blocks, which can keep its token ids, or delete it";
+            return Err(Error::new(ErrorKind::Corrupt, message).with("session", &name.id));
+        };
+        restores.make_space(namespace, name, copy).await?;
+        let blocks = if restores.view.current_blocks(namespace).includes(&copy.last) { copy.blocks() } else { 0 };
+        let finish = |unfinished: SessionName| async move {
+            let built = restores.append_copy(namespace, &unfinished, copy, &state.blocks).await?;
+            let properties = if is_behind { copy.session.applied_to(session) } else { session.clone() };
+            let lost =
+                LostEnd { blocks: blocks.saturating_sub(built.blocks()), tokens: copy.session.tokens - built.tokens };
+            if lost == LostEnd::default() {
+                return self.replace(unfinished, session, properties, None).await;
+            }
+            if !state.may_shorten.load(Ordering::Relaxed) {
+                return Err(damaged_copy(&name.id, built.blocks()));
+            }
+            self.replace(unfinished, session, Session { uid: new_uid(), ..properties }, Some(lost)).await
+        };
+        match restores.build_session(namespace, Durability::Durable, None, finish).await {
+            Ok(()) => restores.counters.sessions_returned.one(),
+            // The session has left or was deleted meanwhile, which the caller finds out.
+            Err(error) if error.kind() == ErrorKind::UnknownSession => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
     /// Replaces the session by the state in its copy. With `lost`, that state is an older one, so the session keeps its properties.
     async fn take_copy(&self, session: &Session, copy: &SessionCopy, lost: Option<LostEnd>) -> Result<()> {
         let Self { restores, namespace, state, .. } = *self;
         restores.view.check_versions()?;
-        restores.check_space(copy)?;
+        restores.make_space(namespace, self.name, copy).await?;
         let finish = |unfinished: SessionName| async move {
             let built = restores.append_copy(namespace, &unfinished, copy, &state.blocks).await?;
             if (built.blocks(), built.tokens) != (copy.blocks(), copy.session.tokens) {

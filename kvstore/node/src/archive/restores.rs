@@ -12,31 +12,37 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{Archive, ChainLink, CopyId, NameHash, SessionCopy};
+use kvkeep_archive::{Archive, ChainLink, CopyId, NameHash, SessionCopy, Urgency};
+use kvkeep_cluster::sessions::idle::{Whereabouts, enter, keeps_moving, locate};
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::{Declared, Session, SessionCommand, SessionCut, SessionId, SessionName};
+use kvkeep_core::session::{Declared, Residence, Session, SessionCommand, SessionCut, SessionId, SessionName};
 use kvkeep_core::{Durability, Error, ErrorKind, Result};
 use kvkeep_crypto::hash_of_names;
-use kvkeep_store::{BlockStore, Caller};
+use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 
+use super::departures::{Departures, WantedSpace};
 use super::failures::SessionFailures;
 use super::loads::{LoadState, Loads};
+use super::locator::{HeldCopy, Locator};
 use super::view::ArchiveView;
 use crate::catalogue::namespaces::Namespaces;
 use crate::sessions::group::SessionGroup;
 use crate::sessions::private::namespace_for_copy;
 use crate::sessions::{AppendRequest, Sessions};
 use crate::tasks::cut_short;
+use crate::telemetry::counters::NodeCounters;
 
-/// Maximum number of restores that run at the same time.
+/// Maximum number of restores that load blocks at the same time.
 const MAX_RUNNING: usize = 8;
 /// Maximum number of restores that run or wait for their turn.
 const MAX_RESTORES: usize = 1024;
 /// The internal session of a restore is deleted after this time without an append, in milliseconds.
 const UNFINISHED_TTL_MS: u64 = 600_000;
+/// The deadline for making space for a session.
+const MAX_WAIT_FOR_SPACE: Duration = Duration::from_secs(20);
 /// How often an object is loaded if its blocks are evicted before their append.
 pub(super) const MAX_LOADS_OF_OBJECT: usize = 3;
 
@@ -49,13 +55,13 @@ pub(crate) enum OnDamage {
     KeepRest,
 }
 
-/// What a call does with a session that the cluster lacks, if the archive could not be read since the start.
+/// What a call needs of a session.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OnUnreadArchive {
-    /// The session counts as new, so that new sessions do not depend on the archive. `archive list` later shows a copy with its id as `replaced`.
-    AssumeNew,
-    /// The call fails, because a client that hears of a missing session gives it up.
-    Fail,
+pub(crate) enum Needed {
+    /// Its properties, its token ids and the list of its blocks.
+    Record,
+    /// Its blocks as well, as durable as they were.
+    Blocks,
 }
 
 /// The end of a session that a repair has given up.
@@ -112,6 +118,23 @@ impl RunningRestore {
         }
     }
 
+    /// Waits for the end.
+    ///
+    /// # Errors
+    /// `Throttled` at the deadline; the error of the restore.
+    pub async fn wait_for(&self, id: &SessionId, deadline: Instant) -> Result<()> {
+        if self.wait(deadline).await? {
+            return Ok(());
+        }
+        let message = "the session is being restored from the archive; try again";
+        Err(Error::new(ErrorKind::Throttled, message).with("session", id).with("restored_blocks", self.blocks()))
+    }
+
+    /// Lets the caller go on if this fails, and with `patience` also if no block arrives for that long.
+    pub(super) fn optional(self, patience: Option<Duration>) -> Self {
+        Self { is_optional: true, patience, ..self }
+    }
+
     pub(super) async fn end(&self) -> Result<()> {
         let mut result = self.result.clone();
         let ended = result.wait_for(Option::is_some).await;
@@ -130,21 +153,24 @@ pub(crate) struct Restores {
     pub(super) group: SessionGroup,
     pub(super) failed_uploads: Arc<SessionFailures>,
     pub(super) failed_repairs: SessionFailures,
-    /// A number that changes with every start of the self.
+    departures: Arc<Departures>,
+    pub(super) counters: Arc<NodeCounters>,
+    /// A number that changes with every start of the node.
     epoch: u64,
     running: Mutex<HashMap<(SessionName, CopyId), RunningRestore>>,
-    turns: Semaphore,
+    pub(super) turns: Semaphore,
 }
 
 impl Restores {
     pub(super) fn new(
         view: &Arc<ArchiveView>,
         loads: &Arc<Loads>,
-        blocks: &Arc<BlockStore>,
         namespaces: &Arc<Namespaces>,
-        sessions: &Arc<Sessions>,
         failed_uploads: &Arc<SessionFailures>,
+        departures: &Arc<Departures>,
+        counters: &Arc<NodeCounters>,
     ) -> Arc<Self> {
+        let ArchiveView { blocks, sessions, .. } = &**view;
         Arc::new(Self {
             archive: Arc::clone(&view.archive),
             view: Arc::clone(view),
@@ -155,6 +181,8 @@ impl Restores {
             group: sessions.group.clone(),
             failed_uploads: Arc::clone(failed_uploads),
             failed_repairs: SessionFailures::default(),
+            departures: Arc::clone(departures),
+            counters: Arc::clone(counters),
             epoch: rand::random(),
             running: Mutex::default(),
             turns: Semaphore::new(MAX_RUNNING),
@@ -163,40 +191,6 @@ impl Restores {
 
     pub(super) fn count(&self) -> u64 {
         self.running.lock().len() as u64
-    }
-
-    /// Begins the restore of a session that only the archive has, or the repair of one whose archived copy is better.
-    pub(crate) async fn restore_if_archived(
-        self: &Arc<Self>,
-        caller: Caller,
-        name: &SessionName,
-        on_unread: OnUnreadArchive,
-    ) -> Result<Option<RunningRestore>> {
-        let namespace = self.blocks.views.of_client(caller.tenant, name.namespace)?;
-        let folder = self.view.session_folder(&namespace, &name.id);
-        let session = self.group.stored().get(name).cloned();
-        let is_read = self.archive.listed().is_some() || self.loads.list_early(folder).await;
-        if let Some(session) = session {
-            let better = self.view.find_better_copy(name).await.filter(|_| !self.loads.is_paused());
-            let Some((_, copy)) = better else { return Ok(None) };
-            let repair = self.begin_repair(namespace, name.clone(), copy.last.name.copy, OnDamage::KeepRest)?;
-            let is_readable = !self.view.is_damaged(name, &session).await;
-            let patience = is_readable.then(|| Duration::from_millis(self.archive.config.get_timeout_ms.into()));
-            return Ok(Some(RunningRestore { is_optional: true, patience, ..repair }));
-        }
-        if !is_read && on_unread == OnUnreadArchive::Fail && self.group.get(name).await?.is_none() {
-            let message = "the cluster does not have the session, and the archive, which may have it, cannot be read: see `kvkeepctl archive status`";
-            return Err(Error::new(ErrorKind::Unavailable, message).with("session", &name.id));
-        }
-        let newest = self.archive.inventory().newest_copy(folder);
-        // Neither an empty session nor an older state may take the place of one that only needs the right key or storage class.
-        let after_ms = newest.as_ref().map_or(0, |copy| copy.last.name.written_ms);
-        self.archive.inventory().check_accessible(folder, None, after_ms)?;
-        let Some(copy) = newest.filter(|copy| !self.view.has_expired(&copy.session, 0)) else { return Ok(None) };
-        if self.group.get(name).await?.is_some() || self.view.has_tombstone(folder) {
-            return Ok(None);
-        }
-        self.begin_restore(namespace, name.clone(), &copy, OnDamage::Fail).map(Some)
     }
 
     /// Returns the namespace into which a copy is restored under an id. If it does not exist, it is created with the weights of its newest object.
@@ -234,6 +228,28 @@ impl Restores {
         })
     }
 
+    /// Joins the running return of an idle session, or starts it. It also ends well if the session has moved in another way.
+    pub(super) fn begin_return(
+        self: &Arc<Self>,
+        namespace: Arc<NamespaceRecord>,
+        name: SessionName,
+        found: HeldCopy,
+        since: u64,
+        needed: Needed,
+    ) -> Result<RunningRestore> {
+        let restores = Arc::clone(self);
+        self.join_or_begin((name.clone(), found.copy.last.name.copy), OnDamage::Fail, move |state| async move {
+            let installed =
+                restores.install(&namespace, &name, &found.copy, (Some(&found), since), needed, &state).await;
+            let Err(error) = installed else { return Ok(()) };
+            let is_here = restores.group.get(&name).await?.is_some();
+            // An object has vanished if its blocks were dropped, or the session has expired.
+            let has_moved =
+                is_here || restores.group.stored().has_departed(&name, since) || error.kind() == ErrorKind::Expired;
+            if has_moved { Ok(()) } else { Err(error) }
+        })
+    }
+
     /// Joins the running work for a session and a copy, or starts `work`.
     pub(super) fn join_or_begin<F: Future<Output = Result<()>> + Send + 'static>(
         self: &Arc<Self>,
@@ -258,17 +274,14 @@ impl Restores {
         running.insert(key.clone(), restore.clone());
         let (stopping, restores, work) = (self.blocks.stopping().clone(), Arc::clone(self), Box::pin(work(state)));
         self.blocks.spawn(async move {
-            let restoring = async {
-                let _turn = restores.turns.acquire().await;
-                work.await
-            };
-            let result = stopping.run_until_cancelled(restoring).await;
+            let result = stopping.run_until_cancelled(work).await;
             restores.running.lock().remove(&key);
             done.send_replace(result);
         });
         Ok(restore)
     }
 
+    /// Restores the copy that an operator has chosen.
     async fn restore_copy(
         &self,
         namespace: &NamespaceRecord,
@@ -276,52 +289,133 @@ impl Restores {
         id: CopyId,
         state: &RestoreState,
     ) -> Result<()> {
-        // Under another id, or with less than all its data, it is another session. So its uploads never replace this copy. A repeated
-        // restore must give it the same number.
-        let [a, b, c, d, e, f, g, h, ..] = hash_of_names(&[&id.uid.to_le_bytes(), name.id.as_str().as_bytes()]);
-        let other_uid = u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1);
-        let whole_uid = if NameHash::of_session(&name.id) == id.session { id.uid } else { other_uid };
-        let is_restored = || async {
-            match self.group.get(name).await? {
-                Some(session) if ![whole_uid, other_uid].contains(&session.uid) => Err(id_in_use(&name.id)),
-                session => Ok(session.is_some()),
-            }
-        };
+        let (whole_uid, other_uid) = uids(id, &name.id);
+        let check_uid = |uid| if [whole_uid, other_uid].contains(&uid) { Ok(true) } else { Err(id_in_use(&name.id)) };
+        let is_restored = || async { self.group.get(name).await?.map_or(Ok(false), |session| check_uid(session.uid)) };
+        let mut since = self.group.stored().last_departure();
         if is_restored().await? {
             return Ok(());
         }
-        self.archive.refresh(Some(id.scope())).await?;
-        let copy = self.archive.inventory().copy(id).ok_or_else(deleted)?;
-        self.archive.inventory().check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms)?;
-        self.check_space(&copy)?;
-        let copy = &copy;
-        let finish = |unfinished: SessionName| async move {
-            let built = self.append_copy(namespace, &unfinished, copy, &state.blocks).await?;
-            let is_whole = (built.blocks(), built.tokens) == (copy.blocks(), copy.session.tokens);
-            if !is_whole && copy.is_damaged() && !state.may_shorten.load(Ordering::Relaxed) {
-                let message = "the archived copy of the session is damaged: `kvkeepctl archive restore` restores the rest, or delete the session";
-                return Err(Error::new(ErrorKind::Corrupt, message)
-                    .with("session", &name.id)
-                    .with("readable_blocks", built.blocks()));
-            }
-            let restored =
-                Session { uid: if is_whole { whole_uid } else { other_uid }, ..copy.session.applied_to(&built) };
-            let (uid, revision, properties) = (restored.uid, restored.revision(), Box::new(restored));
-            self.group
-                .change(&SessionCommand::Rename { name: unfinished, id: name.id.clone(), uid, properties })
-                .await?;
-            if uid != id.uid {
-                // Before the restore of a backup, the same restore may have begun a copy with this number.
-                self.view.lineage.doubt(name, revision);
-            }
-            Ok(())
-        };
-        if let Err(error) = self.build_session(namespace, copy.session.durability, None, finish).await {
+        let locator = Locator::new(&self.view, name)?;
+        if locator.folder != id.scope() {
+            since = match locate(&locator, name).await? {
+                (Whereabouts::Nowhere, since) => since,
+                (Whereabouts::Here(session), _) => return check_uid(session.uid).map(drop),
+                (Whereabouts::Archived(idle), _) => return check_uid(idle.copy.last.name.copy.uid).map(drop),
+            };
+        }
+        let hold = self.archive.refresh(id.scope(), Urgency::Client).await?;
+        let found = HeldCopy { copy: self.archive.inventory().copy(id).ok_or_else(deleted)?, _hold: hold };
+        self.archive.inventory().check_accessible(id.scope(), Some(id.uid), found.copy.last.name.written_ms)?;
+        let expected = Some(&found).filter(|_| locator.folder == id.scope());
+        if let Err(error) = self.install(namespace, name, &found.copy, (expected, since), Needed::Blocks, state).await {
             // Another node may have restored it at the same time.
             return if is_restored().await? { Ok(()) } else { Err(error) };
         }
         tracing::info!(namespace = ?namespace.name, session = %name.id, blocks = state.blocks.load(Ordering::Relaxed), "restored a session from the archive");
         Ok(())
+    }
+
+    /// Builds a session from a copy, and gives it its name. `expected` is what the archive had under that name at a last departure.
+    async fn install(
+        &self,
+        namespace: &NamespaceRecord,
+        name: &SessionName,
+        copy: &SessionCopy,
+        expected: (Option<&HeldCopy>, u64),
+        needed: Needed,
+        state: &RestoreState,
+    ) -> Result<()> {
+        let (id, has_idle_commands) = (copy.last.name.copy, self.view.has_idle_commands());
+        let (whole_uid, other_uid) = uids(id, &name.id);
+        let with_blocks = needed == Needed::Blocks || !has_idle_commands;
+        let _turn = if with_blocks { self.turns.acquire().await.ok() } else { None };
+        if with_blocks {
+            self.make_space(namespace, name, copy).await?;
+        }
+        let finish = |unfinished: SessionName| async move {
+            let built = match with_blocks {
+                true => self.append_copy(namespace, &unfinished, copy, &state.blocks).await?,
+                false => self.append_record(namespace, &unfinished, copy).await?,
+            };
+            let is_whole = (built.blocks(), built.tokens) == (copy.blocks(), copy.session.tokens);
+            if !is_whole && copy.is_damaged() && !state.may_shorten.load(Ordering::Relaxed) {
+                return Err(damaged_copy(&name.id, built.blocks()));
+            }
+            let uid = if is_whole { whole_uid } else { other_uid };
+            let restored = Session { uid, ..copy.session.applied_to(&built) };
+            let residence = Residence {
+                is_archived: uid == id.uid,
+                blocks_left: built.durability != copy.session.durability && built.blocks() > 0,
+                idle_branches: if name.id == copy.session.id { copy.session.branches.clone() } else { Vec::new() },
+                ..Residence::default()
+            };
+            let rename = |since| {
+                let (name, id, properties) = (unfinished.clone(), name.id.clone(), Box::new(restored.clone()));
+                let command = SessionCommand::Rename { name, id, uid, properties };
+                match has_idle_commands {
+                    true => {
+                        SessionCommand::Enter { since, command: Box::new(command), residence: Some(residence.clone()) }
+                    }
+                    false => command,
+                }
+            };
+            if !enter(&Locator::new(&self.view, name)?, name, expected, rename).await? {
+                return Err(keeps_moving(name));
+            }
+            if uid != id.uid {
+                // Before the restore of a backup, the same restore may have begun a copy with this number.
+                self.view.lineage.doubt(name, restored.revision());
+            }
+            self.counters.sessions_returned.one();
+            Ok(())
+        };
+        let has_blocks = copy.blocks() > 0 && self.view.current_blocks(namespace).includes(&copy.last);
+        let durability = if with_blocks || !has_blocks { copy.session.durability } else { Durability::Cached };
+        self.build_session(namespace, durability, None, finish).await
+    }
+
+    /// Appends the names of the blocks of a copy to a cached session without loading them, and its token ids. Returns the session.
+    async fn append_record(
+        &self,
+        namespace: &NamespaceRecord,
+        name: &SessionName,
+        copy: &SessionCopy,
+    ) -> Result<Arc<Session>> {
+        let (caller, handle) = (Caller::node(namespace.tenant), namespace.handle());
+        let has_weights = self.view.current_blocks(namespace).includes(&copy.last);
+        let digests =
+            async { if has_weights { self.archive.read_digests(copy, handle).await } else { Ok(Vec::new()) } };
+        let (digests, tokens) = tokio::try_join!(digests, self.loads.archived_tokens(copy))?;
+        let uid = self.group.stored().get(name).map_or(0, |session| session.uid);
+        for (from_block, digests) in (0..).step_by(SLICE_KEYS).zip(digests.chunks(SLICE_KEYS)) {
+            let (name, weights_version, digests) = (name.clone(), handle.weights_version, digests.to_vec());
+            let append = SessionCommand::Append {
+                name,
+                uid,
+                weights_version,
+                from_block,
+                digests,
+                text: None,
+                acks: Vec::new(),
+            };
+            self.group.change(&append).await?;
+        }
+        for tokens in tokens {
+            let (name, from_block) = (name.clone(), digests.len() as u64);
+            self.sessions
+                .append_session(
+                    caller,
+                    AppendRequest { name, handle, from_block, keys: Vec::new(), tokens: Some(tokens) },
+                )
+                .await?;
+        }
+        self.built(name, copy).await
+    }
+
+    async fn built(&self, name: &SessionName, copy: &SessionCopy) -> Result<Arc<Session>> {
+        let built = self.group.get(name).await?;
+        built.filter(|_| !self.view.has_tombstone(copy.last.name.copy.scope())).ok_or_else(deleted)
     }
 
     /// Opens an internal session, which `finish` fills and gives its name. If that fails, the session is deleted.
@@ -353,18 +447,26 @@ impl Restores {
         Err(error)
     }
 
-    /// Refuses a durable session that is larger than the NVMe self.
-    pub(super) fn check_space(&self, copy: &SessionCopy) -> Result<()> {
+    /// Lets the blocks of idle sessions make way for a durable one, or refuses it if it is larger than the NVMe tier.
+    pub(super) async fn make_space(
+        &self,
+        namespace: &NamespaceRecord,
+        name: &SessionName,
+        copy: &SessionCopy,
+    ) -> Result<()> {
         // The last blocks of an object can belong to an earlier state.
         let used =
             |link: &ChainLink| link.object.name.bytes * u64::from(link.blocks) / u64::from(link.object.blocks.max(1));
         let bytes: u64 = copy.links.iter().map(used).sum();
-        if copy.session.durability == Durability::Durable
-            && self.blocks.has_nvme()
-            && bytes > self.blocks.config.nvme.bytes.0
-        {
+        if copy.session.durability != Durability::Durable || !self.blocks.has_nvme() {
+            return Ok(());
+        }
+        if bytes > self.blocks.config.nvme.bytes.0 {
             return Err(no_space().with("session_bytes", bytes).with("nvme.bytes", self.blocks.config.nvme.bytes));
         }
+        let bytes = copy.links.iter().map(|link| link.object.part_bytes).sum();
+        let wanted = WantedSpace { tenant: namespace.tenant, name: name.clone(), bytes, was_refused: false };
+        self.departures.make_space(wanted, Instant::now() + MAX_WAIT_FOR_SPACE).await;
         Ok(())
     }
 
@@ -412,8 +514,7 @@ impl Restores {
         for tokens in self.loads.archived_tokens(copy).await? {
             append(Vec::new(), Some(tokens)).await?;
         }
-        let built = self.group.get(name).await?;
-        built.filter(|_| !self.view.has_tombstone(copy.last.name.copy.scope())).ok_or_else(deleted)
+        self.built(name, copy).await
     }
 
     /// How the ids of unfinished sessions begin: those of this node, and those of its current run.
@@ -436,6 +537,19 @@ impl Restores {
             tokio::task::yield_now().await;
         }
     }
+}
+
+/// Returns the uids of a session that is restored from a copy under an id: if it is whole, and otherwise. Under another id, or with less than
+/// all its data, it is another session, so its uploads never replace this copy. A repeated restore must give it the same number.
+fn uids(copy: CopyId, id: &SessionId) -> (u64, u64) {
+    let [a, b, c, d, e, f, g, h, ..] = hash_of_names(&[&copy.uid.to_le_bytes(), id.as_str().as_bytes()]);
+    let other_uid = u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1);
+    (if NameHash::of_session(id) == copy.session { copy.uid } else { other_uid }, other_uid)
+}
+
+pub(super) fn damaged_copy(id: &SessionId, readable_blocks: u64) -> Error {
+    let message = "the archived copy of the session is damaged: `kvkeepctl archive restore` restores the rest, or delete the session";
+    Error::new(ErrorKind::Corrupt, message).with("session", id).with("readable_blocks", readable_blocks)
 }
 
 /// The error for a copy whose id belongs to a session with other contents.

@@ -9,8 +9,8 @@ use kvkeep_core::{Error, ErrorKind, NamespaceId, Result, TenantId, WeightsVersio
 use super::view::ArchiveView;
 use crate::sessions::dropped_blocks::DroppedBlocks;
 
-/// Tombstones are sessions of this namespace, which does not exist.
-const TOMBSTONES: NamespaceId = NamespaceId(0);
+/// Tombstones and the progress of the scan are sessions of this namespace, which does not exist.
+pub(super) const RECORDS: NamespaceId = NamespaceId(0);
 
 pub(super) struct Tombstone {
     pub name: SessionName,
@@ -18,21 +18,39 @@ pub(super) struct Tombstone {
     pub created_ms: u64,
 }
 
+/// Returns the command that creates a record in [`RECORDS`], or sets its attributes.
+pub(super) fn open_record(name: SessionName, declared: Declared) -> SessionCommand {
+    let (tenant, weights_version, uid) = (TenantId(0), WeightsVersion(0), rand::random::<u64>().max(1));
+    SessionCommand::Open { name, tenant, weights_version, uid, declared, from: None }
+}
+
+/// Returns the command that creates a tombstone for a folder.
+pub(super) fn command(scope: Scope) -> SessionCommand {
+    let id = SessionId::internal(&format!("{scope} {:016x}", rand::random::<u64>()));
+    open_record(SessionName { namespace: RECORDS, id }, Declared::default())
+}
+
+/// Returns whether a folder or its namespace has a tombstone.
+pub(super) fn exists(table: &SessionTable, scope: Scope) -> bool {
+    [scope, scope.of_namespace()].iter().any(|scope| {
+        let start = SessionId::internal(&format!("{scope} "));
+        let next = table.from(SessionTable::first_name(RECORDS, start.as_str())).next();
+        next.is_some_and(|(name, _)| name.id.as_str().starts_with(start.as_str()))
+    })
+}
+
 impl ArchiveView {
     /// Records that a folder must be deleted.
     pub(crate) async fn add_tombstone(&self, scope: Scope) -> Result<()> {
-        let uid = rand::random::<u64>().max(1);
-        let name = SessionName { namespace: TOMBSTONES, id: SessionId::internal(&format!("{scope} {uid:016x}")) };
-        let (tenant, weights_version, declared) = (TenantId(0), WeightsVersion(0), Declared::default());
-        self.group.change(&SessionCommand::Open { name, tenant, weights_version, uid, declared, from: None }).await?;
+        self.group.change(&command(scope)).await?;
         self.archive.add_deleted(scope);
         Ok(())
     }
 
-    /// Returns the tombstones in the state of this self.
+    /// Returns the tombstones in the state of this node.
     pub(super) fn tombstones(&self) -> Vec<Tombstone> {
-        let (mut from, mut all) = (SessionTable::first_name(TOMBSTONES, ""), Vec::new());
-        while let Some(page) = self.group.stored_page(&mut from).filter(|page| page[0].0.namespace == TOMBSTONES) {
+        let (mut from, mut all) = (SessionTable::first_name(RECORDS, ""), Vec::new());
+        while let Some(page) = self.group.stored_page(&mut from).filter(|page| page[0].0.namespace == RECORDS) {
             all.extend(page.into_iter().filter_map(|(name, session)| {
                 let scope = Scope::parse(name.id.as_internal()?.split_once(' ')?.0)?;
                 Some(Tombstone { name, scope, created_ms: session.created_ms })
@@ -41,14 +59,9 @@ impl ArchiveView {
         all
     }
 
-    /// Returns whether a folder or its namespace has a tombstone, in the state of this self.
-    pub(super) fn has_tombstone(&self, scope: Scope) -> bool {
-        [scope, scope.of_namespace()].iter().any(|scope| {
-            let start = SessionId::internal(&format!("{scope} "));
-            let sessions = self.group.stored();
-            let next = sessions.from(SessionTable::first_name(TOMBSTONES, start.as_str())).next();
-            next.is_some_and(|(name, _)| name.id.as_str().starts_with(start.as_str()))
-        })
+    /// Returns whether a folder or its namespace has a tombstone, in the state of this node.
+    pub fn has_tombstone(&self, scope: Scope) -> bool {
+        exists(&self.group.stored(), scope)
     }
 
     /// Fails if the session or the namespace of an upload was deleted. It needs a majority, so a node that is cut off uploads nothing.

@@ -6,15 +6,15 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use kvkeep_archive::{
-    Archive, ArchiveUpload, ArchivedSession, CopyId, NameHash, ObjectDescription, Scope, SessionCopy,
+    Archive, ArchiveUpload, ArchivedSession, CopyId, NameHash, ObjectDescription, SessionCopy, Urgency,
 };
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::{Session, SessionName};
+use kvkeep_core::session::{Observation, Session, SessionName};
 use kvkeep_core::{
     Digest, Durability, Error, ErrorKind, Lifetime, PartId, PartMeta, RequestId, RequestInfo, Result, Rule,
 };
@@ -25,23 +25,22 @@ use kvkeep_store::{BlockStore, Caller};
 
 use super::failures::SessionFailures;
 use super::lineage::Standing;
+use super::old_blocks::has_dropped_blocks;
 use super::removals::Removals;
 use super::view::ArchiveView;
 use crate::cluster::RemoteBlocks;
 use crate::cluster::cold_prefixes::ColdPrefixes;
 use crate::sessions::group::SessionGroup;
-use crate::sessions::{Sessions, is_private};
-use crate::tasks::{cut_short, spawn_walk};
+use crate::sessions::{Sessions, branches, is_private};
+use crate::tasks::cut_short;
 use crate::telemetry::counters::NodeCounters;
 
-/// Maximum number of sessions that are uploaded at the same time. Each has memory for one object.
-const MAX_UPLOADS: usize = 4;
 /// Maximum number of sessions in one round.
-const MAX_ROUND: usize = 1024;
+const MAX_ROUND: usize = 8192;
 /// A session that keeps changing is archived after this many times `archive.delay_ms`.
 const MAX_DELAYS: u64 = 10;
 /// The pause after a search is at least this many times as long as the search.
-const SEARCH_PAUSES: u32 = 20;
+pub(super) const SEARCH_PAUSES: u32 = 20;
 /// Maximum number of token ids of an archived session. An upload has all of them in memory.
 const MAX_ARCHIVED_TOKENS: u64 = 1 << 24;
 /// After this time, other prefixes are the next victims.
@@ -68,9 +67,11 @@ enum BlockOwner {
     Other,
 }
 
-/// A copy with only the token ids replaces such a copy, so that no other cluster restores the blocks.
-fn has_dropped_blocks(copy: &SessionCopy, dropped_ms: u64) -> bool {
-    copy.blocks() > 0 && copy.last.name.written_ms <= dropped_ms
+/// Whether a state that the archive has is uploaded again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum UploadIf {
+    Changed,
+    Always,
 }
 
 fn needs_upload(copy: Option<&SessionCopy>, session: &Session, dropped_ms: u64) -> bool {
@@ -94,6 +95,8 @@ pub(crate) struct Uploads {
     pub(super) failed_uploads: Arc<SessionFailures>,
     /// The result of the last search for sessions to upload.
     pub(super) pending_sessions: AtomicU64,
+    /// NVMe is short of space, so uploads do not wait for `archive.delay_ms`.
+    pub(super) is_urgent: AtomicBool,
 }
 
 impl Uploads {
@@ -117,12 +120,23 @@ impl Uploads {
             cold: ColdPrefixes::new(blocks),
             failed_uploads: Arc::default(),
             pending_sessions: AtomicU64::new(0),
+            is_urgent: AtomicBool::new(false),
         })
     }
 
-    /// Calls `found` for each session of the cluster whose state is not archived, and returns their number. Blocks.
-    pub(crate) fn pending_sessions(&self, mut found: impl FnMut(PendingSession, &Session)) -> u64 {
-        let (mut from, mut count) = (Bound::Unbounded, 0);
+    /// Returns the number of sessions of the cluster whose state is not archived. Blocks.
+    pub(crate) fn count_pending(&self) -> u64 {
+        self.pending_sessions(|_, _| {}, |_, _| {})
+    }
+
+    /// Calls `found` for each session of the cluster whose state is not archived, and returns their number. Calls `archived` for each
+    /// other one that the cluster does not know to be archived. Blocks.
+    fn pending_sessions(
+        &self,
+        mut found: impl FnMut(PendingSession, &Session),
+        mut archived: impl FnMut(SessionName, &Session),
+    ) -> u64 {
+        let (mut from, mut count, is_complete) = (Bound::Unbounded, 0, self.archive.complete().is_some());
         while let Some(page) = self.group.stored_page(&mut from) {
             for (name, session) in page.into_iter().filter(|(name, _)| name.id.as_internal().is_none()) {
                 let Some(namespace) = self.blocks.views.any(name.namespace) else { continue };
@@ -130,8 +144,20 @@ impl Uploads {
                 let (standing, copy) = self.view.lineage.standing(&self.archive, id, &name, &session);
                 let copies = self.archive.inventory().copy_ids(Some(id.scope()));
                 self.view.lineage.note_copies(copies, session.uid);
-                if needs_upload(copy.as_ref(), &session, self.view.current_blocks(&namespace).dropped_ms) {
-                    let is_damaged = copy.as_ref().is_some_and(SessionCopy::is_damaged);
+                let is_damaged = copy.as_ref().is_some_and(SessionCopy::is_damaged);
+                // In a large archive, a node does not see the uploads of the others.
+                let sees_copy = || {
+                    is_complete
+                        || is_damaged
+                        || (self.view.is_in_charge_of(&session)
+                            && (standing != Standing::Continues || self.archive.knows(id.scope())))
+                };
+                let is_reported = session.residence.is_archived && self.view.surveyed().is_some();
+                if !needs_upload(copy.as_ref(), &session, self.view.current_blocks(&namespace).dropped_ms) {
+                    if !session.residence.is_archived && standing == Standing::Continues {
+                        archived(name, &session);
+                    }
+                } else if !is_reported || sees_copy() {
                     count += 1;
                     let since_ms = copy.map_or(session.created_ms, |copy| copy.last.name.written_ms);
                     found(PendingSession { name, since_ms, is_damaged, standing }, &session);
@@ -142,13 +168,20 @@ impl Uploads {
         count
     }
 
-    /// Returns the sessions that this node must upload now, first those that have waited longest. Blocks.
-    fn due_sessions(&self) -> Vec<PendingSession> {
+    /// Returns the sessions that this node must upload now, first those that have waited longest, and those that it must report as
+    /// archived. Blocks.
+    fn due_sessions(&self) -> (Vec<PendingSession>, Vec<(SessionName, Observation)>) {
         let (now_ms, delay_ms) = (self.blocks.clock.steady_unix_ms(), u64::from(self.archive.config.delay_ms));
-        let mut due = Vec::new();
-        self.pending_sessions(|pending, session| {
+        let (mut due, mut seen, is_urgent) = (Vec::new(), Vec::new(), self.is_urgent.load(Ordering::Relaxed));
+        let archived = |name, session: &Session| {
+            if self.view.is_in_charge_of(session) {
+                seen.push((name, Observation::Archived(session.revision())));
+            }
+        };
+        let found = |pending: PendingSession, session: &Session| {
             // After a restore, the time of the last change can be ahead of this cluster's clock.
-            let is_due = now_ms.abs_diff(session.changed_ms) >= delay_ms
+            let is_due = is_urgent
+                || now_ms.abs_diff(session.changed_ms) >= delay_ms
                 || now_ms.abs_diff(pending.since_ms) >= MAX_DELAYS * delay_ms;
             let is_deleted =
                 |namespace: Arc<_>| self.archive.is_deleted(self.view.session_folder(&namespace, &pending.name.id));
@@ -161,23 +194,27 @@ impl Uploads {
             {
                 due.push((self.uploaded_with(&pending.name, session), pending));
             }
-        });
+        };
+        self.pending_sessions(found, archived);
         let names: BTreeSet<_> = due.iter().map(|(_, pending)| pending.name.clone()).collect();
         due.retain(|(owner, _)| owner.as_ref().is_none_or(|owner| !names.contains(owner)));
         let mut due: Vec<_> = due.into_iter().map(|(_, pending)| pending).collect();
         due.sort_by_key(|pending| pending.since_ms);
         due.truncate(MAX_ROUND);
-        due
+        (due, seen)
     }
 
     /// Uploads the sessions that are due. The error is that of a session whose upload has failed recently.
     pub(super) async fn upload_sessions(self: Arc<Self>) -> Result<()> {
         let (uploads, began) = (Arc::clone(&self), Instant::now());
-        let due = tokio::task::spawn_blocking(move || uploads.due_sessions()).await.map_err(|_| cut_short())?;
+        let (due, seen) = tokio::task::spawn_blocking(move || uploads.due_sessions()).await.map_err(|_| cut_short())?;
         let next_search = began + began.elapsed() * SEARCH_PAUSES;
-        let uploads = stream::iter(due).take_while(|_| std::future::ready(self.archive.listed().is_some()));
-        let mut uploads =
-            uploads.map(|pending| self.upload_session(pending.name)).buffer_unordered(MAX_UPLOADS).boxed();
+        self.view.observe(seen).await?;
+        let uploads = stream::iter(due).take_while(|_| std::future::ready(self.view.surveyed().is_some()));
+        let mut uploads = uploads
+            .map(|pending| self.upload_session(pending.name))
+            .buffer_unordered(self.archive.config.max_writes as usize)
+            .boxed();
         while let Some((name, result)) = uploads.next().await {
             self.failed_uploads.note(&self.archive, name, result)?;
         }
@@ -196,19 +233,22 @@ impl Uploads {
 
     async fn upload_changes(&self, name: &SessionName) -> Result<()> {
         let Some(session) = self.state_to_upload(name).await? else { return Ok(()) };
-        self.upload_state(name, &session).await
+        self.upload_state(name, &session, UploadIf::Changed).await
     }
 
-    pub(super) async fn upload_state(&self, name: &SessionName, session: &Session) -> Result<()> {
+    pub(super) async fn upload_state(&self, name: &SessionName, session: &Session, when: UploadIf) -> Result<()> {
         let Some(namespace) = self.blocks.views.any(name.namespace) else { return Ok(()) };
         let id = self.view.copy_id(&namespace, name, session);
         let current = self.view.current_blocks(&namespace);
-        if !self.archive.is_listed_recently() {
-            self.archive.refresh(Some(id.scope())).await?;
-        }
+        let _hold = match session.residence.is_archived && when == UploadIf::Changed {
+            // Another node may have uploaded this state.
+            true => self.archive.refresh(id.scope(), Urgency::Background).await?,
+            false => self.archive.refresh_if_old(id.scope()).await?,
+        };
         // The inventory may have changed since the search.
         let (standing, copy) = self.view.lineage.standing(&self.archive, id, name, session);
-        if standing != Standing::Continues || !needs_upload(copy.as_ref(), session, current.dropped_ms) {
+        let is_wanted = when == UploadIf::Always || needs_upload(copy.as_ref(), session, current.dropped_ms);
+        if standing != Standing::Continues || !is_wanted {
             return Ok(());
         }
         if session.tokens > MAX_ARCHIVED_TOKENS {
@@ -221,8 +261,11 @@ impl Uploads {
         let digests: Vec<_> =
             session.manifest.iter().filter(|_| session.handle(namespace.id) == namespace.handle()).collect();
         let (archived, previous) = self.archive.archived_blocks(id, &current, &digests).await?;
-        let owner =
-            if session.durability == Durability::Durable { BlockOwner::DurableSession } else { BlockOwner::Other };
+        let owner = if session.declared_durability() == Durability::Durable {
+            BlockOwner::DurableSession
+        } else {
+            BlockOwner::Other
+        };
         let tokens = self.sessions.tokens.all_tokens(session).await?;
         let mut upload = self
             .begin_upload(id, &namespace, &digests[..archived as usize], previous.map(|name| name.to_string()))
@@ -233,55 +276,17 @@ impl Uploads {
             return Err(Error::new(ErrorKind::Unavailable, message).with("block", end));
         }
         let usable_blocks = self.usable_blocks(&namespace, &digests[..end]).await?;
-        upload.end(usable_blocks, Some(ArchivedSession::of(&name.id, session)), tokens).await?;
+        let state = ArchivedSession::of(&name.id, session);
+        let (branches, now) = {
+            let table = self.group.stored();
+            (branches::ids(&table, name), table.get(name).map(|now| ArchivedSession::of(&name.id, now)))
+        };
+        // The archive could not tell that this state is the older one.
+        if now.is_some_and(|now| now != state && now.order() == state.order()) {
+            return Ok(());
+        }
+        upload.end(usable_blocks, Some(ArchivedSession { branches, ..state }), tokens).await?;
         self.write_object(&mut upload, id, &namespace).await
-    }
-
-    /// Replaces the copies that have dropped blocks and no session by their token ids, as an upload does for the others.
-    pub(super) async fn drop_archived_blocks(self: Arc<Self>) -> Result<()> {
-        if self.group.led().is_none() || self.archive.listed().is_none() {
-            return Ok(());
-        }
-        let mut result = Ok(());
-        for namespace in self.blocks.views.all() {
-            let dropped_ms = self.view.current_blocks(&namespace).dropped_ms;
-            if dropped_ms == 0 {
-                continue;
-            }
-            let folder = Scope { namespace: self.view.namespace_hash(&namespace), session: None };
-            let search = move |uploads: &Self| {
-                let mut ids = uploads.archive.inventory().copy_ids(Some(folder));
-                ids.retain(|id| !uploads.group.stored().has_uid(id.uid));
-                let copies = ids.into_iter().filter_map(|id| uploads.archive.inventory().copy(id));
-                let mut copies: Vec<_> = copies.filter(|copy| has_dropped_blocks(copy, dropped_ms)).collect();
-                copies.sort_by_key(|copy| (copy.last.name.copy.session, copy.last.name.written_ms));
-                copies
-            };
-            for copies in spawn_walk(&self, search).await.chunk_by(|a, b| a.session.id == b.session.id) {
-                // The copies with one id keep their order.
-                for (copy, written_ms) in copies.iter().zip(dropped_ms + 1..) {
-                    match self.keep_only_tokens(&namespace, copy, written_ms).await {
-                        Err(error) if self.archive.bucket.failure().is_some() => return Err(error),
-                        kept => result = result.and(kept),
-                    }
-                }
-            }
-        }
-        result
-    }
-
-    async fn keep_only_tokens(&self, namespace: &NamespaceRecord, copy: &SessionCopy, written_ms: u64) -> Result<()> {
-        let (id, tokens) = (copy.last.name.copy, self.archive.read_tokens(&copy.last).await?);
-        self.archive.inventory().check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms)?;
-        self.group.consensus().barrier().await?;
-        if self.view.has_tombstone(id.scope()) {
-            return Ok(());
-        }
-        let first = ObjectDescription { first_block: 0, previous: None, ..copy.last.description.clone() };
-        let mut upload = self.archive.upload(id, namespace.handle(), first, None).await?;
-        upload.end(0, Some(copy.session.clone()), tokens).await?;
-        upload.backdate(written_ms);
-        upload.write_object(Clock::unix_ms()).await
     }
 
     /// Uploads valuable prefixes that this node will evict soon.
@@ -302,7 +307,7 @@ impl Uploads {
             else {
                 continue;
             };
-            if self.archive.listed().is_none() || began.elapsed() > MAX_VICTIMS_AGE {
+            if self.view.surveyed().is_none() || began.elapsed() > MAX_VICTIMS_AGE {
                 break;
             }
             let caller = Caller::node(namespace.tenant);

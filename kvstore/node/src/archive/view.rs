@@ -1,13 +1,14 @@
 //! [`ArchiveView`]: the names that the namespaces and sessions of the cluster have in the archive.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use kvkeep_archive::{Archive, ArchivedNamespace, ArchivedSession, CopyId, CurrentBlocks, NameHash, Scope};
-use kvkeep_core::catalogue::{CatalogueCommand, NamespaceRecord};
-use kvkeep_core::session::{Session, SessionId, SessionName};
+use kvkeep_core::catalogue::NamespaceRecord;
+use kvkeep_core::session::{Observation, Session, SessionCommand, SessionId, SessionName};
 use kvkeep_core::{Digest, Handle, MemberId, Result};
 use kvkeep_store::BlockStore;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::lineage::Lineage;
@@ -20,6 +21,12 @@ use crate::sessions::group::SessionGroup;
 /// Longest time between two rounds of a background task that only looks at memory.
 pub(super) const TICK: Duration = Duration::from_millis(500);
 
+/// Maximum number of sessions in one [`SessionCommand::Observe`].
+const MAX_OBSERVATIONS: usize = 512;
+/// The versions of the commands with [`SessionCommand::Replace`], and with those for idle sessions.
+const REPLACE_VERSION: u32 = 3;
+const IDLE_VERSION: u32 = 4;
+
 /// Relates the archive to the state of the cluster. All other parts of the tier use it.
 pub(crate) struct ArchiveView {
     pub(super) archive: Arc<Archive>,
@@ -31,6 +38,10 @@ pub(crate) struct ArchiveView {
     pub(super) lineage: Lineage,
     /// Wakes the task that updates the block index.
     pub(super) namespaces_changed: Notify,
+    /// The start of the last regular listing, and the last departure before it if it had the whole archive.
+    surveyed: Mutex<Option<(Instant, Option<u64>)>>,
+    /// Held while the tombstones are passed to the archive, so that an older list never replaces a newer one.
+    following: Mutex<()>,
 }
 
 impl ArchiveView {
@@ -50,11 +61,28 @@ impl ArchiveView {
             cluster: cluster.cloned(),
             lineage: Lineage::new(blocks.clock.steady_unix_ms()),
             namespaces_changed: Notify::new(),
+            surveyed: Mutex::default(),
+            following: Mutex::default(),
         })
+    }
+
+    /// Returns the start of the last regular listing. `None`: the archive was not read since the start of this node.
+    pub fn surveyed(&self) -> Option<Instant> {
+        self.surveyed.lock().map(|(began, _)| began)
+    }
+
+    /// Returns the last departure before the last regular listing, if that had the whole archive.
+    pub(super) fn listed_since(&self) -> Option<u64> {
+        self.surveyed.lock().and_then(|(_, since)| since)
+    }
+
+    pub(super) fn set_surveyed(&self, began: Instant, since: Option<u64>) {
+        *self.surveyed.lock() = Some((began, since));
     }
 
     /// Passes the namespaces and the deletions of the cluster to the archive.
     pub(super) fn follow_cluster(&self) {
+        let _turn = self.following.lock();
         self.archive.set_deleted(self.tombstones().into_iter().map(|tombstone| tombstone.scope).collect());
         self.follow_namespaces();
     }
@@ -113,7 +141,7 @@ impl ArchiveView {
     }
 
     /// Returns whether the time to live of an archived session has ended at least `since_ms` ago.
-    pub(super) fn has_expired(&self, session: &ArchivedSession, since_ms: u64) -> bool {
+    pub fn has_expired(&self, session: &ArchivedSession, since_ms: u64) -> bool {
         session.ttl_ms != 0
             && session.changed_ms.saturating_add(session.ttl_ms).saturating_add(since_ms)
                 <= self.blocks.clock.steady_unix_ms()
@@ -121,6 +149,33 @@ impl ArchiveView {
 
     /// Fails if another node may be unable to apply the replacement.
     pub(super) fn check_versions(&self) -> Result<()> {
-        self.cluster.as_ref().map_or(Ok(()), |cluster| cluster.check_commands(CatalogueCommand::VERSION))
+        let cluster = self.cluster.as_ref().filter(|_| self.group.stored().last_departure() == 0);
+        cluster.map_or(Ok(()), |cluster| cluster.check_commands(REPLACE_VERSION))
+    }
+
+    /// Returns whether all nodes can apply the commands for idle sessions.
+    pub(super) fn has_idle_commands(&self) -> bool {
+        let were_applied = self.group.stored().last_departure() > 0;
+        were_applied || self.cluster.as_ref().is_none_or(|cluster| cluster.check_commands(IDLE_VERSION).is_ok())
+    }
+
+    /// Fails if sessions have left for another archive than this one.
+    pub(super) async fn check_idle_mark(&self) -> Result<()> {
+        let has_idle_sessions = self.group.stored().has_idle_sessions();
+        if has_idle_sessions { self.archive.idle_mark.check().await } else { Ok(()) }
+    }
+
+    /// Returns whether the cluster has neither a name nor a uid, and a session with that name may have left.
+    pub(super) fn has_left(&self, name: &SessionName, uid: u64) -> bool {
+        let table = self.group.stored();
+        table.has_departed(name, 0) && table.get(name).is_none() && !table.has_uid(uid)
+    }
+
+    /// Records facts about sessions, unless a node is too old for that.
+    pub(super) async fn observe(&self, seen: Vec<(SessionName, Observation)>) -> Result<()> {
+        for seen in seen.chunks(MAX_OBSERVATIONS).filter(|_| self.has_idle_commands()) {
+            self.group.change(&SessionCommand::Observe(seen.to_vec())).await?;
+        }
+        Ok(())
     }
 }

@@ -147,7 +147,7 @@ impl Config {
     }
 
     /// Returns name, value, minimum and maximum of each number that has both.
-    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 30] {
+    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 35] {
         let Self { listen, cluster, limits, .. } = self;
         [
             ("limits.max_chunk_bytes", limits.max_chunk_bytes, 4 << 10, 4 << 20),
@@ -179,6 +179,11 @@ impl Config {
             ("archive.list_interval_ms", self.archive.list_interval_ms, 100, 3_600_000),
             ("archive.get_timeout_ms", self.archive.get_timeout_ms, 10, 120_000),
             ("archive.max_reads", self.archive.max_reads, 1, 256),
+            ("archive.max_writes", self.archive.max_writes, 1, 256),
+            ("archive.listed_objects", self.archive.listed_objects, 1, 1 << 26),
+            ("archive.scan_objects", self.archive.scan_objects, 1, 1 << 26),
+            ("archive.max_active_sessions", self.archive.max_active_sessions, 0, 1_000_000),
+            ("archive.nvme_percent", self.archive.nvme_percent, 0, 95),
             ("archive.max_objects", self.archive.max_objects, 1, 1 << 26),
         ]
     }

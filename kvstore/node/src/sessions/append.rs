@@ -39,7 +39,15 @@ impl Sessions {
         if !session.names(*from_block, &digests) {
             self.pins_allow(&session, digests.len()).await?;
         }
-        let text = match tokens.as_ref().filter(|t| !t.ids.is_empty()) {
+        let tokens = tokens.as_ref().filter(|t| !t.ids.is_empty());
+        let is_repeated = match tokens {
+            Some(tokens) => {
+                session.names(*from_block, &digests) && self.has_returned_with(caller, &session, tokens).await?
+            }
+            None => false,
+        };
+        let from_block = &if is_repeated && digests.is_empty() { session.blocks() } else { *from_block };
+        let text = match tokens.filter(|_| !is_repeated) {
             Some(_) if !self.replicas.has_disks() => {
                 let message = "token ids need an NVMe tier, and this node has none: append without token ids";
                 return Err(Error::new(ErrorKind::InvalidArgument, message));
@@ -82,7 +90,24 @@ impl Sessions {
             self.hints.apply_priority(name, &session, *from_block).await;
         }
         let (copies, wanted_copies) = (copies.into(), self.replicas.copies() as u32);
-        Ok(v1::AppendSessionReply { blocks, tokens, repeated, copies, wanted_copies })
+        Ok(v1::AppendSessionReply { blocks, tokens, repeated: repeated || is_repeated, copies, wanted_copies })
+    }
+
+    /// Returns whether a session that has returned from the archive has these token ids. A return joins the token ids of its appends, so
+    /// the state machine cannot recognize a repeated one.
+    async fn has_returned_with(&self, caller: Caller, session: &Session, tokens: &AppendedTokens) -> Result<bool> {
+        let count = tokens.ids.len() as u64;
+        if session.residence.used_ms == 0 || tokens.first.saturating_add(count) > session.tokens {
+            return Ok(false);
+        }
+        let mut rest = &tokens.ids[..];
+        while !rest.is_empty() {
+            let first = tokens.first + count - rest.len() as u64;
+            let stored = self.tokens.session_tokens(caller, session, first, rest.len() as u64).await?.token_ids;
+            let Some(after) = rest.strip_prefix(&stored[..]).filter(|_| !stored.is_empty()) else { return Ok(false) };
+            rest = after;
+        }
+        Ok(true)
     }
 
     /// Checks the limit of pinned blocks. The appended blocks of a pinned session are pinned, too.

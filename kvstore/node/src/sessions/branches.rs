@@ -4,11 +4,14 @@
 //! The archived copy of a superseded branch can be the only one of its conversation. Such a branch is therefore only *emptied*, which
 //! frees its data in the cluster. The uploads delete it when the archive has caught up with its session.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use kvkeep_cluster::sessions::NamedSessions;
-use kvkeep_core::Result;
-use kvkeep_core::session::{Declared, Session, SessionChange, SessionCommand, SessionId, SessionName, SessionTable};
+use kvkeep_core::session::{
+    Declared, Session, SessionChange, SessionCommand, SessionId, SessionName, SessionOutcome, SessionTable,
+};
+use kvkeep_core::{NamespaceId, Result};
 use kvkeep_wire::branch_ids;
 
 use super::group::SessionGroup;
@@ -22,6 +25,25 @@ pub(crate) fn stored(table: &SessionTable, session: &SessionName) -> NamedSessio
         .filter(|(name, _)| branch_ids::prefix_in(name.id.as_str()) == Some(&prefix))
         .map(|(name, branch)| (name.clone(), Arc::clone(branch)))
         .collect()
+}
+
+/// Returns the ids of the branches of a session, including those that may be idle.
+pub(crate) fn ids(table: &SessionTable, session: &SessionName) -> Vec<SessionId> {
+    let idle = table.get(session).into_iter().flat_map(|session| session.residence.idle_branches.iter().cloned());
+    let all: BTreeSet<_> = stored(table, session).into_iter().map(|(name, _)| name.id).chain(idle).collect();
+    all.into_iter().collect()
+}
+
+/// Returns the session whose branches have ids with this prefix, as far as the prefix or the table shows it.
+pub(crate) fn session_with_prefix(table: &SessionTable, namespace: NamespaceId, prefix: &str) -> Option<SessionName> {
+    let beginning = branch_ids::beginning_in(prefix)?;
+    let mut names = table.from(SessionTable::first_name(namespace, beginning)).map(|(name, _)| name);
+    let is_abbreviated = branch_ids::prefix(beginning) != prefix;
+    let stored = names
+        .by_ref()
+        .take_while(|name| is_abbreviated && name.namespace == namespace && name.id.as_str().starts_with(beginning))
+        .find(|name| branch_ids::prefix(name.id.as_str()) == prefix);
+    stored.cloned().or_else(|| Some(SessionName { namespace, id: SessionId::new(branch_ids::stem_of(prefix)?).ok()? }))
 }
 
 /// Returns the session to which a branch belongs. `None`: it is no branch.
@@ -40,7 +62,10 @@ pub(crate) fn is_emptied(name: &SessionName, session: &Session) -> bool {
 
 /// Gives the branches of a session its time to live. Otherwise they would expire after the one that they have inherited.
 pub(super) async fn share_ttl(group: &SessionGroup, session: &SessionName, ttl_ms: u64) -> Result<()> {
-    let branches = stored(&group.stored(), session);
+    let (branches, since) = {
+        let table = group.stored();
+        (stored(&table, session), table.last_departure())
+    };
     for (name, branch) in
         branches.into_iter().filter(|(name, branch)| branch.ttl_ms != ttl_ms && !is_emptied(name, branch))
     {
@@ -52,8 +77,7 @@ pub(super) async fn share_ttl(group: &SessionGroup, session: &SessionName, ttl_m
             declared: Declared { ttl_ms, ..Declared::default() },
             from: None,
         };
-        group.change(&open).await?;
-        if !branch.open {
+        if group.change(&open.entering_since(since)).await? != SessionOutcome::Moved && !branch.open {
             group.change(&SessionCommand::Set { name, change: SessionChange::Open(false) }).await?;
         }
     }

@@ -3,7 +3,7 @@
 //! Each node has the whole state. Before a read, it waits until it has applied all changes that were acknowledged before. So reads
 //! are linearizable on every node, and fail if the group has no leader.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -33,6 +33,15 @@ pub(crate) struct SessionFilter {
     pub(crate) after: Option<SessionName>,
     /// Maximum number of sessions in the list.
     pub(crate) most: usize,
+}
+
+impl SessionFilter {
+    /// Returns whether a session with these properties belongs into the list.
+    pub(crate) fn selects(&self, durability: Durability, open: bool, attributes: &BTreeMap<String, String>) -> bool {
+        self.durability.is_none_or(|asked| asked == durability)
+            && self.open.is_none_or(|asked| asked == open)
+            && self.attributes.iter().all(|(k, v)| attributes.get(k) == Some(v))
+    }
 }
 
 /// Returns the number of the raft group.
@@ -144,11 +153,8 @@ impl SessionGroup {
     ) -> Result<(NamedSessions, Option<SessionName>)> {
         self.group.barrier().await?;
         let state = self.state.read();
-        let asked = |session: &Session| {
-            filter.durability.is_none_or(|durability| durability == session.durability)
-                && filter.open.is_none_or(|open| open == session.open)
-                && filter.attributes.iter().all(|(k, v)| session.attributes.get(k) == Some(v))
-        };
+        let asked =
+            |session: &Session| filter.selects(session.declared_durability(), session.open, &session.attributes);
         let all = namespaces.iter().flat_map(|&namespace| {
             let from = match &filter.after {
                 Some(after) if after.namespace > namespace => return None,

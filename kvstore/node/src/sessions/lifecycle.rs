@@ -46,7 +46,7 @@ impl Sessions {
     }
 
     /// Opens a session, and returns whether it is new. With `from`, a new session begins with the blocks of another one: this
-    /// many, or all of them.
+    /// many, or all of them. `since` is the last departure before the caller has looked for it in the archive. `None`: it must look again.
     ///
     /// # Errors
     /// `Conflict` if the session exists with other properties, `StaleWeights`, and errors of `SessionTable::apply`.
@@ -57,7 +57,8 @@ impl Sessions {
         id: SessionId,
         declared: Declared,
         from: Option<(SessionId, Option<u64>)>,
-    ) -> Result<bool> {
+        since: u64,
+    ) -> Result<Option<bool>> {
         let namespace = self.namespaces.current_namespace(caller, handle)?;
         if declared.durability == Some(Durability::Durable) && !self.replicas.has_disks() {
             let message = "durable sessions need an NVMe tier, and this node has none";
@@ -82,13 +83,15 @@ impl Sessions {
             declared,
             from,
         };
-        let SessionOutcome::Opened { created } = self.group.change(&open).await? else {
-            return Err(unexpected_outcome());
+        let created = match self.group.change(&open.entering_since(since)).await? {
+            SessionOutcome::Opened { created } => created,
+            SessionOutcome::Moved => return Ok(None),
+            _ => return Err(unexpected_outcome()),
         };
         if ttl_ms != 0 {
             branches::share_ttl(&self.group, &name, ttl_ms).await?;
         }
-        Ok(created)
+        Ok(Some(created))
     }
 
     /// Changes a property of a session.
@@ -103,13 +106,24 @@ impl Sessions {
 
     /// Deletes a session of any tenant from the cluster, and not from the archive.
     pub(crate) async fn drop_session(self: &Arc<Self>, name: &SessionName) -> Result<bool> {
+        match self.remove(name, SessionCommand::Delete { name: name.clone() }).await? {
+            SessionOutcome::Deleted(deleted) => Ok(deleted),
+            _ => Err(unexpected_outcome()),
+        }
+    }
+
+    /// Applies a command that deletes a session, and ends its pins and its priority.
+    pub(crate) async fn remove(
+        self: &Arc<Self>,
+        name: &SessionName,
+        command: SessionCommand,
+    ) -> Result<SessionOutcome> {
         let before = self.group.get(name).await?;
-        let outcome = self.change_with_pins(name, SessionCommand::Delete { name: name.clone() }).await?;
-        let SessionOutcome::Deleted(deleted) = outcome else { return Err(unexpected_outcome()) };
-        if let Some(before) = before.filter(|s| s.priority != 0) {
+        let outcome = self.change_with_pins(name, command).await?;
+        if let Some(before) = before.filter(|s| s.priority != 0 && outcome != SessionOutcome::Moved) {
             self.hints.apply_priority(name, &Session { priority: 0, ..Session::clone(&before) }, 0).await;
         }
-        Ok(deleted)
+        Ok(outcome)
     }
 
     /// Returns the blocks of a session that is stored, or that a request has named.

@@ -1,5 +1,6 @@
 //! Background work for sessions: it deletes expired sessions, loads sessions that are due, and collects garbage.
 
+use std::collections::HashMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,18 +9,18 @@ use futures_util::future::BoxFuture;
 use kvkeep_cluster::sessions::losses::report_missing;
 use kvkeep_core::Result;
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::{SessionCommand, SessionId, SessionOutcome};
+use kvkeep_core::session::{SessionCommand, SessionId, SessionName, SessionOutcome};
 
-use super::Sessions;
+use super::{Sessions, outdated_copies};
 
 /// Maximum number of expired sessions that one command deletes.
 const EXPIRE_MOST: u32 = 256;
 /// Time between two searches for expired sessions and sessions that are due.
 const EXPIRE_EVERY: Duration = Duration::from_secs(1);
 
-/// Deletes what else belongs to a session that has expired.
+/// Deletes what else belongs to a session that has expired. It gets its uid, if that is known.
 pub(crate) type OnExpired =
-    Box<dyn Fn(Arc<NamespaceRecord>, SessionId) -> BoxFuture<'static, Result<()>> + Send + Sync>;
+    Box<dyn Fn(Arc<NamespaceRecord>, SessionId, Option<u64>) -> BoxFuture<'static, Result<()>> + Send + Sync>;
 
 impl Sessions {
     /// Does the background work until the node stops.
@@ -72,10 +73,26 @@ impl Sessions {
         }
     }
 
+    /// Keeps outdated copies of the sessions that expire next from returning. Returns the uids of these sessions.
+    async fn before_expiry(&self, due_ms: u64) -> HashMap<SessionName, u64> {
+        let due: Vec<_> = {
+            let table = self.group.stored();
+            let due = table.due(due_ms).take(EXPIRE_MOST as usize).filter(|(name, _)| name.id.as_internal().is_none());
+            due.map(|(name, session)| (name.clone(), Arc::clone(session))).collect()
+        };
+        let changed = due.iter().filter(|(_, session)| self.has_archive && !session.residence.is_archived);
+        let records = changed.map(|(name, session)| outdated_copies::record(&self.group, name.namespace, session));
+        if let Err(error) = futures_util::future::try_join_all(records).await {
+            tracing::debug!(%error, "an outdated copy of an expired session can return until it is deleted");
+        }
+        due.into_iter().map(|(name, session)| (name, session.uid)).collect()
+    }
+
     /// Deletes expired sessions, if this node leads the group.
     async fn expire_sessions(&self, on_expired: &OnExpired) -> Result<()> {
         let due_ms = self.blocks.clock.steady_unix_ms();
         while self.group.led().is_some_and(|sessions| sessions.any_due(due_ms)) {
+            let uids = self.before_expiry(due_ms).await;
             let SessionOutcome::Expired(names) =
                 self.group.change(&SessionCommand::Expire { due_ms, most: EXPIRE_MOST }).await?
             else {
@@ -90,7 +107,7 @@ impl Sessions {
             }
             let deletions = names.iter().filter(|name| name.id.as_internal().is_none()).filter_map(|name| {
                 let namespace = self.blocks.views.any(name.namespace)?;
-                Some(on_expired(namespace, name.id.clone()))
+                Some(on_expired(namespace, name.id.clone(), uids.get(name).copied()))
             });
             futures_util::future::try_join_all(deletions).await?;
         }

@@ -17,7 +17,7 @@
 //! | `SessionHints` | `priority`, `due`, `prompts` | tells the eviction policy what to expect |
 //! | `SessionChecks` | `health`, `fsck`, `repair_rate` | finds promises that are not kept |
 //!
-//! `private` and `branches` define special sessions. `notes` and `dropped_blocks` keep facts about namespaces in the same group. A
+//! `private` and `branches` define special sessions. `notes`, `dropped_blocks` and `outdated_copies` keep other facts in the same group. A
 //! deletion also concerns the archive, so it is in `archive::Removals`.
 //!
 //! `kvkeep_cluster::sessions` has the steps of an append, a garbage collection and a repair, which involve several nodes.
@@ -38,6 +38,7 @@ mod maintenance;
 pub(crate) mod manifest;
 pub(crate) mod notes;
 mod orphans;
+pub(crate) mod outdated_copies;
 mod pins;
 mod priority;
 pub(crate) mod private;
@@ -84,6 +85,7 @@ pub struct Sessions {
     counters: Arc<NodeCounters>,
     max_pinned_blocks: u64,
     gc_interval: Duration,
+    has_archive: bool,
 }
 
 impl Sessions {
@@ -113,6 +115,7 @@ impl Sessions {
             counters: Arc::clone(counters),
             max_pinned_blocks: config.limits.max_pinned_blocks.into(),
             gc_interval: Duration::from_millis(config.sessions.gc_interval_ms),
+            has_archive,
         })
     }
 

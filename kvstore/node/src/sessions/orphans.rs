@@ -29,8 +29,10 @@ impl Sessions {
             if here.is_empty() {
                 return Ok((durable, with_tokens));
             }
-            for (_, session) in here.into_iter().filter(|(_, session)| session.needs_durable_blocks()) {
-                *(if session.durability == Durability::Durable { &mut durable } else { &mut with_tokens }) += 1;
+            for (_, session) in here {
+                let is_durable = session.declared_durability() == Durability::Durable;
+                durable += u64::from(is_durable);
+                with_tokens += u64::from(!is_durable && session.needs_durable_blocks());
             }
             tokio::task::yield_now().await;
         }

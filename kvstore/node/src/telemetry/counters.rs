@@ -42,6 +42,14 @@ kvkeep_store::counters! {
     archive_read_bytes => "kvkeep_archive_read_bytes_total",
     /// Objects in the archive in which this node has found damage. Their blocks are misses.
     archive_damaged_objects => "kvkeep_archive_damaged_objects_total",
+    /// Archived sessions that this node has reduced to their token ids.
+    archive_token_only_copies => "kvkeep_archive_token_only_sessions_total",
+    /// Idle sessions that this node has let leave the cluster.
+    sessions_left => "kvkeep_sessions_left_total",
+    /// Idle sessions whose blocks this node has let leave the cluster, while their record stays.
+    sessions_without_blocks => "kvkeep_session_blocks_left_total",
+    /// Sessions, or blocks of a session, that this node has brought back from the archive.
+    sessions_returned => "kvkeep_sessions_returned_total",
     /// Prefixes that this node has archived before their eviction.
     archived_prefixes => "kvkeep_archive_prefixes_total",
     /// Lookups for which another node was asked, because it has more of the prefix.

@@ -23,7 +23,7 @@ macro_rules! gauges {
 gauges! {
     /// Size of all objects in the archive.
     archive_bytes => "kvkeep_archive_bytes",
-    /// Objects in the archive (archive.max_objects).
+    /// Objects in the archive. For a large one, the result of the last scan.
     archive_objects => "kvkeep_archive_objects",
     /// Archived blocks that lookups can find (archive.max_blocks).
     archive_blocks => "kvkeep_archive_blocks",

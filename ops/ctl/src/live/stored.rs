@@ -43,7 +43,7 @@ pub async fn list(server: &Server) -> Value {
 async fn first_sessions(server: &Server) -> Outcome<(Vec<Value>, bool)> {
     let all = server.client.attach(Handle { namespace: NamespaceId(0), weights_version: WeightsVersion(0) });
     let which = ListSessions { all_namespaces: true, ..ListSessions::default() };
-    let (mut sessions, more) = all.sessions().list(&which, MAX_LISTED, &server.call).await?;
+    let (mut sessions, more) = all.sessions().list_active(&which, MAX_LISTED, &server.call).await?;
     sessions.sort_by_key(|session| Reverse(session.changed_unix_ms));
     let namespaces = if sessions.is_empty() { Vec::new() } else { server.namespaces().await? };
     let sessions = sessions.iter().map(|s| {

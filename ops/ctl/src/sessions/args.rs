@@ -138,6 +138,9 @@ pub struct ListArgs {
     /// List only sessions with this attribute. Can be repeated: then all must match
     #[arg(long, help_heading = "Filters", value_name = "NAME=VALUE", value_parser = attribute)]
     pub attribute: Vec<(String, String)>,
+    /// Leave out the idle sessions, which have left the cluster and are read from the archive
+    #[arg(long, help_heading = "Filters")]
+    pub active: bool,
     /// Maximum number of sessions to list
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub limit: u32,

@@ -132,7 +132,10 @@ async fn list(server: &Server, args: &ListArgs) -> Outcome {
         attributes: args.attribute.iter().cloned().collect(),
     };
     let sessions = server.client.attach(handle).sessions();
-    let (found, more) = sessions.list(&which, args.limit as usize, &server.call).await?;
+    let (found, more) = match args.active {
+        true => sessions.list_active(&which, args.limit as usize, &server.call).await?,
+        false => sessions.list(&which, args.limit as usize, &server.call).await?,
+    };
     let found = show::list(&found, |session| show::session(session, &namespaces));
     server.out.print("sessions", json!({ "sessions": found, "more": more }))?;
     let tenant = &server.client.hello().tenant;

@@ -150,8 +150,9 @@ async fn a_cluster_that_is_recovered_from_an_outdated_node_gets_the_archived_sta
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_that_cannot_catch_up_is_reported_and_not_deleted() {
     let vault = Vault::new();
-    let mut node = Node::start(vault.small_options());
+    let mut node = Node::start(vault.without_departures());
     session(&engine(&node).await, "a", 1, 5).await;
+    engine(&node).await.sessions().open("filler", &durable(), &Call::default()).await.unwrap();
     back_up(&mut node).await;
     extend(&engine(&node).await, "a", 1, 5..10).await.unwrap();
     archived(&node).await;
@@ -161,7 +162,6 @@ async fn a_session_that_cannot_catch_up_is_reported_and_not_deleted() {
     node.restart();
     ask(&node, "tenant set-quota default --nvme 1MiB");
     let ns = engine(&node).await;
-    ns.sessions().open("filler", &durable(), &Call::default()).await.unwrap();
     for block in 0.. {
         if extend(&ns, "filler", 2, block..block + 1).await.is_err() {
             break;

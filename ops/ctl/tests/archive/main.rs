@@ -7,6 +7,7 @@ mod bad_storage;
 mod dropped_blocks;
 mod encryption;
 mod hostile_names;
+mod idle;
 mod lookups;
 mod lost_cluster;
 mod repairs;

@@ -118,7 +118,7 @@ async fn slow_listings_are_reported_and_stop_no_upload_and_a_slow_upload_is_sent
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MinIO: make test-archive"]
-async fn a_listing_in_ranges_finds_every_object_once() {
+async fn the_pages_of_a_listing_have_every_object_once() {
     const SESSIONS: u64 = 1000;
     let s3 = S3Server::start(0);
     let node = Node::start(options_for(&s3));

@@ -236,7 +236,7 @@ async fn a_restore_that_does_not_fit_fails_with_full_and_releases_its_space() {
     session(&engine(&old).await, "large", 1, 1100).await;
     archived(&old).await;
     drop(old);
-    let new = Node::start(Options { nvme_bytes: 64 << 20, ..vault.options() });
+    let new = Node::start(vault.without_departures());
     let ns = engine(&new).await;
     session(&ns, "other", 2, 700).await;
     let (code, result) = ctl(&new, "archive restore large");

@@ -43,6 +43,11 @@ impl Vault {
         Options { nvme_bytes: 64 << 20, ..self.options() }
     }
 
+    /// The same for a node whose sessions keep their blocks although NVMe is full.
+    pub fn without_departures(&self) -> Options {
+        Options { sections: self.options().sections + "nvme_percent = 0\n", ..self.small_options() }
+    }
+
     /// Makes the archive unreachable, as if it were not mounted.
     pub fn unmount(&self) {
         fs::rename(self.path("archive"), self.path("unmounted")).unwrap();

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import time
+from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass
 
 from vllm.logger import init_logger
@@ -11,6 +13,7 @@ from vllm.logger import init_logger
 import kvkeep
 
 from ..binding import Binding
+from ..idle_sessions import Recalls
 from .metrics import Stats
 
 log = init_logger("vllm.kvkeep")
@@ -39,6 +42,11 @@ def answer_within(tokens: int, us_per_token: float | None, max_seconds: float) -
     return max(MIN_ANSWER, min(ANSWER_SHARE * tokens * us_per_token / 1e6, max_seconds))
 
 
+def recall_within(tokens: int, us_per_token: float | None, max_seconds: float) -> float:
+    """As `answer_within`, without a minimum: the time that the whole prompt may wait for the blocks of an idle session."""
+    return max_seconds if us_per_token is None else min(ANSWER_SHARE * tokens * us_per_token / 1e6, max_seconds)
+
+
 def request_name(request_id: str) -> bytes:
     """The request id for the server: the id of the engine, or a digest of it if it is too long."""
     name = request_id.encode()
@@ -62,6 +70,15 @@ class Pending:
     """Seconds that the engine waits for it."""
     wanted_at: float | None = None
     """When the engine first asked for the result."""
+    session: str = ""
+    recall_per_block: float = 0.0
+    """Seconds that the engine waits for an idle session, for each block that the lookup has not found."""
+    blocks: int = 0
+    submit: Callable[[], int | None] | None = None
+    """Sends the lookup again."""
+    first: Found | None = None
+    """The result before the session was brought back. It counts if no better one arrives in time."""
+    recall: Future[int] | None = None
 
 
 class Lookups:
@@ -75,6 +92,7 @@ class Lookups:
         self._late = 0
         """Results that came too late, and that the server does not know of yet."""
         self._reported_us = 0
+        self._recalls = Recalls()
 
     @property
     def _namespace(self) -> kvkeep.Namespace:
@@ -82,9 +100,11 @@ class Lookups:
         return self._binding.namespace
 
     def ask(
-        self, request_id: str, keys: bytes, key_len: int, info: kvkeep.RequestInfo, within: float, traceparent: str = ""
+        self, request_id: str, keys: bytes, key_len: int, info: kvkeep.RequestInfo, within: float, traceparent: str = "",
+        session: str = "", recall_seconds: float = 0.0,
     ) -> bool:
-        """Starts a lookup. Returns False if too many are running. `within`: seconds after which it counts as a miss."""
+        """Starts a lookup. Returns False if too many are running. `within`: seconds after which it counts as a miss. `recall_seconds`: see
+        `recall_within`."""
         self.forget(request_id)
         call = kvkeep.Call(
             request_name(request_id), deadline=ANSWER_KEPT, info=info, late_lookups=self._late, traceparent=traceparent
@@ -96,7 +116,13 @@ class Lookups:
             return False
         self._late = 0
         self._asked[ticket] = (request_id, time.monotonic())
-        self._pending[request_id] = Pending(ticket, within)
+        blocks, namespace = len(keys) // key_len, self._namespace
+
+        def submit() -> int | None:
+            again = kvkeep.Call(request_name(request_id), deadline=ANSWER_KEPT).uncounted()
+            return namespace.submit_lookup(query, queue=_QUEUE, call=again)
+
+        self._pending[request_id] = Pending(ticket, within, None, session, recall_seconds / max(blocks, 1), blocks, submit)
         return True
 
     def report_speed(self, us_per_token: int) -> None:
@@ -123,6 +149,8 @@ class Lookups:
             now = time.monotonic()
             if pending.wanted_at is None:
                 pending.wanted_at = now
+            elif pending.first is not None:
+                self._follow_recall(request_id, pending, now - pending.wanted_at >= pending.within)
             elif now - pending.wanted_at >= pending.within:
                 # The lease of a later result is released.
                 del self._pending[request_id]
@@ -131,9 +159,30 @@ class Lookups:
                 self._found[request_id] = Found(_NOTHING, now)
         return self._found.get(request_id)
 
+    def _begin_recall(self, pending: Pending, found: Found) -> bool:
+        """Returns whether the request waits for its session, which may have the blocks that the lookup has not found."""
+        seconds = pending.recall_per_block * (pending.blocks - found.prefix.prefix_blocks)
+        pending.recall = self._recalls.begin(self._namespace, pending.session, seconds)
+        if pending.recall is not None:
+            pending.first, pending.wanted_at, pending.within = found, None, seconds
+        return pending.recall is not None
+
+    def _follow_recall(self, request_id: str, pending: Pending, is_late: bool) -> None:
+        """Repeats the lookup if the session has more blocks than it has found, and otherwise ends with the first result."""
+        is_over = is_late
+        if pending.recall is not None and pending.recall.done() and not is_late:
+            has_more, pending.recall = pending.recall.result() > pending.first.prefix.prefix_blocks, None
+            ticket = pending.submit() if has_more else None
+            is_over = ticket is None
+            if ticket is not None:
+                pending.ticket, self._asked[ticket] = ticket, (request_id, time.monotonic())
+        if is_over:
+            self._found[request_id] = self._pending.pop(request_id).first
+
     def forget(self, request_id: str) -> None:
         """Ends the lookup and releases its lease."""
-        self._pending.pop(request_id, None)
+        if (pending := self._pending.pop(request_id, None)) and pending.first is not None:
+            self._release(pending.first.prefix)
         if found := self._found.pop(request_id, None):
             self._release(found.prefix)
 
@@ -154,6 +203,9 @@ class Lookups:
                     self._release(prefix)
                 continue
             del self._pending[request_id]
+            if pending.first is not None:
+                self._found[request_id] = self._better(pending.first, prefix, asked_at)
+                continue
             self._stats.count("lookups")
             self._stats.observe("lookup_seconds", time.monotonic() - asked_at)
             if prefix is None or prefix.error is not None:
@@ -167,7 +219,19 @@ class Lookups:
             elif prefix.reason in _LOST:
                 self._stats.count("lookup_unreachable")
                 self._binding.check_again()
+            elif self._begin_recall(pending, Found(prefix, asked_at)):
+                self._pending[request_id] = pending
+                continue
             self._found[request_id] = Found(prefix if prefix is not None else _NOTHING, asked_at)
+
+    def _better(self, first: Found, second: kvkeep.CachedPrefix | None, asked_at: float) -> Found:
+        """Returns the longer one of two results, and releases the other."""
+        if second is None:
+            return first
+        worse, better = sorted([Found(second, asked_at), first], key=lambda found: found.prefix.prefix_blocks)
+        if worse.prefix.lease_id != better.prefix.lease_id:
+            self._release(worse.prefix)
+        return better
 
     def _count_late(self) -> None:
         self._stats.count("lookup_late")

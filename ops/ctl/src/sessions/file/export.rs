@@ -56,9 +56,11 @@ pub async fn export(
     manifest.content = whole.map(content).collect();
 
     let mut blocks = sessions.manifest_all(id, call).await?;
-    let is_whole = session.durability == Durability::Durable && session.weights_current && !session.replicas.is_empty();
+    // Without token ids, an idle session needs no replica.
+    let has_copy = !session.replicas.is_empty() || session.tokens == 0;
+    let is_whole = session.durability == Durability::Durable && session.weights_current && has_copy;
     if is_whole && blocks.iter().any(|block| block.key.is_none()) {
-        // Other nodes of the cluster store the session.
+        // Other nodes of the cluster store the session, or the archive does.
         sessions.restore(id, &Restore::default(), call).await?.finish().await?;
         blocks = sessions.manifest_all(id, call).await?;
     }

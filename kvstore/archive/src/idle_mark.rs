@@ -1,0 +1,55 @@
+//! An object that shows that sessions have left for this archive. A wrong or new archive lacks it, and would report them as missing.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use kvkeep_core::{Error, ErrorKind, Result};
+
+use crate::bucket::ArchiveBucket;
+
+/// It lies outside of the listed objects.
+const PATH: &str = "has-idle-sessions";
+const TEXT: &str = "This archive has the only copy of idle sessions of KVKeep. Keep this file with it.\n";
+
+/// See the module.
+pub struct IdleMark {
+    bucket: Arc<ArchiveBucket>,
+    is_seen: AtomicBool,
+}
+
+impl IdleMark {
+    pub(crate) fn new(bucket: Arc<ArchiveBucket>) -> Self {
+        Self { bucket, is_seen: AtomicBool::new(false) }
+    }
+
+    /// Writes the mark, once after each start.
+    ///
+    /// # Errors
+    /// If the request fails.
+    pub async fn write(&self) -> Result<()> {
+        if !self.is_seen.load(Ordering::Relaxed) {
+            self.bucket.put(PATH, vec![TEXT.into()]).await?;
+            self.is_seen.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Looks for the mark, until it has been found once.
+    ///
+    /// # Errors
+    /// `Config` if the archive lacks it; `Io` if the request fails.
+    pub async fn check(&self) -> Result<()> {
+        if !self.is_seen.load(Ordering::Relaxed) {
+            self.bucket.get(PATH, None).await.map_err(|error| match error.kind() {
+                ErrorKind::Expired => {
+                    let message = "idle sessions have left for another archive: correct archive.url. If they are lost for good, create this \
+                                   object in the archive, with any content";
+                    Error::new(ErrorKind::Config, message).with("object", PATH)
+                }
+                _ => error,
+            })?;
+            self.is_seen.store(true, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+}

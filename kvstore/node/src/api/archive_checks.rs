@@ -1,0 +1,128 @@
+//! `archive fsck`. Its pages first compare the objects with each other, and then verify their bytes.
+
+use kvkeep_archive::{ArchivePage, ObjectName, Scope, Urgency};
+use kvkeep_core::{ErrorKind, Result};
+use kvkeep_proto::v1;
+use tokio::time::Instant;
+
+use super::archive::{PAGE_OBJECTS, page_token};
+use super::{Api, ApiCall, continued};
+use crate::archive::ArchiveTier;
+
+/// Maximum number of problems in one reply.
+const MAX_PROBLEMS: usize = 1000;
+/// The start of the tokens of pages that verify. The path of the last verified object or folder follows.
+const VERIFY: &str = "verify:";
+/// Number of objects that are listed for one page that verifies.
+const VERIFIED_OBJECTS: usize = 200;
+
+impl Api {
+    /// Checks a page of the archive.
+    pub async fn check_archive(
+        &self,
+        call: &ApiCall,
+        request: v1::CheckArchiveRequest,
+    ) -> Result<v1::CheckArchiveReply> {
+        let (tier, until) = (self.archive()?, self.end_of_wait(call, request.wait_ms));
+        if let Some(after) = request.page_token.strip_prefix(VERIFY) {
+            return verify_objects(tier, after, until).await;
+        }
+        let (after, since) = (page_token(&request.page_token)?, self.sessions.group.stored().last_departure());
+        let page = continued(until, tier.read_page(None, after, PAGE_OBJECTS, until)).await?;
+        self.sessions.group.consensus().barrier().await?;
+        self.walk_archive(move |_, tier| check_page(tier, &page, since, request.verify)).await
+    }
+}
+
+/// Verifies the objects after an object or a folder for about half of the time.
+async fn verify_objects(tier: &ArchiveTier, after: &str, until: Instant) -> Result<v1::CheckArchiveReply> {
+    let (mut reply, last_start) = (v1::CheckArchiveReply::default(), until - until.duration_since(Instant::now()) / 2);
+    let (last, mut page, mut _hold) = (ObjectName::parse(after), ArchivePage::default(), None);
+    if let Some(folder) = last.map(|name| name.copy.scope()) {
+        _hold = Some(continued(until, tier.archive.refresh(folder, Urgency::Operator)).await?);
+        (page.folders, page.next) = (vec![folder], Some(folder));
+    } else {
+        page = continued(until, tier.read_page(None, page_token(after)?, VERIFIED_OBJECTS, last_start)).await?;
+    }
+    let objects: Vec<_> = {
+        let inventory = tier.archive.inventory();
+        let all = page.folders.iter().flat_map(|folder| inventory.within(Some(*folder)));
+        all.filter(|(name, _)| Some(**name) > last).filter_map(|(_, head)| head.clone().ok()).collect()
+    };
+    for object in objects {
+        match continued(until, tier.archive.verify(&object)).await {
+            Ok(()) => reply.verified_bytes += object.name.bytes,
+            Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unavailable) => {
+                if error.kind() == ErrorKind::Corrupt {
+                    tier.loads.note_damage(&object, &error);
+                }
+                add_damage(&mut reply, &object.name, error);
+            }
+            // The object was deleted in the meantime.
+            Err(error) if error.kind() == ErrorKind::Expired => {}
+            Err(error) => return Err(error),
+        }
+        if Instant::now() >= last_start || reply.problems.len() == MAX_PROBLEMS {
+            return Ok(v1::CheckArchiveReply { next_page_token: format!("{VERIFY}{}", object.name), ..reply });
+        }
+    }
+    Ok(v1::CheckArchiveReply {
+        next_page_token: page.next.map(|next| format!("{VERIFY}{next}")).unwrap_or_default(),
+        ..reply
+    })
+}
+
+/// Finds unreadable, missing and orphaned objects. `will_verify`: later pages report the damaged ones. Blocks.
+fn check_page(tier: &ArchiveTier, page: &ArchivePage, since: u64, will_verify: bool) -> v1::CheckArchiveReply {
+    let unneeded = |since_ms| tier.deletions.unneeded_objects(&page.folders, since, since_ms);
+    // The leader has had much time to delete these, unless it must scan the archive.
+    let orphans =
+        if tier.scan.progress().is_none() { unneeded(2 * tier.archive.config.grace_ms()) } else { Vec::new() };
+    let (expiring, inventory) = (unneeded(0).len().saturating_sub(orphans.len()), tier.archive.inventory());
+    let mut reply = v1::CheckArchiveReply {
+        objects: inventory.totals_of(&page.folders).objects,
+        orphaned: (orphans.len() + page.foreign.len()) as u64,
+        expiring: expiring as u64 + page.deleted,
+        next_page_token: page
+            .next
+            .as_ref()
+            .map(Scope::to_string)
+            .or(will_verify.then(|| VERIFY.into()))
+            .unwrap_or_default(),
+        ..Default::default()
+    };
+    for (name, head) in page.folders.iter().flat_map(|folder| inventory.within(Some(*folder))) {
+        match head {
+            Err(error) => add_damage(&mut reply, name, error),
+            Ok(object) if object.is_damaged() && !will_verify => {
+                add_damage(&mut reply, name, "a read has found damage in it")
+            }
+            Ok(_) => {}
+        }
+    }
+    for (folder, error) in page.unlisted.iter().filter_map(|folder| Some((folder, inventory.why_unlisted(*folder)?))) {
+        add_damage(&mut reply, folder, error);
+    }
+    let ids = page.folders.iter().flat_map(|folder| inventory.copy_ids(Some(*folder)));
+    for (name, session) in ids.filter_map(|id| inventory.broken_upload(id)) {
+        add_damage(&mut reply, &name, format!("an earlier object of the session {session} is missing or unreadable"));
+    }
+    orphans
+        .iter()
+        .for_each(|name| add_problem(&mut reply, name, "no session needs it: `kvkeepctl archive prune` deletes it"));
+    page.foreign
+        .iter()
+        .for_each(|path| add_problem(&mut reply, path, "no node has written this file, so none deletes it"));
+    reply
+}
+
+fn add_damage(reply: &mut v1::CheckArchiveReply, path: &impl ToString, why: impl ToString) {
+    reply.damaged += 1;
+    add_problem(reply, path, why);
+}
+
+fn add_problem(reply: &mut v1::CheckArchiveReply, path: &impl ToString, why: impl ToString) {
+    if reply.problems.len() < MAX_PROBLEMS {
+        reply.problems.push(v1::ArchiveProblem { path: path.to_string(), why: why.to_string() });
+    }
+}

@@ -1,0 +1,126 @@
+//! A pass over the pages of the archive, which can take hours. It shows its progress, and the token at which another run can continue.
+
+use std::future::Future;
+use std::time::{Duration, Instant};
+
+use indicatif::{BinaryBytes, ProgressBar};
+use kvkeep_client::ErrorKind;
+use kvkeep_client::proto::ArchivedSessionInfo;
+use kvkeep_core::ErrorKind as Refusal;
+
+use crate::failure::{Failure, Outcome};
+use crate::server::Server;
+
+/// Number of sessions that are sorted and handled together.
+const BATCH_SESSIONS: usize = 10_000;
+/// Time between two lines of progress if there is no terminal for a progress bar.
+const REPORT_EVERY: Duration = Duration::from_secs(10);
+
+/// Returns tenant and namespace of a session.
+pub fn label(session: &ArchivedSessionInfo) -> String {
+    format!("{}/{}", session.tenant, session.namespace)
+}
+
+/// See the module.
+pub struct ArchivePass<'a> {
+    server: &'a Server,
+    /// Only the sessions with this id.
+    pub id: Option<&'a str>,
+    namespace: Option<&'a str>,
+    /// Everything before this token was handled.
+    token: String,
+    /// The token after the last batch. `Some` and empty: the archive has ended.
+    next: Option<String>,
+    objects: u64,
+    /// Shown with the progress.
+    pub verified_bytes: u64,
+    bar: ProgressBar,
+    reported: Instant,
+}
+
+impl<'a> ArchivePass<'a> {
+    pub fn new(server: &'a Server, id: Option<&'a str>, namespace: Option<&'a str>, token: &str) -> Self {
+        let bar = if server.out.json { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
+        let (token, reported) = (token.to_owned(), Instant::now());
+        Self { server, id, namespace, token, next: None, objects: 0, verified_bytes: 0, bar, reported }
+    }
+
+    pub fn token(&self) -> &str {
+        &self.token
+    }
+
+    pub fn has_ended(&self) -> bool {
+        self.next.as_ref().is_some_and(String::is_empty)
+    }
+
+    fn advice(&self) -> Option<String> {
+        (!self.token.is_empty()).then(|| format!("`--resume {}` continues from here", self.token))
+    }
+
+    /// Records that everything before a token was handled, and that this many more objects were read.
+    pub fn advance(&mut self, token: String, objects: u64) {
+        (self.token, self.objects) = (token, self.objects + objects);
+        let verified = Some(self.verified_bytes)
+            .filter(|bytes| *bytes > 0)
+            .map(|bytes| format!("{} verified", BinaryBytes(bytes)));
+        let parts = [Some(format!("{} objects read", self.objects)), verified, self.advice()];
+        let progress = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
+        if self.bar.is_hidden() && !self.server.out.json && self.reported.elapsed() >= REPORT_EVERY {
+            self.reported = Instant::now();
+            eprintln!("{progress}");
+        }
+        self.bar.set_message(progress);
+    }
+
+    /// Makes way for a question or another progress bar.
+    pub fn hide_progress(&mut self) {
+        self.bar.finish_and_clear();
+        self.bar = if self.bar.is_hidden() { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
+    }
+
+    /// Makes a call. Its failure says how to continue.
+    pub async fn attempt<T>(&self, call: impl Future<Output = kvkeep_client::Result<T>>) -> Outcome<T> {
+        let is_token_valid =
+            |error: &kvkeep_client::Error| error.kind() != ErrorKind::Refused(Refusal::InvalidArgument);
+        call.await.map_err(|error| match (self.advice().filter(|_| is_token_valid(&error)), Failure::from(error)) {
+            (Some(advice), failure) => failure.advise(advice),
+            (None, failure) => failure,
+        })
+    }
+
+    /// Returns the next sessions, at least this many unless the archive ends, ordered by their names. Of sessions with the same name, the
+    /// newest one is first. `None`: the last call has returned the end.
+    pub async fn next_sessions(&mut self, at_least: usize) -> Outcome<Option<Vec<ArchivedSessionInfo>>> {
+        if self.has_ended() {
+            return Ok(None);
+        }
+        let (server, mut all) = (self.server, Vec::new());
+        let mut token = self.next.take().unwrap_or_else(|| self.token.clone());
+        let tenant = server.client.config().tenant.clone();
+        loop {
+            if all.is_empty() {
+                self.token.clone_from(&token);
+            }
+            let page = self.attempt(server.client.admin().archive_page(self.id, &token, &server.long_call())).await?;
+            self.advance(self.token.clone(), page.sessions.iter().map(|session| session.objects).sum());
+            all.extend(page.sessions.into_iter().filter(|s| {
+                self.id.is_none_or(|id| s.session_id == id)
+                    && tenant.as_ref().is_none_or(|tenant| s.tenant == *tenant)
+                    && self.namespace.is_none_or(|name| name == s.namespace || name == label(s))
+            }));
+            token = page.next_page_token;
+            if token.is_empty() || all.len() >= at_least.max(BATCH_SESSIONS) {
+                break;
+            }
+        }
+        self.next = Some(token);
+        all.sort_by_cached_key(|s| (label(s), s.session_id.clone(), std::cmp::Reverse(s.archived_unix_ms)));
+        Ok(Some(all))
+    }
+}
+
+impl Drop for ArchivePass<'_> {
+    fn drop(&mut self) {
+        self.bar.finish_and_clear();
+    }
+}

@@ -16,12 +16,12 @@ from pathlib import Path
 ROUND_TIMEOUT_S = 600
 
 
-def run_round(seed, programs):
+def run_round(seed, programs, script):
     """Returns the result of a round. Its folder is kept if it fails."""
     folder = Path(tempfile.mkdtemp(prefix=f"kvkeep-network-{seed}-", dir="/var/tmp"))
     with tempfile.TemporaryDirectory(prefix="kvkeep-network-", dir="/dev/shm") as memory:
         command = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", sys.executable, "-B"]
-        command += [Path(__file__).with_name("one_round.py"), str(seed), programs, folder, memory]
+        command += [Path(__file__).with_name(script), str(seed), programs, folder, memory]
         done = subprocess.run(command, capture_output=True, text=True, timeout=ROUND_TIMEOUT_S, check=False)
     result = json.loads(done.stdout) if done.stdout else None
     if result and not result["lost"]:
@@ -39,19 +39,22 @@ def main():
     add("--jobs", type=int, default=3, help="rounds at a time (default: 3)")
     add("--busy", type=int, default=os.cpu_count(), help="processes that only spin (default: one for each processor)")
     add("--programs", type=Path, default="target/release", help="folder with the programs (default: target/release)")
+    add("--idle", action="store_true", help="kill and cut off nodes while sessions leave for MinIO and return instead")
     options = parser.parse_args()
+    script = "idle_round.py" if options.idle else "one_round.py"
     seeds = range(options.seed, options.seed + options.rounds)
     spin = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100000))"
     for _ in range(options.busy):
         subprocess.Popen([sys.executable, "-c", spin], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     with ThreadPoolExecutor(options.jobs) as pool:
-        results = list(pool.map(partial(run_round, programs=options.programs.resolve()), seeds))
+        results = list(pool.map(partial(run_round, programs=options.programs.resolve(), script=script), seeds))
 
     totals, failures = defaultdict(Counter), Counter()
     for result in filter(None, results):
         failures.update(failure[:160] for failure in result["failures"])
         totals[result.pop("delay_ms")].update(result, rounds=1, failed_calls=len(result.pop("failures")))
     columns = ("rounds", "sessions", "appends", "failed_calls", "lost")
+    columns += ("deleted", "kills", "partitions", "departures", "returns") if options.idle else ()
     print(f"{'delay_ms':>14}" + "".join(f"{column:>14}" for column in columns))
     for delay_ms, total in sorted(totals.items()):
         print(f"{delay_ms:14}" + "".join(f"{total[column]:14}" for column in columns))

@@ -3,14 +3,14 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kvkeep_sim::{Bug, SeedReport, run};
+use kvkeep_sim::{Bug, Scenario, SeedReport, run};
 
 /// Runs seeds on two threads until one breaks a promise.
-fn first_broken(seeds: u64, bug: Option<Bug>) -> Option<SeedReport> {
+fn first_broken(seeds: u64, scenario: Scenario, bug: Option<Bug>) -> Option<SeedReport> {
     let next = AtomicU64::new(1);
     let search = || {
         while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed <= seeds) {
-            let report = run(seed, bug, false);
+            let report = run(seed, scenario, bug, false);
             if report.broken.is_some() {
                 next.store(seeds + 1, Ordering::Relaxed);
                 return Some(report);
@@ -27,23 +27,23 @@ fn first_broken(seeds: u64, bug: Option<Bug>) -> Option<SeedReport> {
 #[test]
 fn no_acknowledged_session_is_lost_in_a_simulated_cluster() {
     let seeds = std::env::var("KVKEEP_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(200);
-    if let Some(SeedReport { seed, broken, .. }) = first_broken(seeds, None) {
+    if let Some(SeedReport { seed, broken, .. }) = first_broken(seeds, Scenario::Replicas, None) {
         panic!("{broken:?}; repeat it with: kvkeep-sim --first-seed {seed} --seeds 1 --verbose");
     }
 }
 
 #[test]
 fn a_seed_always_gives_the_same_simulation() {
-    let first = run(7, None, false);
-    assert_eq!(run(7, None, false), first);
-    assert_ne!(run(8, None, false).trace_hash, first.trace_hash);
+    let first = run(7, Scenario::Replicas, None, false);
+    assert_eq!(run(7, Scenario::Replicas, None, false), first);
+    assert_ne!(run(8, Scenario::Replicas, None, false).trace_hash, first.trace_hash);
 }
 
 #[test]
 fn the_simulation_notices_that_late_lookups_cost_copies() {
-    let found = first_broken(100, Some(Bug::LateLookups)).expect("it is noticed within 100 seeds");
+    let found = first_broken(100, Scenario::Replicas, Some(Bug::LateLookups)).expect("it is noticed within 100 seeds");
     assert!(found.broken.as_ref().is_some_and(|broken| broken.contains("1 of 2 copies")), "{found:?}");
-    assert_eq!(run(found.seed, None, false).broken, None);
+    assert_eq!(run(found.seed, Scenario::Replicas, None, false).broken, None);
 }
 
 #[test]
@@ -58,7 +58,35 @@ fn the_simulation_notices_each_broken_rule() {
         Bug::EarlyRemoval,
         Bug::CountSilent,
     ] {
-        let found = first_broken(1000, Some(bug)).unwrap_or_else(|| panic!("{bug:?} is not noticed"));
-        assert_eq!(run(found.seed, None, false).broken, None, "seed {} fails without {bug:?}, too", found.seed);
+        let found =
+            first_broken(1000, Scenario::Replicas, Some(bug)).unwrap_or_else(|| panic!("{bug:?} is not noticed"));
+        assert_eq!(
+            run(found.seed, Scenario::Replicas, None, false).broken,
+            None,
+            "seed {} fails without {bug:?}, too",
+            found.seed
+        );
+    }
+}
+
+#[test]
+fn no_session_is_lost_or_resurrected_while_sessions_leave_and_return() {
+    let seeds = std::env::var("KVKEEP_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(100);
+    if let Some(SeedReport { seed, broken, .. }) = first_broken(seeds, Scenario::Archive, None) {
+        panic!("{broken:?}; repeat it with: kvkeep-sim --archive --first-seed {seed} --seeds 1 --verbose");
+    }
+    assert!((1..=5).any(|seed| run(seed, Scenario::Archive, None, false).returns > 10));
+}
+
+#[test]
+fn the_simulation_notices_each_broken_rule_for_idle_sessions() {
+    for bug in [Bug::OldLookup, Bug::UnreadIsMissing, Bug::LastUploadWins, Bug::LeaveChanged] {
+        let found = first_broken(500, Scenario::Archive, Some(bug)).unwrap_or_else(|| panic!("{bug:?} is not noticed"));
+        assert_eq!(
+            run(found.seed, Scenario::Archive, None, false).broken,
+            None,
+            "seed {} fails without {bug:?}, too",
+            found.seed
+        );
     }
 }

@@ -8,6 +8,8 @@
 //! disk      blocks and raft log, which stay when a node crashes
 //! node      one node: connects the code of the product with the modules above
 //! peers     heartbeats and lookups, from which a node concludes whether the others answer
+//! store     object storage, which is slow and fails
+//! idle      sessions leave for it, and return
 //! workload  clients and failures
 //! promises  after each step: every acknowledged block is on enough disks
 //! history   at the end: the results of all calls are linearizable
@@ -15,12 +17,14 @@
 
 mod disk;
 mod history;
+mod idle;
 #[path = "../../../kvstore/node/src/sessions/machine.rs"]
 mod machine;
 mod network;
 mod node;
 mod peers;
 mod promises;
+mod store;
 mod workload;
 mod world;
 
@@ -36,6 +40,7 @@ use serde::Serialize;
 
 use crate::disk::Disk;
 use crate::history::Call;
+use crate::idle::SimArchive;
 use crate::network::{Cluster, Links, Site};
 use crate::node::{GROUP, SimNode, raft_node};
 use crate::promises::{COPIES, Promises, needed};
@@ -71,6 +76,23 @@ pub enum Bug {
     CountSilent,
     /// A node that was late for a lookup counts as failed, and an append succeeds with one copy if no other node answers.
     LateLookups,
+    /// A session is created or returns although another one with its name has left or was deleted since it was looked up.
+    OldLookup,
+    /// A session counts as missing if the archive cannot be read.
+    UnreadIsMissing,
+    /// The upload that was written last is the copy, even if it has an older state.
+    LastUploadWins,
+    /// A session leaves although it has changed since its upload.
+    LeaveChanged,
+}
+
+/// What a simulated cluster has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scenario {
+    /// Only its nodes.
+    Replicas,
+    /// Also an archive, to which its sessions leave all the time.
+    Archive,
 }
 
 /// The result of one seed.
@@ -86,6 +108,10 @@ pub struct SeedReport {
     pub steps: u64,
     /// Calls of clients with an answer.
     pub calls: usize,
+    /// Times that a session or its blocks have left for the archive.
+    pub departures: u64,
+    /// Times that they have returned.
+    pub returns: u64,
     /// A hash of all steps. The same seed always has the same.
     pub trace_hash: u64,
     /// The first broken promise.
@@ -93,24 +119,26 @@ pub struct SeedReport {
 }
 
 /// Runs one seed. `is_verbose` prints all events.
-pub fn run(seed: u64, bug: Option<Bug>, is_verbose: bool) -> SeedReport {
+pub fn run(seed: u64, scenario: Scenario, bug: Option<Bug>, is_verbose: bool) -> SeedReport {
     let world = World::new(seed, is_verbose);
     let members: Vec<MemberId> = (1..=VOTERS + world.random(3)).map(MemberId).collect();
     let cluster = Arc::new(Cluster {
         world: Arc::clone(&world),
         bug,
+        store: (scenario == Scenario::Archive).then(Arc::default),
         disks: members.iter().map(|node| (*node, Arc::new(Disk::default()))).collect(),
         sites: members.iter().map(|node| (*node, Site::draw(&world))).collect(),
         links: Mutex::new(Links::default()),
         nodes: Mutex::default(),
         leaving: Mutex::default(),
+        is_settling: false.into(),
         promises: Mutex::new(Promises::default()),
     });
     create_group(&cluster.disks);
     members.iter().for_each(|node| SimNode::start(&cluster, *node));
     let clients = Clients::new(Arc::clone(&cluster));
     let result = Arc::new(Mutex::new(None));
-    let (script, end) = (scenario(Arc::clone(&cluster), Arc::clone(&clients)), Arc::clone(&result));
+    let (script, end) = (play(Arc::clone(&cluster), Arc::clone(&clients)), Arc::clone(&result));
     world.spawn(None, async move { *end.lock() = Some(script.await) });
     let (mut executor, mut steps) = (Executor::new(Arc::clone(&world)), 0);
     let broken = loop {
@@ -132,7 +160,18 @@ pub fn run(seed: u64, bug: Option<Bug>, is_verbose: bool) -> SeedReport {
     executor.end();
     let calls = clients.history.lock().answered();
     let simulated_ms = world.now().as_millis() as u64;
-    SeedReport { seed, nodes: members.len(), simulated_ms, steps, calls, trace_hash: world.trace_hash(), broken }
+    let Promises { departures, returns, .. } = *cluster.promises.lock();
+    SeedReport {
+        seed,
+        nodes: members.len(),
+        simulated_ms,
+        steps,
+        calls,
+        departures,
+        returns,
+        trace_hash: world.trace_hash(),
+        broken,
+    }
 }
 
 fn create_group(disks: &BTreeMap<MemberId, Arc<Disk>>) {
@@ -145,7 +184,7 @@ fn create_group(disks: &BTreeMap<MemberId, Arc<Disk>>) {
 }
 
 /// Returns the first broken promise.
-async fn scenario(cluster: Arc<Cluster>, clients: Arc<Clients>) -> Option<String> {
+async fn play(cluster: Arc<Cluster>, clients: Arc<Clients>) -> Option<String> {
     let world = &cluster.world;
     let nodes = || cluster.nodes.lock().values().cloned().collect::<Vec<_>>();
     while let Some(new) = nodes().iter().find(|node| node.raft().applied() == 0) {
@@ -164,6 +203,7 @@ async fn scenario(cluster: Arc<Cluster>, clients: Arc<Clients>) -> Option<String
     // The clients notice how the cluster works again.
     world.sleep(Duration::from_secs(3)).await;
     clients.stop.store(true, std::sync::atomic::Ordering::Relaxed);
+    cluster.is_settling.store(true, std::sync::atomic::Ordering::Relaxed);
     // Changes without an answer can still be made much later. After them, everything must be in order.
     world.sleep(Duration::from_secs(20)).await;
     let healed = world.now();
@@ -177,6 +217,13 @@ async fn scenario(cluster: Arc<Cluster>, clients: Arc<Clients>) -> Option<String
         for session in ["s0", "s1", "s2", "s3"] {
             if clients.call_through(&node, session, Call::Read).await.is_none() {
                 return Some(format!("node {} cannot read sessions after all failures", node.member));
+            }
+        }
+    }
+    if let Some(archive) = nodes().first().and_then(SimArchive::of) {
+        for name in ["s0", "s1", "s2", "s3", "f4", "f5"].map(workload::name) {
+            if let Err(error) = archive.bring_back(&name, true).await {
+                return Some(format!("session {} cannot return with its blocks: {error}", name.id));
             }
         }
     }

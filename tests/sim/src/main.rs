@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use kvkeep_sim::{Bug, SeedReport, run};
+use kvkeep_sim::{Bug, Scenario, SeedReport, run};
 use parking_lot::Mutex;
 
 /// Time between two lines of progress.
@@ -24,6 +24,9 @@ struct Args {
     /// Run this many seeds
     #[arg(long, default_value_t = 1000)]
     seeds: u64,
+    /// Give the cluster a slow and failing archive, to which its sessions leave
+    #[arg(long)]
+    archive: bool,
     /// Write the results of all seeds to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -48,7 +51,12 @@ fn main() -> ExitCode {
         for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(seed) = next_seed(&next, &args) {
-                    let report = run(seed, args.plant, args.verbose);
+                    let report = run(
+                        seed,
+                        if args.archive { Scenario::Archive } else { Scenario::Replicas },
+                        args.plant,
+                        args.verbose,
+                    );
                     print_violation(&report, &args);
                     if args.plant.is_some() && report.broken.is_some() {
                         next.store(args.seeds, Ordering::Relaxed);
@@ -92,9 +100,9 @@ fn print_violation(report: &SeedReport, args: &Args) {
         }
         None => String::new(),
     };
-    let seed = report.seed;
+    let (seed, archive) = (report.seed, if args.archive { " --archive" } else { "" });
     println!("seed {seed}, after {} ms: {broken}", report.simulated_ms);
-    println!("  repeat it with: kvkeep-sim --first-seed {seed} --seeds 1 --verbose{plant}");
+    println!("  repeat it with: kvkeep-sim --first-seed {seed} --seeds 1 --verbose{archive}{plant}");
 }
 
 fn summary(reports: &[SeedReport], args: &Args, time: Duration) -> String {
@@ -102,8 +110,11 @@ fn summary(reports: &[SeedReport], args: &Args, time: Duration) -> String {
     let (calls, hours) = reports.iter().fold((0, 0.0), |(calls, hours), report| {
         (calls + report.calls, hours + report.simulated_ms as f64 / 3_600_000.0)
     });
+    let (departures, returns) =
+        reports.iter().fold((0, 0), |(left, back), report| (left + report.departures, back + report.returns));
+    let moves = if args.archive { format!(", {departures} departures, {returns} returns") } else { String::new() };
     format!(
-        "{} of {} seeds in {:.0} s: {broken} violations, {calls} calls, {hours:.1} simulated hours",
+        "{} of {} seeds in {:.0} s: {broken} violations, {calls} calls{moves}, {hours:.1} simulated hours",
         reports.len(),
         args.seeds,
         time.as_secs_f64(),

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use kvkeep_cluster::Location;
@@ -15,6 +16,7 @@ use crate::Bug;
 use crate::disk::Disk;
 use crate::node::SimNode;
 use crate::promises::Promises;
+use crate::store::ObjectStorage;
 use crate::world::World;
 
 /// How the messages between nodes travel.
@@ -58,6 +60,10 @@ pub struct Cluster {
     pub world: Arc<World>,
     /// The planted bug.
     pub bug: Option<Bug>,
+    /// The archive, if the cluster has one.
+    pub store: Option<Arc<ObjectStorage>>,
+    /// The clients have ended, and no more sessions leave.
+    pub is_settling: AtomicBool,
     /// The disks, which stay when a node crashes.
     pub disks: BTreeMap<MemberId, Arc<Disk>>,
     /// Where the nodes are.

@@ -27,6 +27,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::Bug;
 use crate::disk::{Blocks, HANDLE, part};
+use crate::idle::SimArchive;
 use crate::machine::SessionMachine;
 use crate::network::Cluster;
 use crate::peers::Peers;
@@ -143,6 +144,10 @@ impl SimNode {
             world.spawn(Some(member), complete_replicas(Arc::clone(&node)));
             world.spawn(Some(member), place_replicas(Arc::clone(&node)));
             world.spawn(Some(member), Arc::clone(&node).collect_garbage());
+            if let Some((releasing, deleting)) = SimArchive::of(&node).zip(SimArchive::of(&node)) {
+                world.spawn(Some(member), releasing.release_sessions());
+                world.spawn(Some(member), deleting.apply_tombstones());
+            }
         });
     }
 
@@ -509,6 +514,13 @@ impl Machine {
                 }
             }
             (SessionCommand::RemoveReplica { complete, .. }, Bug::EarlyRemoval) => complete.clear(),
+            (SessionCommand::Enter { since, .. }, Bug::OldLookup) => *since = u64::MAX,
+            (SessionCommand::Leave(leaving), Bug::LeaveChanged) => {
+                for one in leaving {
+                    let now = sessions.get(&one.name)?;
+                    (one.revision, one.properties) = (now.revision(), Session::clone(now));
+                }
+            }
             _ => return None,
         }
         Some(command.encode())

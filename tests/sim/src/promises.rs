@@ -43,6 +43,10 @@ pub struct Promises {
     pub broken: Option<String>,
     /// Whether disks or sessions have changed since the last check.
     pub is_changed: bool,
+    /// Times that a session or its blocks have left.
+    pub departures: u64,
+    /// Times that they have returned.
+    pub returns: u64,
 }
 
 /// The blocks that the replicas of a session must have.
@@ -113,8 +117,25 @@ impl Promises {
             }
             _ => Vec::new(),
         };
-        let outcome = self.sessions.apply(command.clone(), index, clock_ms, &mut Vec::new());
-        match (command, outcome) {
+        let inner = match command.clone() {
+            SessionCommand::Enter { command, .. } => *command,
+            command => command,
+        };
+        let built_uid = match &inner {
+            SessionCommand::Rename { name, .. } | SessionCommand::Replace { name, .. } => {
+                self.sessions.get(name).map(|built| built.uid)
+            }
+            _ => None,
+        };
+        let outcome = self.sessions.apply(command, index, clock_ms, &mut Vec::new());
+        match (inner, outcome) {
+            (
+                SessionCommand::Rename { name, id, .. } | SessionCommand::Replace { name, id, .. },
+                Ok(SessionOutcome::Changed),
+            ) => {
+                self.returned(&SessionName { id, ..name }, built_uid.unwrap_or_default());
+            }
+            (SessionCommand::Leave(_), Ok(SessionOutcome::Left(left))) => self.departures += left.len() as u64,
             (
                 SessionCommand::Append { name, digests, text, .. },
                 Ok(SessionOutcome::Appended { repeated: false, .. }),
@@ -159,6 +180,17 @@ impl Promises {
         let (Some(session), Some(parent)) = (self.sessions.get(name), self.sessions.get(parent)) else { return };
         for digest in needed(session) {
             let copies = self.copies.get(&(parent.uid, digest)).copied().unwrap_or_default();
+            self.copies.insert((session.uid, digest), copies);
+        }
+    }
+
+    /// A session has the blocks and replicas of the one that was built from its copy.
+    fn returned(&mut self, name: &SessionName, built_uid: u64) {
+        let (moment, Some(session)) = (self.moment(), self.sessions.get(name)) else { return };
+        self.returns += 1;
+        self.truncated.insert(session.uid, moment);
+        for digest in needed(session) {
+            let copies = self.copies.get(&(built_uid, digest)).copied().unwrap_or_default();
             self.copies.insert((session.uid, digest), copies);
         }
     }

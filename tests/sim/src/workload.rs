@@ -4,18 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kvkeep_cluster::sessions::PartList;
 use kvkeep_cluster::sessions::SessionLog as _;
-use kvkeep_cluster::sessions::append::{NewBlocks, append};
+use kvkeep_cluster::sessions::idle::erase;
 use kvkeep_core::session::{Declared, SessionCommand, SessionCut, SessionId, SessionName, SessionOutcome, TokenBlock};
 use kvkeep_core::{Durability, Error, ErrorKind, MemberId, Result, TenantId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::disk::{HANDLE, digest, number, part};
+use crate::disk::{HANDLE, digest, number};
 use crate::history::{Answer, Call, History};
+use crate::idle::{SimArchive, append_to};
 use crate::network::{Cluster, Links};
 use crate::node::SimNode;
+use crate::store::StoreFaults;
 
 /// Number of different blocks. Sessions share them.
 const BLOCKS: u64 = 14;
@@ -36,7 +37,8 @@ pub struct Clients {
     last_text: AtomicU64,
 }
 
-fn name(id: &str) -> SessionName {
+/// Returns the full name of a session.
+pub fn name(id: &str) -> SessionName {
     SessionName { namespace: HANDLE.namespace, id: SessionId::new(id).expect("a valid session id") }
 }
 
@@ -53,7 +55,9 @@ impl Clients {
         // An append without an answer. It is sent again later.
         let mut again: Option<(String, Call)> = None;
         while !self.stop.load(Ordering::Relaxed) {
-            world.sleep(world.random_ms(0, 300)).await;
+            // With an archive, sessions must be idle for a moment, and their names are blocked for a while after a deletion.
+            let has_archive = self.cluster.store.is_some();
+            world.sleep(world.random_ms(0, if has_archive { 600 } else { 300 })).await;
             self.any_node().inspect(|node| node.peers.look_up());
             let id = match world.random(6) {
                 n @ 0..4 => format!("s{n}"),
@@ -61,6 +65,7 @@ impl Clients {
             };
             let call = match world.random(100) {
                 0..8 => Call::Open,
+                8..14 if has_archive && world.chance(50) => continue,
                 8..14 => Call::Delete,
                 14..24 => {
                     self.fork(&id).await;
@@ -106,8 +111,8 @@ impl Clients {
         let blocks = world.chance(30).then_some(1);
         let cut = SessionCut { blocks, tokens: if blocks.is_some() { 0 } else { u64::MAX } };
         let uid = 1 + world.random(u64::MAX - 1);
-        self.on(&node, |node| async move { drop(node.change(&open(fork, uid, Some((parent, cut)))).await) }).await;
-        if world.chance(50) {
+        self.on(&node, |node| async move { drop(open(&node, fork, uid, Some((parent, cut))).await) }).await;
+        if world.chance(if self.cluster.store.is_some() { 10 } else { 50 }) {
             self.call(id, Call::Delete).await;
         }
     }
@@ -160,48 +165,69 @@ impl Clients {
     }
 }
 
-fn open(name: SessionName, uid: u64, from: Option<(SessionId, SessionCut)>) -> SessionCommand {
+/// Brings back a session if the cluster has an archive, and returns the last departure before that.
+async fn bring_back(node: &Arc<SimNode>, name: &SessionName) -> Result<u64> {
+    match SimArchive::of(node) {
+        Some(archive) => Ok(archive.bring_back(name, true).await?.1),
+        None => Ok(0),
+    }
+}
+
+async fn open(
+    node: &Arc<SimNode>,
+    name: SessionName,
+    uid: u64,
+    from: Option<(SessionId, SessionCut)>,
+) -> Result<SessionOutcome> {
+    let since = bring_back(node, &name).await?;
+    if let Some((parent, _)) = &from {
+        bring_back(node, &SessionName { id: parent.clone(), ..name.clone() }).await?;
+    }
     // A fork has the durability of its parent.
     let durability =
         from.is_none().then(|| if name.id.as_str() == "s3" { Durability::Cached } else { Durability::Durable });
     let declared = Declared { durability, ..Declared::default() };
-    SessionCommand::Open { name, tenant: TenantId(0), weights_version: HANDLE.weights_version, uid, declared, from }
+    let open = SessionCommand::Open {
+        name,
+        tenant: TenantId(0),
+        weights_version: HANDLE.weights_version,
+        uid,
+        declared,
+        from,
+    };
+    node.change(&open.entering_since(since)).await
 }
 
 async fn perform(node: &Arc<SimNode>, name: &SessionName, call: Call, uid: u64, text: Option<u64>) -> Result<Answer> {
     let weights_version = HANDLE.weights_version;
     let outcome = match call {
-        Call::Open => node.change(&open(name.clone(), uid, None)).await?,
-        Call::Delete => node.change(&SessionCommand::Delete { name: name.clone() }).await?,
+        Call::Open => open(node, name.clone(), uid, None).await?,
+        Call::Delete => match SimArchive::of(node) {
+            Some(archive) => SessionOutcome::Deleted(erase(&archive, name).await?),
+            None => node.change(&SessionCommand::Delete { name: name.clone() }).await?,
+        },
         Call::Truncate(blocks) => {
+            bring_back(node, name).await?;
             let cut = SessionCut { blocks: Some(blocks), tokens: blocks };
             node.change(&SessionCommand::Truncate { name: name.clone(), weights_version, cut }).await?
         }
         Call::Read => {
-            node.barrier().await?;
-            let blocks =
-                |session: &Arc<kvkeep_core::session::Session>| session.manifest.iter().map(|d| number(&d)).collect();
-            return Ok(Answer::Blocks(node.read(|sessions| sessions.get(name).map(blocks))));
+            let session = match SimArchive::of(node) {
+                Some(archive) => archive.bring_back(name, false).await?.0,
+                None => node.current(name).await?,
+            };
+            return Ok(Answer::Blocks(session.map(|session| session.manifest.iter().map(|d| number(&d)).collect())));
         }
         Call::Append(from_block, blocks) => {
+            bring_back(node, name).await?;
             let began = node.cluster.promises.lock().moment();
             let session = node.current(name).await?;
             let unknown = || Error::new(ErrorKind::UnknownSession, "the session does not exist");
             let session = session.ok_or_else(unknown)?;
             let digests: Vec<_> = blocks.into_iter().map(digest).collect();
-            digests.iter().for_each(|digest| node.blocks.put(*digest));
             let text =
                 text.map(|number| TokenBlock { digest: digest(number), first: session.tokens, in_block: 1, count: 1 });
-            let store_text = |durability| async move {
-                let Some(text) = text else { return Ok(None) };
-                node.blocks.put(text.digest);
-                if durability == Durability::Durable {
-                    node.blocks.make_durable(&text.digest).await?;
-                }
-                Ok(Some(PartList { handle: HANDLE, ids: vec![part(text.digest)] }))
-            };
-            let new = NewBlocks { name, session: &session, handle: HANDLE, from_block, digests: &digests, text };
-            let outcome = append(node, new, store_text).await?;
+            let outcome = append_to(node, name, &session, from_block, &digests, text).await?;
             // A session that is not durable keeps only token ids.
             if session.durability == Durability::Durable || text.is_some() {
                 let blocks = from_block as usize + digests.len();
@@ -215,6 +241,7 @@ async fn perform(node: &Arc<SimNode>, name: &SessionName, call: Call, uid: u64, 
         SessionOutcome::Opened { created } => Answer::Was(created),
         SessionOutcome::Deleted(existed) => Answer::Was(existed),
         SessionOutcome::Appended { blocks, repeated, .. } => Answer::Appended(blocks, repeated),
+        SessionOutcome::Moved => Answer::Refused,
         _ => Answer::Done,
     })
 }
@@ -226,6 +253,13 @@ pub async fn fail_until(cluster: Arc<Cluster>, end: Duration) {
     while world.now() < end {
         world.sleep(world.random_ms(50, 2500)).await;
         let node = world.pick(&members).expect("a cluster has members");
+        if let Some(store) = cluster.store.as_ref().filter(|_| world.chance(30)) {
+            let failure_percent = world.pick(&[0, 0, 10, 30, 100]).expect("not empty");
+            let faults =
+                StoreFaults { failure_percent, max_delay_ms: world.pick(&[5, 30, 30, 200, 1500]).expect("not empty") };
+            world.log(|| format!("the archive has {faults:?}"));
+            *store.faults.lock() = faults;
+        }
         match world.random(100) {
             0..35 => crash(&cluster, node),
             35..50 => {
@@ -259,6 +293,7 @@ pub async fn fail_until(cluster: Arc<Cluster>, end: Duration) {
     }
     *cluster.links.lock() = Links::default();
     cluster.leaving.lock().clear();
+    cluster.store.iter().for_each(|store| *store.faults.lock() = StoreFaults::default());
     cluster.disks.values().for_each(|disk| disk.is_full.store(false, Ordering::Relaxed));
     members.iter().for_each(|node| world.pause(*node, false));
     world.log(|| "no more failures".into());

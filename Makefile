@@ -204,9 +204,10 @@ test-procedures: build wheel ## Draw sequences of backups, restores, lost disks 
 ROUNDS ?= 100
 
 .PHONY: test-network
-test-network: build wheel ## Test clusters with delay, packet loss, partitions and lost disks (needs root, installs vde and nftables)
+test-network: build wheel ## Test clusters with delay, packet loss, partitions and lost disks (needs root, installs vde, nftables and MinIO)
 	@tests/network/run scenarios
 	@tests/network/run --rounds $(ROUNDS) $(ARGS)
+	@tests/with-s3 tests/network/run --idle --busy 0 --rounds $(ROUNDS) $(ARGS)
 
 # Duration of `make soak` in minutes.
 MINUTES ?= 60
@@ -224,6 +225,10 @@ EXAMPLES := kvkeep-core/directory_cost kvkeep-tiers/arena_cost kvkeep-store/inde
 .PHONY: bench-archive
 bench-archive: build ## Measure the archive with a real S3 server (installs MinIO)
 	@tests/with-s3 --start $(BIN)/kvkeep-bench archive --bucket kvkeep $(ARGS)
+
+.PHONY: bench-idle
+bench-idle: build ## Measure a node with a million idle sessions in a real S3 server (installs MinIO, takes an hour, and three files for each session)
+	@tests/with-s3 --start $(BIN)/kvkeep-bench idle --bucket kvkeep $(ARGS)
 
 # Flags of bench_interfaces.py and bench_first_token.py in `make bench`. Without any, the latter takes half an hour on two cores.
 INTERFACES  ?=

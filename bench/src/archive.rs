@@ -2,7 +2,7 @@
 //!
 //! 1. A node archives sessions. Its requests are counted.
 //! 2. New, empty nodes get all their blocks. A plain client of the same library reads the same objects, as many at a time, and discards
-//!    the bytes. Both speeds count the bytes of the objects.
+//!    the bytes. Other new nodes open the sessions, which brings them back and makes them durable. All speeds count the bytes of the objects.
 //! 3. Two nodes get the same puts and gets, and one of them archives sessions meanwhile. While one is measured, the other is stopped.
 //!
 //! Lower bounds: 32 requests for each GiB of objects, and the speed of the plain client.
@@ -76,6 +76,13 @@ pub async fn command(command: ArchiveCommand) -> anyhow::Result<bool> {
     result.map(|()| true)
 }
 
+/// How the archived sessions are read.
+enum Reader {
+    Plain,
+    Get { has_nvme: bool },
+    Return,
+}
+
 struct ArchiveRun {
     command: ArchiveCommand,
     store: Arc<dyn ObjectStore>,
@@ -87,12 +94,17 @@ impl ArchiveRun {
     async fn measure(&self) -> anyhow::Result<()> {
         let (command, mut report) = (&self.command, Report::new("archive", &self.command)?);
         let (requests, stored_bytes) = self.upload().await?;
-        let mut reads =
-            [Case::new("plain client", None), Case::new("get", Some(true)), Case::new("get without NVMe", Some(false))];
-        let read = async |has_nvme: &mut Option<bool>, _| {
-            let took = match has_nvme {
-                None => self.read_objects().await?,
-                Some(has_nvme) => self.get_sessions(*has_nvme).await?,
+        let mut reads = [
+            Case::new("plain client", Reader::Plain),
+            Case::new("get", Reader::Get { has_nvme: true }),
+            Case::new("get without NVMe", Reader::Get { has_nvme: false }),
+            Case::new("return", Reader::Return),
+        ];
+        let read = async |reader: &mut Reader, _| {
+            let took = match reader {
+                Reader::Plain => self.read_objects().await?,
+                Reader::Get { has_nvme } => self.get_sessions(*has_nvme).await?,
+                Reader::Return => self.open_sessions().await?,
             };
             let requests_per_gib = requests as f64 / (stored_bytes as f64 / f64::from(1 << 30));
             Ok(Sample::from([
@@ -103,6 +115,7 @@ impl ArchiveRun {
         report.measure(&command.rounds, &mut reads, read).await;
         report.ratio("get", "plain client", "gb_per_s");
         report.ratio("get without NVMe", "plain client", "gb_per_s");
+        report.ratio("return", "get", "gb_per_s");
 
         let budget = format!("write_bytes_per_s = {}", command.budget.0);
         let mut nodes = Vec::new();
@@ -179,11 +192,13 @@ impl ArchiveRun {
         eprintln!("archiving {} sessions of {} MiB", self.command.sessions, self.command.session_mib);
         let (node, namespace) =
             self.start("upload", true, &self.settings("read", "write_bytes_per_s = \"4GiB\"")).await?;
+        let began = Instant::now();
         self.store_sessions(&namespace).await?;
         loop {
             let status = namespace.client().admin().archive(&Call::default()).await?;
             ensure!(status.problems.is_empty(), "{}", status.problems.join("; "));
             if status.pending_sessions == 0 {
+                eprintln!("stored and archived {:.2} GB/s of KV cache", gb_per_s(status.part_bytes, began.elapsed()));
                 return node.stop().await.map(|()| (status.requests, status.bytes));
             }
             tokio::time::sleep(POLL).await;
@@ -203,6 +218,22 @@ impl ArchiveRun {
             result??;
         }
         Ok(began.elapsed())
+    }
+
+    /// Opens all sessions on a new node, two at a time.
+    async fn open_sessions(&self) -> anyhow::Result<Duration> {
+        let (node, namespace) = self.start("return", true, &self.settings("read", "")).await?;
+        wait_until_calm(&node).await;
+        let open = async |ids: Range<u64>| {
+            let (session, _) =
+                namespace.sessions().open(&ids.start.to_string(), &OpenSession::default(), &Call::default()).await?;
+            ensure!(session.blocks == ids.end - ids.start, "a session has returned without its blocks");
+            Ok(())
+        };
+        let began = Instant::now();
+        stream::iter(self.session_ids()).map(open).buffer_unordered(2).try_collect::<()>().await?;
+        let took = began.elapsed();
+        node.kill().await.map(|()| took)
     }
 
     /// Gets all sessions from a new node into registered memory, two at a time.
@@ -232,11 +263,7 @@ impl ArchiveRun {
             );
             Ok(())
         };
-        // A new node prepares its memory first.
-        let mut cpu_seconds = -1.0;
-        while node.cpu_seconds() - std::mem::replace(&mut cpu_seconds, node.cpu_seconds()) > POLL.as_secs_f64() / 5.0 {
-            tokio::time::sleep(POLL).await;
-        }
+        wait_until_calm(&node).await;
         let began = Instant::now();
         stream::iter(&regions).map(get).buffer_unordered(2).try_collect::<()>().await?;
         let (took, mut landed) = (began.elapsed(), vec![0; part_bytes]);
@@ -247,6 +274,14 @@ impl ArchiveRun {
             }
         }
         node.kill().await.map(|()| took)
+    }
+}
+
+/// Waits until a new node has prepared its memory.
+async fn wait_until_calm(node: &Node) {
+    let mut cpu_seconds = -1.0;
+    while node.cpu_seconds() - std::mem::replace(&mut cpu_seconds, node.cpu_seconds()) > POLL.as_secs_f64() / 5.0 {
+        tokio::time::sleep(POLL).await;
     }
 }
 

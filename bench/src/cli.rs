@@ -7,8 +7,8 @@ use kvkeep_help::{HelpCommand, WIDTH, examples};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    archive, background, cluster, codec, device, drives, encryption, grpc, load, lookup, main_job, overload, peers,
-    plan, policy, replay, sessions, stalls, tenants, tiers, trace,
+    archive, background, cluster, codec, device, drives, encryption, grpc, idle, load, lookup, main_job, overload,
+    peers, plan, policy, replay, sessions, stalls, tenants, tiers, trace,
 };
 
 /// Plan and measure KVKeep: capacity, load, replay of traces, and comparisons.
@@ -28,6 +28,8 @@ struct Cli {
 enum Command {
     /// Predict hit rate, time to first token and cost for a workload, and find the right sizes
     Plan(plan::PlanCommand),
+    /// Compute the nodes and the cost for the sessions of many users, depending on how long their KV cache stays in the archive
+    PlanArchive(plan::archive::ArchivePlanCommand),
     /// Describe a trace with a few distributions, as a workload for `plan`
     #[command(alias = "characterize")]
     #[command(after_help = examples(&["kvkeep-bench characterise --trace requests.jsonl --output workload.toml"]))]
@@ -71,6 +73,9 @@ enum Command {
     /// Measure reads from the archive, its requests, and the effect of its uploads on puts and gets
     #[command(after_help = examples(&["kvkeep-bench archive --bucket kvkeep-bench --budget 100MB/s"]))]
     Archive(archive::ArchiveCommand),
+    /// Measure memory, start and requests of a node while more and more idle sessions leave for the archive
+    #[command(after_help = examples(&["kvkeep-bench idle --bucket kvkeep-bench --sessions 20000,200000"]))]
+    Idle(idle::IdleCommand),
     /// Compare the transports of KVKeep with other stores
     #[command(after_help = examples(&[
         "kvkeep-bench peers --quick",
@@ -114,6 +119,7 @@ enum Command {
 async fn run(command: Command) -> anyhow::Result<bool> {
     match command {
         Command::Plan(c) => plan::command(c).await,
+        Command::PlanArchive(c) => plan::archive::command(&c),
         Command::Characterise(c) => trace::characterise::command(c).await,
         Command::Validate(c) => plan::validate::command(c).await,
         Command::Replay(c) => replay::command(c).await,
@@ -127,6 +133,7 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Drives(c) => drives::command(c).await,
         Command::Encryption(c) => encryption::command(c).await,
         Command::Archive(c) => archive::command(c).await,
+        Command::Idle(c) => idle::command(c).await,
         Command::Peers(c) => peers::command(c).await,
         Command::Policy(c) => policy::command(c).await,
         Command::Tiers(c) => tiers::command(c).await,

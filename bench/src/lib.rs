@@ -33,6 +33,7 @@ pub mod encryption;
 mod fio;
 mod flags;
 pub mod grpc;
+pub mod idle;
 pub mod load;
 pub mod lookup;
 pub mod main_job;

@@ -450,3 +450,32 @@ fn validate_predicts_and_measures_both_tiers_of_a_real_node() {
         assert!(number(3, side) > 0.0 && number(4, side) > 0.0, "{validation:#}");
     }
 }
+
+#[test]
+fn the_plan_for_an_archive_prices_each_time_for_which_kv_cache_is_kept_and_names_the_first_limit() {
+    let folder = tempfile::tempdir().unwrap();
+    // One new session per second, with 1 GiB of KV cache.
+    let users = "plan-archive --model llama-3.1-8b --users 2592000 --sessions-per-month 1 --tokens 8192 --retention 100days --keep-blocks 3days";
+    let plan =
+        |more: &str| serde_json::from_str::<Value>(&run(folder.path(), &format!("{users} --json - {more}")).0).unwrap();
+    let figure = |sheet: &Value, name: &str| {
+        sheet.as_array().unwrap().iter().find(|figure| figure["name"] == name).unwrap()["value"].as_f64().unwrap()
+    };
+    let slow = plan("--upload-rate 16MiB/s");
+    assert_eq!((figure(&slow["figures"], "nodes"), figure(&slow["figures"], "clusters")), (128.0, 2.0));
+    assert_eq!(slow["first_limit"], "the upload rate of 64 nodes");
+    assert_eq!(
+        plan("--upload-rate 10GB/s --cluster-changes 10")["first_limit"],
+        "the changes per second of the raft group"
+    );
+    let [short, whole] = [0, 1].map(|choice| &slow["choices"][choice]);
+    let token_gib = 100.0 * 86_400.0 * (4.0 * 8192.0 + 1024.0) / f64::from(1 << 30);
+    for (choice, days) in [(short, 3.0), (whole, 100.0)] {
+        assert!((figure(choice, "cost.storage") - (days * 86_400.0 + token_gib) * 0.023).abs() < 0.01);
+    }
+    assert!((figure(short, "recomputed") - 0.485).abs() < 0.001 && figure(short, "cost.gpus") > 0.0);
+    assert_eq!((figure(whole, "recomputed"), figure(whole, "cost.gpus")), (0.0, 0.0));
+    for bad in ["--peak 0.5", "--duration 101days", "--return-median 3"] {
+        assert!(!bench(folder.path(), &format!("{users} {bad}")).output().unwrap().status.success(), "{bad}");
+    }
+}

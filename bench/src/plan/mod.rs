@@ -13,6 +13,7 @@
 
 pub mod advice;
 pub mod answer;
+pub mod archive;
 pub mod charts;
 pub mod figures;
 pub mod growth;

@@ -27,6 +27,12 @@ impl Term {
         if self.binding < binding { format!("({})", self.text) } else { self.text.clone() }
     }
 
+    /// Rounds it up to a whole number.
+    #[must_use]
+    pub fn ceil(self) -> Self {
+        Self { value: self.value.ceil(), text: format!("ceil({})", self.text), binding: 2 }
+    }
+
     /// Returns the larger of two terms.
     #[must_use]
     pub fn max(self, other: impl Into<Self>) -> Self {

@@ -52,7 +52,7 @@ fn any(unit: Unit) -> impl Fn(&str) -> Result<f64, String> + Clone {
 #[derive(Args, Clone, Debug)]
 #[command(after_help = kvkeep_help::examples(&[
     "kvkeep-bench plan-archive --model llama-3.1-8b --users 100M",
-    "kvkeep-bench plan-archive --model qwen3-32b --users 50k --keep-blocks 2days,90days --set gpu.price=3.20",
+    "kvkeep-bench plan-archive --model qwen3-32b --users 50k --keep-blocks 2days,90days",
 ]))]
 pub struct ArchivePlanCommand {
     /// Plan for this model, as in `plan`

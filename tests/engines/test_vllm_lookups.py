@@ -28,7 +28,7 @@ class Namespace:
         return self.poll(queue, n)
 
     def answer(self, reason=None, error=None):
-        prefix = SimpleNamespace(reason=reason, error=error, lease_id=None)
+        prefix = SimpleNamespace(prefix_blocks=0, reason=reason, error=error, lease_id=None)
         self.done.append(SimpleNamespace(ticket=len(self.calls), lookup_results=[prefix]))
 
 

@@ -18,7 +18,7 @@ use crate::config::ArchiveSection;
 use crate::idle_mark::IdleMark;
 use crate::inventory::{ArchivedObject, CurrentBlocks, Inventory, SessionCopy, is_locked};
 use crate::keyring::{Keyring, MasterKeyCounts};
-use crate::known_folders::KnownFolders;
+use crate::known_folders::{FolderHold, KnownFolders, ObjectIndexes};
 use crate::names::{KeyName, NameHash, ObjectName, Scope};
 use crate::object::{MAX_HEAD_BYTES, ObjectDescription, ObjectIndex, Section, StoredHead, damaged};
 use crate::pages::Listing;
@@ -186,7 +186,7 @@ impl Archive {
             }
             tokio::task::consume_budget().await;
         }
-        self.read_heads(missing, if folder.is_some() { Urgency::Client } else { Urgency::Background }).await
+        self.read_heads(missing, if folder.is_some() { Urgency::Client } else { Urgency::Background }).await.map(drop)
     }
 
     /// Returns the handle with which clients of this cluster can use the blocks of an object.
@@ -208,7 +208,8 @@ impl Archive {
         self.begin_read(name, name.head_bytes.into()).await
     }
 
-    pub(crate) async fn read_heads(&self, names: Vec<ObjectName>, urgency: Urgency) -> Result<()> {
+    /// Adds objects to the inventory. For a client, it returns their indexes.
+    pub(crate) async fn read_heads(&self, names: Vec<ObjectName>, urgency: Urgency) -> Result<ObjectIndexes> {
         let read = |name: ObjectName| async move {
             let _hold = self.hold(name.copy.scope());
             match self.head_in_turn(name, urgency).await {
@@ -218,6 +219,7 @@ impl Archive {
                     let new = || Arc::new(ArchivedObject::new(name, description, &reader.index, key));
                     let object = known.unwrap_or_else(new);
                     self.add(&object, self.handle_of(&object), &reader.index);
+                    return Ok((urgency == Urgency::Client).then_some((name, reader.index)));
                 }
                 Err(error) => match error.kind() {
                     ErrorKind::Expired => self.forget(&name),
@@ -225,20 +227,24 @@ impl Archive {
                     _ => self.add_unreadable(name, error),
                 },
             }
-            Ok(())
+            Ok(None)
         };
         let at_once = if urgency == Urgency::Client { MAX_CLIENT_HEAD_READS } else { MAX_HEAD_READS };
-        stream::iter(names).map(read).buffer_unordered(at_once).try_collect().await
+        let heads = stream::iter(names).map(read).buffer_unordered(at_once);
+        heads.try_filter_map(|index| std::future::ready(Ok(index))).try_collect().await
     }
 
     /// Reads the digests that the blocks of a copy have under a handle, for a client that waits.
     ///
     /// # Errors
     /// As [`Self::read`].
-    pub async fn read_digests(&self, copy: &SessionCopy, handle: Handle) -> Result<Vec<Digest>> {
+    pub async fn read_digests(&self, copy: &SessionCopy, hold: &FolderHold, handle: Handle) -> Result<Vec<Digest>> {
         let links: Vec<_> = copy.links.iter().map(|link| (link.object.name, link.blocks as usize)).collect();
         let read = |(name, blocks): (ObjectName, usize)| async move {
-            let index = self.head_in_turn(name, Urgency::Client).await?.0.index;
+            let index = match hold.indexes.get(&name) {
+                Some(index) => Arc::clone(index),
+                None => self.head_in_turn(name, Urgency::Client).await?.0.index,
+            };
             let mut keys = index.keys();
             keys.truncate(blocks);
             Ok((self.digests_of_keys)(handle, &keys))

@@ -114,3 +114,17 @@ impl ArchiveSection {
         10 * u64::from(self.list_interval_ms)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_are_kept_for_at_least_a_second_and_until_their_session_leaves() {
+        let is_valid = |(idle_ms, keep_blocks_ms)| {
+            ArchiveSection { idle_ms, keep_blocks_ms, ..ArchiveSection::default() }.check().is_ok()
+        };
+        let settings = [(0, 30), (5000, 4999), (5000, 5000), (0, 1000), (5000, 0)];
+        assert_eq!(settings.map(is_valid), [false, false, true, true, true]);
+    }
+}

@@ -1,12 +1,16 @@
 //! The folders whose objects are in the inventory. A small archive is known completely. Of a large one, a node knows the folders of
 //! the cluster's sessions, and others only while it works with them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use crate::names::Scope;
+use crate::names::{ObjectName, Scope};
+use crate::object::ObjectIndex;
+
+/// The lists of the blocks in some objects.
+pub(crate) type ObjectIndexes = HashMap<ObjectName, Arc<ObjectIndex>>;
 
 /// Keeps the objects of a folder in the inventory.
 #[derive(Clone)]
@@ -17,6 +21,8 @@ pub struct FolderHold {
     deletions: Arc<AtomicU64>,
     /// That number at the start. `None`: it was being deleted then.
     began_with: Option<u64>,
+    /// What the listing for a client has read with the heads. The inventory does not keep it.
+    pub(crate) indexes: ObjectIndexes,
 }
 
 impl FolderHold {
@@ -53,7 +59,7 @@ impl KnownFolders {
         let known = self.folders.entry(folder).or_default();
         known.is_unused = false;
         let began_with = Some(known.deletions.load(Ordering::SeqCst)).filter(|_| !is_deleted);
-        FolderHold { folder, deletions: Arc::clone(&known.deletions), began_with }
+        FolderHold { folder, deletions: Arc::clone(&known.deletions), began_with, indexes: HashMap::new() }
     }
 
     pub fn set_listed(&mut self, hold: &FolderHold, began: Instant) {

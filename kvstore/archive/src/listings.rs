@@ -8,7 +8,7 @@ use kvkeep_core::session::SessionId;
 
 use crate::archive::{Archive, torn};
 use crate::bucket::Urgency;
-use crate::known_folders::FolderHold;
+use crate::known_folders::{FolderHold, ObjectIndexes};
 use crate::names::{CopyId, KeyName, NameHash, ObjectName, ROOT, Scope};
 use crate::pages::Listing;
 
@@ -85,14 +85,14 @@ impl Archive {
     /// # Errors
     /// If a request fails. The heads that were read until then stay in the inventory.
     pub async fn refresh(&self, folder: Scope, urgency: Urgency) -> Result<FolderHold> {
-        let (hold, began) = (self.hold(folder), Instant::now());
+        let (mut hold, began) = (self.hold(folder), Instant::now());
         let listing = self.bucket.list(&folder.to_string(), urgency).await?;
         let known: Vec<_> = {
             let mut inventory = self.inventory.write();
             inventory.unlisted.remove(&folder);
             inventory.known_before(folder, began).collect()
         };
-        self.follow_listing(&listing, known, urgency).await?;
+        (_, hold.indexes) = self.follow_listing(&listing, known, urgency).await?;
         self.known.lock().set_listed(&hold, began);
         Ok(hold)
     }
@@ -179,7 +179,7 @@ impl Archive {
             let known = inventory.known_between(request.after, next, began);
             known.filter(|name| is_in_page(name.copy.scope()) && is_listed(name.copy.scope())).collect()
         };
-        let new_objects = self.follow_listing(&listing.objects, known, request.urgency).await?;
+        let (new_objects, _) = self.follow_listing(&listing.objects, known, request.urgency).await?;
         let mut known = self.known.lock();
         holds.iter().for_each(|hold| known.set_listed(hold, began));
         drop(known);
@@ -199,13 +199,14 @@ impl Archive {
         })
     }
 
-    /// Forgets the `known` objects that a listing lacks, and reads the heads that the inventory lacks. Returns their number.
+    /// Forgets the `known` objects that a listing lacks, and reads the heads that the inventory lacks. Returns their number, and
+    /// what [`Self::read_heads`] returns.
     async fn follow_listing(
         &self,
         listing: &[(String, u64)],
         known: Vec<ObjectName>,
         urgency: Urgency,
-    ) -> Result<usize> {
+    ) -> Result<(usize, ObjectIndexes)> {
         let sizes: HashMap<_, _> =
             listing.iter().filter_map(|(path, bytes)| Some((ObjectName::parse(path)?, *bytes))).collect();
         known.iter().filter(|name| !sizes.contains_key(name)).for_each(|name| self.forget(name));
@@ -222,7 +223,7 @@ impl Archive {
             tokio::task::consume_budget().await;
         }
         let count = new.len();
-        self.read_heads(new, urgency).await?;
+        let indexes = self.read_heads(new, urgency).await?;
         unreadable.sort_unstable();
         let mut first: Vec<_> = unreadable.into_iter().map(|(_, name)| name).collect();
         let most = if urgency == Urgency::Background { MAX_RETRIED_HEADS } else { usize::MAX };
@@ -232,7 +233,7 @@ impl Archive {
         if first.iter().any(|name| self.inventory().get(name).is_some_and(Result::is_ok)) {
             self.read_heads(others, urgency).await?;
         }
-        Ok(count)
+        Ok((count, indexes))
     }
 
     /// Removes the folders from the inventory that nobody needs, unless it is complete. `has_session` says whether the cluster has the

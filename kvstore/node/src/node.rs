@@ -15,6 +15,7 @@ use kvkeep_store::recovery::{self, Background};
 use tokio::sync::Semaphore;
 
 use crate::api::fsck_runs::FsckRuns;
+use crate::api::idle_sessions::IdleSessions;
 use crate::api::{Api, MAX_LISTS};
 use crate::archive::{ArchiveTier, Removals};
 use crate::catalogue::consensus::{Consensus, Peers};
@@ -153,6 +154,7 @@ impl Node {
             cluster: cluster.clone(),
             sessions: Arc::clone(&sessions),
             archive: archive.clone(),
+            idle: IdleSessions::new(&config, archive.as_ref(), &sessions, &blocks),
             removals: Arc::clone(&removals),
             epoch: rand::random(),
             endpoints: OnceLock::new(),

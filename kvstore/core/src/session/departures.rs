@@ -4,7 +4,7 @@
 //!             Leave, only the blocks              Leave
 //! in the cluster ──────────────> only its record ──────> only in the archive
 //!             <──────────────                     <──────
-//!                 Replace                          Return
+//!                 Replace                          Enter
 //! ```
 //! The table keeps nothing of a session that has left. A node that looks for it reads the archive, and what it has read is outdated if
 //! the session returns and leaves again, or is deleted, in the meantime. The node therefore notes [`SessionTable::last_departure`]
@@ -27,7 +27,7 @@ impl SessionTable {
         name.id.as_internal().is_none() && self.departures.of(name) > since
     }
 
-    /// Whether any session has ever left for the archive with its record.
+    /// Whether the blocks or the record of any session have ever left for the archive.
     pub fn has_idle_sessions(&self) -> bool {
         self.departures.has_left
     }
@@ -78,15 +78,15 @@ impl SessionTable {
             }
             if !only_blocks {
                 self.delete(&name, writes);
-                if !std::mem::replace(&mut self.departures.has_left, true) {
-                    writes.push(Write::Put(stored::HAS_LEFT_KEY.to_vec(), stored::encode(&true)));
-                }
             } else if session.durability == Durability::Durable {
                 self.store_head(&name, writes, |session| {
                     (session.durability, session.residence.blocks_left) = (Durability::Cached, true);
                 });
             } else {
                 continue;
+            }
+            if !std::mem::replace(&mut self.departures.has_left, true) {
+                writes.push(Write::Put(stored::HAS_LEFT_KEY.to_vec(), stored::encode(&true)));
             }
             self.depart(&name, index, writes);
             left.push(name);

@@ -85,6 +85,7 @@ impl Api {
             continued(until, tier.read_page(None, after, PAGE_OBJECTS, until)).await?
         } else {
             let Ok(id) = SessionId::new(&request.session_id) else { return Ok(v1::ListArchiveReply::default()) };
+            continued(until, tier.view.check_idle_mark()).await?;
             let session = Some(NameHash::of_session(&id));
             let namespaces = continued(until, tier.archive.bucket.namespaces()).await?;
             let mut rest = namespaces

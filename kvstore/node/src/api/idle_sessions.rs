@@ -10,13 +10,14 @@ use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{SessionId, SessionName, needs_archived_blocks};
 use kvkeep_core::{Error, ErrorKind, NamespaceId, Result};
 use kvkeep_proto::v1;
-use kvkeep_store::namespaces::SYSTEM_PREFIX;
+use kvkeep_store::BlockStore;
 use kvkeep_wire::convert;
 
-use super::{Api, ApiCall, continued, unknown_page};
-use crate::archive::{ArchiveTier, Needed};
+use super::{ApiCall, continued, unknown_page};
+use crate::archive::{ArchiveTier, Needed, is_shared};
+use crate::config::Config;
 use crate::sessions::group::SessionFilter;
-use crate::sessions::{branches, is_private};
+use crate::sessions::{Sessions, branches};
 
 /// Where a list of sessions continues.
 pub(super) enum ListCursor {
@@ -67,28 +68,54 @@ impl SessionPageToken {
     }
 }
 
-/// Returns whether sessions of a namespace can leave the cluster.
-pub(super) fn can_have_idle_sessions(namespace: &NamespaceRecord) -> bool {
-    !is_private(&namespace.name) && !namespace.name.starts_with(SYSTEM_PREFIX)
+/// Brings back and lists idle sessions for requests. Without an archive, it only notices that sessions have left for one.
+pub(crate) struct IdleSessions {
+    archive: Option<Arc<ArchiveTier>>,
+    sessions: Arc<Sessions>,
+    blocks: Arc<BlockStore>,
+    /// The settings say that the sessions in a former archive do not count.
+    are_given_up: bool,
 }
 
-impl Api {
+impl IdleSessions {
+    pub fn new(
+        config: &Config,
+        archive: Option<&Arc<ArchiveTier>>,
+        sessions: &Arc<Sessions>,
+        blocks: &Arc<BlockStore>,
+    ) -> Self {
+        Self {
+            archive: archive.cloned(),
+            sessions: Arc::clone(sessions),
+            blocks: Arc::clone(blocks),
+            are_given_up: config.archive.idle_ms == 0 && config.archive.max_active_sessions == 0,
+        }
+    }
+
     /// Returns a sentence if this node was started without the archive that has the idle sessions.
     pub(super) fn forgotten_archive(&self) -> Option<&'static str> {
-        let is_forgotten = self.archive.is_none() && self.config.archive.idle_ms != 0;
+        let is_forgotten = self.archive.is_none() && !self.are_given_up;
         (is_forgotten && self.sessions.group.stored().has_idle_sessions()).then_some(
-            "idle sessions have left for an archive, so calls for other ids than those of active sessions fail: start the node with \
-             --archive, or give them up with archive.idle_ms = 0",
+            "idle sessions have left for an archive, so only active ones can be named or listed: start the node with \
+             --archive, or give them up with archive.idle_ms = 0 and archive.max_active_sessions = 0",
         )
     }
 
     /// Fails if a session may be in that archive.
-    pub(super) async fn check_without_archive(&self, name: &SessionName) -> Result<()> {
+    pub(super) async fn check_without_archive(&self, call: &ApiCall, name: &SessionName) -> Result<()> {
+        let Some(message) = self.forgotten_archive() else { return Ok(()) };
+        self.blocks.views.get(call.caller.tenant, name.namespace)?;
+        match self.sessions.group.get(name).await? {
+            None => Err(Error::new(ErrorKind::Config, message).with("session", &name.id)),
+            Some(_) => Ok(()),
+        }
+    }
+
+    /// Returns whether a list must continue in the archive. Fails if this node was started without it.
+    pub(super) fn exist(&self) -> Result<bool> {
         match self.forgotten_archive() {
-            Some(message) if self.sessions.group.get(name).await?.is_none() => {
-                Err(Error::new(ErrorKind::Config, message).with("session", &name.id))
-            }
-            _ => Ok(()),
+            Some(message) => Err(Error::new(ErrorKind::Config, message)),
+            None => Ok(self.archive.is_some() && self.sessions.group.stored().has_idle_sessions()),
         }
     }
 
@@ -101,9 +128,10 @@ impl Api {
         step: impl Fn() -> F,
     ) -> Result<T> {
         let Some(tier) = &self.archive else {
-            self.check_without_archive(name).await?;
+            self.check_without_archive(call, name).await?;
             return step().await;
         };
+        self.blocks.views.get(call.caller.tenant, name.namespace)?;
         tier.departures.note_use(name);
         for _ in 0..MAX_LOOKUPS {
             let error = match step().await {
@@ -128,7 +156,9 @@ impl Api {
         ttl_ms: u64,
     ) -> Result<(u64, bool)> {
         let since = self.sessions.group.stored().last_departure();
-        let Some(tier) = &self.archive else { return self.check_without_archive(name).await.map(|()| (since, false)) };
+        let Some(tier) = &self.archive else {
+            return self.check_without_archive(call, name).await.map(|()| (since, false));
+        };
         let (since, _) = self.prepare_one(tier, call, name, ttl_ms).await?;
         let Some(parent) = parent else { return Ok((since, false)) };
         let parent = SessionName { namespace: name.namespace, id: parent.clone() };
@@ -171,12 +201,12 @@ impl Api {
         namespaces: &[Arc<NamespaceRecord>],
         prefix: &str,
     ) -> Result<bool> {
-        let Some(tier) = &self.archive else { return Ok(false) };
         let mut is_prefix = false;
-        for namespace in namespaces.iter().filter(|namespace| can_have_idle_sessions(namespace)) {
+        for namespace in namespaces.iter().filter(|namespace| is_shared(namespace)) {
             let name = branches::session_with_prefix(&self.sessions.group.stored(), namespace.id, prefix);
             let Some(name) = name else { break };
             is_prefix = true;
+            let Some(tier) = &self.archive else { break };
             let is_here = self.sessions.group.get(&name).await?.is_some();
             if is_here || self.sessions.group.stored().has_idle_sessions() {
                 tier.returns.bring_back_branches(call.caller, &name, call.deadline).await?;
@@ -186,7 +216,7 @@ impl Api {
     }
 
     /// Returns a page of the idle sessions in the first of some sorted namespaces, and where the next one begins.
-    pub(super) async fn list_idle(
+    pub(super) async fn list(
         &self,
         call: &ApiCall,
         namespaces: &[&Arc<NamespaceRecord>],

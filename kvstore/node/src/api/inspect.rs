@@ -126,7 +126,7 @@ impl Api {
         warnings.extend(self.telemetry.planning_warnings());
         warnings
             .extend(self.archive.iter().flat_map(|tier| tier.problems()).map(|problem| format!("archive: {problem}")));
-        warnings.extend(self.forgotten_archive().map(str::to_owned));
+        warnings.extend(self.idle.forgotten_archive().map(str::to_owned));
         let refusals = self.cluster.as_ref().map(|cluster| cluster.connections.refusals()).unwrap_or_default();
         let refused = refusals.iter().map(|r| format!("cluster: no connection to node {}: {}", r.node, r.reason));
         warnings.extend(refused);

@@ -14,7 +14,7 @@ pub(crate) mod fsck_runs;
 mod gauges;
 pub mod get;
 pub mod hello;
-mod idle_sessions;
+pub(crate) mod idle_sessions;
 mod inspect;
 mod keys;
 mod load_meter;
@@ -54,6 +54,7 @@ use crate::telemetry::Telemetry;
 use crate::telemetry::traces::CallSpan;
 use fsck_runs::FsckRuns;
 use hello::Endpoints;
+use idle_sessions::IdleSessions;
 
 /// Maximum number of long lists that are made at the same time.
 pub(crate) const MAX_LISTS: usize = 8;
@@ -98,6 +99,7 @@ pub(crate) struct Api {
     pub sessions: Arc<Sessions>,
     /// `None`: the configuration has no archive.
     pub archive: Option<Arc<ArchiveTier>>,
+    pub idle: IdleSessions,
     pub removals: Arc<Removals>,
     pub reads: ReadPath,
     /// A number that changes with every start.

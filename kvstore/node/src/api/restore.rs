@@ -34,7 +34,7 @@ impl Api {
             Err(so_far) => return Ok(v1::RestoreProgress { weights_current: true, late: true, done: true, ..so_far }),
         };
         let (namespace, session) =
-            self.with_session(call, &name, Needed::Blocks, || self.sessions.session(caller, &name)).await?;
+            self.idle.with_session(call, &name, Needed::Blocks, || self.sessions.session(caller, &name)).await?;
         if let Some(tier) = &self.archive {
             tier.returns.find_blocks(&name, &session).await;
         }

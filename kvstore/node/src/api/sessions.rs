@@ -16,9 +16,9 @@ use kvkeep_proto::v1;
 use kvkeep_store::{Caller, SLICE_KEYS};
 use kvkeep_wire::convert;
 
-use super::idle_sessions::{ListCursor, SessionPageToken, can_have_idle_sessions};
+use super::idle_sessions::{ListCursor, SessionPageToken};
 use super::{Api, ApiCall, check_keys, finish, page_size};
-use crate::archive::{Needed, WantedSpace};
+use crate::archive::{Needed, WantedSpace, is_shared};
 use crate::sessions::group::SessionFilter;
 use crate::sessions::private::private_namespace;
 use crate::sessions::{AppendRequest, is_private};
@@ -110,7 +110,7 @@ impl Api {
     ) -> Result<bool> {
         for _ in 0..MAX_LOOKUPS {
             let (since, has_parent) =
-                self.prepare_open(call, name, from.as_ref().map(|(parent, _)| parent), declared.ttl_ms).await?;
+                self.idle.prepare_open(call, name, from.as_ref().map(|(parent, _)| parent), declared.ttl_ms).await?;
             match self
                 .sessions
                 .open_session(call.caller, handle, name.id.clone(), declared.clone(), from.clone(), since)
@@ -150,8 +150,11 @@ impl Api {
             let appending = async move { sessions.append_session(caller, append).await };
             finish(call, "the deadline passed before the append; it may still be made", appending).await?
         };
-        let Some(tier) = &self.archive else { return attempt(append).await };
-        let attempts = || self.with_session(call, &append.name, Needed::Blocks, || attempt(append.clone()));
+        let Some(tier) = &self.archive else {
+            self.idle.check_without_archive(call, &append.name).await?;
+            return attempt(append).await;
+        };
+        let attempts = || self.idle.with_session(call, &append.name, Needed::Blocks, || attempt(append.clone()));
         match attempts().await {
             Err(error) if error.kind() == ErrorKind::Full => {
                 let (tenant, name) = (call.caller.tenant, append.name.clone());
@@ -188,11 +191,11 @@ impl Api {
         let mut namespaces = self.blocks.views.all();
         namespaces.retain(|n| n.tenant == call.caller.tenant && namespace.is_none_or(|asked| asked == n.id));
         let may_be_idle =
-            !request.active_only && !self.bring_back_branches(call, &namespaces, &request.id_prefix).await?;
-        let has_idle = || may_be_idle && self.archive.is_some() && self.sessions.group.stored().has_idle_sessions();
+            !request.active_only && !self.idle.bring_back_branches(call, &namespaces, &request.id_prefix).await?;
+        let has_idle = || if may_be_idle { self.idle.exist() } else { Ok(false) };
         let SessionPageToken { began_ms, cursor } = match &request.page_token[..] {
             [] => SessionPageToken {
-                began_ms: if has_idle() { self.blocks.clock.steady_unix_ms() } else { 0 },
+                began_ms: if has_idle()? { self.blocks.clock.steady_unix_ms() } else { 0 },
                 cursor: ListCursor::Active(None),
             },
             token => SessionPageToken::decode(token)?,
@@ -205,14 +208,15 @@ impl Api {
             after: None,
             most: page_size(request.page_size, DEFAULT_PAGE, MAX_PAGE),
         };
-        let mut with_idle: Vec<_> = namespaces.iter().filter(|namespace| can_have_idle_sessions(namespace)).collect();
+        let mut with_idle: Vec<_> = namespaces.iter().filter(|namespace| is_shared(namespace)).collect();
         let (sessions, cursor) = match cursor {
             ListCursor::Active(after) => {
                 let (_turn, ids) =
                     (self.list_turns.acquire().await, namespaces.iter().map(|n| n.id).collect::<Vec<_>>());
                 filter.after = after;
                 let (sessions, more_after) = self.sessions.group.list(&ids, &filter).await?;
-                let first_idle = with_idle.first().filter(|_| more_after.is_none() && has_idle());
+                let continues_in_archive = more_after.is_none() && has_idle()?;
+                let first_idle = with_idle.first().filter(|_| continues_in_archive);
                 let next = first_idle
                     .map_or(ListCursor::Active(more_after), |first| ListCursor::Idle(first.id, NameHash::PREFIXES));
                 (sessions.iter().map(|(name, session)| self.session_to_proto(name, session)).collect(), next)
@@ -224,7 +228,7 @@ impl Api {
                 } else {
                     NameHash::PREFIXES
                 };
-                self.list_idle(call, &with_idle, (after, began_ms), &filter).await?
+                self.idle.list(call, &with_idle, (after, began_ms), &filter).await?
             }
         };
         Ok(v1::ListSessionsReply { sessions, next_page_token: SessionPageToken { began_ms, cursor }.encode() })
@@ -288,7 +292,7 @@ impl Api {
         }
         let truncate = SessionCommand::Truncate { name: name.clone(), weights_version: handle.weights_version, cut };
         let needed = if request.blocks == 0 { Needed::Record } else { Needed::Blocks };
-        self.with_session(call, &name, needed, || self.sessions.change_with_pins(&name, truncate.clone())).await?;
+        self.idle.with_session(call, &name, needed, || self.sessions.change_with_pins(&name, truncate.clone())).await?;
         Ok(v1::TruncateSessionReply { session: self.session_info(call, &name).await? })
     }
 
@@ -318,7 +322,7 @@ impl Api {
         self.blocks.views.get(call.caller.tenant, name.namespace)?;
         let set = SessionCommand::Set { name: name.clone(), change: SessionChange::Pinned { tier, max_blocks } };
         let needed = if tier.is_some() { Needed::Blocks } else { Needed::Record };
-        self.with_session(call, name, needed, || self.sessions.change_with_pins(name, set.clone())).await?;
+        self.idle.with_session(call, name, needed, || self.sessions.change_with_pins(name, set.clone())).await?;
         self.session_info(call, name).await
     }
 
@@ -343,7 +347,7 @@ impl Api {
             }
             let Some(next) = convert::hint_from_proto(&hint) else { continue };
             let session =
-                self.with_session(call, &name, Needed::Record, || sessions.named_session(caller, &name)).await?;
+                self.idle.with_session(call, &name, Needed::Record, || sessions.named_session(caller, &name)).await?;
             // The policy compares the hint with the later requests of this engine.
             let client = session.client.unwrap_or(call.context.info.client);
             let info = RequestInfo { hint: Some(next), client, ..call.context.info };
@@ -378,7 +382,7 @@ impl Api {
         request: v1::DeleteSessionRequest,
     ) -> Result<v1::DeleteSessionReply> {
         let (_, name) = named(request.name)?;
-        self.check_without_archive(&name).await?;
+        self.idle.check_without_archive(call, &name).await?;
         if let Some(tier) = self.archive.as_ref().filter(|_| request.only_uid != 0 || request.superseded) {
             tier.returns.bring_back(call.caller, &name, Needed::Record, call.deadline).await?;
         }
@@ -401,11 +405,13 @@ impl Api {
 
     /// Returns a session and its namespace, even if it is idle.
     async fn record(&self, call: &ApiCall, name: &SessionName) -> Result<(Arc<NamespaceRecord>, Arc<Session>)> {
-        self.with_session(call, name, Needed::Record, || self.sessions.session(call.caller, name)).await
+        self.idle.with_session(call, name, Needed::Record, || self.sessions.session(call.caller, name)).await
     }
 
     async fn set(&self, call: &ApiCall, name: &SessionName, change: SessionChange) -> Result<()> {
-        self.with_session(call, name, Needed::Record, || self.sessions.set_session(call.caller, name, change)).await
+        self.idle
+            .with_session(call, name, Needed::Record, || self.sessions.set_session(call.caller, name, change))
+            .await
     }
 
     fn session_to_proto(&self, name: &SessionName, s: &Session) -> v1::SessionInfo {

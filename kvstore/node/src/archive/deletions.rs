@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{Archive, ArchivePage, NameHash, ObjectName, PageRequest, Scope, SessionCopy, Urgency};
+use kvkeep_archive::{Archive, ArchivePage, CopyId, NameHash, ObjectName, PageRequest, Scope, SessionCopy, Urgency};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{SessionCommand, SessionName};
 use kvkeep_core::{Digest, Error, ErrorKind, Handle, Result};
@@ -25,6 +25,8 @@ use crate::sessions::group::SessionGroup;
 use crate::sessions::is_private;
 use crate::tasks::cut_short;
 
+/// Maximum number of searches for unneeded objects after one listing. An expired copy goes only after those that it has superseded.
+const MAX_SEARCHES: usize = 8;
 /// Maximum number of folders that are deleted at the same time.
 const MAX_DELETIONS: usize = 8;
 /// Number of objects from which it is decided whether a namespace has sessions.
@@ -234,29 +236,33 @@ impl Deletions {
             names.sort_unstable();
             names.dedup();
         }
-        for id in folders.iter().flat_map(|folder| archive.inventory().copy_ids(Some(*folder))) {
-            let state = archive.inventory().last_state(id).cloned();
-            let name = archive.namespace_id(id.namespace).zip(state.as_ref());
-            let name = name.map(|(namespace, state)| SessionName { namespace, id: state.id.clone() });
-            // A session that has left since the listing can have a newer state that continues these objects.
-            let exists = {
-                let table = self.group.stored();
-                table.has_uid(id.uid) || name.is_some_and(|name| table.has_departed(&name, since))
-            };
+        for folder in folders {
+            let ids = archive.inventory().copy_ids(Some(*folder));
+            let in_use: Vec<_> = ids.iter().copied().filter(|id| self.is_in_use(*id, since)).collect();
+            let ended = self.ended_copies(&ids, &in_use, since_ms);
             let inventory = archive.inventory();
-            let after_ms = inventory.copy(id).map_or(0, |copy| copy.last.name.written_ms);
-            let has_expired = state.is_some_and(|state| self.view.has_expired(&state, since_ms))
-                && inventory.check_accessible(id.scope(), Some(id.uid), after_ms).is_ok();
-            if !exists && has_expired {
-                // The newest state goes last, so that an interruption leaves no older one that has not expired.
-                let first = names.len();
-                names.extend(inventory.newest_first(id).map(|(name, _)| *name));
-                names[first..].reverse();
-            } else {
-                names.extend(inventory.orphans(id, young_ms, exists));
+            for id in ids {
+                if ended.contains(&id) {
+                    // The newest state goes last, so that an interruption leaves no older one that has not expired.
+                    let first = names.len();
+                    names.extend(inventory.newest_first(id).map(|(name, _)| *name));
+                    names[first..].reverse();
+                } else {
+                    names.extend(inventory.orphans(id, young_ms, in_use.contains(&id)));
+                }
             }
         }
         names
+    }
+
+    /// Returns whether the cluster has the session of a copy. One that has left since the listing counts too, because it can have a newer
+    /// state that continues these objects.
+    fn is_in_use(&self, id: CopyId, since: u64) -> bool {
+        let session_id = self.archive.inventory().last_state(id).map(|state| state.id.clone());
+        let name = self.archive.namespace_id(id.namespace).zip(session_id);
+        let table = self.group.stored();
+        table.has_uid(id.uid)
+            || name.is_some_and(|(namespace, id)| table.has_departed(&SessionName { namespace, id }, since))
     }
 
     /// Deletes the keys of namespaces that have no objects, unless the cluster has them. Otherwise an old version of an object
@@ -283,11 +289,19 @@ impl Deletions {
             return Ok(Vec::new());
         }
         self.group.consensus().barrier().await?;
-        let deletions = Arc::clone(self);
-        // The grace time counts back from the start of the listing, which can lack all later objects.
-        let since_ms = self.archive.config.grace_ms() + listed.elapsed().as_millis() as u64;
-        let search = tokio::task::spawn_blocking(move || deletions.unneeded_objects(&folders, since, since_ms));
-        let names = search.await.map_err(|_| cut_short())?;
-        self.archive.delete(&names).await.map(|()| names)
+        let (folders, mut all) = (Arc::new(folders), Vec::new());
+        for _ in 0..MAX_SEARCHES {
+            // The grace time counts back from the start of the listing, which can lack all later objects.
+            let since_ms = self.archive.config.grace_ms() + listed.elapsed().as_millis() as u64;
+            let (deletions, folders) = (Arc::clone(self), Arc::clone(&folders));
+            let search = tokio::task::spawn_blocking(move || deletions.unneeded_objects(&folders, since, since_ms));
+            let names = search.await.map_err(|_| cut_short())?;
+            if names.is_empty() {
+                break;
+            }
+            self.archive.delete(&names).await?;
+            all.extend(names);
+        }
+        Ok(all)
     }
 }

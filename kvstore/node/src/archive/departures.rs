@@ -369,7 +369,7 @@ impl Departures {
             }
             let records: HashSet<_> =
                 leaving.iter().filter(|one| !one.only_blocks).map(|one| one.name.clone()).collect();
-            if !records.is_empty() {
+            if !leaving.is_empty() {
                 self.view.check_idle_mark().await?;
                 self.view.archive.idle_mark.write().await?;
             }

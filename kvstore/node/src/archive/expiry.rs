@@ -77,6 +77,28 @@ impl Deletions {
         self.expiries.0.lock().len() as u64
     }
 
+    /// Returns the copies in one folder that can be deleted because they expired `since_ms` ago, or the copy that superseded them did. The
+    /// latter stays until they are gone, or they would return in its place.
+    pub(super) fn ended_copies(&self, all: &[CopyId], in_use: &[CopyId], since_ms: u64) -> Vec<CopyId> {
+        let is_free = |id: &CopyId| {
+            let inventory = self.archive.inventory();
+            let after_ms = inventory.copy(*id).map_or(0, |copy| copy.last.name.written_ms);
+            !in_use.contains(id) && inventory.check_accessible(id.scope(), Some(id.uid), after_ms).is_ok()
+        };
+        let has_expired = |id: &CopyId| {
+            self.archive.inventory().last_state(*id).is_some_and(|state| self.view.has_expired(state, since_ms))
+        };
+        let superseded_by = |later: CopyId| {
+            let is_former = move |former: &CopyId| {
+                SetAside::Superseded.links(former.uid, later.uid)
+                    && !SetAside::Diverged.applies(&self.archive, *former, None)
+            };
+            all.iter().copied().find(is_former)
+        };
+        let oldest = |id| std::iter::successors(Some(id), |id| superseded_by(*id)).take(all.len()).last();
+        all.iter().copied().filter(|id| has_expired(id) && is_free(id)).filter_map(oldest).filter(is_free).collect()
+    }
+
     async fn delete_expired(&self, expired: ExpiredSession) -> Result<bool> {
         let must_stay = |id: &CopyId| {
             let copy = self.archive.inventory().copy(*id);

@@ -40,13 +40,22 @@ impl SetAside {
 
     /// The lower half is random, because a backup can bring the same uid back several times.
     pub fn next_uid(self, uid: u64) -> u64 {
-        (self.mark(uid) << 32) | u64::from(rand::random::<u32>().max(1))
+        self.uid_after(uid, rand::random())
+    }
+
+    pub fn uid_after(self, uid: u64, lower_half: u32) -> u64 {
+        (self.mark(uid) << 32) | u64::from(lower_half.max(1))
+    }
+
+    /// Returns whether the session with the uid `later` has left the copy with the uid `former` behind for this reason.
+    pub fn links(self, former: u64, later: u64) -> bool {
+        later >> 32 == self.mark(former)
     }
 
     /// Returns whether the session with this uid, or one of its other copies, has left a copy behind for this reason.
     pub fn applies(self, archive: &Archive, copy: CopyId, uid: Option<u64>) -> bool {
-        let (mark, others) = (self.mark(copy.uid), archive.inventory().copy_ids(Some(copy.scope())));
-        others.into_iter().map(|other| other.uid).chain(uid).any(|uid| uid >> 32 == mark)
+        let others = archive.inventory().copy_ids(Some(copy.scope()));
+        others.into_iter().map(|other| other.uid).chain(uid).any(|later| self.links(copy.uid, later))
     }
 }
 

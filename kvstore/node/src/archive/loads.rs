@@ -12,7 +12,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{Archive, ArchivedBlock, ArchivedObject, ObjectIndex, ObjectName, Scope, SessionCopy, Urgency};
+use kvkeep_archive::{
+    Archive, ArchivedBlock, ArchivedObject, BlockEntry, ObjectIndex, ObjectName, Scope, SessionCopy, Urgency,
+};
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::{
     Digest, Durability, Error, ErrorKind, GroupId, Handle, Key, Lifetime, MissReason, PartId, PartMeta, PartStatus,
@@ -373,6 +375,15 @@ impl Loads {
         let (latency, index) = (began.elapsed(), Arc::clone(&reader.index));
         state.send_modify(|state| state.index = Some(Arc::clone(&index)));
         let digests = self.blocks.digests(Caller::node(tenant), handle, index.keys());
+        let has_block = |(block, digest): (&BlockEntry, &Digest)| {
+            let id = |group, rank| PartId { digest: *digest, group: GroupId(group), rank: RankId(rank) };
+            block.parts.iter().all(|part| self.blocks.has_part(&id(part.group, part.rank)))
+        };
+        // An engine loads the blocks of an idle session before its next append brings the session back.
+        if index.blocks.iter().zip(&digests).all(has_block) {
+            state.send_modify(|state| state.blocks = index.blocks.len() as u32);
+            return Ok(());
+        }
         let mut before = self.blocks.digests(Caller::node(tenant), handle, index.parent_key.as_deref()).pop();
         for (blocks, (block, digest)) in (1..).zip(index.blocks.iter().zip(digests)) {
             let (key, parent) = (Key::new(&block.key)?, before.replace(digest).filter(|_| block.has_parent));

@@ -13,7 +13,7 @@ use crate::sessions::outdated_copies;
 #[derive(Clone)]
 pub(super) struct HeldCopy {
     pub copy: SessionCopy,
-    pub _hold: FolderHold,
+    pub hold: FolderHold,
 }
 
 impl PartialEq for HeldCopy {
@@ -118,7 +118,8 @@ impl SessionArchive for Locator<'_> {
     async fn newest_copy(&self, name: &SessionName) -> Result<Option<HeldCopy>> {
         // The last complete listing may lack the last uploads of a lost cluster, so it only shows that a name is unused.
         let _early = self.view.archive.hold(self.folder);
-        if self.is_empty() && self.is_in_listing(name) {
+        // The order matters: a listing that ends in between could add the session.
+        if self.is_in_listing(name) && self.is_empty() {
             return self.list(name).await.map(|_| None);
         }
         let hold = self.refresh(name).await?;
@@ -134,7 +135,7 @@ impl SessionArchive for Locator<'_> {
             self.view.has_expired(&copy.session, 0)
                 || outdated_copies::includes(&self.view.group.stored(), name.namespace, uid, changed_ms)
         };
-        Ok(copy.filter(|copy| !is_over(copy)).map(|copy| HeldCopy { copy, _hold: hold }))
+        Ok(copy.filter(|copy| !is_over(copy)).map(|copy| HeldCopy { copy, hold }))
     }
 
     async fn has_objects(&self, name: &SessionName) -> Result<bool> {

@@ -79,6 +79,7 @@ pub(crate) use departures::WantedSpace;
 pub(crate) use loads::{ArchiveReads, Loads};
 pub use removals::Removals;
 pub(crate) use restores::{Needed, OnDamage, RunningRestore, id_in_use};
+pub(crate) use view::is_shared;
 
 /// A listing that is younger than this is never reported as old, however short `archive.list_interval_ms` is.
 const MIN_STALE_AGE: Duration = Duration::from_secs(10);
@@ -184,6 +185,7 @@ impl ArchiveTier {
         objects: usize,
         until: tokio::time::Instant,
     ) -> Result<ArchivePage> {
+        self.view.check_idle_mark().await?;
         let _turn = self.page_turns.acquire().await;
         let time = until.duration_since(tokio::time::Instant::now()) / (2 * MAX_PAGE_READS as u32);
         let objects = objects.min((time.as_secs_f64() * f64::from(self.archive.config.requests_per_s)) as usize).max(1);

@@ -30,6 +30,10 @@ pub(super) async fn drop_old_blocks(view: &ArchiveView, folders: &[Scope], since
         }
         let mut copies: Vec<_> = {
             let inventory = archive.inventory();
+            // An older state that is written again would hide a damaged newer one.
+            if inventory.certain_copy(*folder).is_err() {
+                continue;
+            }
             inventory.copy_ids(Some(*folder)).into_iter().filter_map(|id| inventory.copy(id)).collect()
         };
         copies.sort_by_key(|copy| copy.last.name.written_ms);

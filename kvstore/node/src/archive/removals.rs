@@ -20,7 +20,7 @@ use kvkeep_cluster::sessions::idle::{self, SessionArchive as _};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::directory::Usage;
 use kvkeep_core::reserved_names::RETIRED_WEIGHTS;
-use kvkeep_core::session::{SessionChange, SessionCommand, SessionCut, SessionId, SessionName};
+use kvkeep_core::session::{Session, SessionChange, SessionCommand, SessionCut, SessionId, SessionName};
 use kvkeep_core::{Error, ErrorKind, Handle, NamespaceId, Result, TenantId};
 use kvkeep_store::clock::Clock;
 use kvkeep_store::{BlockStore, Caller};
@@ -33,7 +33,7 @@ use crate::sessions::OnExpired;
 use crate::sessions::dropped_blocks::DroppedBlocks;
 use crate::sessions::group::SessionGroup;
 use crate::sessions::private::is_owner;
-use crate::sessions::{Sessions, branches};
+use crate::sessions::{Sessions, branches, outdated_copies};
 
 /// If a session has this many emptied branches, because the archive is down, further ones without a known copy are deleted at once.
 const MAX_EMPTIED: usize = 64;
@@ -165,7 +165,7 @@ impl Removals {
             only_if_idle: true,
             tombstone: tombstone.clone(),
         };
-        let expected = HeldCopy { copy: copy.clone(), _hold: view.archive.hold(locator.folder) };
+        let expected = HeldCopy { copy: copy.clone(), hold: view.archive.hold(locator.folder) };
         idle::enter(&locator, &name, (Some(&expected), since), erase).await
     }
 
@@ -205,21 +205,22 @@ impl Removals {
     /// Deletes the session with this uid, but neither its branches nor archived copies of other sessions. Returns whether it existed.
     pub(crate) async fn undo_creation(&self, caller: Caller, name: &SessionName, uid: u64) -> Result<bool> {
         let namespace = self.blocks.views.get(caller.tenant, name.namespace)?;
-        if self.group.get(name).await?.is_none_or(|session| session.uid != uid) {
-            return Ok(false);
-        }
+        let Some(session) = self.group.get(name).await?.filter(|session| session.uid == uid) else { return Ok(false) };
         if is_owner(&namespace.name, &name.id) {
             return self.delete_session(caller, name).await;
         }
-        if let Some(deletions) = &self.deletions {
-            // A tombstone deletes the whole folder.
-            let folder = deletions.view.session_folder(&namespace, &name.id);
-            let hold = deletions.archive.refresh(folder, Urgency::Client).await;
-            if hold.is_ok() && deletions.archive.inventory().copy_ids(Some(folder)).iter().all(|copy| copy.uid == uid) {
-                return self.erase(name).await;
-            }
+        let Some(deletions) = &self.deletions else { return self.sessions.drop_session(name).await };
+        // A tombstone deletes the whole folder.
+        let folder = deletions.view.session_folder(&namespace, &name.id);
+        let hold = deletions.archive.refresh(folder, Urgency::Client).await;
+        if hold.is_ok() && deletions.archive.inventory().copy_ids(Some(folder)).iter().all(|copy| copy.uid == uid) {
+            return self.erase(name).await;
         }
-        self.sessions.drop_session(name).await
+        // Otherwise it ends like an expired session, which takes only its own copy with it.
+        let ended = Session { changed_ms: u64::MAX, ..Session::clone(&session) };
+        outdated_copies::record(&self.group, name.namespace, &ended).await?;
+        let existed = self.sessions.drop_session(name).await?;
+        deletions.expire(&namespace, &name.id, Some(uid), false).await.map(|_| existed)
     }
 
     /// Finds the branches of a session. With `may_list`, it reads the archive if the cluster lacks the session.

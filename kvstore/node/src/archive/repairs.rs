@@ -250,6 +250,7 @@ impl Repair<'_> {
         let has_content =
             |copy: &SessionCopy| (copy.session.appends, copy.session.tokens) == (session.appends, session.tokens);
         let Some(copy) = &copy.filter(|copy| is_behind || has_content(copy)) else {
+            restores.view.check_idle_mark().await?;
             let message = "the archive has lost the blocks of the session: truncate it to 0 blocks, which can keep its token ids, or delete it";
             return Err(Error::new(ErrorKind::Corrupt, message).with("session", &name.id));
         };
@@ -266,7 +267,8 @@ impl Repair<'_> {
             if !state.may_shorten.load(Ordering::Relaxed) {
                 return Err(damaged_copy(&name.id, built.blocks()));
             }
-            self.replace(unfinished, session, Session { uid: new_uid(), ..properties }, Some(lost)).await
+            let uid = SetAside::Superseded.next_uid(session.uid);
+            self.replace(unfinished, session, Session { uid, ..properties }, Some(lost)).await
         };
         match restores.build_session(namespace, Durability::Durable, None, finish).await {
             Ok(()) => restores.counters.sessions_returned.one(),

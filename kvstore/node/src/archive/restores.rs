@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use super::departures::{Departures, WantedSpace};
 use super::failures::SessionFailures;
+use super::lineage::{SetAside, new_uid};
 use super::loads::{LoadState, Loads};
 use super::locator::{HeldCopy, Locator};
 use super::view::ArchiveView;
@@ -239,8 +240,7 @@ impl Restores {
     ) -> Result<RunningRestore> {
         let restores = Arc::clone(self);
         self.join_or_begin((name.clone(), found.copy.last.name.copy), OnDamage::Fail, move |state| async move {
-            let installed =
-                restores.install(&namespace, &name, &found.copy, (Some(&found), since), needed, &state).await;
+            let installed = restores.install(&namespace, &name, &found, (Some(&found), since), needed, &state).await;
             let Err(error) = installed else { return Ok(()) };
             let is_here = restores.group.get(&name).await?.is_some();
             // An object has vanished if its blocks were dropped, or the session has expired.
@@ -289,8 +289,10 @@ impl Restores {
         id: CopyId,
         state: &RestoreState,
     ) -> Result<()> {
-        let (whole_uid, other_uid) = uids(id, &name.id);
-        let check_uid = |uid| if [whole_uid, other_uid].contains(&uid) { Ok(true) } else { Err(id_in_use(&name.id)) };
+        let (whole_uid, shorter_uid) = uids(id, &name.id);
+        // Release 0.2.0 gave a shorter session the derived uid.
+        let known = [whole_uid, shorter_uid, derived_uid(id, &name.id)];
+        let check_uid = |uid| if known.contains(&uid) { Ok(true) } else { Err(id_in_use(&name.id)) };
         let is_restored = || async { self.group.get(name).await?.map_or(Ok(false), |session| check_uid(session.uid)) };
         let mut since = self.group.stored().last_departure();
         if is_restored().await? {
@@ -305,10 +307,10 @@ impl Restores {
             };
         }
         let hold = self.archive.refresh(id.scope(), Urgency::Client).await?;
-        let found = HeldCopy { copy: self.archive.inventory().copy(id).ok_or_else(deleted)?, _hold: hold };
+        let found = HeldCopy { copy: self.archive.inventory().copy(id).ok_or_else(deleted)?, hold };
         self.archive.inventory().check_accessible(id.scope(), Some(id.uid), found.copy.last.name.written_ms)?;
         let expected = Some(&found).filter(|_| locator.folder == id.scope());
-        if let Err(error) = self.install(namespace, name, &found.copy, (expected, since), Needed::Blocks, state).await {
+        if let Err(error) = self.install(namespace, name, &found, (expected, since), Needed::Blocks, state).await {
             // Another node may have restored it at the same time.
             return if is_restored().await? { Ok(()) } else { Err(error) };
         }
@@ -321,13 +323,14 @@ impl Restores {
         &self,
         namespace: &NamespaceRecord,
         name: &SessionName,
-        copy: &SessionCopy,
+        found: &HeldCopy,
         expected: (Option<&HeldCopy>, u64),
         needed: Needed,
         state: &RestoreState,
     ) -> Result<()> {
+        let copy = &found.copy;
         let (id, has_idle_commands) = (copy.last.name.copy, self.view.has_idle_commands());
-        let (whole_uid, other_uid) = uids(id, &name.id);
+        let (whole_uid, shorter_uid) = uids(id, &name.id);
         let with_blocks = needed == Needed::Blocks || !has_idle_commands;
         let _turn = if with_blocks { self.turns.acquire().await.ok() } else { None };
         if with_blocks {
@@ -336,13 +339,13 @@ impl Restores {
         let finish = |unfinished: SessionName| async move {
             let built = match with_blocks {
                 true => self.append_copy(namespace, &unfinished, copy, &state.blocks).await?,
-                false => self.append_record(namespace, &unfinished, copy).await?,
+                false => self.append_record(namespace, &unfinished, found).await?,
             };
             let is_whole = (built.blocks(), built.tokens) == (copy.blocks(), copy.session.tokens);
             if !is_whole && copy.is_damaged() && !state.may_shorten.load(Ordering::Relaxed) {
                 return Err(damaged_copy(&name.id, built.blocks()));
             }
-            let uid = if is_whole { whole_uid } else { other_uid };
+            let uid = if is_whole { whole_uid } else { shorter_uid };
             let restored = Session { uid, ..copy.session.applied_to(&built) };
             let residence = Residence {
                 is_archived: uid == id.uid,
@@ -380,12 +383,12 @@ impl Restores {
         &self,
         namespace: &NamespaceRecord,
         name: &SessionName,
-        copy: &SessionCopy,
+        HeldCopy { copy, hold }: &HeldCopy,
     ) -> Result<Arc<Session>> {
         let (caller, handle) = (Caller::node(namespace.tenant), namespace.handle());
         let has_weights = self.view.current_blocks(namespace).includes(&copy.last);
         let digests =
-            async { if has_weights { self.archive.read_digests(copy, handle).await } else { Ok(Vec::new()) } };
+            async { if has_weights { self.archive.read_digests(copy, hold, handle).await } else { Ok(Vec::new()) } };
         let (digests, tokens) = tokio::try_join!(digests, self.loads.archived_tokens(copy))?;
         let uid = self.group.stored().get(name).map_or(0, |session| session.uid);
         for (from_block, digests) in (0..).step_by(SLICE_KEYS).zip(digests.chunks(SLICE_KEYS)) {
@@ -430,7 +433,7 @@ impl Restores {
             let message = "durable sessions need an NVMe tier, and this node has none";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
-        let uid = rand::random::<u64>().max(1);
+        let uid = new_uid();
         let id = SessionId::internal(&format!("{}{uid:016x}", self.unfinished_prefixes().1));
         let name = SessionName { namespace: namespace.id, id };
         let declared = Declared { durability: Some(durability), ttl_ms: UNFINISHED_TTL_MS, ..Declared::default() };
@@ -540,11 +543,19 @@ impl Restores {
 }
 
 /// Returns the uids of a session that is restored from a copy under an id: if it is whole, and otherwise. Under another id, or with less than
-/// all its data, it is another session, so its uploads never replace this copy. A repeated restore must give it the same number.
+/// all its data, it is another session, so its uploads never replace this copy. A shorter one supersedes the copy, which therefore cannot
+/// return after its expiry. A repeated restore must give it the same number.
 fn uids(copy: CopyId, id: &SessionId) -> (u64, u64) {
+    let derived = derived_uid(copy, id);
+    match NameHash::of_session(id) == copy.session {
+        true => (copy.uid, SetAside::Superseded.uid_after(copy.uid, derived as u32)),
+        false => (derived, derived),
+    }
+}
+
+fn derived_uid(copy: CopyId, id: &SessionId) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = hash_of_names(&[&copy.uid.to_le_bytes(), id.as_str().as_bytes()]);
-    let other_uid = u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1);
-    (if NameHash::of_session(id) == copy.session { copy.uid } else { other_uid }, other_uid)
+    u64::from_le_bytes([a, b, c, d, e, f, g, h]).max(1)
 }
 
 pub(super) fn damaged_copy(id: &SessionId, readable_blocks: u64) -> Error {

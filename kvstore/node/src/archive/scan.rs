@@ -14,8 +14,7 @@ use serde::{Deserialize, Serialize};
 use super::deletions::Deletions;
 use super::old_blocks::drop_old_blocks;
 use super::tombstones::{RECORDS, open_record};
-use super::view::ArchiveView;
-use crate::sessions::is_private;
+use super::view::{ArchiveView, is_shared};
 use crate::tasks::spawn_walk;
 use crate::telemetry::counters::NodeCounters;
 
@@ -146,9 +145,8 @@ impl Scan {
     }
 
     fn prefix_folders(&self) -> Vec<Scope> {
-        let shared = self.view.blocks.views.all().into_iter().filter(|namespace| !is_private(&namespace.name));
-        let folders = shared.filter(|namespace| !namespace.name.starts_with(kvkeep_store::namespaces::SYSTEM_PREFIX));
-        let mut folders: Vec<_> = folders
+        let mut folders: Vec<_> = (self.view.blocks.views.all().into_iter())
+            .filter(|namespace| is_shared(namespace))
             .map(|namespace| Scope {
                 namespace: self.view.namespace_hash(&namespace),
                 session: Some(NameHash::PREFIXES),

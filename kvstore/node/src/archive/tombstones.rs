@@ -20,7 +20,7 @@ pub(super) struct Tombstone {
 
 /// Returns the command that creates a record in [`RECORDS`], or sets its attributes.
 pub(super) fn open_record(name: SessionName, declared: Declared) -> SessionCommand {
-    let (tenant, weights_version, uid) = (TenantId(0), WeightsVersion(0), rand::random::<u64>().max(1));
+    let (tenant, weights_version, uid) = (TenantId(0), WeightsVersion(0), super::lineage::new_uid());
     SessionCommand::Open { name, tenant, weights_version, uid, declared, from: None }
 }
 

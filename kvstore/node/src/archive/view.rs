@@ -160,7 +160,7 @@ impl ArchiveView {
     }
 
     /// Fails if sessions have left for another archive than this one.
-    pub(super) async fn check_idle_mark(&self) -> Result<()> {
+    pub async fn check_idle_mark(&self) -> Result<()> {
         let has_idle_sessions = self.group.stored().has_idle_sessions();
         if has_idle_sessions { self.archive.idle_mark.check().await } else { Ok(()) }
     }
@@ -178,4 +178,11 @@ impl ArchiveView {
         }
         Ok(())
     }
+}
+
+/// Returns whether a namespace belongs neither to one private session nor to the server. Only then does the archive hold its prefixes, and
+/// the records of its idle sessions.
+pub(crate) fn is_shared(namespace: &NamespaceRecord) -> bool {
+    !crate::sessions::is_private(&namespace.name)
+        && !namespace.name.starts_with(kvkeep_store::namespaces::SYSTEM_PREFIX)
 }

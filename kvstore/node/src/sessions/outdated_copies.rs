@@ -15,7 +15,7 @@ fn prefix(uid: u64) -> String {
 }
 
 /// Records that all copies of a session with an older state than this one are outdated.
-pub(super) async fn record(group: &SessionGroup, namespace: NamespaceId, session: &Session) -> Result<()> {
+pub(crate) async fn record(group: &SessionGroup, namespace: NamespaceId, session: &Session) -> Result<()> {
     let id = SessionId::internal(&format!("{}{}", prefix(session.uid), session.changed_ms));
     let open = SessionCommand::Open {
         name: SessionName { namespace, id },

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use kvkeep_client::sessions::{Conversation, ListSessions, OpenSession, Restore, SaveOptions, SessionInfo};
-use kvkeep_client::{Call, ErrorKind, LookupQuery, Namespace};
+use kvkeep_client::{Call, ErrorKind, GetItem, LookupQuery, Namespace};
 use kvkeep_core::{ErrorKind as Refusal, Tier};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::s3::{S3Fault, S3Server};
@@ -13,30 +13,30 @@ use kvkeep_tests::{Node, Options, layouts};
 use crate::support::*;
 
 /// Records leave a second after their last use.
-const RECORDS_LEAVE: &str = "idle_ms = 1";
+pub const RECORDS_LEAVE: &str = "idle_ms = 1";
 /// Only blocks do.
-const BLOCKS_LEAVE: &str = "idle_blocks_ms = 1";
+pub const BLOCKS_LEAVE: &str = "idle_blocks_ms = 1";
 
-fn large(options: Options, settings: &str) -> Options {
+pub fn large(options: Options, settings: &str) -> Options {
     let sections = format!("{}listed_objects = 1\nscan_objects = 3\n{settings}\n", options.sections);
     Options { sections, nvme_bytes: 64 << 20, ..options }
 }
 
-async fn active(ns: &Namespace) -> Vec<String> {
+pub async fn active(ns: &Namespace) -> Vec<String> {
     let (sessions, _) = ns.sessions().list_active(&ListSessions::default(), 10_000, &Call::default()).await.unwrap();
     sessions.into_iter().map(|session| session.id).collect()
 }
 
-async fn all_leave(node: &Node, ns: &Namespace) {
+pub async fn all_leave(node: &Node, ns: &Namespace) {
     eventually(node, "all sessions leave", async || active(ns).await.is_empty()).await;
 }
 
-async fn blocks_leave(node: &Node, id: &str) {
+pub async fn blocks_leave(node: &Node, id: &str) {
     let have_left = async || ask(node, &format!("archive list {id}"))["archived_sessions"][0]["blocks_left"] == true;
     eventually(node, "the blocks leave", have_left).await;
 }
 
-fn is_refused<T>(result: &kvkeep_client::Result<T>, kind: Refusal) -> bool {
+pub fn is_refused<T>(result: &kvkeep_client::Result<T>, kind: Refusal) -> bool {
     result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Refused(kind))
 }
 
@@ -113,10 +113,14 @@ async fn an_unreachable_archive_is_an_error_and_no_empty_session_is_created() {
     node.restart();
     assert!(is_refused(&engine(&node).await.sessions().open("a", &durable(), &call).await, Refusal::Config));
     assert!(ctl(&node, "status").1.to_string().contains("idle sessions have left"));
+    assert_eq!((ctl(&node, "session list").0, ctl(&node, "session list --active").0), (2, 0));
     node.kill();
     node.options_mut().sections = sections.replace("/archive\"", "/mistyped\"");
     node.restart();
     reported(&node, "another archive").await;
+    for command in ["session list", "archive list", "archive list a", "archive fsck", "archive prune"] {
+        assert!(ctl(&node, command).1.to_string().contains("another archive"), "{command}");
+    }
     assert!(is_refused(&engine(&node).await.sessions().open("a", &durable(), &call).await, Refusal::Config));
     node.kill();
     node.options_mut().sections = sections;
@@ -167,6 +171,31 @@ async fn idle_durable_sessions_make_way_for_new_ones_and_for_returning_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_next_turn_does_not_download_the_blocks_that_its_engine_has_loaded() {
+    let (vault, call) = (Vault::new(), Call::default());
+    let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
+    let ns = engine(&node).await;
+    session(&ns, "a", 1, 400).await;
+    all_leave(&node, &ns).await;
+    ns.remove(&keys(1, 0..400), &call).await.unwrap();
+    node.terminate().await;
+    node.options_mut().sections = node.options().sections.replace(RECORDS_LEAVE, "");
+    node.restart();
+    let (ns, read_bytes) = (engine(&node).await, || ask(&node, "archive status")["read_bytes"].as_u64().unwrap());
+    ns.sessions().get("a", &call).await.unwrap();
+    let items: Vec<_> = keys(1, 0..400).into_iter().map(GetItem::of).collect();
+    assert!(ns.get(&items, None, &call).await.unwrap().iter().all(|part| part.tier == Some(Tier::Archive)));
+    let loaded = read_bytes();
+    extend(&ns, "a", 1, 400..401).await.unwrap();
+    assert!(read_bytes() < loaded * 5 / 4, "{loaded} bytes for the engine, {} in all", read_bytes());
+    vault.unmount();
+    node.kill();
+    files(node.dram_dir()).iter().try_for_each(fs::remove_file).unwrap();
+    node.restart();
+    assert_session(&engine(&node).await, "a", &[(1, 0..401)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_sessions_that_were_used_least_leave_first() {
     let vault = Vault::new();
     let node = Node::start(large(vault.options(), "max_active_sessions = 3"));
@@ -207,24 +236,6 @@ async fn a_session_leaves_only_with_a_sound_copy_and_later_damage_is_an_error() 
     assert_eq!(ns.sessions().tokens_all("a", &call).await.unwrap().ids, token_ids(1, 0..10));
     let (code, restored) = ctl(&node, "archive restore a");
     assert_eq!((code, &restored["blocks"]), (4, &5.into()), "{restored}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn no_older_state_takes_the_place_of_an_idle_session_whose_last_upload_is_damaged() {
-    let (vault, call) = (Vault::new(), Call::default());
-    let mut node = Node::start(large(vault.options(), ""));
-    session(&engine(&node).await, "a", 1, 5).await;
-    archived(&node).await;
-    extend(&engine(&node).await, "a", 1, 5..10).await.unwrap();
-    node.terminate().await;
-    node.options_mut().sections += RECORDS_LEAVE;
-    node.restart();
-    all_leave(&node, &engine(&node).await).await;
-    flip(vault.files("").last().unwrap(), |_| 100);
-    node.kill();
-    node.restart();
-    assert!(is_refused(&engine(&node).await.sessions().open("a", &durable(), &call).await, Refusal::Corrupt));
-    assert_eq!(ask(&node, "archive restore a")["blocks"], 5);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -346,26 +357,6 @@ async fn the_scan_deletes_expired_sessions_and_old_blocks_and_continues_after_a_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_expires_before_its_upload_does_not_return_with_its_former_time_to_live() {
-    let (vault, call) = (Vault::new(), Call::default());
-    let mut node = Node::start(large(vault.options(), ""));
-    session(&engine(&node).await, "a", 1, 2).await;
-    archived(&node).await;
-    vault.unmount();
-    engine(&node)
-        .await
-        .sessions()
-        .open("a", &OpenSession { ttl: Some(Duration::from_millis(1)), ..durable() }, &call)
-        .await
-        .unwrap();
-    all_leave(&node, &engine(&node).await).await;
-    node.kill();
-    vault.mount();
-    node.restart();
-    assert!(is_refused(&engine(&node).await.sessions().get("a", &call).await, Refusal::UnknownSession));
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn fsck_prune_and_the_deletion_of_keys_reach_idle_sessions_and_can_be_resumed() {
     let (vault, call) = (Vault::new(), Call::default());
     vault.set_keys("a");
@@ -387,7 +378,8 @@ async fn fsck_prune_and_the_deletion_of_keys_reach_idle_sessions_and_can_be_resu
     };
     let resumed = ctl(&node, &format!("archive fsck --verify --resume {}", folder(9))).1;
     assert_eq!((&resumed["objects"], &resumed["damaged"]), (&3.into(), &1.into()));
-    assert_eq!(ctl(&node, "archive fsck --resume nonsense").0, 1);
+    let (code, refusal) = ctl(&node, "archive fsck --resume nonsense");
+    assert!(code == 1 && !refusal.to_string().contains("continues from here"), "{refusal}");
 
     assert_eq!(ask(&node, "encryption delete-keys other --yes")["namespaces"], 1);
     assert_eq!(ctl(&node, "namespace remove test --yes").0, 1, "it has idle sessions");
@@ -467,6 +459,6 @@ async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of
     let before = s3.requests().len();
     assert_eq!(ns.sessions().get("a", &call).await.unwrap().blocks, UPLOADS);
     let rounds = s3.rounds()[before..].to_vec();
-    assert!(rounds.len() as u64 > UPLOADS, "it has read the heads");
+    assert_eq!(rounds.len() as u64, UPLOADS + 2, "the listing, each head and the token ids");
     assert_eq!(rounds.iter().max().unwrap() - rounds.iter().min().unwrap() + 1, 3, "{rounds:?}");
 }

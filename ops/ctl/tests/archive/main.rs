@@ -8,6 +8,7 @@ mod dropped_blocks;
 mod encryption;
 mod hostile_names;
 mod idle;
+mod idle_states;
 mod lookups;
 mod lost_cluster;
 mod repairs;

@@ -109,10 +109,12 @@ async fn slow_listings_are_reported_and_stop_no_upload_and_a_slow_upload_is_sent
     session(&ns, "a", 1, 4).await;
     archived(&node).await;
 
+    let puts = || s3.requests().iter().filter(|request| request.starts_with("PUT")).count();
+    let before = puts();
     s3.set_faults(&[S3Fault::SlowUpload]);
     extend(&ns, "a", 1, 4..100).await.unwrap();
     archived(&node).await;
-    assert_eq!(s3.requests().iter().filter(|request| request.starts_with("PUT")).count(), 2);
+    assert_eq!(puts() - before, 1);
     assert_eq!(s3.injected(), [S3Fault::SlowListing, S3Fault::SlowUpload].into());
 }
 

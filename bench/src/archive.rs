@@ -2,7 +2,8 @@
 //!
 //! 1. A node archives sessions. Its requests are counted.
 //! 2. New, empty nodes get all their blocks. A plain client of the same library reads the same objects, as many at a time, and discards
-//!    the bytes. Other new nodes open the sessions, which brings them back and makes them durable. All speeds count the bytes of the objects.
+//!    the bytes. Other new nodes know no block, as in a large archive, and bring the sessions back: as an engine does, or with `open`, which
+//!    also makes them durable. All speeds count the bytes of the objects.
 //! 3. Two nodes get the same puts and gets, and one of them archives sessions meanwhile. While one is measured, the other is stopped.
 //!
 //! Lower bounds: 32 requests for each GiB of objects, and the speed of the plain client.
@@ -39,6 +40,8 @@ const CALL_PAUSE: Duration = Duration::from_millis(1);
 const READS: usize = 8;
 /// The measurement beside the uploads lasts at least as long as the upload of an object at the default budget.
 const MIN_WINDOW: Duration = Duration::from_millis(3300);
+/// Settings with which a node treats any archive as large, and reads next to nothing of it by itself.
+const AS_LARGE: &str = "listed_objects = 1\nscan_objects = 1";
 /// Time between two looks at the state of a node.
 const POLL: Duration = Duration::from_millis(100);
 
@@ -79,8 +82,12 @@ pub async fn command(command: ArchiveCommand) -> anyhow::Result<bool> {
 /// How the archived sessions are read.
 enum Reader {
     Plain,
-    Get { has_nvme: bool },
+    Get {
+        has_nvme: bool,
+    },
+    /// Asks for the record of each idle session, and then gets its blocks.
     Return,
+    Open,
 }
 
 struct ArchiveRun {
@@ -99,12 +106,14 @@ impl ArchiveRun {
             Case::new("get", Reader::Get { has_nvme: true }),
             Case::new("get without NVMe", Reader::Get { has_nvme: false }),
             Case::new("return", Reader::Return),
+            Case::new("open", Reader::Open),
         ];
         let read = async |reader: &mut Reader, _| {
             let took = match reader {
                 Reader::Plain => self.read_objects().await?,
-                Reader::Get { has_nvme } => self.get_sessions(*has_nvme).await?,
-                Reader::Return => self.open_sessions().await?,
+                Reader::Get { has_nvme } => self.get_sessions(*has_nvme, false).await?,
+                Reader::Return => self.get_sessions(true, true).await?,
+                Reader::Open => self.open_sessions().await?,
             };
             let requests_per_gib = requests as f64 / (stored_bytes as f64 / f64::from(1 << 30));
             Ok(Sample::from([
@@ -116,6 +125,7 @@ impl ArchiveRun {
         report.ratio("get", "plain client", "gb_per_s");
         report.ratio("get without NVMe", "plain client", "gb_per_s");
         report.ratio("return", "get", "gb_per_s");
+        report.ratio("open", "get", "gb_per_s");
 
         let budget = format!("write_bytes_per_s = {}", command.budget.0);
         let mut nodes = Vec::new();
@@ -222,7 +232,7 @@ impl ArchiveRun {
 
     /// Opens all sessions on a new node, two at a time.
     async fn open_sessions(&self) -> anyhow::Result<Duration> {
-        let (node, namespace) = self.start("return", true, &self.settings("read", "")).await?;
+        let (node, namespace) = self.start("open", true, &self.settings("read", AS_LARGE)).await?;
         wait_until_calm(&node).await;
         let open = async |ids: Range<u64>| {
             let (session, _) =
@@ -237,12 +247,13 @@ impl ArchiveRun {
     }
 
     /// Gets all sessions from a new node into registered memory, two at a time.
-    async fn get_sessions(&self, has_nvme: bool) -> anyhow::Result<Duration> {
-        let (node, namespace) = self.start("read", has_nvme, &self.settings("read", "")).await?;
+    async fn get_sessions(&self, has_nvme: bool, are_idle: bool) -> anyhow::Result<Duration> {
+        let settings = self.settings("read", if are_idle { AS_LARGE } else { "" });
+        let (node, namespace) = self.start("read", has_nvme, &settings).await?;
         let (call, part_bytes, mut regions) = (Call::default(), PART_BYTES as usize, Vec::new());
         for ids in self.session_ids() {
             let (query, began) = (LookupQuery::of(keys(ids.clone())), Instant::now());
-            while namespace.lookup(&query, &call).await?.prefix_blocks as usize != query.keys.len() {
+            while !are_idle && namespace.lookup(&query, &call).await?.prefix_blocks as usize != query.keys.len() {
                 ensure!(began.elapsed() < Duration::from_secs(60), "a new node does not find the archived blocks");
                 tokio::time::sleep(POLL).await;
             }
@@ -252,6 +263,11 @@ impl ArchiveRun {
             regions.push((ids, region));
         }
         let get = async |(ids, region): &(Range<u64>, Region)| {
+            if are_idle {
+                namespace.sessions().get(&ids.start.to_string(), &call).await?;
+                let found = namespace.lookup(&LookupQuery::of(keys(ids.clone())), &call).await?.prefix_blocks;
+                ensure!(u64::from(found) == ids.end - ids.start, "a lookup misses blocks of an idle session");
+            }
             let items: Vec<_> = ids.clone().map(|id| GetItem::of(key(id))).collect();
             // SAFETY: only this call uses the region.
             let places: Vec<_> =

@@ -11,6 +11,7 @@ pub(super) struct DepartureLog {
     pub last: u64,
     by_bucket: HashMap<u16, u64>,
     pub has_left: bool,
+    pub have_blocks_left: bool,
 }
 
 impl DepartureLog {
@@ -18,6 +19,8 @@ impl DepartureLog {
     pub(super) fn load(&mut self, key: &[u8], value: &[u8]) -> Result<bool> {
         if key == stored::HAS_LEFT_KEY {
             self.has_left = stored::decode(value)?;
+        } else if key == stored::BLOCKS_LEFT_KEY {
+            self.have_blocks_left = stored::decode(value)?;
         } else if let Some(&[high, low]) = key.strip_prefix(&stored::DEPARTURES_KEY) {
             let index = stored::decode(value)?;
             self.by_bucket.insert(u16::from_be_bytes([high, low]), index);

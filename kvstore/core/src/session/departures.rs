@@ -27,9 +27,14 @@ impl SessionTable {
         name.id.as_internal().is_none() && self.departures.of(name) > since
     }
 
-    /// Whether the blocks or the record of any session have ever left for the archive.
+    /// Whether any session has ever left for the archive with its record.
     pub fn has_idle_sessions(&self) -> bool {
         self.departures.has_left
+    }
+
+    /// Whether the archive has ever had the only copy of a session, or of its blocks.
+    pub fn depends_on_archive(&self) -> bool {
+        self.departures.has_left || self.departures.have_blocks_left
     }
 
     /// Whether a command would create a session from outdated knowledge of the archive.
@@ -85,8 +90,12 @@ impl SessionTable {
             } else {
                 continue;
             }
-            if !std::mem::replace(&mut self.departures.has_left, true) {
-                writes.push(Write::Put(stored::HAS_LEFT_KEY.to_vec(), stored::encode(&true)));
+            let (flag, key) = match only_blocks {
+                true => (&mut self.departures.have_blocks_left, stored::BLOCKS_LEFT_KEY),
+                false => (&mut self.departures.has_left, stored::HAS_LEFT_KEY),
+            };
+            if !std::mem::replace(flag, true) {
+                writes.push(Write::Put(key.to_vec(), stored::encode(&true)));
             }
             self.depart(&name, index, writes);
             left.push(name);

@@ -35,6 +35,8 @@ pub(super) const GC_KEY: [u8; 2] = [0xFF; 2];
 pub(super) const DEPARTURES_KEY: [u8; 2] = [0xFF, 0xFE];
 /// This key exists once a session has left for the archive.
 pub(super) const HAS_LEFT_KEY: [u8; 2] = [0xFF, 0xFD];
+/// This key exists once the blocks of a session have left without its record.
+pub(super) const BLOCKS_LEFT_KEY: [u8; 2] = [0xFF, 0xFC];
 
 /// The kind of a stored value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

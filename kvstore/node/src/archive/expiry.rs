@@ -88,9 +88,13 @@ impl Deletions {
         let has_expired = |id: &CopyId| {
             self.archive.inventory().last_state(*id).is_some_and(|state| self.view.has_expired(state, since_ms))
         };
+        let written_ms = |id: CopyId| self.archive.inventory().newest_first(id).next().map(|(name, _)| name.written_ms);
         let superseded_by = |later: CopyId| {
             let is_former = move |former: &CopyId| {
+                // A backup or an operator can have brought it back since.
                 SetAside::Superseded.links(former.uid, later.uid)
+                    && !in_use.contains(former)
+                    && written_ms(*former) < written_ms(later)
                     && !SetAside::Diverged.applies(&self.archive, *former, None)
             };
             all.iter().copied().find(is_former)

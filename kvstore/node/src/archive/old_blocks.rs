@@ -30,10 +30,6 @@ pub(super) async fn drop_old_blocks(view: &ArchiveView, folders: &[Scope], since
         }
         let mut copies: Vec<_> = {
             let inventory = archive.inventory();
-            // An older state that is written again would hide a damaged newer one.
-            if inventory.certain_copy(*folder).is_err() {
-                continue;
-            }
             inventory.copy_ids(Some(*folder)).into_iter().filter_map(|id| inventory.copy(id)).collect()
         };
         copies.sort_by_key(|copy| copy.last.name.written_ms);
@@ -65,6 +61,8 @@ async fn keep_only_tokens(
     let (archive, id, written_ms) = (&view.archive, copy.last.name.copy, copy.last.name.written_ms + 1);
     let tokens = archive.read_tokens(&copy.last).await?;
     archive.inventory().check_accessible(id.scope(), Some(id.uid), copy.last.name.written_ms)?;
+    // An older state that is written again would hide a damaged newer one.
+    archive.inventory().certain_copy(id.scope())?;
     // The order matters: the upload of a session that returns after the check has a later time.
     let now_ms = Clock::unix_ms();
     view.group.consensus().barrier().await?;

@@ -161,8 +161,8 @@ impl ArchiveView {
 
     /// Fails if sessions have left for another archive than this one.
     pub async fn check_idle_mark(&self) -> Result<()> {
-        let has_idle_sessions = self.group.stored().has_idle_sessions();
-        if has_idle_sessions { self.archive.idle_mark.check().await } else { Ok(()) }
+        let must_have_mark = self.group.stored().depends_on_archive();
+        if must_have_mark { self.archive.idle_mark.check().await } else { Ok(()) }
     }
 
     /// Returns whether the cluster has neither a name nor a uid, and a session with that name may have left.

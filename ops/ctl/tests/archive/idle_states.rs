@@ -32,7 +32,7 @@ async fn no_older_state_takes_the_place_of_an_idle_session_whose_last_upload_is_
     node.kill();
     node.options_mut().sections += "\nkeep_blocks_ms = 1000";
     node.restart();
-    ask(&node, "archive prune");
+    assert!(ctl(&node, "archive prune").1.to_string().contains("damaged or incomplete"), "its blocks stay");
     assert!(is_refused(&engine(&node).await.sessions().get("a", &call).await, Refusal::Corrupt), "without its blocks");
     assert_eq!(ask(&node, "archive restore a")["blocks"], 5);
 }
@@ -79,6 +79,25 @@ async fn the_copies_for_former_weights_end_when_their_session_expires() {
         eventually(&node, "no copy is left", async || vault.files("sessions").is_empty()).await;
         assert!(is_refused(&ns.sessions().get("a", &call).await, Refusal::UnknownSession));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_former_copy_that_is_continued_outlives_the_one_that_had_superseded_it() {
+    let (vault, call) = (Vault::new(), Call::default());
+    let node = Node::start(large(vault.options(), RECORDS_LEAVE));
+    let ns = engine(&node).await;
+    session(&ns, "a", 1, 2).await;
+    all_leave(&node, &ns).await;
+    let former = ask(&node, "archive list a")["archived_sessions"][0]["copy_id"].as_str().unwrap().to_owned();
+    let ns = ns.update_weights("weights-2", &call).await.unwrap();
+    ns.sessions().open("a", &with_ttl(15_000), &call).await.unwrap();
+    all_leave(&node, &ns).await;
+    let ns = ns.update_weights("weights-1", &call).await.unwrap();
+    ask(&node, &format!("archive restore a --copy {former}"));
+    extend(&ns, "a", 1, 2..3).await.unwrap();
+    all_leave(&node, &ns).await;
+    eventually(&node, "one copy is deleted", async || copies(&node).len() < 2).await;
+    assert_eq!(copies(&node), ["a only_archived 3"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,6 +158,8 @@ async fn blocks_that_have_left_for_another_archive_are_not_reported_as_lost() {
     node.options_mut().sections = sections;
     node.restart();
     assert_eq!(engine(&node).await.sessions().open("a", &durable(), &call).await.unwrap().0.blocks, 2);
+    vault.unmount();
+    assert_eq!(ctl(&node, "session list").0, 0, "no record has left");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,7 +10,7 @@ use kvkeep_client::proto::{ArchivedSessionInfo, CheckArchiveReply, RestoreArchiv
 use kvkeep_help::examples;
 use serde_json::{Value, json};
 
-use crate::archive_pages::{ArchivePass, label};
+use crate::archive_pages::{ArchivePass, BATCH_SESSIONS, label};
 use crate::confirm::confirm;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
@@ -119,8 +119,8 @@ pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
     match command {
         ArchiveCommand::Status => status(server).await,
         ArchiveCommand::List { id, filter, limit } => {
-            let mut pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), "");
-            let all = pass.next_sessions(*limit as usize + 1).await?.unwrap_or_default();
+            let mut pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), None);
+            let all = pass.next_sessions(BATCH_SESSIONS.max(*limit as usize + 1)).await?.unwrap_or_default();
             drop(pass);
             let listed = &all[..all.len().min(*limit as usize)];
             let columns = |session: &_| if server.out.json { session_fields(session) } else { short_fields(session) };
@@ -131,15 +131,15 @@ pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
             check_readable(server).await
         }
         ArchiveCommand::Restore { id, new_id, copy, filter, resume, .. } => {
-            let pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), &resume.token);
+            let pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), Some(&resume.token));
             restore(server, pass, new_id.as_deref(), copy.as_deref()).await
         }
         ArchiveCommand::Prune { id, older_than, filter, idle, yes, resume } => {
-            let pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), &resume.token);
+            let pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), Some(&resume.token));
             prune(server, pass, *older_than, *idle, *yes).await
         }
         ArchiveCommand::Fsck { verify, resume } => {
-            fsck(server, ArchivePass::new(server, None, None, &resume.token), *verify).await
+            fsck(server, ArchivePass::new(server, None, None, Some(&resume.token)), *verify).await
         }
     }
 }
@@ -209,7 +209,7 @@ fn progress(server: &Server, total: u64, template: &str) -> ProgressBar {
 /// Restores a session of the own tenant whose namespace does not exist. Returns whether the archive has exactly one such session.
 pub async fn restore_with_namespace(server: &Server, id: &str, namespace: Option<&str>) -> Outcome<bool> {
     // Only administrators can list the archive.
-    let found = ArchivePass::new(server, Some(id), namespace, "").next_sessions(usize::MAX).await;
+    let found = ArchivePass::new(server, Some(id), namespace, None).next_sessions(usize::MAX).await;
     let mut found = found.ok().flatten().unwrap_or_default();
     found.retain(|session| session.tenant == server.client.hello().tenant && session.state == "only_archived");
     found.dedup_by_key(|session| label(session));
@@ -217,7 +217,7 @@ pub async fn restore_with_namespace(server: &Server, id: &str, namespace: Option
     restore_one(server, session, None, &progress(server, session.blocks, BLOCKS_BAR)).await.map(|_| true)
 }
 
-const BLOCKS_BAR: &str = "restore {wide_bar} {pos}/{len} blocks, {eta} left";
+const BLOCKS_BAR: &str = "restore {wide_bar} {pos}/{len} blocks, {eta} left\n{msg}";
 
 async fn restore_one(
     server: &Server,
@@ -248,11 +248,12 @@ struct Restored {
 
 /// Restores those of some sorted sessions that need it.
 async fn restore_some(
-    server: &Server,
+    pass: &ArchivePass<'_>,
     mut found: Vec<ArchivedSessionInfo>,
-    (id, new_id): (Option<&str>, Option<&str>),
+    new_id: Option<&str>,
     all: &mut Restored,
 ) -> Outcome {
+    let (server, id) = (pass.server, pass.id);
     // `--all` cannot restore a session whose id is in use. It is reported, so that nobody assumes that everything is back.
     found.retain(|session| new_id.is_some() || !is_in_cluster(session) || session.blocks_left);
     found.sort_by_cached_key(|session| {
@@ -269,7 +270,8 @@ async fn restore_some(
         return Err(Failure::usage("several namespaces have this session: choose one with --namespace")
             .advise(names.join(", ")));
     }
-    let bar = progress(server, found.iter().map(|session| session.blocks).sum(), BLOCKS_BAR);
+    let bar =
+        progress(server, found.iter().map(|session| session.blocks).sum(), BLOCKS_BAR).with_message(pass.progress());
     let results: Vec<_> = stream::iter(&found)
         .map(|session| restore_one(server, session, new_id, &bar))
         .buffered(RESTORES)
@@ -309,13 +311,14 @@ async fn restore_some(
 
 async fn restore(server: &Server, mut pass: ArchivePass<'_>, new_id: Option<&str>, copy: Option<&str>) -> Outcome {
     let (id, mut all) = (pass.id, Restored::default());
-    while let Some(mut found) = pass.next_sessions(0).await? {
+    while let Some(mut found) = pass.next_sessions(if id.is_some() { BATCH_SESSIONS } else { 1 }).await? {
         found.retain(|session| copy.is_none_or(|copy| copy == session.copy_id));
         if let Some(id) = id.filter(|_| found.is_empty()) {
             return check_readable(server).await.and(Err(no_session(id)));
         }
         pass.hide_progress();
-        restore_some(server, found, (id, new_id), &mut all).await?;
+        restore_some(&pass, found, new_id, &mut all).await?;
+        pass.set_done(format!("{} restored", counted(all.sessions, "session", "sessions")));
     }
     drop(pass);
     let Restored { attempts, sessions: restored, blocks, tokens, problems: failed, is_damaged: damaged } = all;
@@ -353,7 +356,8 @@ async fn prune(
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(older_than.unwrap_or_default());
     let mut spared = 0;
     while (id.is_some() || older_than.is_some()) && !pass.token().starts_with(ORPHANS) {
-        let Some(mut found) = pass.next_sessions(0).await? else { break };
+        let at_least = if yes && id.is_none() { 1 } else { BATCH_SESSIONS };
+        let Some(mut found) = pass.next_sessions(at_least).await? else { break };
         if let Some(id) = id.filter(|_| found.iter().all(is_in_cluster)) {
             let exists = || {
                 Failure::failed(format!("the cluster has the session {id}"))
@@ -381,6 +385,7 @@ async fn prune(
             let reply = pass.attempt(admin.prune_copies(ids, delete_idle, &server.long_call())).await?;
             (sessions, objects, bytes) =
                 (sessions + ids.len() as u64 - reply.kept_sessions, objects + reply.objects, bytes + reply.bytes);
+            pass.set_done(format!("{} deleted", counted(sessions, "session", "sessions")));
         }
     }
     // An id must not make a pass over a large archive necessary.
@@ -422,8 +427,10 @@ async fn fsck(server: &Server, mut pass: ArchivePass<'_>, verify: bool) -> Outco
         if page.next_page_token.is_empty() {
             break;
         }
-        pass.verified_bytes = all.verified_bytes;
         pass.advance(page.next_page_token, page.objects);
+        if all.verified_bytes > 0 {
+            pass.set_done(format!("{} verified", BinaryBytes(all.verified_bytes)));
+        }
     }
     drop(pass);
     let problems = show::list(&all.problems, |problem| fields!(problem => path, why));

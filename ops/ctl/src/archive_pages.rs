@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-use indicatif::{BinaryBytes, ProgressBar};
+use indicatif::ProgressBar;
 use kvkeep_client::ErrorKind;
 use kvkeep_client::proto::ArchivedSessionInfo;
 use kvkeep_core::ErrorKind as Refusal;
@@ -11,10 +11,12 @@ use kvkeep_core::ErrorKind as Refusal;
 use crate::failure::{Failure, Outcome};
 use crate::server::Server;
 
-/// Number of sessions that are sorted and handled together.
-const BATCH_SESSIONS: usize = 10_000;
+/// Number of sessions that a list sorts, or that a question counts.
+pub const BATCH_SESSIONS: usize = 10_000;
 /// Time between two lines of progress if there is no terminal for a progress bar.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
+/// Time until the first such line.
+const FIRST_REPORT: Duration = Duration::from_secs(1);
 
 /// Returns tenant and namespace of a session.
 pub fn label(session: &ArchivedSessionInfo) -> String {
@@ -23,7 +25,7 @@ pub fn label(session: &ArchivedSessionInfo) -> String {
 
 /// See the module.
 pub struct ArchivePass<'a> {
-    server: &'a Server,
+    pub server: &'a Server,
     /// Only the sessions with this id.
     pub id: Option<&'a str>,
     namespace: Option<&'a str>,
@@ -32,17 +34,20 @@ pub struct ArchivePass<'a> {
     /// The token after the last batch. `Some` and empty: the archive has ended.
     next: Option<String>,
     objects: u64,
-    /// Shown with the progress.
-    pub verified_bytes: u64,
+    /// What the command has done so far.
+    done: Option<String>,
+    is_resumable: bool,
     bar: ProgressBar,
-    reported: Instant,
+    next_report: Instant,
 }
 
 impl<'a> ArchivePass<'a> {
-    pub fn new(server: &'a Server, id: Option<&'a str>, namespace: Option<&'a str>, token: &str) -> Self {
+    /// `resume`: the value of `--resume`, if the command has that flag.
+    pub fn new(server: &'a Server, id: Option<&'a str>, namespace: Option<&'a str>, resume: Option<&str>) -> Self {
         let bar = if server.out.json { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
-        let (token, reported) = (token.to_owned(), Instant::now());
-        Self { server, id, namespace, token, next: None, objects: 0, verified_bytes: 0, bar, reported }
+        let (token, is_resumable) = (resume.unwrap_or_default().to_owned(), resume.is_some());
+        let next_report = Instant::now() + FIRST_REPORT;
+        Self { server, id, namespace, token, next: None, objects: 0, done: None, is_resumable, bar, next_report }
     }
 
     pub fn token(&self) -> &str {
@@ -54,19 +59,33 @@ impl<'a> ArchivePass<'a> {
     }
 
     fn advice(&self) -> Option<String> {
-        (!self.token.is_empty()).then(|| format!("`--resume {}` continues from here", self.token))
+        (self.is_resumable && !self.token.is_empty()).then(|| format!("`--resume {}` continues from here", self.token))
     }
 
     /// Records that everything before a token was handled, and that this many more objects were read.
     pub fn advance(&mut self, token: String, objects: u64) {
         (self.token, self.objects) = (token, self.objects + objects);
-        let verified = Some(self.verified_bytes)
-            .filter(|bytes| *bytes > 0)
-            .map(|bytes| format!("{} verified", BinaryBytes(bytes)));
-        let parts = [Some(format!("{} objects read", self.objects)), verified, self.advice()];
-        let progress = parts.into_iter().flatten().collect::<Vec<_>>().join(", ");
-        if self.bar.is_hidden() && !self.server.out.json && self.reported.elapsed() >= REPORT_EVERY {
-            self.reported = Instant::now();
+        self.show();
+    }
+
+    /// Records what the command has done so far.
+    pub fn set_done(&mut self, done: String) {
+        self.done = Some(done);
+        self.show();
+    }
+
+    /// Returns the line of progress.
+    pub fn progress(&self) -> String {
+        let read = (self.objects > 0).then(|| format!("{} objects read", self.objects));
+        [read, self.done.clone(), self.advice()].into_iter().flatten().collect::<Vec<_>>().join(", ")
+    }
+
+    fn show(&mut self) {
+        let progress = self.progress();
+        if self.bar.is_hidden() && !self.server.out.json && !progress.is_empty() && Instant::now() >= self.next_report {
+            // A line without a token is of little use, so the next one may follow soon.
+            let lacks_token = self.is_resumable && self.token.is_empty();
+            self.next_report = Instant::now() + if lacks_token { FIRST_REPORT } else { REPORT_EVERY };
             eprintln!("{progress}");
         }
         self.bar.set_message(progress);
@@ -88,7 +107,7 @@ impl<'a> ArchivePass<'a> {
         })
     }
 
-    /// Returns the next sessions, at least this many unless the archive ends, ordered by their names. Of sessions with the same name, the
+    /// Returns the sessions of the next pages, at least this many unless the archive ends, ordered by their names. Of sessions with the same name, the
     /// newest one is first. `None`: the last call has returned the end.
     pub async fn next_sessions(&mut self, at_least: usize) -> Outcome<Option<Vec<ArchivedSessionInfo>>> {
         if self.has_ended() {
@@ -109,7 +128,7 @@ impl<'a> ArchivePass<'a> {
                     && self.namespace.is_none_or(|name| name == s.namespace || name == label(s))
             }));
             token = page.next_page_token;
-            if token.is_empty() || all.len() >= at_least.max(BATCH_SESSIONS) {
+            if token.is_empty() || all.len() >= at_least {
                 break;
             }
         }

@@ -1,6 +1,8 @@
 //! Idle sessions leave the cluster, and return with any call. The archives of these tests count as large.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use kvkeep_client::sessions::{Conversation, ListSessions, OpenSession, Restore, SaveOptions, SessionInfo};
@@ -461,4 +463,36 @@ async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of
     let rounds = s3.rounds()[before..].to_vec();
     assert_eq!(rounds.len() as u64, UPLOADS + 2, "the listing, each head and the token ids");
     assert_eq!(rounds.iter().max().unwrap() - rounds.iter().min().unwrap() + 1, 3, "{rounds:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_interrupted_restore_or_prune_continues_at_the_token_that_it_has_printed() {
+    const SESSIONS: u64 = 80;
+    let (vault, call) = (Vault::new(), Call::default());
+    let old = Node::start(vault.options());
+    let ns = engine(&old).await;
+    for id in 0..SESSIONS {
+        ns.sessions().open(&id.to_string(), &durable(), &call).await.unwrap();
+    }
+    archived(&old).await;
+    drop(old);
+    for (command, total) in
+        [("restore --all", "restored_sessions"), ("prune --older-than 0s --yes", "deleted_sessions")]
+    {
+        // A page then has about 20 objects, and takes a second.
+        let limits = "max_deadline_ms = 4000\ndefault_deadline_ms = 4000".into();
+        let mut options = Options { limits, ..large(vault.options(), "") };
+        options.sections = options.sections.replace("requests_per_s = 2000", "requests_per_s = 20");
+        options.sections = options.sections.replace("list_interval_ms = 200", "list_interval_ms = 60000");
+        let node = Node::start(options);
+        let mut ctl = Command::new(env!("CARGO_BIN_EXE_kvkeepctl"));
+        ctl.env_clear().args(["--endpoint", &node.endpoint(), "archive"]).args(command.split(' '));
+        let mut running = ctl.stderr(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(running.stderr.take().unwrap()).lines().map(Result::unwrap);
+        let token = lines.find_map(|line| Some(line.split_once("--resume ")?.1.split_once('`')?.0.to_owned()));
+        running.kill().and_then(|()| running.wait()).unwrap();
+        let resumed = ask(&node, &format!("archive {command} --resume {}", token.expect("it has printed a token")));
+        assert!((1..SESSIONS).contains(&resumed[total].as_u64().unwrap()), "{resumed}");
+        assert_eq!(ask(&node, &format!("archive {command}"))[total], 0, "nothing was skipped");
+    }
 }

@@ -1,5 +1,6 @@
 """How long a prompt waits for its lookup, and what is counted. Uses a simulated namespace and no engine."""
 
+from concurrent.futures import Future
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -13,7 +14,7 @@ class Namespace:
     """A namespace with scripted results."""
 
     def __init__(self):
-        self.calls, self.done, self.waited = [], [], []
+        self.calls, self.done, self.waited, self.released = [], [], [], []
 
     def submit_lookup(self, query, *, queue, call):
         self.calls.append(call)
@@ -27,8 +28,11 @@ class Namespace:
         self.waited.append(seconds)
         return self.poll(queue, n)
 
-    def answer(self, reason=None, error=None):
-        prefix = SimpleNamespace(prefix_blocks=0, reason=reason, error=error, lease_id=None)
+    def release(self, lease_id):
+        self.released.append(lease_id)
+
+    def answer(self, reason=None, error=None, blocks=0, lease_id=None):
+        prefix = SimpleNamespace(prefix_blocks=blocks, reason=reason, error=error, lease_id=lease_id)
         self.done.append(SimpleNamespace(ticket=len(self.calls), lookup_results=[prefix]))
 
 
@@ -95,3 +99,30 @@ def test_a_step_waits_for_an_answer_only_where_nothing_is_computed():
     assert namespace.waited == []
     lookups.poll(idle=True)
     assert namespace.waited == [IDLE_WAIT]
+
+
+@pytest.mark.parametrize(
+    ("ending", "blocks", "released"),
+    [("more", 4, ["first"]), ("no more", 1, []), ("session late", 1, []), ("lookup late", 1, ["second"])],
+)
+def test_a_short_lookup_waits_for_its_idle_session_and_keeps_one_lease(monkeypatch, ending, blocks, released):
+    now, stored_blocks, namespace, stats = [100.0], Future(), Namespace(), Stats()
+    monkeypatch.setattr(module.time, "monotonic", lambda: now[0])
+    monkeypatch.setattr(module.Recalls, "begin", lambda *_: stored_blocks)
+    lookups = Lookups(bound(namespace), stats, 30.0)
+    assert lookups.ask("r", b"k" * 128, 32, None, 0.25, session="s", recall_seconds=4.0)
+    namespace.answer(blocks=1, lease_id="first")
+    # Three of the four blocks are missing, which is worth 3 s.
+    for seconds in (0.0, 2.9):
+        now[0] += seconds
+        assert lookups.answer("r", wait=False) is None
+    if ending != "session late":
+        stored_blocks.set_result(1 if ending == "no more" else 4)
+        lookups.answer("r", wait=False)
+    if "late" in ending:
+        now[0] += 0.2
+        lookups.answer("r", wait=False)
+    if len(namespace.calls) == 2:
+        namespace.answer(blocks=4, lease_id="second")
+    assert lookups.answer("r", wait=False).prefix.prefix_blocks == blocks
+    assert (namespace.released, stats.data["lookups"]) == (released, 1)

@@ -34,7 +34,7 @@ class Recalls:
     def begin(self, namespace: kvkeep.Namespace, session: str, seconds: float) -> Future[int] | None:
         """None: it is not worth it, or too many are waiting."""
         self._waiting = [recall for recall in self._waiting if not recall.done()]
-        if not session or seconds < MIN_WAIT or len(self._waiting) >= _MAX_WAITING:
+        if seconds < MIN_WAIT or len(self._waiting) >= _MAX_WAITING:
             return None
         self._waiting.append(self._pool.submit(stored_blocks, namespace, session, seconds))
         return self._waiting[-1]

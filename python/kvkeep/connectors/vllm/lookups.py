@@ -34,17 +34,15 @@ _LOST = ("unreachable", "restart")
 """Miss reasons of an unreachable server."""
 
 
-def answer_within(tokens: int, us_per_token: float | None, max_seconds: float) -> float:
-    """Returns the time in seconds that a prompt with this number of tokens waits for its lookup. It is `max_seconds` while the time per token is unknown:
+def worth_waiting(tokens: int, us_per_token: float | None, max_seconds: float) -> float:
+    """Returns the time in seconds that the cache of this number of tokens is worth. It is `max_seconds` while the time per token is unknown:
     an engine that has just started has nothing in its own cache."""
-    if us_per_token is None:
-        return max(MIN_ANSWER, max_seconds)
-    return max(MIN_ANSWER, min(ANSWER_SHARE * tokens * us_per_token / 1e6, max_seconds))
-
-
-def recall_within(tokens: int, us_per_token: float | None, max_seconds: float) -> float:
-    """As `answer_within`, without a minimum: the time that the whole prompt may wait for the blocks of an idle session."""
     return max_seconds if us_per_token is None else min(ANSWER_SHARE * tokens * us_per_token / 1e6, max_seconds)
+
+
+def answer_within(tokens: int, us_per_token: float | None, max_seconds: float) -> float:
+    """Returns the time in seconds that a prompt with this number of tokens waits for its lookup."""
+    return max(MIN_ANSWER, worth_waiting(tokens, us_per_token, max_seconds))
 
 
 def request_name(request_id: str) -> bytes:
@@ -62,6 +60,20 @@ class Found:
 
 
 @dataclass(slots=True)
+class Recall:
+    """What a lookup that falls short needs to bring back its idle session, and to ask again."""
+
+    session: str
+    blocks: int
+    """The length of the prompt."""
+    seconds: float
+    """How long the engine waits if the lookup has found none of them."""
+    ask_again: Callable[[], int | None]
+    stored_blocks: Future[int] | None = None
+    """The length of the session, while it is being brought back."""
+
+
+@dataclass(slots=True)
 class Pending:
     """A running lookup."""
 
@@ -70,15 +82,10 @@ class Pending:
     """Seconds that the engine waits for it."""
     wanted_at: float | None = None
     """When the engine first asked for the result."""
-    session: str = ""
-    recall_per_block: float = 0.0
-    """Seconds that the engine waits for an idle session, for each block that the lookup has not found."""
-    blocks: int = 0
-    submit: Callable[[], int | None] | None = None
-    """Sends the lookup again."""
+    recall: Recall | None = None
+    """None: the request has no session."""
     first: Found | None = None
-    """The result before the session was brought back. It counts if no better one arrives in time."""
-    recall: Future[int] | None = None
+    """The result before the recall began. It counts if no better one arrives in time."""
 
 
 class Lookups:
@@ -103,8 +110,8 @@ class Lookups:
         self, request_id: str, keys: bytes, key_len: int, info: kvkeep.RequestInfo, within: float, traceparent: str = "",
         session: str = "", recall_seconds: float = 0.0,
     ) -> bool:
-        """Starts a lookup. Returns False if too many are running. `within`: seconds after which it counts as a miss. `recall_seconds`: see
-        `recall_within`."""
+        """Starts a lookup. Returns False if too many are running. `within`: seconds after which it counts as a miss. `recall_seconds`: how
+        long the whole prompt may wait for the blocks of its idle `session`."""
         self.forget(request_id)
         call = kvkeep.Call(
             request_name(request_id), deadline=ANSWER_KEPT, info=info, late_lookups=self._late, traceparent=traceparent
@@ -116,13 +123,14 @@ class Lookups:
             return False
         self._late = 0
         self._asked[ticket] = (request_id, time.monotonic())
-        blocks, namespace = len(keys) // key_len, self._namespace
+        namespace = self._namespace
 
-        def submit() -> int | None:
+        def ask_again() -> int | None:
             again = kvkeep.Call(request_name(request_id), deadline=ANSWER_KEPT).uncounted()
             return namespace.submit_lookup(query, queue=_QUEUE, call=again)
 
-        self._pending[request_id] = Pending(ticket, within, None, session, recall_seconds / max(blocks, 1), blocks, submit)
+        recall = Recall(session, len(keys) // key_len, recall_seconds, ask_again) if session and keys else None
+        self._pending[request_id] = Pending(ticket, within, recall=recall)
         return True
 
     def report_speed(self, us_per_token: int) -> None:
@@ -161,18 +169,20 @@ class Lookups:
 
     def _begin_recall(self, pending: Pending, found: Found) -> bool:
         """Returns whether the request waits for its session, which may have the blocks that the lookup has not found."""
-        seconds = pending.recall_per_block * (pending.blocks - found.prefix.prefix_blocks)
-        pending.recall = self._recalls.begin(self._namespace, pending.session, seconds)
-        if pending.recall is not None:
+        if (recall := pending.recall) is None:
+            return False
+        seconds = recall.seconds * (1 - found.prefix.prefix_blocks / recall.blocks)
+        recall.stored_blocks = self._recalls.begin(self._namespace, recall.session, seconds)
+        if recall.stored_blocks is not None:
             pending.first, pending.wanted_at, pending.within = found, None, seconds
-        return pending.recall is not None
+        return recall.stored_blocks is not None
 
     def _follow_recall(self, request_id: str, pending: Pending, is_late: bool) -> None:
         """Repeats the lookup if the session has more blocks than it has found, and otherwise ends with the first result."""
-        is_over = is_late
-        if pending.recall is not None and pending.recall.done() and not is_late:
-            has_more, pending.recall = pending.recall.result() > pending.first.prefix.prefix_blocks, None
-            ticket = pending.submit() if has_more else None
+        recall, is_over = pending.recall, is_late
+        if recall.stored_blocks is not None and recall.stored_blocks.done() and not is_late:
+            has_more, recall.stored_blocks = recall.stored_blocks.result() > pending.first.prefix.prefix_blocks, None
+            ticket = recall.ask_again() if has_more else None
             is_over = ticket is None
             if ticket is not None:
                 pending.ticket, self._asked[ticket] = ticket, (request_id, time.monotonic())

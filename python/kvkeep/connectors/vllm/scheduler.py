@@ -18,7 +18,7 @@ from .announcer import Announcer
 from .engine import Engine
 from .handover import Handovers, Promise
 from .layout import Shape
-from .lookups import Found, Lookups, answer_within, recall_within
+from .lookups import Found, Lookups, answer_within, worth_waiting
 from .messages import Blocks, Load, Save, Step, WorkerReport
 from .metrics import Stats
 from .options import Options
@@ -309,7 +309,7 @@ class SchedulerSide:
         us_per_token = None if state.promise else self._speed.us_per_token
         within = answer_within(tokens, us_per_token, self._options.max_lookup_seconds)
         session = state.hints.session if state.hints.store else ""
-        recall = recall_within(tokens, us_per_token, self._options.max_lookup_seconds)
+        recall = worth_waiting(tokens, us_per_token, self._options.max_lookup_seconds)
         request_id = state.request.request_id
         return self._lookups.ask(request_id, keys, state.key_len, state.info, within, state.traceparent, session, recall)
 

@@ -27,7 +27,7 @@ use serde::Serialize;
 
 use crate::blocks::{block, key, keys, namespace, put_prefix, store, wrong_bytes};
 use crate::compare::{Case, Report, RoundArgs};
-use crate::measure::{Latencies, Sample, gb_per_s};
+use crate::measure::{Latencies, Sample, gb_per_s, median};
 use crate::node::{Node, NodeArgs};
 
 /// Size of a part of a session.
@@ -85,7 +85,7 @@ enum Reader {
     Get {
         has_nvme: bool,
     },
-    /// Asks for the record of each idle session, and then gets its blocks.
+    /// Asks for the records of idle sessions, and then gets their blocks.
     Return,
     Open,
 }
@@ -109,17 +109,17 @@ impl ArchiveRun {
             Case::new("open", Reader::Open),
         ];
         let read = async |reader: &mut Reader, _| {
+            let requests_per_gib = requests as f64 / (stored_bytes as f64 / f64::from(1 << 30));
+            let (mut sample, mut records) = (Sample::from([("upload_requests_per_gib", requests_per_gib)]), Vec::new());
             let took = match reader {
                 Reader::Plain => self.read_objects().await?,
-                Reader::Get { has_nvme } => self.get_sessions(*has_nvme, false).await?,
-                Reader::Return => self.get_sessions(true, true).await?,
+                Reader::Get { has_nvme } => self.get_sessions(*has_nvme, None).await?,
+                Reader::Return => self.get_sessions(true, Some(&mut records)).await?,
                 Reader::Open => self.open_sessions().await?,
             };
-            let requests_per_gib = requests as f64 / (stored_bytes as f64 / f64::from(1 << 30));
-            Ok(Sample::from([
-                ("gb_per_s", gb_per_s(stored_bytes, took)),
-                ("upload_requests_per_gib", requests_per_gib),
-            ]))
+            sample.insert("gb_per_s", gb_per_s(stored_bytes, took));
+            sample.extend((!records.is_empty()).then(|| ("record_ms", median(&records))));
+            Ok(sample)
         };
         report.measure(&command.rounds, &mut reads, read).await;
         report.ratio("get", "plain client", "gb_per_s");
@@ -246,8 +246,10 @@ impl ArchiveRun {
         node.kill().await.map(|()| took)
     }
 
-    /// Gets all sessions from a new node into registered memory, two at a time.
-    async fn get_sessions(&self, has_nvme: bool, are_idle: bool) -> anyhow::Result<Duration> {
+    /// Gets all sessions from a new node into registered memory, two at a time. With `records`, the sessions are idle, and it receives
+    /// the milliseconds until a lookup finds each one.
+    async fn get_sessions(&self, has_nvme: bool, records: Option<&mut Vec<f64>>) -> anyhow::Result<Duration> {
+        let are_idle = records.is_some();
         let settings = self.settings("read", if are_idle { AS_LARGE } else { "" });
         let (node, namespace) = self.start("read", has_nvme, &settings).await?;
         let (call, part_bytes, mut regions) = (Call::default(), PART_BYTES as usize, Vec::new());
@@ -263,11 +265,6 @@ impl ArchiveRun {
             regions.push((ids, region));
         }
         let get = async |(ids, region): &(Range<u64>, Region)| {
-            if are_idle {
-                namespace.sessions().get(&ids.start.to_string(), &call).await?;
-                let found = namespace.lookup(&LookupQuery::of(keys(ids.clone())), &call).await?.prefix_blocks;
-                ensure!(u64::from(found) == ids.end - ids.start, "a lookup misses blocks of an idle session");
-            }
             let items: Vec<_> = ids.clone().map(|id| GetItem::of(key(id))).collect();
             // SAFETY: only this call uses the region.
             let places: Vec<_> =
@@ -280,6 +277,15 @@ impl ArchiveRun {
             Ok(())
         };
         wait_until_calm(&node).await;
+        if let Some(records) = records {
+            for ids in self.session_ids() {
+                let (query, began) = (LookupQuery::of(keys(ids.clone())), Instant::now());
+                namespace.sessions().get(&ids.start.to_string(), &call).await?;
+                let found = namespace.lookup(&query, &call).await?.prefix_blocks;
+                records.push(began.elapsed().as_secs_f64() * 1e3);
+                ensure!(found as usize == query.keys.len(), "a lookup misses blocks of an idle session");
+            }
+        }
         let began = Instant::now();
         stream::iter(&regions).map(get).buffer_unordered(2).try_collect::<()>().await?;
         let (took, mut landed) = (began.elapsed(), vec![0; part_bytes]);

@@ -1,6 +1,6 @@
 """Compares Python with Rust, in pairs: gets of 64 blocks of 1 MiB into a region, and lookups of 4,096 keys.
 
-    PROFILE=release python/tests/run.sh bench [--pairs 41] [--window-ms 100] [--json FILE]
+    PROFILE=release tests/run --script python/tests/bench.py target/release/examples/engine_speed [--pairs 41] [--window-ms 100] [--json FILE]
 
 The Rust program is built with `cargo build --release -p kvkeep-client --example engine_speed`. The server is the `kvkeepd` in KVKEEP_KVKEEPD. The order
 of each pair is random. The report has the medians of all windows, the best windows, and their ratios. Lower bound of a get: one copy by the server

@@ -1,18 +1,15 @@
-"""Starts a real kvkeepd for the tests. `python/tests/run.sh` sets its path and the path of the package.
+"""Starts a real kvkeepd for the tests. `tests/run` sets its path and the path of the package.
 
 All tests of a module share `server`, and each has its own namespace in it (`ns`). The server `own` belongs to one test, which can kill it.
 """
 
 import os
-import shutil
-import signal
-import subprocess
-import tempfile
 import time
 import uuid
 from pathlib import Path
 
 import pytest
+from testbed import Kvkeepd, eventually, sizes
 
 import kvkeep
 
@@ -46,15 +43,6 @@ def collect(ns: kvkeep.Namespace, queue: int, n: int) -> list[kvkeep.Completion]
     return done
 
 
-def eventually(what, within: float = 30):
-    """Waits until `what()` is true."""
-    until = time.monotonic() + within
-    while not (answer := what()):
-        assert time.monotonic() < until, f"it did not become so within {within} s"
-        time.sleep(0.02)
-    return answer
-
-
 def example(heading: str) -> str:
     """Returns the program in this section of docs/python.md."""
     page = (Path(__file__).parents[2] / "docs/python.md").read_text()
@@ -62,54 +50,16 @@ def example(heading: str) -> str:
     return section.split("```python\n")[1].split("```")[0]
 
 
-class Server:
-    """A kvkeepd that a test can kill, stop and start again with the same data."""
+class Server(Kvkeepd):
+    """A running kvkeepd, which a test can configure with environment variables."""
 
     def __init__(self) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="kvk-"))
-        shm = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
-        self.arena = Path(tempfile.mkdtemp(prefix="kvk-", dir=shm))
-        self.socket = self.folder / "s"
-        self.endpoint = f"unix:{self.socket}"
-        self.process: subprocess.Popen | None = None
-        self.start()
+        super().__init__("--listen", "127.0.0.1:0", *sizes("256MiB", "256MiB"))
+        self.start_or_close()
 
-    def start(self, *flags: str) -> None:
-        with open(self.folder / "log", "ab") as log:
-            self.process = subprocess.Popen(
-                [
-                    os.environ["KVKEEP_KVKEEPD"],
-                    *("--data-dir", self.folder / "data", "--unix-socket", self.socket, "--listen", "127.0.0.1:0"),
-                    *("--dram-dir", self.arena, "--dram-bytes", "256MiB", "--nvme-bytes", "256MiB"),
-                    *("--keep-free-bytes", "0", *flags),
-                ],
-                stdout=subprocess.PIPE,
-                stderr=log,
-            )
-        for line in self.process.stdout:
-            if b" ready listen=" in line:
-                self.ready = line.decode()
-                return
-        pytest.fail(f"kvkeepd did not start:\n{(self.folder / 'log').read_text()[-4000:]}")
-
-    def stop(self) -> None:
-        """Stops the process, and returns when all its threads have stopped."""
-        self.process.send_signal(signal.SIGSTOP)
-        tasks = Path(f"/proc/{self.process.pid}/task")
-        eventually(lambda: all(") T" in (task / "stat").read_text() for task in tasks.iterdir()))
-
-    def go_on(self) -> None:
-        self.process.send_signal(signal.SIGCONT)
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
-    def end(self) -> None:
-        if self.process.poll() is None:
-            self.kill()
-        shutil.rmtree(self.folder, ignore_errors=True)
-        shutil.rmtree(self.arena, ignore_errors=True)
+    def start(self, *flags: str) -> "Server":
+        self.environment = {name: value for name, value in os.environ.items() if name.startswith("KVKEEP_")}
+        return super().start(*flags)
 
     def client(self, **more) -> kvkeep.Client:
         return kvkeep.Client(self.endpoint, **more)
@@ -125,14 +75,14 @@ class Server:
 def server():
     server = Server()
     yield server
-    server.end()
+    server.close()
 
 
 @pytest.fixture
 def own():
     server = Server()
     yield server
-    server.end()
+    server.close()
 
 
 @pytest.fixture

@@ -170,7 +170,7 @@ def test_a_server_that_starts_later_is_named_and_then_used(own, caplog):
 
 
 def test_a_child_that_is_forked_before_the_choice_makes_it_itself(own):
-    own.stop()
+    own.pause()
     engines = Engines(own)
     bound = engines.start()
     child = os.fork()
@@ -179,6 +179,6 @@ def test_a_child_that_is_forked_before_the_choice_makes_it_itself(own):
             os._exit(int(found(fill(bound.wait(60))) != 2))
         except (kvkeep.Error, AssertionError, AttributeError):
             os._exit(2)
-    own.go_on()
+    own.resume()
     assert os.waitpid(child, 0)[1] == 0
     engines.close()

@@ -280,7 +280,7 @@ def test_a_private_session_keeps_its_branches_under_its_key(monkeypatch, tmp_pat
     (tmp_path / "key").write_text("ab" * 32)
     monkeypatch.setenv("KVKEEP_KEY_FILE", str(tmp_path / "key"))
     server = Server()
-    request.addfinalizer(server.end)
+    request.addfinalizer(server.close)
     shared = open_namespace(server)
     ns = open_namespace(server, shared.sessions.open_private("bob", durability="durable")[0])
     say(ns, text(1, 20))
@@ -297,7 +297,7 @@ def test_the_archive_has_the_branches_and_deletes_them_with_their_session(monkey
     (tmp_path / "kvkeep.toml").write_text(f'[archive]\nurl = "{tmp_path}/archive"\ndelay_ms = 100\n')
     monkeypatch.setenv("KVKEEP_CONFIG", str(tmp_path / "kvkeep.toml"))
     server = Server()
-    request.addfinalizer(server.end)
+    request.addfinalizer(server.close)
     ns, chat = open_namespace(server), text(1, 70)
     say(ns, chat, "ada")
     say(ns, chat + [1])
@@ -306,7 +306,7 @@ def test_the_archive_has_the_branches_and_deletes_them_with_their_session(monkey
     if is_lost:
         server.kill()
         shutil.rmtree(server.folder / "data")
-        shutil.rmtree(server.arena)
+        shutil.rmtree(server.memory)
         server.start()
         ns = open_namespace(server)
     assert ns.sessions.delete("bob")
@@ -321,7 +321,7 @@ def start_with(settings, monkeypatch, tmp_path, request):
     (tmp_path / "kvkeep.toml").write_text(settings)
     monkeypatch.setenv("KVKEEP_CONFIG", str(tmp_path / "kvkeep.toml"))
     server = Server()
-    request.addfinalizer(server.end)
+    request.addfinalizer(server.close)
     return server
 
 
@@ -438,7 +438,7 @@ def test_the_history_makes_a_session_whole_after_a_lost_disk(own):
     say(ns, chat)
     own.kill()
     shutil.rmtree(own.folder / "data/nvme")
-    shutil.rmtree(own.arena)
+    shutil.rmtree(own.memory)
     own.start("--forget-lost-blocks")
     ns = open_namespace(own)
     ctl(own, "fsck", code=4)

@@ -109,7 +109,7 @@ def test_weights_that_changed_are_misses(server):
 def test_every_way_carries_the_same_bytes(server):
     keys, written = prefix(3), blocks(3)
     format = layout()
-    http = next(f"http://{word.removeprefix('listen=')}" for word in server.ready.split() if word.startswith("listen="))
+    http = f"http://{server.address}"
     for n, (endpoint, transport) in enumerate([(server.endpoint, "socket"), (http, "port")]):
         client = kvkeep.Client(endpoint, transport=transport, liveness_timeout=5.0)
         with client.namespace("ways", format, "weights") as ns:

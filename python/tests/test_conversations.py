@@ -127,7 +127,7 @@ def test_no_turn_is_lost_while_a_node_of_a_cluster_fails(monkeypatch, tmp_path, 
         monkeypatch.setenv("KVKEEP_NODES_LISTEN", address)
         monkeypatch.setenv("KVKEEP_NODE_NAME", name)
         nodes.append(Server())
-        request.addfinalizer(nodes[-1].end)
+        request.addfinalizer(nodes[-1].close)
         monkeypatch.setenv("KVKEEP_JOIN", os.environ.get("KVKEEP_JOIN", address))
     eventually(lambda: all(node["session_log"] != "learner" for node in ctl(nodes[2], "node", "list")["nodes"]), 60)
     ns, chat, title = open_namespace(nodes[2]), text(1, 100), text(2, 5)

@@ -98,7 +98,7 @@ def test_a_gap_is_a_value_and_a_snapshot_mends_it(tmp_path, monkeypatch):
             with ns.watch_events(snapshot=True) as events:
                 assert {e.key for e in snapshot(events)} == set(keys)
     finally:
-        server.end()
+        server.close()
 
 
 @pytest.mark.parametrize("how", ["close", "namespace"])

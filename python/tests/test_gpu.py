@@ -69,14 +69,14 @@ def test_a_suspended_server_is_a_miss_long_before_the_deadline(own, driver, gpu)
     ns, keys, written = own.namespace(liveness_timeout=0.1), prefix(BLOCKS), os.urandom(BLOCKS * BLOCK)
     source, into = Tensor(driver, gpu, written), Tensor(driver, gpu, bytes(BLOCKS * BLOCK))
     eventually(lambda: ns.put_from(keys, source.slices()).all_kept)
-    own.stop()
+    own.pause()
     started = time.monotonic()
     got = ns.get_into(keys, into.slices(), call=kvkeep.Call(deadline=60, order=gpu.order()))
     seconds = time.monotonic() - started
     assert (got.hits, got.reason, got.in_doubt) == (0, "unreachable", [])
     assert into.content() == bytes(BLOCKS * BLOCK)
     assert seconds < 20, "the call takes 0.1 s on an idle machine"
-    own.go_on()
+    own.resume()
     eventually(lambda: ns.get_into(keys, into.slices(), call=kvkeep.Call(order=gpu.order())).all_hit)
     assert into.content() == written
 

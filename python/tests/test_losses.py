@@ -59,7 +59,7 @@ def test_a_server_that_is_lost_is_misses_and_hits_again_when_it_is_back(own, how
         if how == "killed":
             own.kill()
         else:
-            own.stop()
+            own.pause()
         every_method_misses(ns, keys)
         assert ns.describe()["state"] == "lost" and ns.describe()["why"]
         with pytest.raises(kvkeep.Error) as error:
@@ -68,7 +68,7 @@ def test_a_server_that_is_lost_is_misses_and_hits_again_when_it_is_back(own, how
         if how == "killed":
             own.start()
         else:
-            own.go_on()
+            own.resume()
         eventually(lambda: hits(ns, keys, written))
         assert ns.counters()["lost"] > 0
 

@@ -125,7 +125,7 @@ def test_nothing_dangles_when_the_namespace_or_the_server_is_gone(own):
 
 
 def test_misses_are_values(own, tmp_path):
-    http = next(f"http://{word.removeprefix('listen=')}" for word in own.ready.split() if word.startswith("listen="))
+    http = f"http://{own.address}"
     with own.namespace(liveness_timeout=0.1) as ns:
         keys = prefix(2)
         eventually(lambda: ns.put_from(keys, blocks(2)).all_kept)

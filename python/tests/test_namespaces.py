@@ -32,7 +32,7 @@ def test_a_list_fails_if_the_server_is_missing_or_silent(own: Server, tmp_path: 
     with pytest.raises(kvkeep.Error) as missing:
         kvkeep.Client(f"unix:{tmp_path}/s").namespaces()
     assert missing.value.kind == "unreachable"
-    own.stop()
+    own.pause()
     with pytest.raises(kvkeep.Error) as silent:
         own.client().namespaces(timeout=0.2)
     assert silent.value.kind == "late"

@@ -84,4 +84,4 @@ def test_a_private_session_has_its_own_namespace_and_needs_encryption(ns, monkey
         assert name not in str(unknown.value)
         assert own.sessions.delete("a")
     finally:
-        server.end()
+        server.close()

@@ -1,7 +1,6 @@
 """vLLM with the trained model behind kvkeep-gateway, started as docs/gateway.md says."""
 
 import contextlib
-import os
 import sys
 from pathlib import Path
 
@@ -10,7 +9,6 @@ from harness import free_port
 from services import Services
 
 sys.path.append(str(Path(__file__).parents[1] / "gateway"))
-os.environ.setdefault("KVKEEP_PROGRAMS", str(Path(os.environ["KVKEEP_KVKEEPD"]).parent))
 
 from programs import Gateway, Server, eventually
 

@@ -1,7 +1,7 @@
 """Measures vLLM on this machine's CPU, with and without KVKeep.
 
-    tests/engines/run bench                 all parts (an hour and a half)
-    tests/engines/run bench ttft turns      some parts; the results of the others stay in the file
+    PROFILE=release tests/run --script tests/engines/bench.py                 all parts (an hour and a half)
+    PROFILE=release tests/run --script tests/engines/bench.py ttft turns      some parts; the results of the others stay in the file
 
 It writes target/engines/bench.json, and its tables to bench.md beside it. The parts are in bench_speed.py, bench_faults.py (failing
 servers), bench_use.py (conversations and documents), beside.py (other stores), busy_host.py (vLLM's own tools on a busy host) and bench_hints.py.

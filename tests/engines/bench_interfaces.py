@@ -1,6 +1,6 @@
 """Compares KVKeep with other stores at the storage interfaces of LMCache, vLLM and SGLang. It needs redis-server, and takes 10 minutes.
 
-    tests/engines/run bench_interfaces.py [--rounds N] [--mooncake VENV] [WORD ...]      the cases with all these words in their names
+    PROFILE=release tests/run --script tests/engines/bench_interfaces.py [--rounds N] [--mooncake VENV] [WORD ...]      the cases with all these words in their names
 
 In each round, every store starts empty with its default settings, in random order. It stores six batches and then loads them, of which
 the first is a warm-up. For a load from disk, the store is restarted without its memory or page cache, and the time includes the lookup.

@@ -17,7 +17,7 @@ def write(result: dict, page: Path) -> None:
     lines = [
         "# Benchmarks with engines",
         "",
-        "`tests/engines/run bench` creates this page from [bench.json](bench.json).",
+        "`PROFILE=release tests/run --script tests/engines/bench.py` creates this page from [bench.json](bench.json).",
         "",
         f"vLLM {v['vllm']} on the CPU, torch {v['torch']}, kvkeep {v['kvkeep']}, {m['cpus']} CPUs ({m['cpu']}), {m['memory_gib']} GiB of memory, no GPU.",
         f"The model has {model['parameters_millions']} million random parameters, a KV cache of {model['kv_bytes_per_token'] // 1024} KiB per token, and",

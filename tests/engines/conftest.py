@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
-import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-
-from harness import KVKEEPD, Engine, Server, prompt
+from harness import HERE, Engine, Server, prompt
 
 
-def pytest_configure(config):
-    if not KVKEEPD:
-        raise pytest.UsageError("no kvkeepd: build it (make build), or name it with KVKEEP_KVKEEPD")
+@pytest.fixture(scope="session", autouse=True)
+def working_directory():
+    """The programs that tests start with `python -c` import the modules of this folder."""
+    with contextlib.chdir(HERE):
+        yield
 
 
 @pytest.fixture(scope="session")

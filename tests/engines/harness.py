@@ -10,16 +10,16 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 import urllib.request
 from pathlib import Path
+
+from testbed import Kvkeepd, eventually, free_port
 
 HERE = Path(__file__).resolve().parent
 ENVIRONMENT = Path(sys.prefix).parent
 MODELS = ENVIRONMENT / "models"
 KVKEEPD = os.environ.get("KVKEEP_KVKEEPD") or shutil.which("kvkeepd")
-KVKEEPCTL = os.environ.get("KVKEEP_KVKEEPCTL") or (KVKEEPD and str(Path(KVKEEPD).with_name("kvkeepctl")))
 ON_DEVICE = "KVKEEP_TEST_CUDA" in os.environ
 """The KV cache counts as memory of a GPU, see fake_gpu.py."""
 BLOCK = 32
@@ -35,15 +35,10 @@ def prompt(seed: int, tokens: int) -> list[int]:
 
 def wait_until(true, seconds: float, what: str, every: float = 0.05):
     """Waits until `true()` is true. The error names `what`."""
-    until = time.monotonic() + seconds
-    while not (value := true()):
-        if time.monotonic() > until:
-            raise AssertionError(f"not within {seconds} s: {what}")
-        time.sleep(every)
-    return value
+    return eventually(true, seconds, what, every)
 
 
-class Server:
+class Server(Kvkeepd):
     """A `kvkeepd` with its data in a folder. It listens on a Unix socket, or on two ports of 127.0.0.1."""
 
     def __init__(
@@ -57,80 +52,30 @@ class Server:
         **environment: str,
     ):
         """`ports`: for gRPC and for the block protocol."""
-        self.folder, self.dram, self.nvme = Path(folder), dram, nvme
-        self.environment, self.preload, self.ports = environment, preload, ports
-        self.arena = Path(tempfile.mkdtemp(prefix="kvkeep-engines-", dir="/dev/shm"))
-        self.process: subprocess.Popen | None = None
-        self.endpoint = f"127.0.0.1:{ports[0]}" if ports else f"unix:{self.folder}/kvkeepd.sock"
+        settings = {"KVKEEP_NVME_BYTES": nvme} if nvme != "off" else {"KVKEEP_NO_NVME": "true"}
+        if ports:
+            grpc, block = (f"127.0.0.1:{port}" for port in ports)
+            settings |= {"KVKEEP_LISTEN": grpc, "KVKEEP_BLOCK_LISTEN": block, "KVKEEP_UNIX_SOCKET": "off"}
+        else:
+            settings["KVKEEP_LISTEN"] = "off"
+        settings |= environment | ({"LD_PRELOAD": preload} if preload else {})
+        super().__init__("--dram-bytes", dram, data=Path(folder), environment=settings)
+        self.folder, self.arena = self.data, self.memory
+        self.endpoint = grpc if ports else self.endpoint
         self._metrics_at: str | None = None
 
     def start(self) -> Server:
         self.folder.mkdir(parents=True, exist_ok=True)
-        environment = {k: v for k, v in os.environ.items() if not k.startswith("KVKEEP_")}
-        environment |= {"KVKEEP_NVME_BYTES": self.nvme} if self.nvme != "off" else {"KVKEEP_NO_NVME": "true"}
-        if self.ports:
-            grpc, block = (f"127.0.0.1:{port}" for port in self.ports)
-            environment |= {"KVKEEP_LISTEN": grpc, "KVKEEP_BLOCK_LISTEN": block, "KVKEEP_UNIX_SOCKET": "off"}
-        else:
-            environment["KVKEEP_LISTEN"] = "off"
-        environment |= self.environment
-        if self.preload:
-            environment["LD_PRELOAD"] = self.preload
-        log = open(self.folder.with_suffix(".log"), "ab")
         self._metrics_at = f"127.0.0.1:{free_port()}"
-        self.process = subprocess.Popen(
-            [
-                KVKEEPD,
-                "--data-dir",
-                self.folder,
-                "--dram-bytes",
-                self.dram,
-                "--dram-dir",
-                self.arena,
-                "--metrics-listen",
-                self._metrics_at,
-            ],
-            stdout=subprocess.PIPE,
-            stderr=log,
-            env=environment,
-        )
-        line = self.process.stdout.readline().decode()
-        assert "ready" in line, f"kvkeepd did not start: {self.folder.with_suffix('.log')}"
-        return self
+        return super().start("--metrics-listen", self._metrics_at)
 
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait()
-
-    def lose_power(self) -> None:
-        """Kills the server and removes the files of its DRAM tier."""
-        self.kill()
-        for arena in self.arena.iterdir():
-            shutil.rmtree(arena)
-
-    def stop(self) -> None:
-        if self.process and self.process.poll() is None:
-            self.process.send_signal(signal.SIGCONT)
-            self.process.terminate()
-            self.process.wait(90)
-
-    def pause(self) -> None:
-        """Stops the process, and returns when all its threads have stopped."""
-        self.process.send_signal(signal.SIGSTOP)
-        os.waitpid(self.process.pid, os.WUNTRACED)
-
-    def resume(self) -> None:
-        self.process.send_signal(signal.SIGCONT)
+    lose_power = Kvkeepd.lose_memory
 
     def close(self) -> None:
-        self.stop()
-        shutil.rmtree(self.arena, ignore_errors=True)
-
-    def ctl(self, *words: str) -> dict:
-        out = subprocess.run(
-            [KVKEEPCTL, "--endpoint", self.endpoint, "--json", *words], capture_output=True, check=True, timeout=60
-        )
-        return json.loads(out.stdout)
+        try:
+            self.stop()
+        finally:
+            super().close()
 
     def status(self) -> dict:
         return self.ctl("status")
@@ -174,14 +119,6 @@ class Server:
             wait_until(quiet, seconds, "the server is quiet", every=0.1)
         except AssertionError as e:
             raise AssertionError(f"{e}; parts put, present, refused, dirty bytes, reservations: {seen[-1]}") from None
-
-
-def free_port() -> int:
-    import socket
-
-    with socket.socket() as s:
-        s.bind(("127.0.0.1", 0))
-        return s.getsockname()[1]
 
 
 class Engine:

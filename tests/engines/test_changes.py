@@ -1,6 +1,6 @@
 """Runs the table of changes in docs/identity.md. The peers' columns run only with KVKEEP_TEST_PEERS=1.
 
-tests/engines/run test_changes.py -k "tier and yarn"
+tests/run tests/engines/test_changes.py -k "tier and yarn"
 """
 
 import os

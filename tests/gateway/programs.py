@@ -3,51 +3,38 @@
 import functools
 import json
 import os
-import random
 import shutil
-import signal
 import subprocess
-import tempfile
-import time
 import urllib.error
 import urllib.request
 from pathlib import Path
 
 import openai
 import pytest
+from testbed import Kvkeepd, Process, own_host, program, sizes
+from testbed import eventually as eventually  # noqa: PLC0414 - the tests import it from here
 
 REPOSITORY = Path(__file__).parents[2]
-START_SECONDS = 120
 DIRECT = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def program(name):
-    found = shutil.which(name, path=os.environ["KVKEEP_PROGRAMS"])
-    assert found, f"{os.environ['KVKEEP_PROGRAMS']} has no {name}: build it"
-    return found
+LLAMA_BUILD = os.environ.get("KVKEEP_TEST_LLAMA") or "oldest"
+# The number of each build, and what its package reports instead, because it was compiled without llama.cpp's git history.
+LLAMA_BUILDS = {"oldest": (9222, "b1-3c585b3"), "newest": (11549, "b0-unknown")}
 
 
 @functools.cache
-def llama(what):
+def llama(what, build=LLAMA_BUILD):
     """Returns the path of llama.cpp's `server`, or of a small real `model`."""
-    if not (shutil.which("micromamba") or shutil.which("llama-server")):
+    if build == "oldest" and not (shutil.which("micromamba") or shutil.which("llama-server")):
         pytest.skip("needs llama-server, or micromamba to install it")
     return subprocess.run(
-        [REPOSITORY / "ops/deps/llama", what], check=True, stdout=subprocess.PIPE, text=True
+        [REPOSITORY / "ops/deps/llama", what],
+        env=os.environ | {"KVKEEP_TEST_LLAMA": build},
+        check=True,
+        stdout=subprocess.PIPE,
+        text=True,
     ).stdout.strip()
-
-
-def own_host():
-    """Returns a loopback address that nothing else uses, so that its ports stay free while a program is down."""
-    return ".".join(["127", *(str(random.SystemRandom().randint(2, 254)) for _ in range(3))])
-
-
-def eventually(what, within=30):
-    until = time.monotonic() + within
-    while not (answer := what()):
-        assert time.monotonic() < until, f"it did not become so within {within} s"
-        time.sleep(0.02)
-    return answer
 
 
 def http(url, body=None, headers=(), method=None):
@@ -61,110 +48,27 @@ def http(url, body=None, headers=(), method=None):
         return error.code, json.load(error)
 
 
-class Program:
-    """Starts at once. As a context manager, it ends with its files."""
+class Program(Process):
+    """Starts at once, on an address of its own."""
 
     def __init__(self, flags=(), environment=()):
-        self.flags, self.environment, self.host = list(flags), dict(environment), own_host()
-        self.folder = Path(tempfile.mkdtemp(prefix="kvk-"))
-        self.memory = Path(tempfile.mkdtemp(prefix="kvk-", dir="/dev/shm"))
-        self.process = None
-        try:
-            self.start()
-        except BaseException:
-            self.close()
-            raise
-
-    def start(self, wait=True):
-        inherited = {name: value for name, value in os.environ.items() if not name.startswith(("KVKEEP_", "AWS_"))}
-        with open(self.folder / "log", "ab") as log:
-            self._log_start = log.tell()
-            command = [str(word) for word in self.command() + self.flags]
-            self.process = subprocess.Popen(command, stdout=log, stderr=log, env=inherited | self.environment)
-        if wait:
-            self.wait()
-
-    def wait(self):
-        def has_started():
-            assert self.process.poll() is None, f"{self.process.args[0]} has ended:\n{self.log()[-4000:]}"
-            return self.is_ready()
-
-        eventually(has_started, START_SECONDS)
-
-    def log(self):
-        """Returns the output since the last start."""
-        return (self.folder / "log").read_bytes()[self._log_start :].decode(errors="replace")
-
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
-
-    def stop(self):
-        self.process.send_signal(signal.SIGTERM)
-        return self.process.wait(60)
-
-    def restart(self):
-        self.kill()
-        self.start()
-
-    def close(self):
-        if self.process:
-            self.kill()
-        shutil.rmtree(self.folder)
-        shutil.rmtree(self.memory, ignore_errors=True)
-
-    def __enter__(self):
-        return self
-
-    def __exit__(self, failure, *_):
-        if failure:
-            print(self.log()[-4000:])
-        self.close()
+        super().__init__(*flags, environment=environment)
+        self.host, self.folder, self.memory = own_host(), self.log_file.parent, self.temporary_folder(in_memory=True)
+        self.start_or_close()
 
 
-class Server(Program):
-    """A kvkeepd. `{host}` in a flag stands for its address."""
+class Server(Kvkeepd):
+    """Starts at once. `{host}` in a flag stands for its address."""
 
     def __init__(self, *flags, dram="256MiB", nvme="512MiB", environment=()):
-        self.sizes = ["--dram-bytes", dram, *(["--nvme-bytes", nvme] if nvme else ["--no-nvme"])]
-        super().__init__(flags, environment)
-
-    @property
-    def endpoint(self):
-        return f"unix:{self.folder}/socket"
-
-    @property
-    def tcp(self):
-        return f"{self.host}:7070"
-
-    def command(self):
-        self.flags = [str(flag).replace("{host}", self.host) for flag in self.flags]
-        folders = ["--data-dir", self.folder / "data", "--dram-dir", self.memory, "--keep-free-bytes", "0"]
-        return [
-            program("kvkeepd"),
-            *folders,
-            *self.sizes,
-            "--unix-socket",
-            self.folder / "socket",
-            "--listen",
-            self.tcp,
-        ]
-
-    def is_ready(self):
-        return " ready listen=" in self.log()
-
-    def lose_memory(self):
-        """Kills the server and deletes its DRAM tier, as a restart of its host does."""
-        self.kill()
-        shutil.rmtree(self.memory)
-        self.memory.mkdir(mode=0o700)
-
-    def ctl(self, *words, check=True):
-        """Returns the JSON that kvkeepctl prints."""
-        command = [program("kvkeepctl"), "--json", "--endpoint", self.endpoint, *map(str, words)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-        assert not check or done.returncode == 0, done.stdout + done.stderr
-        return json.loads(done.stdout or "null")
+        self.host = own_host()
+        self.tcp = f"{self.host}:7070"
+        flags = [str(flag).replace("{host}", self.host) for flag in flags]
+        super().__init__("--listen", self.tcp, *sizes(dram, nvme), *flags, environment=environment)
+        # Tests copy and replace the data folder, so the socket is outside of it.
+        self.flags += ["--unix-socket", self.folder / "socket"]
+        self.endpoint = f"unix:{self.folder}/socket"
+        self.start_or_close()
 
 
 class Gateway(Program):
@@ -193,8 +97,8 @@ class Gateway(Program):
 class LlamaServer(Program):
     """llama.cpp's server, with its slot files in `slot_dir`."""
 
-    def __init__(self, *flags, model=None, threads=1):
-        self.model, self.threads = model or llama("model"), threads
+    def __init__(self, *flags, model=None, threads=1, build=LLAMA_BUILD):
+        self.model, self.threads, self.build = model or llama("model"), threads, build
         super().__init__(flags)
 
     @property
@@ -207,10 +111,32 @@ class LlamaServer(Program):
 
     def command(self):
         address = ["--host", self.host, "--port", "8000", "--offline"]
-        return [llama("server"), "-m", self.model, *address, "-t", self.threads, "--slot-save-path", self.slot_dir]
+        return [
+            llama("server", self.build),
+            "-m",
+            self.model,
+            *address,
+            "-t",
+            self.threads,
+            "--slot-save-path",
+            self.slot_dir,
+        ]
 
     def is_ready(self):
         try:
-            return http(f"{self.url}/health")[0] == 200
+            status, props = http(f"{self.url}/props")
         except OSError:
             return False
+        if status == 200:
+            self.check_build(props["build_info"])
+        return status == 200
+
+    def check_build(self, reported):
+        """Fails unless this is the selected build. If the server does not know its number, that of its package counts."""
+        number, unnumbered = LLAMA_BUILDS[self.build]
+        prefix = Path(llama("server", self.build)).parents[1]
+        records = (f"conda-meta/llama.cpp-{number}-*.json", f"lib/*/site-packages/xllamacpp-*.{number}.dist-info")
+        is_packaged = reported == unnumbered and any(any(prefix.glob(record)) for record in records)
+        assert is_packaged or reported.startswith(f"b{number}-"), (
+            f"the tests need llama.cpp {number}, but the server in {prefix} reports {reported}: see ops/deps/llama"
+        )

@@ -1,6 +1,6 @@
 """Kills gateway, llama-server and kvkeepd at random moments of a chat with a real model.
 
-KVKEEP_ROUNDS=100 tests/gateway/run test_kills.py -s
+KVKEEP_ROUNDS=100 tests/run tests/gateway/test_kills.py -s
 """
 
 import os
@@ -11,7 +11,10 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
 import openai
+import pytest
 from programs import Gateway, LlamaServer, Server, eventually, http
+
+pytestmark = pytest.mark.llama
 
 TURNS_OF_CHAT = 5
 ANSWER_TOKENS = 12

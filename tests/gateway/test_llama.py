@@ -7,6 +7,8 @@ from llama_stack import ANSWER_TOKENS, ONE_SLOT, Stack, ask, continued, opening,
 from programs import LlamaServer, Server, eventually, http
 from tiny_models import write_model
 
+pytestmark = pytest.mark.llama
+
 SYSTEM = text(1, 700)
 QUESTION = opening(SYSTEM, "Who is there?")
 THREE_SLOTS = ("--parallel", "3", "--ctx-size", "6144")

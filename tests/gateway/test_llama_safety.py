@@ -13,6 +13,8 @@ from llama_stack import ONE_SLOT, Stack, ask, continued, opening, text
 from programs import Gateway, eventually, program
 from tiny_models import write_adapter, write_model
 
+pytestmark = pytest.mark.llama
+
 QUESTION = opening(text(1, 500), "Who is there?")
 CONNECTED = "the KV cache is in namespace"
 

@@ -24,7 +24,7 @@ def keys_of(name, blocks=BLOCKS):
 
 class KvKeep:
     def __init__(self, _host, endpoint, token):
-        from engine import Engine
+        from host_engine import Engine
 
         self.engine = Engine(endpoint, token, BLOCK_BYTES, TOKENS_PER_BLOCK)
         self.put, self.get, self.sessions = self.engine.put, self.engine.get, self.engine.namespace.sessions

@@ -1,4 +1,4 @@
-"""One of three hosts has a fault while the engines of all work. Prints what the engines of the other two notice."""
+"""One of three hosts has a fault while the engines of all work. The engines of the other two must keep working."""
 
 import json
 import signal
@@ -15,6 +15,8 @@ from nodes import Nodes
 
 FAULTS = ("kill", "stop", "partition", "nothing arrives", "no connection arrives", "full disk")
 CONNECT_S, HEALTHY_S, FAULT_S, LAST_CALLS_S = 2, 10, 10, 20
+MIN_LOADED = 0.5
+"""The share of a healthy host's prompts that must be hits. On a busy machine, its engine leaves out some of them."""
 
 
 def begin_fault(fault, hosts, host, processes, folder):
@@ -30,7 +32,7 @@ def begin_fault(fault, hosts, host, processes, folder):
 
 
 def run_traffic(hosts, folder, python, arguments, fault, faulty, servers):
-    """Returns the calls of the other hosts before the fault, and those that end during it or later."""
+    """Returns the calls of the other hosts, the time from which the fault holds, and the number of engines that hang."""
     start = time.monotonic() + CONNECT_S
     begins = start + OLDEST_S + HEALTHY_S
     engines = []
@@ -47,7 +49,7 @@ def run_traffic(hosts, folder, python, arguments, fault, faulty, servers):
             engines.append(subprocess.Popen([*hosts.enter(host), *map(str, command)], stdout=calls, stderr=errors))
     time.sleep(begins - time.monotonic())
     begin_fault(fault, hosts, faulty, [engines[faulty], *servers], folder)
-    calls, unfinished = [], 0
+    calls, faulty_since, unfinished = [], time.monotonic(), 0
     for host in set(hosts.all) - {faulty}:
         try:
             engines[host].wait(max(0, begins + FAULT_S + LAST_CALLS_S - time.monotonic()))
@@ -56,14 +58,28 @@ def run_traffic(hosts, folder, python, arguments, fault, faulty, servers):
         errors = (folder / f"errors-{host}").read_text()
         assert "Traceback" not in errors, errors
         lines = (folder / f"calls-{host}").read_text().splitlines()
-        calls += [json.loads(line) for line in lines if line.startswith("{")]
+        calls += [json.loads(line) | {"host": host} for line in lines if line.startswith("{")]
     calls = [call for call in calls if call["at"] >= start + OLDEST_S]
     before = [call for call in calls if call["at"] + call["seconds"] < begins]
     during = [call for call in calls if call["at"] + call["seconds"] >= begins]
     report(before, during, faulty)
     if unfinished:
         print(f"; {unfinished} engines still wait {LAST_CALLS_S} s after the end", end="")
-    return calls
+    return calls, faulty_since, unfinished
+
+
+def check_service(calls, faulty_since, healthy):
+    """No turn fails, and each healthy host makes progress that it cannot owe to the time before the fault."""
+    failed = [call for call in calls if call["kind"] == "turn" and not call["result"]]
+    assert not failed, f"{len(failed)} turns have failed, the first of them: {failed[0]}"
+    for host in healthy:
+        own = [call for call in calls if call["host"] == host and call["at"] >= faulty_since]
+        assert any(call["kind"] == "turn" for call in own), f"host {host} has completed no turn during the fault"
+        new = [call for call in own if call.get("source") in healthy and call["at"] >= faulty_since + OLDEST_S]
+        wanted = sum(call["kind"] == "lookup" for call in new)
+        loaded = sum(call["kind"] == "get" and call["result"] == BLOCKS for call in new)
+        print(f"; host {host} loaded {loaded} of {wanted} new prompts", end="")
+        assert loaded > MIN_LOADED * wanted, f"host {host} has loaded {loaded} of {wanted} prompts of a healthy host"
 
 
 def report(before, during, faulty):
@@ -97,7 +113,10 @@ def of_kvkeep(places, fault, is_leader):
     def arguments(host):
         return ["KVKeep", host, nodes.endpoint(host), nodes.token]
 
-    calls = run_traffic(hosts, nodes.folder, sys.executable, arguments, fault, faulty, [nodes.processes[faulty]])
+    servers = [nodes.processes[faulty]]
+    calls, since, unfinished = run_traffic(hosts, nodes.folder, sys.executable, arguments, fault, faulty, servers)
+    assert not unfinished, f"{unfinished} engines hang"
+    check_service(calls, since, set(hosts.all) - {faulty})
     sessions = {call["name"]: call["blocks"] for call in calls if call["kind"] == "turn" and call["result"]}
     reader, lost = KvKeep(1, nodes.endpoint(1), nodes.token), []
     for name, blocks in sessions.items():

@@ -2,7 +2,8 @@
 
 import os
 import subprocess
-import time
+
+from testbed import eventually
 
 TIMEOUT_S = 90
 
@@ -12,12 +13,7 @@ def shell(script, **options):
 
 
 def wait_until(condition, what, pause=0.1):
-    end = time.monotonic() + TIMEOUT_S
-    while not (result := condition()):
-        if time.monotonic() > end:
-            raise TimeoutError(what)
-        time.sleep(pause)
-    return result
+    return eventually(condition, TIMEOUT_S, what, pause)
 
 
 def address(host):

@@ -1,10 +1,8 @@
 """One round: engines on all hosts append to, read and delete a few sessions that leave for an S3 server whenever they pause, while nodes
-are killed and cut off from each other and from that server. Prints its result as JSON. `main.py` runs this in new namespaces."""
+are killed and cut off from each other and from that server. Prints its result as JSON. `rounds.py` runs this in new namespaces."""
 
 import json
-import os
 import random
-import subprocess
 import sys
 import threading
 import time
@@ -12,9 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 
 import kvkeep
-from engine import Engine, keys_of
+from host_engine import Engine, keys_of
 from hosts import Hosts, address, shell, wait_until
 from nodes import Nodes
+from testbed.minio import Minio
 
 HOSTS = range(3)
 BLOCK_BYTES, TOKENS_PER_BLOCK = 4 << 10, 16
@@ -30,17 +29,6 @@ idle_blocks_ms = 1
 idle_ms = {idle_ms}
 requests_per_s = 1000
 """
-
-
-def start_s3(folder):
-    (folder / "s3/kvkeep").mkdir(parents=True)
-    secret = "secret-of-this-round"
-    os.environ.update(AWS_ENDPOINT=f"http://{S3}:9000", AWS_ALLOW_HTTP="true")
-    os.environ.update(AWS_ACCESS_KEY_ID="kvkeep", AWS_SECRET_ACCESS_KEY=secret)
-    own = {"MINIO_ROOT_USER": "kvkeep", "MINIO_ROOT_PASSWORD": secret, "MINIO_BROWSER": "off", "MINIO_UPDATE": "off"}
-    shell("ip link set lo up")
-    command = ["minio", "server", "--quiet", "--address", f"{S3}:9000", folder / "s3"]
-    subprocess.Popen(command, env=os.environ | own, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
 
 
 def tokens_of(name, blocks):
@@ -126,17 +114,16 @@ class Client:
 
 def moves(nodes, host):
     """Returns how often sessions or their blocks have left and returned since the start of a node."""
-    command = [nodes.programs / "kvkeepctl", "--endpoint", nodes.endpoint(host), "--json", "archive", "status"]
-    output = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
-    status = json.loads(output) if output else {}
+    status = nodes.status(host, of="archive")
     return status.get("departures", 0), status.get("returns", 0)
 
 
 def run(seed, programs, folder, memory):
     draw, hosts = random.Random(seed), Hosts(folder, [0] * len(HOSTS))
-    start_s3(memory)
+    shell("ip link set lo up")
+    s3 = Minio(memory / "s3", S3).start()
     settings = SETTINGS.format(listed_objects=draw.choice([1, 1, 10000]), idle_ms=draw.choice([1, 900]))
-    nodes = Nodes(hosts, programs, folder, memory, settings)
+    nodes = Nodes(hosts, programs, folder, memory, settings, s3.variables)
     nodes.start_all()
     options = {"deadline": 3, "liveness_timeout": 3}
     engines = [Engine(nodes.endpoint(host), nodes.token, BLOCK_BYTES, TOKENS_PER_BLOCK, **options) for host in HOSTS]

@@ -1,20 +1,19 @@
 """A node on each host, with TLS and otherwise the default settings of a cluster."""
 
-import json
 import shutil
-import subprocess
 
 from hosts import address, shell, wait_until
+from testbed import Kvkeepd, sizes
 
 MAX_VOTERS = 5
 
 
 class Nodes:
-    def __init__(self, hosts, programs, folder, memory, settings=""):
+    def __init__(self, hosts, programs, folder, memory, settings="", environment=None):
         """`settings`: the configuration file of all nodes."""
         self.hosts, self.programs, self.folder, self.memory = hosts, programs, folder, memory
         (folder / "kvkeep.toml").write_text(settings)
-        self.processes = {}
+        self.servers, self.environment = {}, environment
         names = ",".join(f"IP:{address(host)}" for host in hosts.all)
         certificate = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
         script = f"""umask 077; openssl rand -hex 32 > secret
@@ -24,6 +23,10 @@ class Nodes:
             {programs}/kvkeepctl token create engines --file tokens"""
         self.token = shell(script, cwd=folder).stdout.strip()
 
+    @property
+    def processes(self):
+        return {host: server.process for host, server in self.servers.items()}
+
     def endpoint(self, host):
         return f"unix:{self.folder}/{host}/kvkeepd.sock"
 
@@ -31,25 +34,25 @@ class Nodes:
         return f"https://{address(host)}:7070"
 
     def start(self, host, dram_mib=64, nvme_mib=128):
-        (self.memory / str(host)).mkdir(mode=0o700, exist_ok=True)
-        flags = f"""--node-name host-{host} --data-dir {self.folder}/{host} --dram-dir {self.memory}/{host}
-            --dram-bytes {dram_mib}MiB --nvme-bytes {nvme_mib}MiB --keep-free-bytes 0 --config kvkeep.toml
+        folders = {"data": self.folder / str(host), "memory": self.memory / str(host), "programs": self.programs}
+        folders["memory"].mkdir(mode=0o700, exist_ok=True)
+        flags = f"""--node-name host-{host} --config kvkeep.toml
             --listen {address(host)}:7070 --nodes-listen {address(host)}:7073 --tokens-file tokens
             --node-secret secret --node-ca ca.pem --tls-cert cert.pem --tls-key key.pem"""
         flags += f" --join {address(0)}:7073" if host else ""
-        with (self.folder / f"{host}.log").open("a") as log:
-            command = [*self.hosts.enter(host), self.programs / "kvkeepd", *flags.split()]
-            self.processes[host] = subprocess.Popen(command, cwd=self.folder, stdout=log, stderr=log)
+        flags = [*flags.split(), *sizes(f"{dram_mib}MiB", f"{nvme_mib}MiB")]
+        server = Kvkeepd(
+            *flags, wrapper=self.hosts.enter(host), cwd=self.folder, environment=self.environment, **folders
+        )
+        self.servers[host] = server.start(wait=False)
 
-    def status(self, host):
-        command = [self.programs / "kvkeepctl", "--endpoint", self.endpoint(host), "--json", "cluster", "status"]
-        output = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False).stdout
-        return json.loads(output) if output else {}
+    def status(self, host, of="cluster"):
+        return self.servers[host].ctl(of, "status", check=False) or {}
 
-    def start_all(self, count=None, **sizes):
+    def start_all(self, count=None, **tiers):
         """Starts the nodes of the first `count` hosts, or of all, and waits until the cluster is OK."""
         for host in self.hosts.all[:count]:
-            self.start(host, **sizes)
+            self.start(host, **tiers)
         spare = (min(len(self.processes), MAX_VOTERS) - 1) // 2
 
         def is_healthy(host):
@@ -63,8 +66,7 @@ class Nodes:
         for host in hosts:
             self.processes[host].kill()
         for host in hosts:
-            self.processes[host].wait()
-            shutil.rmtree(self.memory / str(host))
+            self.servers[host].lose_memory()
 
     def lose_disk(self, host):
         shutil.rmtree(self.folder / str(host))

@@ -1,5 +1,5 @@
 """One round: engines on all hosts append to durable sessions and look up each other's prompts, until a disk is lost.
-Prints its result as JSON. `main.py` runs this in new namespaces, so that no process or link outlives it."""
+Prints its result as JSON. `rounds.py` runs this in new namespaces, so that no process or link outlives it."""
 
 import json
 import random
@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import kvkeep
-from engine import Engine, keys_of
+from host_engine import Engine, keys_of
 from hosts import TIMEOUT_S, Hosts, wait_until
 from nodes import Nodes
 

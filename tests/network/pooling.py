@@ -1,11 +1,11 @@
 """Replays a trace round-robin on several nodes, and on one node with the space of all."""
 
 import json
-import subprocess
 import time
 
 import kvkeep
-from engine import Engine
+import zstandard
+from host_engine import Engine
 from hosts import Hosts
 from nodes import Nodes
 
@@ -13,6 +13,8 @@ TRACES = {"agents": ("agentic_coding", 6000, 600), "chat": ("mooncake_chat", 0, 
 """The file, the first request and the number of requests."""
 NODE_MIB, TOKENS_PER_BLOCK = 64, 512
 BLOCK_KIB = {("agents", 3): 64, ("chat", 3): 32, ("agents", 7): 76, ("chat", 7): 76}
+MIN_RATIO = {"agents": 0.75, "chat": 0.85}
+"""The share of the large node's hits that the cluster must reach. docs/benchmarks.md has the usual ratios."""
 TURN_PAUSE_S = 0.15
 """The replay is much faster than the trace. A turn waits until the one before it is known on all nodes."""
 
@@ -43,7 +45,8 @@ def replay(nodes, requests, block_bytes):
 
 def compare(places, traces, trace, count):
     (name, first, length), (programs, _, memory) = TRACES[trace], places
-    text = subprocess.run(["zstd", "-dc", traces / f"{name}.jsonl.zst"], capture_output=True, check=True).stdout
+    with zstandard.open(traces / f"{name}.jsonl.zst") as file:
+        text = file.read()
     requests = [json.loads(line) for line in text.splitlines()[first : first + length]]
     hosts, shares = Hosts(places[1], [0] * count), []
     for scale in (count, 1):
@@ -55,3 +58,4 @@ def compare(places, traces, trace, count):
         shares.append(replay(nodes, requests, BLOCK_KIB[trace, count] << 10))
         nodes.cut_power(list(nodes.processes))
     print(f"{shares[1]:.1%} of the tokens, one node {shares[0]:.1%}, ratio {shares[1] / shares[0]:.2f}")
+    assert shares[1] >= MIN_RATIO[trace] * shares[0], f"the ratio must be at least {MIN_RATIO[trace]}"

@@ -1,5 +1,5 @@
 """Uses a cluster as engines do, on slow networks and with faults, and prints what they notice. It fails on wrong bytes,
-lost sessions, and blocks or nodes that are not found. Times are only printed. Each case has its own namespaces."""
+lost sessions, failed turns, and blocks or nodes that are not found. Times are only printed."""
 
 import argparse
 import os
@@ -11,34 +11,39 @@ from pathlib import Path
 import faults
 import pooling
 import shared_cache
+from isolation import run_isolated
+from testbed import program
 
 CASE_TIMEOUT_S = 1800
 
 
-def cases(options):
+def shared_cache_cases():
     """Yields the name of each case, its function, and the arguments after the folders."""
     for delay_ms in (0, 5, 20):
         yield f"spread, round trip {2 * delay_ms} ms", shared_cache.spread, [delay_ms]
     yield "hanging holder", shared_cache.hanging_holder, []
     yield "engine fails over", shared_cache.failover, []
     yield "voters", shared_cache.voters, []
+
+
+def fault_cases(mooncake):
     for fault in faults.FAULTS:
         for is_leader in (False, True):
             whose = "leader" if is_leader else "other node"
             yield f"fault, KVKeep, {fault}, {whose}", faults.of_kvkeep, [fault, is_leader]
-            if options.mooncake and fault != "full disk":
-                yield f"fault, Mooncake, {fault}, {whose}", faults.of_mooncake, [fault, is_leader, options.mooncake]
-    for trace in pooling.TRACES if options.traces else ():
+            if mooncake and fault != "full disk":
+                yield f"fault, Mooncake, {fault}, {whose}", faults.of_mooncake, [fault, is_leader, mooncake]
+
+
+def pooling_cases(traces):
+    for trace in pooling.TRACES:
         for count in (3, 7):
-            yield f"pooling, {trace}, {count} nodes", pooling.compare, [options.traces, trace, count]
+            yield f"pooling, {trace}, {count} nodes", pooling.compare, [traces, trace, count]
 
 
-def run_case(name):
-    """Runs this program again in new namespaces, so that no process, link or mount outlives the case."""
-    command = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", sys.executable, "-B", *sys.argv]
-    done = subprocess.run(
-        [*command, "--case", name], capture_output=True, text=True, timeout=CASE_TIMEOUT_S, check=False
-    )
+def run_case(name, flags=()):
+    """Runs this program again for one case, and returns whether it has passed."""
+    done = run_isolated("scenarios.py", [*flags, "--case", name], CASE_TIMEOUT_S)
     print(f"{name}: {done.stdout.strip()}", flush=True)
     if done.returncode:
         print(f"FAILED\n{done.stderr}", flush=True)
@@ -46,19 +51,21 @@ def run_case(name):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="tests/network/run scenarios", description=__doc__)
+    parser = argparse.ArgumentParser(prog="tests/run --script tests/network/scenarios.py", description=__doc__)
     add = parser.add_argument
     add("words", nargs="*", help="run only the cases with all these words in their names")
-    add("--programs", type=Path, default="target/release", help="folder with the programs (default: target/release)")
+    add("--programs", type=Path, default=program("kvkeepd").parent, help="programs to test (default: of tests/run)")
     add("--traces", type=Path, default=os.getenv("KVKEEP_TRACES"), help="folder with the public traces, for pooling")
     add("--mooncake", type=Path, metavar="VENV", help="a virtual environment with Mooncake, to give it the same faults")
     add("--case", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    chosen = {name: case for name, *case in cases(options) if all(word in name for word in options.words)}
+    cases = [*shared_cache_cases(), *fault_cases(options.mooncake)]
+    cases += pooling_cases(options.traces) if options.traces else []
+    chosen = {name: case for name, *case in cases if all(word in name for word in options.words)}
     if not chosen:
         parser.error("no case has these words")
     if not options.case:
-        failed = [name for name in chosen if not run_case(name)]
+        failed = [name for name in chosen if not run_case(name, sys.argv[1:])]
         print(f"{len(chosen)} cases, {len(failed)} failed, load average {os.getloadavg()[0]:.1f}")
         return bool(failed)
     function, arguments = chosen[options.case]

@@ -7,7 +7,7 @@ import time
 from contextlib import suppress
 
 import kvkeep
-from engine import Engine, keys_of
+from host_engine import Engine, keys_of
 from hosts import Hosts, wait_until
 from nodes import Nodes
 

@@ -10,9 +10,10 @@ from pathlib import Path
 import pytest
 import zstandard
 from playwright.sync_api import sync_playwright
+from testbed import install, program
 
 ROOT = Path(__file__).resolve().parents[2]
-BENCH = ROOT / "target/release/kvkeep-bench"
+BENCH = program("kvkeep-bench")
 BLOCK_BYTES = 512 * 131_072
 """A block of the traces, with Llama 3.1 8B."""
 
@@ -63,6 +64,7 @@ def report(tmp_path_factory) -> Path:
 
 @pytest.mark.parametrize("width", [1280, 360])
 def test_the_report_fits_the_screen_needs_no_network_and_is_interactive(report, width):
+    install(chromium="chromium")
     with sync_playwright() as playwright:
         flags = ["--disable-background-networking", "--disable-component-update", "--disable-sync"]
         page = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=flags).new_page(viewport={"width": width, "height": 800})

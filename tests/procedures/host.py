@@ -3,15 +3,14 @@
 import contextlib
 import json
 import os
-import select
 import shutil
-import signal
 import subprocess
 import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
 from promises import TIMEOUT_S, require
+from testbed import Kvkeepd, StartError
 
 MIB = 1 << 20
 
@@ -48,37 +47,34 @@ class Reply:
 class Host:
     def __init__(self):
         self.folder = Path(tempfile.mkdtemp(prefix="kvkeep-procedures-"))
-        self.memory = Path(tempfile.mkdtemp(prefix="kvkeep-procedures-", dir="/dev/shm"))
-        self.data = self.folder / "data"
-        self.log = self.folder / "kvkeepd.log"
-        self.endpoint = f"unix:{self.data}/kvkeepd.sock"
-        self.environment = {name: value for name, value in os.environ.items() if not name.startswith("KVKEEP_")}
+        self.server = server = Kvkeepd(data=self.folder / "data")
+        self.data, self.log, self.endpoint = server.data, server.log_file, server.endpoint
         self.settings = None  # of the last start that has succeeded
-        self.process = None
+
+    @property
+    def process(self):
+        return self.server.process
 
     def start(self, settings, *flags):
         """Returns None, or the reason if the server refuses to start."""
-        command = [settings.programs / "kvkeepd", "--config", self.write_configuration(settings), *flags]
-        with self.log.open("a") as log:
-            self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log, env=self.environment)
-        with self.process.stdout as output:
-            require(select.select([output], [], [], TIMEOUT_S)[0], "a start ends", self.last_line())
-            if output.readline().startswith(b"kvkeepd ready"):
-                self.settings = settings
-                return None
-        require(self.process.wait(TIMEOUT_S) == 1, "a refused start exits with 1", self.last_line())
-        return self.last_line()
+        self.server.programs = settings.programs
+        try:
+            self.server.start("--config", self.write_configuration(settings), *flags)
+        except StartError:
+            require(self.process.returncode == 1, "a refused start exits with 1", self.last_line())
+            return self.last_line()
+        self.settings = settings
+        return None
 
     def stop(self, kill=False):
         require(self.process.poll() is None, "the server does not crash", self.last_line())
-        self.process.send_signal(signal.SIGKILL if kill else signal.SIGTERM)
-        require(self.process.wait(TIMEOUT_S) == 0 or kill, "a stop succeeds", self.last_line())
+        if kill:
+            self.server.kill()
+        else:
+            require(self.server.stop() == 0, "a stop succeeds", self.last_line())
 
     def ctl(self, *arguments):
-        command = [self.settings.programs / "kvkeepctl", "--endpoint", self.endpoint, "--json", *arguments]
-        done = subprocess.run(
-            command, input="", capture_output=True, text=True, env=self.environment, timeout=120, check=False
-        )
+        done = self.server.run_ctl(*arguments)
         reply = Reply(" ".join(map(str, arguments)), done.returncode, done.stdout, done.stderr)
         require(reply.code in (0, 1, 2, 4), "a command gets an answer", reply)
         require(reply.code == 0 or reply.errors.strip(), "a refusal has a reason", reply)
@@ -112,14 +108,10 @@ class Host:
     def erase(self, folder):
         """Removes a folder and the memory of the stopped server."""
         shutil.rmtree(folder)
-        for arena in self.memory.iterdir():
-            shutil.rmtree(arena)
+        self.server.lose_memory()
 
     def close(self, keep_folder):
-        if self.process:
-            self.process.kill()
-            self.process.wait()
-        shutil.rmtree(self.memory)
+        self.server.close()
         if not keep_folder:
             shutil.rmtree(self.folder)
 
@@ -134,9 +126,7 @@ class Host:
 
     def write_configuration(self, settings):
         values = {
-            "data_dir": str(self.data),
             "listen.grpc": "off",
-            "dram.dir": str(self.memory),
             "dram.bytes": settings.dram_mib * MIB,
             "nvme.off": settings.no_nvme,
             "nvme.bytes": settings.nvme_mib * MIB,

@@ -11,7 +11,9 @@ from functools import partial
 from pathlib import Path
 
 import sequence
+from testbed import program
 
+COMMAND = "tests/run --script tests/procedures/main.py"
 MAX_REPORTS_PER_PROMISE = 2
 
 
@@ -21,26 +23,28 @@ def folder_with_programs(text):
     return Path(text).resolve()
 
 
-def parse_options():
-    parser = argparse.ArgumentParser(prog="tests/procedures/run", description=__doc__)
+def parse_options(arguments=None):
+    parser = argparse.ArgumentParser(prog=COMMAND, description=__doc__)
     add, programs = parser.add_argument, {"type": folder_with_programs, "metavar": "FOLDER"}
     add("--seed", type=int, default=1, help="first seed (default: 1)")
     add("--seeds", type=int, default=1, help="number of sequences (default: 1)")
     add("--jobs", type=int, default=2 * os.cpu_count(), help="sequences at a time (default: 2 for each processor)")
-    add("--programs", default="target/release", help="programs to test (default: target/release)", **programs)
+    add("--programs", default=program("kvkeepd").parent, help="programs to test (default: of tests/run)", **programs)
     add("--old-programs", help="programs of an older release, with which a quarter of the sequences begin", **programs)
     add("--without", nargs="+", default=[], metavar="ACTION", help="never draw these actions, named as in the summary")
     add("--wait-s", type=float, default=30, help="longest wait for background work of the server (default: 30)")
     add("--keep", action="store_true", help="keep the folders and the server's log of a sequence that fails")
-    return parser.parse_args()
+    return parser.parse_args(arguments)
 
 
 def command_for(seed, options):
-    words = ["tests/procedures/run", "--seed", seed, "--keep", "--programs", options.programs]
+    words = [*COMMAND.split(), "--seed", seed, "--keep", "--programs", options.programs]
     words += ["--old-programs", options.old_programs] if options.old_programs else []
     words += ["--without", *options.without] if options.without else []
-    package = f"PYTHONPATH={shlex.quote(os.environ['PYTHONPATH'])} " if "PYTHONPATH" in os.environ else ""
-    return package + shlex.join(map(str, words))
+    build = [
+        f"{name}={os.environ[name]}" for name in ("PROFILE", "KVKEEP_NATIVE", "KVKEEP_PACKAGE") if name in os.environ
+    ]
+    return shlex.join([*build, *map(str, words)])
 
 
 def print_summary(actions, seconds, outcomes):

@@ -30,7 +30,7 @@ class Build:
 
 def environment(**more: object) -> dict[str, str]:
     """Returns the environment for a program under test. The caller's own settings of KVKeep must not reach it."""
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("KVKEEP_")}
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(("KVKEEP_", "PYTHONPATH"))}
     return inherited | {name: str(value) for name, value in more.items()}
 
 
@@ -66,5 +66,5 @@ def write_baseline(path: Path, about: str, lines: list[str], comment: str = "#")
     """Writes a baseline below a comment that says what it contains."""
     if not lines:
         raise RuntimeError(f"found nothing for the baseline {path}")
-    head = [*about.splitlines(), "Written by `tests/compatibility/run record`. Do not edit it."]
+    head = [*about.splitlines(), "Written by `tests/run --script tests/compatibility/checks/record.py`. Do not edit it."]
     path.write_text("\n".join([*(f"{comment} {line}".rstrip() for line in head), *lines, ""]))

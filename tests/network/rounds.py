@@ -13,16 +13,18 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
+from isolation import run_isolated
+from testbed import program
+
 ROUND_TIMEOUT_S = 600
 
 
-def run_round(seed, programs, script):
+def run_round(seed, programs, is_idle):
     """Returns the result of a round. Its folder is kept if it fails."""
     folder = Path(tempfile.mkdtemp(prefix=f"kvkeep-network-{seed}-", dir="/var/tmp"))
     with tempfile.TemporaryDirectory(prefix="kvkeep-network-", dir="/dev/shm") as memory:
-        command = ["unshare", "--net", "--pid", "--mount-proc", "--kill-child", sys.executable, "-B"]
-        command += [Path(__file__).with_name(script), str(seed), programs, folder, memory]
-        done = subprocess.run(command, capture_output=True, text=True, timeout=ROUND_TIMEOUT_S, check=False)
+        script = "idle_round.py" if is_idle else "one_round.py"
+        done = run_isolated(script, [seed, programs, folder, memory], ROUND_TIMEOUT_S, needs_s3=is_idle)
     result = json.loads(done.stdout) if done.stdout else None
     if result and not result["lost"]:
         shutil.rmtree(folder)
@@ -32,22 +34,21 @@ def run_round(seed, programs, script):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="tests/network/run", description=__doc__)
+    parser = argparse.ArgumentParser(prog="tests/run --script tests/network/rounds.py", description=__doc__)
     add = parser.add_argument
     add("--seed", type=int, default=1, help="first seed (default: 1)")
     add("--rounds", type=int, default=3, help="number of rounds (default: 3)")
     add("--jobs", type=int, default=3, help="rounds at a time (default: 3)")
     add("--busy", type=int, default=os.cpu_count(), help="processes that only spin (default: one for each processor)")
-    add("--programs", type=Path, default="target/release", help="folder with the programs (default: target/release)")
+    add("--programs", type=Path, default=program("kvkeepd").parent, help="programs to test (default: of tests/run)")
     add("--idle", action="store_true", help="kill and cut off nodes while sessions leave for MinIO and return instead")
     options = parser.parse_args()
-    script = "idle_round.py" if options.idle else "one_round.py"
     seeds = range(options.seed, options.seed + options.rounds)
     spin = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: sum(range(100000))"
     for _ in range(options.busy):
         subprocess.Popen([sys.executable, "-c", spin], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     with ThreadPoolExecutor(options.jobs) as pool:
-        results = list(pool.map(partial(run_round, programs=options.programs.resolve(), script=script), seeds))
+        results = list(pool.map(partial(run_round, programs=options.programs.resolve(), is_idle=options.idle), seeds))
 
     totals, failures = defaultdict(Counter), Counter()
     for result in filter(None, results):

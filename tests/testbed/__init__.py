@@ -1,0 +1,22 @@
+"""What all Python suites share: real programs as processes, and waiting for them. `tests/run` makes it importable."""
+
+from .build import ROOT, install, program
+from .kvkeepd import Kvkeepd, sizes
+from .process import Process, StartError, clean_environment, free_port, own_host
+from .seeds import seeds
+from .waiting import eventually
+
+__all__ = [
+    "ROOT",
+    "Kvkeepd",
+    "Process",
+    "StartError",
+    "clean_environment",
+    "eventually",
+    "free_port",
+    "install",
+    "own_host",
+    "program",
+    "seeds",
+    "sizes",
+]

@@ -34,8 +34,6 @@ log = logging.getLogger("vllm.kvkeep")
 
 QUEUES = 2
 """One for lookups, and one for handovers."""
-_LOAD_TRIES = 2
-"""A request is computed after this number of failed loads."""
 
 
 @dataclass(slots=True)
@@ -68,7 +66,8 @@ class _Request:
     promise: Promise | None = None
     """A prefill engine has computed this prompt."""
     asked_before: bool = False
-    failures: int = 0
+    has_failed: bool = False
+    """A load has failed, so the request is computed. vLLM still reserves that load's blocks, and a second one might never fit beside them."""
 
 
 class SchedulerSide:
@@ -138,7 +137,7 @@ class SchedulerSide:
         # A request that only saves waits too, because it could end before it may save.
         if self._sharing.must_wait(state.share):
             return None, False
-        if not self._options.load or state.failures >= _LOAD_TRIES or not may_load(request):
+        if not self._options.load or state.has_failed or not may_load(request):
             return 0, False
         if self._binding.usable is None or self._sharing.suffix(state.share) is None:
             self._count_unshared(state)
@@ -215,7 +214,7 @@ class SchedulerSide:
     def update(self, output) -> None:
         for request_id in output.failed_recving or ():
             if state := self._requests.get(request_id):
-                state.failures += 1
+                state.has_failed = True
                 state.saved = state.with_state = 0
                 self.stats.count("load_failures")
         for request_id in output.finished_recving or ():

@@ -35,7 +35,9 @@ def test_a_conversation_outlives_all_programs_and_its_kv_cache(tmp_path):
 
         first = ask(f"The key is in the blue box. {rooms(60)} What color is the box?", conversation=conversation)
         assert "blue" in first.output_text
-        eventually(lambda: [s["blocks"] for s in deployment.kv_sessions(conversation)] >= [4])
+        # The answer can complete a block of 128 tokens, but its last token has no KV cache.
+        blocks = (first.usage.total_tokens - 1) // 128
+        eventually(lambda: [s["blocks"] for s in deployment.kv_sessions(conversation)] == [blocks])
         own_hit = ask("Where is the key?", previous_response_id=first.id, store=False)
 
         deployment.restart(*TOOL_FLAGS)

@@ -2,6 +2,7 @@
 
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from .build import ROOT
 SLOW_SECONDS = {"engines": 3600, "llama": 1200, "network": 1200, "plan": 1200}
 """The time limit of a test with each marker, which includes installations. A folder of that name gives its tests the marker."""
 MAX_WORKERS = 8
+OWN_VARIABLES = re.compile(r"KVKEEP_(PROGRAMS|NATIVE|PACKAGE|SEED|ROUNDS|TEST_\w+)")
 
 
 def _suite_of(path: Path) -> str | None:
@@ -23,6 +25,16 @@ def _is_wanted(suite: str, config: pytest.Config) -> bool:
 
 def _has_engines() -> bool:
     return bool(os.environ.get("KVKEEP_TEST_ENGINES"))
+
+
+@pytest.fixture(autouse=True)
+def _hide_own_variables(request: pytest.FixtureRequest) -> Iterator[None]:
+    """The package's tests, including those of releases, pass their environment to programs that warn of unknown variables."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.path.parent.match("python/tests"):
+            for name in filter(OWN_VARIABLES.fullmatch, list(os.environ)):
+                patch.delenv(name)
+        yield
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
@@ -55,6 +67,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = selected
 
 
+@pytest.hookimpl(tryfirst=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """The tests often wait, so there is one more worker than processors. Workers take whole files, and hide the output of `-s`."""
     paths = {argument.partition("::")[0] for argument in config.args}

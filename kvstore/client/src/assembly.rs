@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
 
 /// The destination of the bytes of a get.
-pub(crate) trait PartSink {
+pub(crate) trait PartSink: Send {
     /// Whether `total` bytes fit into the destination of `item`. `Assembly` has already checked the server's limit.
     fn fits(&mut self, _item: usize, _total: u64) -> bool {
         true
@@ -66,12 +66,12 @@ impl PartSink for &mut [&mut [u8]] {
 }
 
 /// The destination of one item of a get, for a get of only this item.
-pub(crate) struct OneItem<'a, S> {
-    pub(crate) sink: &'a mut S,
+pub(crate) struct OneItem<'a> {
+    pub(crate) sink: &'a mut dyn PartSink,
     pub(crate) item: usize,
 }
 
-impl<S: PartSink> PartSink for OneItem<'_, S> {
+impl PartSink for OneItem<'_> {
     fn fits(&mut self, _item: usize, total: u64) -> bool {
         self.sink.fits(self.item, total)
     }
@@ -160,21 +160,21 @@ impl<'a> Assembly<'a> {
     }
 
     /// Discards the incomplete item after the stream broke. Items from [`Self::settled`] on can be requested again.
-    pub(crate) fn interrupt(&mut self, sink: &mut impl PartSink) {
+    pub(crate) fn interrupt(&mut self, sink: &mut dyn PartSink) {
         if self.open.take().is_some() {
             sink.discard(self.done.len());
         }
     }
 
     /// Returns one result per item. Incomplete items are misses with this reason.
-    pub(crate) fn finish(mut self, reason: MissReason, sink: &mut impl PartSink) -> Vec<GetResult> {
+    pub(crate) fn finish(mut self, reason: MissReason, sink: &mut dyn PartSink) -> Vec<GetResult> {
         self.interrupt(sink);
         self.done.resize(self.items.len(), GetResult::miss(reason));
         self.done
     }
 
     /// Discards the item in which a protocol violation happened.
-    pub(crate) fn quarantine(&mut self, sink: &mut impl PartSink) {
+    pub(crate) fn quarantine(&mut self, sink: &mut dyn PartSink) {
         self.interrupt(sink);
         if !self.is_complete() {
             self.done.push(GetResult::miss(MissReason::Quarantined));
@@ -188,7 +188,7 @@ impl<'a> Assembly<'a> {
         first: usize,
         reply: &v1::GetReply,
         len: usize,
-        sink: &mut impl PartSink,
+        sink: &mut dyn PartSink,
     ) -> Result<Admitted> {
         let index = self.done.len();
         if first.checked_add(reply.item as usize) != Some(index) || index >= self.items.len() {
@@ -232,7 +232,7 @@ impl<'a> Assembly<'a> {
     }
 
     /// Ends the processing of a reply. `unread` bytes of its data were skipped.
-    pub(crate) fn pass(&mut self, unread: usize, sink: &mut impl PartSink) {
+    pub(crate) fn pass(&mut self, unread: usize, sink: &mut dyn PartSink) {
         let index = self.done.len();
         let Some(open) = &mut self.open else { return };
         open.at += unread as u64;
@@ -245,7 +245,7 @@ impl<'a> Assembly<'a> {
     }
 
     /// Reads the properties of a part from its first chunk.
-    fn begin(&self, index: usize, reply: &v1::GetReply, sink: &mut impl PartSink) -> Result<PartialPart> {
+    fn begin(&self, index: usize, reply: &v1::GetReply, sink: &mut dyn PartSink) -> Result<PartialPart> {
         let item = &self.items[index];
         let part_bytes = reply.part_bytes;
         if part_bytes == 0 || part_bytes > self.bounds.part_bytes {
@@ -305,7 +305,7 @@ impl<'a> Assembly<'a> {
         Ok(true)
     }
 
-    fn settle(&mut self, index: usize, offset: u64, open: PartialPart, sink: &mut impl PartSink) {
+    fn settle(&mut self, index: usize, offset: u64, open: PartialPart, sink: &mut dyn PartSink) {
         let part = match open.failure {
             None => GetResult { sums_ok: offset == 0 && open.end == open.part.part_bytes, ..open.part },
             Some(reason) => {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use kvkeep_core::layout::MAX_PART_BYTES;
 use kvkeep_input::{pem, secrets};
 use kvkeep_proto::v1::admin_client::AdminClient;
@@ -309,22 +310,24 @@ impl GrpcConnection {
 
     /// Sends the first hello. A private server is started before. It is started again if it ended in between because it
     /// was idle.
-    pub(crate) async fn introduce(
-        &self,
-        config: &ClientConfig,
-        target: &Target,
+    pub(crate) fn introduce<'a>(
+        &'a self,
+        config: &'a ClientConfig,
+        target: &'a Target,
         within: Duration,
-    ) -> Result<(u64, Option<Arc<Greeting>>)> {
-        let Target::Local(local) = target else { return self.greet(config, within).await };
-        let mut tries = 0;
-        loop {
-            embedded::ensure(local).await?;
-            tries += 1;
-            match self.greet(config, within).await {
-                Err(e) if e.kind() == ErrorKind::Unreachable && tries < MAX_INTRODUCTIONS => {}
-                result => return result,
+    ) -> BoxFuture<'a, Result<(u64, Option<Arc<Greeting>>)>> {
+        Box::pin(async move {
+            let Target::Local(local) = target else { return self.greet(config, within).await };
+            let mut tries = 0;
+            loop {
+                embedded::ensure(local).await?;
+                tries += 1;
+                match self.greet(config, within).await {
+                    Err(e) if e.kind() == ErrorKind::Unreachable && tries < MAX_INTRODUCTIONS => {}
+                    result => return result,
+                }
             }
-        }
+        })
     }
 
     pub(crate) fn channel(&self) -> GrpcChannel {
@@ -332,27 +335,33 @@ impl GrpcConnection {
     }
 
     /// Sends a hello unless one is valid. Returns its number, and the answer of the server if a hello was sent.
-    pub(crate) async fn greet(&self, config: &ClientConfig, within: Duration) -> Result<(u64, Option<Arc<Greeting>>)> {
-        let held = self.greeted.load(Ordering::Acquire);
-        if held != 0 {
-            return Ok((held, None));
-        }
-        let greeting = async {
-            let mut last = self.gate.lock().await;
+    pub(crate) fn greet<'a>(
+        &'a self,
+        config: &'a ClientConfig,
+        within: Duration,
+    ) -> BoxFuture<'a, Result<(u64, Option<Arc<Greeting>>)>> {
+        Box::pin(async move {
             let held = self.greeted.load(Ordering::Acquire);
             if held != 0 {
-                return Ok((held, None)); // another call sent it in the meantime
+                return Ok((held, None));
             }
-            let hello = Arc::new(self.hello(config, within).await?);
-            *last += 1;
-            self.greeted.store(*last, Ordering::Release);
-            Ok((*last, Some(hello)))
-        };
-        // The call that needs this hello has not been sent yet, so it can always be repeated.
-        tokio::time::timeout(within, greeting)
-            .await
-            .unwrap_or_else(|_| Err(Error::late("hello")))
-            .map_err(Error::in_hello)
+            let greeting = async {
+                let mut last = self.gate.lock().await;
+                let held = self.greeted.load(Ordering::Acquire);
+                if held != 0 {
+                    return Ok((held, None)); // another call sent it in the meantime
+                }
+                let hello = Arc::new(self.hello(config, within).await?);
+                *last += 1;
+                self.greeted.store(*last, Ordering::Release);
+                Ok((*last, Some(hello)))
+            };
+            // The call that needs this hello has not been sent yet, so it can always be repeated.
+            tokio::time::timeout(within, greeting)
+                .await
+                .unwrap_or_else(|_| Err(Error::late("hello")))
+                .map_err(Error::in_hello)
+        })
     }
 
     /// Sends a hello, also if one is valid.

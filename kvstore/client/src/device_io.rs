@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use kvkeep_core::ids::{GroupId, LeaseId, RankId, Version};
 use kvkeep_core::{MissReason, Tier};
@@ -96,41 +97,45 @@ impl Namespace {
     ///
     /// # Errors
     /// `invalid_argument` if the slices are not all on one GPU, or a part is larger than its chunks.
-    pub(crate) async fn get_into_device(
-        &self,
-        items: &[GetItem],
-        buffers: &[MemorySlice],
+    pub(crate) fn get_into_device<'a>(
+        &'a self,
+        items: &'a [GetItem],
+        buffers: &'a [MemorySlice],
         lease: Option<LeaseId>,
-        call: &Call,
-    ) -> Result<Vec<GetResult>> {
-        let Some(staged) = device_of(buffers.iter())? else { return Ok(Vec::new()) };
-        let until = Instant::now() + self.client.shared.within(call);
-        let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
-        let parts = items.iter().zip(buffers).map(|(item, buffer)| tier_part(&item.key, item.group, item.rank, buffer));
-        // The tier has whole parts.
-        let is_whole = |item: &GetItem| (item.offset, item.length, item.version) == (0, 0, None);
-        let request = if items.iter().all(is_whole) { self.tier_request(staged, parts, call) } else { None };
-        let tier = match request {
-            Some((tier, request)) if !tier.is_paused() => self.reserve_current(&tier, request, call).await,
-            _ => None,
-        };
-        let state = DeviceCall { staged, order: &fenced.0, tier, fills: fills(), until, call };
+        call: &'a Call,
+    ) -> BoxFuture<'a, Result<Vec<GetResult>>> {
+        Box::pin(async move {
+            let Some(staged) = device_of(buffers.iter())? else { return Ok(Vec::new()) };
+            let until = Instant::now() + self.client.shared.within(call);
+            let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
+            let parts =
+                items.iter().zip(buffers).map(|(item, buffer)| tier_part(&item.key, item.group, item.rank, buffer));
+            // The tier has whole parts.
+            let is_whole = |item: &GetItem| (item.offset, item.length, item.version) == (0, 0, None);
+            let request = if items.iter().all(is_whole) { self.tier_request(staged, parts, call) } else { None };
+            let tier = match request {
+                Some((tier, request)) if !tier.is_paused() => self.reserve_current(&tier, request, call).await,
+                _ => None,
+            };
+            let state = DeviceCall { staged, order: &fenced.0, tier, fills: fills(), until, call };
 
-        let item = |(index, (item, buffer))| DeviceItem { index, item, buffer, slot: state.slot(index) };
-        let in_tier =
-            |item: &DeviceItem<'_>| matches!(item.slot, Slot::Stored { bytes, .. } if bytes <= item.buffer.len());
-        let (stored, others): (Vec<_>, Vec<_>) = items.iter().zip(buffers).enumerate().map(item).partition(in_tier);
-        let chunks = chunks(others.iter().map(|item| item.buffer.len()), staged)?;
-        let loads: Vec<_> = chunks.into_iter().map(|chunk| self.load_chunk(&state, &others[chunk], lease)).collect();
-        // All copies end before this returns, even after an error.
-        let (from_tier, loaded): (_, Vec<Result<Vec<GetResult>>>) =
-            tokio::join!(load_from_tier(&state, &stored), stream::iter(loads).buffered(MAX_CHUNKS).collect());
-        let loaded = loaded.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten();
-        let mut got = vec![GetResult::miss(MissReason::Io); items.len()];
-        for (item, result) in stored.iter().zip(from_tier).chain(others.iter().zip(loaded)) {
-            got[item.index] = result;
-        }
-        Ok(got)
+            let item = |(index, (item, buffer))| DeviceItem { index, item, buffer, slot: state.slot(index) };
+            let in_tier =
+                |item: &DeviceItem<'_>| matches!(item.slot, Slot::Stored { bytes, .. } if bytes <= item.buffer.len());
+            let (stored, others): (Vec<_>, Vec<_>) = items.iter().zip(buffers).enumerate().map(item).partition(in_tier);
+            let chunks = chunks(others.iter().map(|item| item.buffer.len()), staged)?;
+            let loads: Vec<_> =
+                chunks.into_iter().map(|chunk| self.load_chunk(&state, &others[chunk], lease)).collect();
+            // All copies end before this returns, even after an error.
+            let (from_tier, loaded): (_, Vec<Result<Vec<GetResult>>>) =
+                tokio::join!(load_from_tier(&state, &stored), stream::iter(loads).buffered(MAX_CHUNKS).collect());
+            let loaded = loaded.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten();
+            let mut got = vec![GetResult::miss(MissReason::Io); items.len()];
+            for (item, result) in stored.iter().zip(from_tier).chain(others.iter().zip(loaded)) {
+                got[item.index] = result;
+            }
+            Ok(got)
+        })
     }
 
     /// Returns the request for slots in the tier `gpu`. `None`: there is no such tier.
@@ -208,37 +213,43 @@ impl Namespace {
     ///
     /// # Errors
     /// `invalid_argument` if the slices are not all on one GPU, or a block is larger than its chunks.
-    pub(crate) async fn put_from_device(&self, put: &Put<MemorySlice>, call: &Call) -> Result<Vec<PartOutcome>> {
-        let Some(staged) = device_of(put.parts().map(|part| &part.data))? else { return Ok(Vec::new()) };
-        let until = Instant::now() + self.client.shared.within(call);
-        let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
-        let chunks = chunks(put.blocks.iter().map(PutBlock::byte_count), staged)?;
-        let of_block = |block| {
-            let PutBlock { key, parts, .. }: &PutBlock<MemorySlice> = block;
-            parts.iter().map(|part| tier_part(key, part.group, part.rank, &part.data))
-        };
-        let tier = match self.tier_request(staged, put.blocks.iter().flat_map(of_block), call) {
-            Some((tier, request)) => tier.reserve(request).await,
-            None => None,
-        };
-        let state = DeviceCall { staged, order: &fenced.0, tier, fills: fills(), until, call };
-        let saves: Vec<_> = chunks.iter().map(|chunk| self.save_chunk(&state, put, chunk.clone())).collect();
-        let mut saved: Vec<Result<Vec<PartOutcome>>> = stream::iter(saves).buffered(MAX_CHUNKS).collect().await;
-        // Several chunks at once can need more reservations than the server allows. The refused ones follow one after the other.
-        for (chunk, saved) in chunks.iter().zip(&mut saved).filter(|(_, saved)| is_throttled(saved)) {
-            *saved = self.save_chunk(&state, put, chunk.clone()).await;
-            if is_throttled(saved) {
-                break;
+    pub(crate) fn put_from_device<'a>(
+        &'a self,
+        put: &'a Put<MemorySlice>,
+        call: &'a Call,
+    ) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
+        Box::pin(async move {
+            let Some(staged) = device_of(put.parts().map(|part| &part.data))? else { return Ok(Vec::new()) };
+            let until = Instant::now() + self.client.shared.within(call);
+            let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
+            let chunks = chunks(put.blocks.iter().map(PutBlock::byte_count), staged)?;
+            let of_block = |block| {
+                let PutBlock { key, parts, .. }: &PutBlock<MemorySlice> = block;
+                parts.iter().map(|part| tier_part(key, part.group, part.rank, &part.data))
+            };
+            let tier = match self.tier_request(staged, put.blocks.iter().flat_map(of_block), call) {
+                Some((tier, request)) => tier.reserve(request).await,
+                None => None,
+            };
+            let state = DeviceCall { staged, order: &fenced.0, tier, fills: fills(), until, call };
+            let saves: Vec<_> = chunks.iter().map(|chunk| self.save_chunk(&state, put, chunk.clone())).collect();
+            let mut saved: Vec<Result<Vec<PartOutcome>>> = stream::iter(saves).buffered(MAX_CHUNKS).collect().await;
+            // Several chunks at once can need more reservations than the server allows. The refused ones follow one after the other.
+            for (chunk, saved) in chunks.iter().zip(&mut saved).filter(|(_, saved)| is_throttled(saved)) {
+                *saved = self.save_chunk(&state, put, chunk.clone()).await;
+                if is_throttled(saved) {
+                    break;
+                }
             }
-        }
-        if saved.iter().all(Result::is_err) {
-            return saved.into_iter().collect::<Result<Vec<_>>>().map(|_| Vec::new());
-        }
-        let outcomes = saved.into_iter().zip(chunks).flat_map(|(saved, chunk)| {
-            let parts = put.blocks[chunk].iter().map(|block| block.parts.len()).sum();
-            saved.unwrap_or_else(|error| vec![PartOutcome::Refused(error); parts])
-        });
-        Ok(outcomes.collect())
+            if saved.iter().all(Result::is_err) {
+                return saved.into_iter().collect::<Result<Vec<_>>>().map(|_| Vec::new());
+            }
+            let outcomes = saved.into_iter().zip(chunks).flat_map(|(saved, chunk)| {
+                let parts = put.blocks[chunk].iter().map(|block| block.parts.len()).sum();
+                saved.unwrap_or_else(|error| vec![PartOutcome::Refused(error); parts])
+            });
+            Ok(outcomes.collect())
+        })
     }
 
     async fn save_chunk(

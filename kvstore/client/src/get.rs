@@ -3,6 +3,7 @@
 pub mod item;
 
 use bytes::BytesMut;
+use futures_util::future::BoxFuture;
 use kvkeep_core::MissReason;
 use kvkeep_core::ids::LeaseId;
 use kvkeep_proto::v1;
@@ -55,25 +56,27 @@ impl Namespace {
         self.fetch(items, lease, call, &mut buffers).await
     }
 
-    pub(crate) async fn fetch(
-        &self,
-        items: &[GetItem],
+    pub(crate) fn fetch<'a>(
+        &'a self,
+        items: &'a [GetItem],
         lease: Option<LeaseId>,
-        call: &Call,
-        sink: &mut impl PartSink,
-    ) -> Result<Vec<GetResult>> {
-        let mut tries = self.client.shared.begin(call);
-        let (mut parts, damaged) = self.fetch_parts(&mut tries, items, lease, call, sink, true).await?;
-        for item in damaged {
-            // The server has not verified this part. Now it does: it removes a damaged copy, and reads another one if it has one.
-            let mut sink = OneItem { sink, item };
-            if let Ok((part, _)) =
-                self.fetch_parts(&mut tries, &items[item..=item], lease, call, &mut sink, false).await
-            {
-                parts.splice(item..=item, part);
+        call: &'a Call,
+        sink: &'a mut dyn PartSink,
+    ) -> BoxFuture<'a, Result<Vec<GetResult>>> {
+        Box::pin(async move {
+            let mut tries = self.client.shared.begin(call);
+            let (mut parts, damaged) = self.fetch_parts(&mut tries, items, lease, call, sink, true).await?;
+            for item in damaged {
+                // The server has not verified this part. Now it does: it removes a damaged copy, and reads another one if it has one.
+                let mut sink = OneItem { sink, item };
+                if let Ok((part, _)) =
+                    self.fetch_parts(&mut tries, &items[item..=item], lease, call, &mut sink, false).await
+                {
+                    parts.splice(item..=item, part);
+                }
             }
-        }
-        Ok(parts)
+            Ok(parts)
+        })
     }
 
     /// Returns one result per item, and the items that arrived damaged.
@@ -83,7 +86,7 @@ impl Namespace {
         items: &[GetItem],
         lease: Option<LeaseId>,
         call: &Call,
-        sink: &mut impl PartSink,
+        sink: &mut dyn PartSink,
         client_verifies: bool,
     ) -> Result<(Vec<GetResult>, Vec<usize>)> {
         let shared = &self.client.shared;
@@ -129,7 +132,7 @@ impl Namespace {
         assembly: &mut Assembly<'_>,
         lease: Option<LeaseId>,
         call: &Call,
-        sink: &mut impl PartSink,
+        sink: &mut dyn PartSink,
         client_verifies: bool,
     ) -> Result<()> {
         let shared = &self.client.shared;
@@ -155,7 +158,7 @@ async fn read_answer(
     conn: &mut Conn,
     request: v1::GetRequest,
     assembly: &mut Assembly<'_>,
-    sink: &mut impl PartSink,
+    sink: &mut dyn PartSink,
 ) -> Result<()> {
     let first = assembly.settled();
     let asked = request.items.len();

@@ -4,6 +4,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kvkeep_core::ids::LeaseId;
 use kvkeep_core::{MissReason, PartStatus, RequestId, Tier};
 use kvkeep_proto::v1;
@@ -133,30 +134,42 @@ impl Namespace {
     /// Looks up several prefixes in as few calls as the limits of the server allow. Returns one result per query. A
     /// single query can fail.
     pub async fn lookup_many(&self, queries: &[LookupQuery], call: &Call) -> Result<Vec<Result<CachedPrefix>>> {
-        let mut results = Vec::with_capacity(queries.len());
-        for queries in self.split(queries) {
-            let shared = &self.client.shared;
-            let request = |ctx| v1::LookupRequest {
-                ctx: Some(ctx),
-                queries: queries.iter().map(|q| self.query_to_proto(q, call)).collect(),
-            };
-            let reply = match shared.call(call, request).await {
-                Ok(reply) => reply,
-                Err(e) => {
-                    let reason = shared.miss(e)?;
-                    results.extend(queries.iter().map(|q| Ok(CachedPrefix::miss(q.status_count(), reason))));
-                    continue;
+        self.lookup_batches(queries, call).await
+    }
+
+    fn lookup_batches<'a>(
+        &'a self,
+        queries: &'a [LookupQuery],
+        call: &'a Call,
+    ) -> BoxFuture<'a, Result<Vec<Result<CachedPrefix>>>> {
+        Box::pin(async move {
+            let mut results = Vec::with_capacity(queries.len());
+            for queries in self.split(queries) {
+                let shared = &self.client.shared;
+                let request = |ctx| v1::LookupRequest {
+                    ctx: Some(ctx),
+                    queries: queries.iter().map(|q| self.query_to_proto(q, call)).collect(),
+                };
+                let reply = match shared.call(call, request).await {
+                    Ok(reply) => reply,
+                    Err(e) => {
+                        let reason = shared.miss(e)?;
+                        results.extend(queries.iter().map(|q| Ok(CachedPrefix::miss(q.status_count(), reason))));
+                        continue;
+                    }
+                };
+                if reply.results.len() != queries.len() {
+                    return Err(Error::protocol("the answer to a lookup has another number of results than queries")
+                        .with("queries", queries.len())
+                        .with("answers", reply.results.len()));
                 }
-            };
-            if reply.results.len() != queries.len() {
-                return Err(Error::protocol("the answer to a lookup has another number of results than queries")
-                    .with("queries", queries.len())
-                    .with("answers", reply.results.len()));
+                let hello = shared.hello();
+                results.extend(
+                    reply.results.into_iter().zip(queries).map(|(r, q)| CachedPrefix::from_proto(r, q, &hello)),
+                );
             }
-            let hello = shared.hello();
-            results.extend(reply.results.into_iter().zip(queries).map(|(r, q)| CachedPrefix::from_proto(r, q, &hello)));
-        }
-        Ok(results)
+            Ok(results)
+        })
     }
 
     /// Call this with a connection, because the limits of the server are unknown before. A prompt is not split, because windows and

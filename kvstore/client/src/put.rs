@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::ids::{GroupId, RankId, Version};
 use kvkeep_core::{ChunkSums, Durability, ErrorKind as CoreKind, Tier};
@@ -254,7 +255,7 @@ impl Namespace {
     /// If the server is unreachable, all parts are refused, or the call fails if [`crate::OnUnreachable::Errors`] is
     /// configured.
     pub async fn put(&self, put: &Put, call: &Call) -> Result<Vec<PartOutcome>> {
-        self.store(put, call).await
+        self.store_bytes(put, call).await
     }
 
     /// Stores blocks from regions. On the Unix socket, the server copies the bytes in a single call. On other
@@ -267,10 +268,22 @@ impl Namespace {
         if put.parts().any(|part| part.data.is_on_device()) {
             self.put_from_device(put, call).await
         } else if put.parts().all(|part| part.data.is_shared()) {
-            self.store(put, call).await
+            self.store_shared(put, call).await
         } else {
             self.put_from_unshared(put, call).await
         }
+    }
+
+    fn store_bytes<'a>(&'a self, put: &'a Put, call: &'a Call) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
+        Box::pin(self.store(put, call))
+    }
+
+    fn store_shared<'a>(
+        &'a self,
+        put: &'a Put<MemorySlice>,
+        call: &'a Call,
+    ) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
+        Box::pin(self.store(put, call))
     }
 
     pub(crate) async fn store<D: PutData>(&self, put: &Put<D>, call: &Call) -> Result<Vec<PartOutcome>> {

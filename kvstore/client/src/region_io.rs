@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use kvkeep_core::ids::LeaseId;
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -73,49 +74,53 @@ impl Namespace {
     }
 
     /// [`Self::get_into_region`] for memory that can be shared with the server.
-    pub(crate) async fn get_into_shared(
-        &self,
-        items: &[GetItem],
-        buffers: &[MemorySlice],
+    pub(crate) fn get_into_shared<'a>(
+        &'a self,
+        items: &'a [GetItem],
+        buffers: &'a [MemorySlice],
         lease: Option<LeaseId>,
-        call: &Call,
-    ) -> Result<Vec<GetResult>> {
-        let shared = &self.client.shared;
-        let mut tries = shared.begin(call);
-        let mut got = Vec::with_capacity(items.len());
-        while got.len() < items.len() {
-            let (rest, buffers) = (&items[got.len()..], &buffers[got.len()..]);
-            let batch = self.batch_of(buffers);
-            let answer = match shared.connection().await {
-                Ok(borrowed) if borrowed.may_register() => {
-                    let (items, buffers) = (&rest[..batch], &buffers[..batch]);
-                    match self.get_into_once(borrowed, items, buffers, lease, &tries, call).await {
-                        Err(e) if e.is_region_refused => self.fetch(items, lease, call, &mut RegionSink(buffers)).await,
-                        answer => answer,
+        call: &'a Call,
+    ) -> BoxFuture<'a, Result<Vec<GetResult>>> {
+        Box::pin(async move {
+            let shared = &self.client.shared;
+            let mut tries = shared.begin(call);
+            let mut got = Vec::with_capacity(items.len());
+            while got.len() < items.len() {
+                let (rest, buffers) = (&items[got.len()..], &buffers[got.len()..]);
+                let batch = self.batch_of(buffers);
+                let answer = match shared.connection().await {
+                    Ok(borrowed) if borrowed.may_register() => {
+                        let (items, buffers) = (&rest[..batch], &buffers[..batch]);
+                        match self.get_into_once(borrowed, items, buffers, lease, &tries, call).await {
+                            Err(e) if e.is_region_refused => {
+                                self.fetch(items, lease, call, &mut RegionSink(buffers)).await
+                            }
+                            answer => answer,
+                        }
                     }
-                }
-                Ok(borrowed) => {
-                    // The bytes are sent over the connection, as in any get.
-                    borrowed.give_back_unused();
-                    self.fetch(rest, lease, call, &mut RegionSink(buffers)).await
-                }
-                Err(e) => Err(e),
-            };
-            match answer {
-                Ok(some) => got.extend(some),
-                Err(e) => {
-                    let in_doubt = e.in_doubt;
-                    if let Err(e) = tries.retry(e, Safety::Repeatable).await {
-                        let reason = shared.miss(e)?;
-                        let missed = |n| GetResult { in_doubt: in_doubt && n < batch, ..GetResult::miss(reason) };
-                        got.extend((0..rest.len()).map(missed));
+                    Ok(borrowed) => {
+                        // The bytes are sent over the connection, as in any get.
+                        borrowed.give_back_unused();
+                        self.fetch(rest, lease, call, &mut RegionSink(buffers)).await
+                    }
+                    Err(e) => Err(e),
+                };
+                match answer {
+                    Ok(some) => got.extend(some),
+                    Err(e) => {
+                        let in_doubt = e.in_doubt;
+                        if let Err(e) = tries.retry(e, Safety::Repeatable).await {
+                            let reason = shared.miss(e)?;
+                            let missed = |n| GetResult { in_doubt: in_doubt && n < batch, ..GetResult::miss(reason) };
+                            got.extend((0..rest.len()).map(missed));
+                        }
                     }
                 }
             }
-        }
-        let doubtful = got.iter().filter(|g| g.in_doubt).count();
-        shared.counts.lock().doubtful_parts += doubtful as u64;
-        Ok(got)
+            let doubtful = got.iter().filter(|g| g.in_doubt).count();
+            shared.counts.lock().doubtful_parts += doubtful as u64;
+            Ok(got)
+        })
     }
 
     /// Returns how many of these buffers fit into one call.

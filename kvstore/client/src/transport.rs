@@ -1,5 +1,8 @@
 //! The common steps of all calls: connection, hello, deadline and retries. `blocks` has the calls of the block
 //! protocol, `control` the calls over gRPC.
+//!
+//! The body of an `async fn` is compiled again in every crate that awaits it, at that crate's level of optimization. The SDK's large
+//! steps therefore return boxed futures, which are compiled once, here.
 
 mod blocks;
 mod control;

@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::ids::LeaseId;
@@ -89,19 +90,23 @@ struct UnsharedCall<'a> {
 
 impl Namespace {
     /// [`Self::get_into_region`] for memory that cannot be shared.
-    pub(crate) async fn get_into_unshared(
-        &self,
-        items: &[GetItem],
-        buffers: &[MemorySlice],
+    pub(crate) fn get_into_unshared<'a>(
+        &'a self,
+        items: &'a [GetItem],
+        buffers: &'a [MemorySlice],
         lease: Option<LeaseId>,
-        call: &Call,
-    ) -> Result<Vec<GetResult>> {
-        UnsharedCall::begin(self, call, lease).get(items, buffers).await
+        call: &'a Call,
+    ) -> BoxFuture<'a, Result<Vec<GetResult>>> {
+        Box::pin(async move { UnsharedCall::begin(self, call, lease).get(items, buffers).await })
     }
 
     /// [`Self::put_from`] for memory that cannot be shared.
-    pub(crate) async fn put_from_unshared(&self, put: &Put<MemorySlice>, call: &Call) -> Result<Vec<PartOutcome>> {
-        UnsharedCall::begin(self, call, None).put(put).await
+    pub(crate) fn put_from_unshared<'a>(
+        &'a self,
+        put: &'a Put<MemorySlice>,
+        call: &'a Call,
+    ) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
+        Box::pin(async move { UnsharedCall::begin(self, call, None).put(put).await })
     }
 }
 

@@ -244,7 +244,7 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
     let stop = CancellationToken::new();
     let reload_now = Arc::default();
     handle_signals(stop.clone(), Arc::clone(&reload_now))?;
-    tokio::spawn(config.shutdown.clone().enforce(stop.clone()));
+    crate::tasks::spawn(config.shutdown.clone().enforce(stop.clone()));
     let mut metrics = None;
     if let Some(address) = config.listen.metrics {
         let listener = server::listen(address, "--metrics-listen").await?;
@@ -275,7 +275,7 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
             tracing::warn!("tokens for the metrics travel in clear text: set listen.tls_cert and listen.tls_key");
         }
         let access = (!is_loopback).then(|| ScrapeAccess { api: starting.api(), tls });
-        tokio::spawn(scrape::serve(listener, recorded, access));
+        crate::tasks::spawn(scrape::serve(listener, recorded, access));
     }
     // A join writes to the folder before the node is opened.
     data_folder::prepare(&config.data_dir)?;
@@ -311,14 +311,14 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
     // Programs that start a server wait for this line.
     println!("kvkeepd ready listen={}", bound.ready);
     if let Some(after) = node.config.exit_when_idle() {
-        tokio::spawn(stop_when_idle(Arc::clone(&node.clients.instances), after, stop.clone()));
+        crate::tasks::spawn(stop_when_idle(Arc::clone(&node.clients.instances), after, stop.clone()));
     }
-    tokio::spawn(remove_abandoned_arenas(node.config.dram.dir.clone()));
+    crate::tasks::spawn(remove_abandoned_arenas(node.config.dram.dir.clone()));
     if let Some(certificate) = &certificate {
         let _ = node.clients.certificate.set(Arc::clone(certificate));
     }
     let failures = Arc::clone(&node.clients.reload_failures);
-    tokio::spawn(reload::watch(Arc::clone(&node.clients.auth), certificate, failures, reload_now));
+    crate::tasks::spawn(reload::watch(Arc::clone(&node.clients.auth), certificate, failures, reload_now));
     let served = bound.serve().await;
     tracing::info!("draining");
     node.close().await;

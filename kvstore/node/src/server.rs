@@ -95,11 +95,11 @@ pub(crate) async fn bind(
     let acceptor = Acceptor::new(instances, stop);
     let mut ports = Starting { grpc, block_port, routes: Arc::default(), acceptor, servers: JoinSet::new() };
     if let Some(listener) = block {
-        ports.servers.spawn(ports.acceptor.clone().blocks(listener, tls.clone()).map(Ok));
+        ports.servers.spawn(ports.acceptor.clone().blocks(listener, tls.clone()).map(Ok).boxed());
     }
     if let (Some(address), Some(cluster)) = (config.listen.nodes, cluster) {
         let listener = listen(address, "--nodes-listen").await?;
-        ports.servers.spawn(nodes::serve(cluster, listener, tls, ports.acceptor.clone()).map(Ok));
+        ports.servers.spawn(nodes::serve(cluster, listener, tls, ports.acceptor.clone()).map(Ok).boxed());
     }
     match (tcp, certificate) {
         (None, _) => {}
@@ -107,7 +107,7 @@ pub(crate) async fn bind(
         (Some(tcp), Some(certificate)) => {
             let (grpc, incoming) = mpsc::channel(GRPC_BACKLOG);
             let accepting = ports.acceptor.clone().grpc_tls(tcp, certificate.grpc_acceptor()?, grpc);
-            ports.servers.spawn(accepting.map(Ok));
+            ports.servers.spawn(accepting.map(Ok).boxed());
             ports.serve_grpc(grpc_server(), ReceiverStream::new(incoming));
         }
     }
@@ -159,7 +159,7 @@ impl Starting {
         let _ = self.routes.set(routes);
         if let Some(unix) = unix {
             let (grpc, incoming) = mpsc::channel(GRPC_BACKLOG);
-            self.servers.spawn(self.acceptor.clone().unix(unix, config.auth.unix_uids.clone(), grpc).map(Ok));
+            self.servers.spawn(self.acceptor.clone().unix(unix, config.auth.unix_uids.clone(), grpc).map(Ok).boxed());
             let server = grpc_server().http2_keepalive_interval(Some(UNIX_KEEPALIVE_EVERY));
             self.serve_grpc(server, ReceiverStream::new(incoming));
         }

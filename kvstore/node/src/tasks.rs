@@ -2,7 +2,14 @@
 
 use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use kvkeep_core::{Error, ErrorKind};
+use tokio::task::JoinHandle;
+
+/// Like `tokio::spawn`, which compiles its machinery again for each type of future. This costs an allocation instead.
+pub(crate) fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(work.boxed())
+}
 
 /// The reply if a task of the server ended before its work was done.
 pub(crate) fn cut_short() -> Error {

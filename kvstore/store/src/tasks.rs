@@ -21,6 +21,8 @@ impl Tasks {
 
     /// Runs a task, which must end when [`Self::stopping`] is cancelled.
     pub(super) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        // One type for all tasks, because tokio compiles its machinery again for each type of future.
+        let work: std::pin::Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(work);
         self.tracker.spawn(work);
     }
 

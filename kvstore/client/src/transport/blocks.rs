@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kvkeep_core::MissReason;
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -79,34 +80,35 @@ fn is_loopback(host: &str) -> bool {
 impl ClientInner {
     /// Chooses the fastest transport to the server that answered last. If the Unix socket does not answer in time,
     /// `settle` continues with the TCP port. Without it, the server counts as unreachable.
-    pub(crate) async fn find_route(&self, settle: bool) -> Result<()> {
-        let hello = self.hello();
-        let transports: &[_] = match &self.config.transport {
-            TransportPreference::Fastest => &[Transport::Socket, Transport::Port],
-            TransportPreference::Only(transport) => std::slice::from_ref(transport),
-        };
-        let (mut reasons, mut is_silent) = (Vec::new(), false);
-        for transport in transports {
-            let error = match self.try_route(*transport, &hello).await {
-                Ok(route) => {
-                    *self.route.write() = Some(Route { why: reasons.join("; "), ..route });
-                    return Ok(());
-                }
-                Err(e) => e,
+    pub(crate) fn find_route(&self, settle: bool) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let hello = self.hello();
+            let transports: &[_] = match &self.config.transport {
+                TransportPreference::Fastest => &[Transport::Socket, Transport::Port],
+                TransportPreference::Only(transport) => std::slice::from_ref(transport),
             };
-            is_silent = error.is_timeout();
-            if is_silent && *transport == Transport::Socket && !settle {
-                self.forget_route();
-                return Err(error);
+            let (mut reasons, mut is_silent) = (Vec::new(), false);
+            for transport in transports {
+                let error = match self.try_route(*transport, &hello).await {
+                    Ok(route) => {
+                        *self.route.write() = Some(Route { why: reasons.join("; "), ..route });
+                        return Ok(());
+                    }
+                    Err(e) => e,
+                };
+                is_silent = error.is_timeout();
+                if is_silent && *transport == Transport::Socket && !settle {
+                    self.forget_route();
+                    return Err(error);
+                }
+                reasons.push(format!("no {}: {}", transport.word(), error.message()));
             }
-            reasons.push(format!("no {}: {}", transport.word(), error.message()));
-        }
-        self.forget_route();
-        let what =
-            "the server answers, but no transport for blocks works: check its settings listen.block and listen.unix";
-        let error = Error::new(ErrorKind::Unreachable, what).with("why", reasons.join("; "));
-        // Keep the timeout as the cause: the caller may try again after one.
-        Err(if is_silent { error.caused_by(io::Error::from(io::ErrorKind::TimedOut)) } else { error })
+            self.forget_route();
+            let what = "the server answers, but no transport for blocks works: check its settings listen.block and listen.unix";
+            let error = Error::new(ErrorKind::Unreachable, what).with("why", reasons.join("; "));
+            // Keep the timeout as the cause: the caller may try again after one.
+            Err(if is_silent { error.caused_by(io::Error::from(io::ErrorKind::TimedOut)) } else { error })
+        })
     }
 
     /// Returns the address for a transport, or the reason why there is none.
@@ -169,34 +171,36 @@ impl ClientInner {
     }
 
     /// Returns a connection for one attempt of a call. Looks for a route if none is known.
-    pub(crate) async fn connection(&self) -> Result<PooledConnection<'_>> {
-        self.pool.check_breaker()?;
-        let fault = *lock(&self.pool.fault);
-        fault.apply(self.config.liveness_timeout).await.inspect_err(|e| self.failed(e))?;
-        if self.route.read().is_none() {
-            let opened = self.pool.breaker.counts().0;
-            let _lock = self.route_lookup.lock().await;
-            self.pool.check_breaker_since(opened)?;
+    pub(crate) fn connection(&self) -> BoxFuture<'_, Result<PooledConnection<'_>>> {
+        Box::pin(async move {
+            self.pool.check_breaker()?;
+            let fault = *lock(&self.pool.fault);
+            fault.apply(self.config.liveness_timeout).await.inspect_err(|e| self.failed(e))?;
             if self.route.read().is_none() {
-                let lookup = async {
-                    let server = self.servers.current();
-                    let Some(connection) = server.connections.first() else { return Ok(()) };
-                    if let Target::Local(local) = &server.target {
-                        crate::embedded::ensure(local).await?;
-                    }
-                    let hello = connection.greet(&self.config, self.answer_timeout().await).await;
-                    // No deadline of a call passed here: the server was silent for the whole liveness timeout.
-                    let (_, hello) =
-                        hello.map_err(|e| if e.kind() == ErrorKind::Late { Error::no_answer() } else { e })?;
-                    self.store_hello(hello);
-                    self.find_route(false).await
-                };
-                lookup.await.inspect_err(|e| self.failed(e))?;
+                let opened = self.pool.breaker.counts().0;
+                let _lock = self.route_lookup.lock().await;
+                self.pool.check_breaker_since(opened)?;
+                if self.route.read().is_none() {
+                    let lookup = async {
+                        let server = self.servers.current();
+                        let Some(connection) = server.connections.first() else { return Ok(()) };
+                        if let Target::Local(local) = &server.target {
+                            crate::embedded::ensure(local).await?;
+                        }
+                        let hello = connection.greet(&self.config, self.answer_timeout().await).await;
+                        // No deadline of a call passed here: the server was silent for the whole liveness timeout.
+                        let (_, hello) =
+                            hello.map_err(|e| if e.kind() == ErrorKind::Late { Error::no_answer() } else { e })?;
+                        self.store_hello(hello);
+                        self.find_route(false).await
+                    };
+                    lookup.await.inspect_err(|e| self.failed(e))?;
+                }
             }
-        }
-        let (borrowed, hello) = self.pool.borrow(&self.config).await.inspect_err(|e| self.failed(e))?;
-        self.store_hello(hello);
-        Ok(borrowed)
+            let (borrowed, hello) = self.pool.borrow(&self.config).await.inspect_err(|e| self.failed(e))?;
+            self.store_hello(hello);
+            Ok(borrowed)
+        })
     }
 
     /// Handles the error of a failed call. If the server is unreachable, the circuit breaker opens, and the next call

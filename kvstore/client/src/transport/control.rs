@@ -1,7 +1,6 @@
 //! Calls over gRPC with one answer: all except the transfer of blocks.
 
-use std::future::Future;
-
+use futures_util::future::BoxFuture;
 use kvkeep_proto::v1;
 
 use super::Safety;
@@ -19,7 +18,7 @@ pub(crate) trait ControlRequest: Sized {
     fn send(
         channel: GrpcChannel,
         request: tonic::Request<Self>,
-    ) -> impl Future<Output = Result<tonic::Response<Self::Reply>, tonic::Status>> + Send;
+    ) -> BoxFuture<'static, Result<tonic::Response<Self::Reply>, tonic::Status>>;
 }
 
 macro_rules! calls {
@@ -29,11 +28,11 @@ macro_rules! calls {
             const METHOD: &'static str = $name;
             const SAFETY: Safety = Safety::$safety;
 
-            async fn send(
+            fn send(
                 channel: GrpcChannel,
                 request: tonic::Request<Self>,
-            ) -> Result<tonic::Response<v1::$reply>, tonic::Status> {
-                $service(channel).$method(request).await
+            ) -> BoxFuture<'static, Result<tonic::Response<v1::$reply>, tonic::Status>> {
+                Box::pin(async move { $service(channel).$method(request).await })
             }
         })+
     };

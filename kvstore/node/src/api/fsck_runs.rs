@@ -32,7 +32,7 @@ impl FsckRuns {
         }
         let (id, (done, result)) = (rand::random::<u64>().max(1), watch::channel(None));
         runs.push_back((id, result.clone()));
-        tokio::spawn(async move { done.send_replace(Some(check.await)) });
+        crate::tasks::spawn(async move { done.send_replace(Some(check.await)) });
         Ok((id, result))
     }
 

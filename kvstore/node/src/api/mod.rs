@@ -201,7 +201,7 @@ async fn finish<T: Send + 'static>(
     if let Poll::Ready(changed) = futures_util::poll!(&mut change) {
         return Ok(changed);
     }
-    let changing = tokio::time::timeout_at(call.deadline, tokio::spawn(change));
+    let changing = tokio::time::timeout_at(call.deadline, crate::tasks::spawn(change));
     changing.await.map_err(|_| Error::new(ErrorKind::Late, late))?.map_err(|_| cut_short())
 }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kvkeep_archive::{Archive, ArchivePage, CopyId, NameHash, ObjectName, PageRequest, Scope, SessionCopy, Urgency};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{SessionCommand, SessionName};
@@ -225,7 +225,7 @@ impl Deletions {
     /// prefixes. `since`: the last departure before their listing. Blocks.
     pub(crate) fn unneeded_objects(&self, folders: &[Scope], since: u64, since_ms: u64) -> Vec<ObjectName> {
         let (archive, config) = (&self.archive, &self.archive.config);
-        let young_ms = self.blocks.clock.steady_unix_ms().saturating_sub(since_ms);
+        let young_ms = self.blocks.clock.trusted_unix_ms().saturating_sub(since_ms);
         let mut names = Vec::new();
         if folders.iter().any(|folder| folder.session == Some(NameHash::PREFIXES)) {
             names = archive
@@ -278,6 +278,13 @@ impl Deletions {
         Ok(())
     }
 
+    /// Returns the folders in which these objects include the newest one of a copy.
+    fn folders_losing_a_copy(&self, names: &[ObjectName]) -> BTreeSet<Scope> {
+        let inventory = self.archive.inventory();
+        let is_newest = |name: &ObjectName| inventory.newest_first(name.copy).all(|(other, _)| other <= name);
+        names.iter().filter(|name| !name.copy.is_prefixes() && is_newest(name)).map(|name| name.copy.scope()).collect()
+    }
+
     /// Deletes the objects that nobody needs in some sorted folders, directly after their listing, and returns them.
     pub async fn delete_unneeded(
         self: &Arc<Self>,
@@ -290,12 +297,22 @@ impl Deletions {
         }
         self.group.consensus().barrier().await?;
         let (folders, mut all) = (Arc::new(folders), Vec::new());
-        for _ in 0..MAX_SEARCHES {
+        let search = || {
             // The grace time counts back from the start of the listing, which can lack all later objects.
             let since_ms = self.archive.config.grace_ms() + listed.elapsed().as_millis() as u64;
             let (deletions, folders) = (Arc::clone(self), Arc::clone(&folders));
-            let search = tokio::task::spawn_blocking(move || deletions.unneeded_objects(&folders, since, since_ms));
-            let names = search.await.map_err(|_| cut_short())?;
+            tokio::task::spawn_blocking(move || deletions.unneeded_objects(&folders, since, since_ms))
+        };
+        for _ in 0..MAX_SEARCHES {
+            let mut names = search().await.map_err(|_| cut_short())?;
+            // A listing that omits the newest object makes a copy look abandoned or expired, so a second one must agree.
+            let doubtful = self.folders_losing_a_copy(&names);
+            if !doubtful.is_empty() {
+                let listings = stream::iter(doubtful).map(|folder| self.archive.refresh(folder, Urgency::Background));
+                let _holds: Vec<_> = listings.buffer_unordered(MAX_DELETIONS).boxed().try_collect().await?;
+                let confirmed: HashSet<_> = search().await.map_err(|_| cut_short())?.into_iter().collect();
+                names.retain(|name| confirmed.contains(name));
+            }
             if names.is_empty() {
                 break;
             }

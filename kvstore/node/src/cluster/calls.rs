@@ -194,7 +194,7 @@ impl RemoteNode {
 
     /// Ends a lease on the node, in the background. If this fails, it ends by itself.
     pub(super) fn release(self: Arc<Self>, cluster: Arc<Cluster>, tenant: TenantId, lease: LeaseId) {
-        tokio::spawn(async move {
+        crate::tasks::spawn(async move {
             let request = v1::ReleaseRequest { lease_ids: vec![lease.0], ..Default::default() };
             let releasing = self.call(&cluster, tenant, Message::Release(request), Patience::Full);
             let _ = tokio::time::timeout(DIAL_TIMEOUT, releasing).await;

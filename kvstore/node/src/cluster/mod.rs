@@ -233,8 +233,8 @@ impl Cluster {
         }
         nodes.insert(id, Arc::clone(&node));
         drop(nodes);
-        tokio::spawn(Arc::clone(&node).keep_pinging(Arc::clone(self)));
-        tokio::spawn(Arc::clone(self).control(node, queue));
+        crate::tasks::spawn(Arc::clone(&node).keep_pinging(Arc::clone(self)));
+        crate::tasks::spawn(Arc::clone(self).control(node, queue));
     }
 
     /// Forgets a node that was removed from the cluster. Its connection ends.

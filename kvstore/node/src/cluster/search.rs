@@ -171,7 +171,7 @@ impl PrefixSearch<'_> {
         let message = Message::Lookup(v1::LookupRequest { ctx, queries: vec![query] });
         let (done, asking) = oneshot::channel();
         // After the timeout, the call continues, so that the connection can be used again, or the node is found to stall.
-        tokio::spawn(async move {
+        crate::tasks::spawn(async move {
             match node.call(&cluster, tenant, message, Patience::Brief).await {
                 Ok(Message::LookupReply(mut reply)) => {
                     if let Err(Some(v1::LookupResult { lease: Some(late), .. })) = done.send(reply.results.pop()) {

@@ -131,7 +131,7 @@ impl RemoteBlocks {
     ) -> ReadOutcome {
         let (done, outcome) = oneshot::channel();
         if node.transfers.add(tenant, WantedPart { handle, id, span, why, done }) {
-            tokio::spawn(self.read_queue(node, tenant));
+            crate::tasks::spawn(self.read_queue(node, tenant));
         }
         // The sender is dropped if the connection fails.
         outcome.await.unwrap_or(ReadOutcome::No(PartStatus::Miss, MissReason::Unreachable))

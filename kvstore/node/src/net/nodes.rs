@@ -43,7 +43,7 @@ pub(crate) async fn serve(cluster: Arc<Cluster>, listener: TcpListener, tls: Opt
         };
         let (cluster, tls, this) = (Arc::clone(&cluster), tls.clone(), acceptor.clone());
         // A stop waits only for the calls: the connections for raft messages end last.
-        tokio::spawn(async move {
+        crate::tasks::spawn(async move {
             if let Err(error) = accept(cluster, tcp, peer, tls, this).await {
                 tracing::debug!(%peer, %error, "a connection of another node has ended");
             }

@@ -52,7 +52,7 @@ pub struct ScrapeAccess {
 /// Serves scrapes until the process ends. `access`: `None` on loopback.
 pub async fn serve(listener: TcpListener, metrics: PrometheusHandle, access: Option<ScrapeAccess>) {
     let upkeep = metrics.clone();
-    tokio::spawn(async move {
+    crate::tasks::spawn(async move {
         loop {
             tokio::time::sleep(UPKEEP_EVERY).await;
             upkeep.run_upkeep();
@@ -69,7 +69,7 @@ pub async fn serve(listener: TcpListener, metrics: PrometheusHandle, access: Opt
         if running.len() >= MAX_SCRAPES {
             running.pop_front().inspect(AbortHandle::abort);
         }
-        let scrape = tokio::spawn(async move {
+        let scrape = crate::tasks::spawn(async move {
             let render = || kvkeep_deprecated::with_metrics(metrics.render());
             let scrape = async {
                 match &*access {

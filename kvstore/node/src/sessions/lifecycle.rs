@@ -42,7 +42,7 @@ impl Sessions {
             sessions.pins.settle_pins(&name).await;
             Ok(outcome)
         };
-        tokio::spawn(change).await.map_err(|_| cut_short())?
+        crate::tasks::spawn(change).await.map_err(|_| cut_short())?
     }
 
     /// Opens a session, and returns whether it is new. With `from`, a new session begins with the blocks of another one: this

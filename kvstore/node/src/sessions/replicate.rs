@@ -122,7 +122,7 @@ impl Replicas {
     /// Removes blocks from this node, although sessions may need them. Returns how many were stored, and how many were not.
     pub(crate) async fn remove_blocks(self: &Arc<Self>, digests: &[Digest]) -> (u32, u32) {
         let (replicas, digests) = (Arc::clone(self), digests.to_vec());
-        let removing = tokio::spawn(async move {
+        let removing = crate::tasks::spawn(async move {
             let is_durable = digests.iter().any(|digest| replicas.keeps(digest));
             let counts = replicas.blocks.remove(&digests).await;
             replicas.removals.fetch_add(is_durable.into(), Ordering::Release);

@@ -14,7 +14,7 @@ pub fn handle_signals(stop: CancellationToken, hangup: Arc<Notify>) -> anyhow::R
     let mut int = signal(SignalKind::interrupt()).context("SIGINT")?;
     let mut hup = signal(SignalKind::hangup()).context("SIGHUP")?;
     let had_terminal = std::io::stderr().is_terminal();
-    tokio::spawn(async move {
+    crate::tasks::spawn(async move {
         loop {
             tokio::select! {
                 _ = term.recv() => break,

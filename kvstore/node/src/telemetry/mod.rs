@@ -119,7 +119,7 @@ impl Telemetry {
     pub fn start(self: &Arc<Self>) {
         if let Some(traces) = &self.traces {
             // A stop does not wait for this task, because the collector can hang.
-            tokio::spawn(Arc::clone(traces).run(self.blocks.stopping().clone()));
+            crate::tasks::spawn(Arc::clone(traces).run(self.blocks.stopping().clone()));
         }
         self.blocks.spawn(Arc::clone(self).write_trace());
         self.blocks.spawn(Arc::clone(&self.compute_times).keep(Arc::clone(&self.blocks)));

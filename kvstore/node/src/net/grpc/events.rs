@@ -46,7 +46,7 @@ pub fn watch(api: &Api, call: &ApiCall, request: &v1::WatchEventsRequest) -> Res
     let wants_empty = request.want_empty_batches;
     let watcher = Watcher { blocks: Arc::clone(&api.blocks), caller: call.caller, namespace, wants_empty, batches };
     let (snapshot, after) = (request.snapshot, request.after_sequence);
-    tokio::spawn(async move {
+    crate::tasks::spawn(async move {
         watcher.run(snapshot, after).await;
         drop(slot);
     });

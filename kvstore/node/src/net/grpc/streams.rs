@@ -46,7 +46,7 @@ pub type RestoreReplies = Pin<Box<dyn Stream<Item = Result<v1::RestoreProgress, 
 /// Restores a session. The restore stops if the client disconnects.
 pub fn restore(api: Arc<Api>, call: ApiCall, request: v1::RestoreSessionRequest) -> RestoreReplies {
     let (replies, receiver) = mpsc::channel(PROGRESS_AHEAD);
-    tokio::spawn(async move {
+    crate::tasks::spawn(async move {
         let _meter = CallMeter::start(&api.telemetry, &call, "restore_session");
         tokio::select! {
             result = api.restore_session(&call, request, &replies) => drop(replies.send(result).await),
@@ -62,7 +62,7 @@ pub fn start(get: Get, api: Arc<Api>) -> GetReplies {
         return stream::empty().boxed();
     }
     let (wanted, requests) = mpsc::channel(1);
-    tokio::spawn(async move {
+    crate::tasks::spawn(async move {
         let mut replies = StreamReplies { requests, request: None, batch: Vec::new() };
         // An error only means that the client has disconnected.
         let _ = serve(&api, get, &CancellationToken::new(), &mut replies).await;

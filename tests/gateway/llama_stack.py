@@ -6,7 +6,7 @@ import string
 from typing import NamedTuple
 
 import pytest
-from programs import Gateway, LlamaServer, Server, eventually, http
+from programs import LLAMA_BUILD, Gateway, LlamaServer, Server, eventually, http
 
 ONE_SLOT = ("--parallel", "1", "--ctx-size", "2048")
 ANSWER_TOKENS = 12
@@ -58,11 +58,11 @@ def ask(program, messages, key="none", **fields):
 
 
 class Stack(contextlib.ExitStack):
-    def __init__(self, model, engine_flags=ONE_SLOT, gateway_flags=(), server_flags=(), **sizes):
+    def __init__(self, model, engine_flags=ONE_SLOT, gateway_flags=(), server_flags=(), build=LLAMA_BUILD, **sizes):
         super().__init__()
         with contextlib.ExitStack() as started:
             self.server = started.enter_context(Server(*server_flags, **sizes))
-            self.engine = started.enter_context(LlamaServer(*engine_flags, model=model))
+            self.engine = started.enter_context(LlamaServer(*engine_flags, model=model, build=build))
             self.push(started.pop_all())
         try:
             self.gateway = self.add_gateway(*gateway_flags)

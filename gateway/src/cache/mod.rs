@@ -4,6 +4,7 @@ mod connector;
 mod deletions;
 mod namespaces;
 mod pace;
+mod salt;
 mod warm_up;
 
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use serde_json::{Map, Value};
 
 use self::connector::Connector;
 use self::pace::Pace;
+use self::salt::SaltCheck;
 use crate::args::Args;
 use crate::engine::Engine;
 use crate::llama::{SlotTurn, Slots};
@@ -49,6 +51,7 @@ pub struct Cache {
     connector: Arc<Connector>,
     /// For llama-server, which has no connector.
     slots: Option<Arc<Slots>>,
+    salt: SaltCheck,
 }
 
 /// A request that the engine is working on. Dropping it means that the request was refused or cancelled.
@@ -65,7 +68,12 @@ impl Cache {
         if slots.is_none() {
             tokio::spawn(warm_up::warm_up(engine.clone()));
         }
-        Ok(Self { pace: Arc::default(), connector: Connector::new(tenants.own()), slots })
+        Ok(Self {
+            pace: Arc::default(),
+            connector: Connector::new(tenants.own()),
+            slots,
+            salt: SaltCheck::new(engine.clone()),
+        })
     }
 
     /// Whether the engine can be told which of its tools to call.
@@ -87,6 +95,9 @@ impl Cache {
         let (connector, slot) = match &self.slots {
             Some(slots) => (None, slots.begin(turn, route, body).await),
             None => {
+                if turn.tenant.name.is_some() && self.salt.may_be_ignored().await {
+                    body.insert("cache_prompt".to_owned(), false.into());
+                }
                 self.connector.add_hints(turn, body);
                 (Some(Arc::clone(&self.connector)), None)
             }

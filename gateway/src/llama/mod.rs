@@ -14,6 +14,7 @@ mod namespaces;
 mod prompt;
 mod request;
 mod saver;
+mod separation;
 mod server;
 mod sketch;
 mod store;
@@ -191,7 +192,10 @@ impl Slots {
             instance.table.reserve(&Wish { owner: owner_of(&turn.tenant), prompt: &prompt, is_unified }).await;
         body.insert("id_slot".to_owned(), slot.id.into());
         if is_too_long {
-            // The engine refuses the request, and leaves the slot as it is.
+            // The engine refuses the request, but may first fill the slot from its prompt cache.
+            if shared.only_tenant.is_none() {
+                slot.disown();
+            }
             body.insert("cache_prompt".to_owned(), false.into());
             return Some(SlotTurn { slot: Some(slot), request: None, occasion: Occasion::Unfinished });
         }
@@ -202,6 +206,9 @@ impl Slots {
         let request =
             Request { shared: Arc::clone(shared), instance, binding, turn: turn.clone(), prompt: prompt.into() };
         let request = Arc::new(request);
+        if shared.only_tenant.is_none() {
+            request.avoid_prompt_cache(&mut slot).await;
+        }
         if body.get("cache_prompt") != Some(&Value::Bool(false)) && request.fill(&mut slot, body).await {
             body.insert("cache_prompt".to_owned(), true.into());
         }

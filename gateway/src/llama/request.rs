@@ -54,7 +54,7 @@ impl Request {
 
     /// Returns what the slot contains at least, once the engine has answered.
     pub fn content(&self) -> Content {
-        Content { tokens: Arc::clone(&self.prompt), prompt_tokens: self.prompt.len() }
+        Content::at_least(Arc::clone(&self.prompt), self.prompt.len())
     }
 
     /// The engine must compute the last token, to get its logits.
@@ -70,7 +70,7 @@ impl Request {
     }
 
     /// Returns the number of tokens that the engine probably does not compute with this content.
-    fn cached_in(&self, content: &Content, has_state: bool) -> usize {
+    pub fn cached_in(&self, content: &Content, has_state: bool) -> usize {
         let common = common_length(&content.tokens, self.reusable());
         let checkpoint = content.prompt_tokens.saturating_sub(CHECKPOINT_TOKENS);
         match has_state && common < content.tokens.len() {
@@ -145,7 +145,7 @@ impl Request {
         }
         server.restore(slot.id, &name.name, found.tokens).await?;
         store.identity.confirm(server).await?;
-        slot.claim(Content { tokens: self.prompt[..found.tokens].into(), prompt_tokens: 0 });
+        slot.claim(Content::at_least(self.prompt[..found.tokens].into(), 0));
         tracing::debug!(slot = slot.id, tokens = found.tokens, "restored a slot");
         Ok(())
     }
@@ -168,7 +168,7 @@ impl Request {
         for length in [system.min(last), last] {
             if length >= stored + STATE_EVERY && length > cached {
                 self.shared.server.compute(slot.id, &self.prompt[..length], slot.is_own()).await?;
-                slot.claim(Content { tokens: self.prompt[..length].into(), prompt_tokens: length });
+                slot.claim(Content::at_least(self.prompt[..length].into(), length));
                 self.save(slot, Occasion::Unfinished, self.shared.saves.enter()).await;
                 (stored, has_computed) = (length, true);
             }

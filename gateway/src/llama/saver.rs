@@ -84,7 +84,7 @@ impl Request {
     pub async fn save(self: &Arc<Self>, slot: &mut Reservation, occasion: Occasion, ticket: Ticket) {
         let Some(binding) = self.binding.clone() else { return };
         let Some(store) = binding.store(false).await else { return };
-        let snapshot = match self.snapshot(&store, slot).await {
+        let snapshot = match self.snapshot(&store, slot, occasion).await {
             Ok(Some(snapshot)) => snapshot,
             Ok(None) => return,
             Err(error) => return self.shared.warnings.warn(NOT_SAVED, &error),
@@ -97,7 +97,7 @@ impl Request {
         });
     }
 
-    async fn snapshot(&self, store: &Store, slot: &mut Reservation) -> Result<Option<Snapshot>> {
+    async fn snapshot(&self, store: &Store, slot: &mut Reservation, occasion: Occasion) -> Result<Option<Snapshot>> {
         let (server, prompt) = (&self.shared.server, &self.prompt);
         let place = tokio::time::timeout(PLACE_PATIENCE, Arc::clone(&self.instance.files).acquire_owned()).await;
         let place = place.ok().context("KVKeep stores the slot files more slowly than the engine saves them")??;
@@ -121,7 +121,8 @@ impl Request {
                 _place: place,
             }));
         }
-        slot.claim(Content { tokens: file.tokens.as_slice().into(), prompt_tokens: common });
+        let is_exact = matches!(occasion, Occasion::Finished(_));
+        slot.claim(Content { tokens: file.tokens.as_slice().into(), prompt_tokens: common, is_exact });
         Ok(Some(Snapshot { file, length: saved, _place: place }))
     }
 

@@ -1,6 +1,6 @@
 //! Gives each request a slot of the engine, and remembers what the slots contain.
 //!
-//! The remembered tokens only choose a slot and avoid restores. Whose content a slot has is decided by the record in its lock file.
+//! The remembered tokens choose a slot and avoid restores. Whose content a slot has is decided by the record in its lock file.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -29,6 +29,15 @@ pub struct Content {
     pub tokens: Arc<[u32]>,
     /// How many of them were the prompt.
     pub prompt_tokens: usize,
+    /// The engine has reported these tokens, and has been asked nothing since.
+    pub is_exact: bool,
+}
+
+impl Content {
+    /// The content of a slot to which a running request may add.
+    pub fn at_least(tokens: Arc<[u32]>, prompt_tokens: usize) -> Self {
+        Self { tokens, prompt_tokens, is_exact: false }
+    }
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -239,7 +248,7 @@ mod tests {
 
     fn fill(table: &Arc<Table>, owner: u128, prompt: &[u32]) -> Reservation {
         let mut slot = table.try_reserve(&wish(owner, prompt), false).unwrap();
-        slot.claim(Content { tokens: prompt.into(), prompt_tokens: prompt.len() });
+        slot.claim(Content::at_least(prompt.into(), prompt.len()));
         slot
     }
 

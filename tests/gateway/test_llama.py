@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from llama_stack import ANSWER_TOKENS, ONE_SLOT, Stack, ask, continued, opening, text
-from programs import LlamaServer, Server, eventually, http
+from programs import LLAMA_BUILD, LlamaServer, Server, eventually, http
 from tiny_models import write_model
 
 pytestmark = pytest.mark.llama
@@ -12,6 +12,12 @@ pytestmark = pytest.mark.llama
 SYSTEM = text(1, 700)
 QUESTION = opening(SYSTEM, "Who is there?")
 THREE_SLOTS = ("--parallel", "3", "--ctx-size", "6144")
+IGNORES_A_RESTORED_WINDOW = pytest.mark.xfail(
+    LLAMA_BUILD == "newest",
+    reason="after the restore of a window, this build returns to its checkpoint before the last answer",
+    raises=AssertionError,
+    strict=True,
+)
 
 
 @pytest.fixture
@@ -27,7 +33,7 @@ def plain(tmp_path):
         ("plain", "--cache-type-k q8_0 --cache-type-v q8_0"),
         ("plain", "--cache-type-k q4_0 --cache-type-v q4_0"),
         ("mrope", ""),
-        ("window", ""),
+        pytest.param("window", "", marks=IGNORES_A_RESTORED_WINDOW),
         ("window", "--flash-attn off --swa-full"),
         ("hybrid", ""),
         ("recurrent", ""),
@@ -80,7 +86,8 @@ def test_a_restored_slot_does_not_return_to_a_checkpoint_of_its_former_conversat
         assert ask(stack.gateway, continued(long, first)).cached_tokens == first.slot_tokens
         edited = opening("Be brief.", long[1]["content"][:-20] + " or not?")
         answer = ask(stack.gateway, edited)
-        assert answer.cached_tokens == 0
+        # The files of the newest build contain the conversation's own checkpoints, one of which follows its system message.
+        assert answer.cached_tokens == {"oldest": 0, "newest": 19}[LLAMA_BUILD]
         answer.assert_computed_like(ask(stack.engine, edited, cache_prompt=False))
 
 

@@ -179,6 +179,15 @@ def test_a_long_answer_without_a_shift_is_stored(plain):
         assert ask(stack.gateway, continued(QUESTION, answer)).cached_tokens == answer.slot_tokens
 
 
+@pytest.mark.parametrize(("tokens", "is_stored"), [(180, True), (300, False)])
+def test_a_long_response_is_stored_unless_it_was_shifted(plain, tokens, is_stored):
+    with Stack(plain, ("--parallel", "1", "--ctx-size", "768", "--context-shift", "--keep", "-1")) as stack:
+        usage = stack.gateway.client().responses.create(input=QUESTION, max_output_tokens=tokens, temperature=0).usage
+        assert usage.output_tokens == tokens
+        stack.stop_gateway()
+        assert stack.namespaces() == {"plain": -(-(usage.total_tokens - 1 if is_stored else usage.input_tokens) // 32)}
+
+
 def test_a_prompt_beyond_the_context_is_refused_without_a_restore(plain):
     with Stack(plain) as stack:
         first = ask(stack.gateway, QUESTION)

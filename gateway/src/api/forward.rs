@@ -109,20 +109,24 @@ impl EndWatch {
             match streams::data(&line) {
                 // Clients disconnect at this event, without waiting for the end of the body.
                 Some(DONE) => self.end(),
-                data => self.look_for_call(data.unwrap_or(&line)),
+                data => self.inspect(data.unwrap_or(&line)),
             }
         }
     }
 
     fn finish(mut self) {
         let rest = self.lines.rest().to_vec();
-        self.look_for_call(&rest);
+        self.inspect(&rest);
         self.end();
     }
 
-    fn look_for_call(&mut self, json: &[u8]) {
-        let Some(json) = str::from_utf8(json).ok().filter(|json| json.contains("tool_calls")) else { return };
+    fn inspect(&mut self, json: &[u8]) {
+        let matters = |json: &&str| json.contains("tool_calls") || json.contains("predicted_n");
+        let Some(json) = str::from_utf8(json).ok().filter(matters) else { return };
         let reply: Value = serde_json::from_str(json).unwrap_or_default();
+        if let Some(running) = &mut self.running {
+            running.observe(&reply);
+        }
         if ["delta", "message"].iter().any(|field| reply["choices"][0][field]["tool_calls"][0].is_object()) {
             self.ending = Ending::ToolCall;
         }

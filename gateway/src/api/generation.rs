@@ -77,6 +77,7 @@ impl Generation {
                 if let Some(reason @ ("abort" | "error")) = chunk["choices"][0]["finish_reason"].as_str() {
                     return Err(ApiError::engine(format!("The engine has given up its answer ({reason}).")));
                 }
+                self.running.observe(&chunk);
                 output.add(&chunk)?;
             }
         }

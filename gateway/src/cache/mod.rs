@@ -60,6 +60,7 @@ pub struct RunningTurn {
     pace: Arc<Pace>,
     connector: Option<Arc<Connector>>,
     slot: Option<SlotTurn>,
+    generated: Option<usize>,
 }
 
 impl Cache {
@@ -102,7 +103,7 @@ impl Cache {
                 (Some(Arc::clone(&self.connector)), None)
             }
         };
-        RunningTurn { turn: turn.clone(), pace: Arc::clone(&self.pace), connector, slot }
+        RunningTurn { turn: turn.clone(), pace: Arc::clone(&self.pace), connector, slot, generated: None }
     }
 
     /// Deletes the sessions with the KV cache of a conversation that the tenant has deleted.
@@ -124,6 +125,11 @@ impl Cache {
 }
 
 impl RunningTurn {
+    /// Notes the length of the answer, if this reply or chunk of llama-server states it.
+    pub fn observe(&mut self, reply: &Value) {
+        self.generated = self.generated.max(reply["timings"]["predicted_n"].as_u64().map(|count| count as usize));
+    }
+
     /// The engine has sent its last token.
     pub fn end(self, ending: Ending) {
         let hint = self.pace.ended(&self.turn, ending);
@@ -131,7 +137,7 @@ impl RunningTurn {
             connector.ended(&self.turn, hint);
         }
         if let Some(slot) = self.slot {
-            slot.end(hint);
+            slot.end(hint, self.generated);
         }
     }
 }

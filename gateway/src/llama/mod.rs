@@ -248,8 +248,8 @@ pub struct SlotTurn {
 
 impl SlotTurn {
     /// The engine has sent its last token.
-    pub fn end(mut self, hint: Option<SessionHint>) {
-        self.occasion = Occasion::Finished(hint);
+    pub fn end(mut self, hint: Option<SessionHint>, generated: Option<usize>) {
+        self.occasion = Occasion::Finished { hint, generated };
         if let Some((slot, request)) = self.slot.as_mut().zip(self.request.as_ref()) {
             slot.claim(request.content());
         }

@@ -67,7 +67,11 @@ impl Drop for Ticket {
 /// Why a slot is saved.
 #[derive(Clone, Copy)]
 pub enum Occasion {
-    Finished(Option<SessionHint>),
+    Finished {
+        hint: Option<SessionHint>,
+        /// The length of the answer, if the reply has stated it.
+        generated: Option<usize>,
+    },
     /// The client has left, or the prompt is computed only in part so far.
     Unfinished,
 }
@@ -113,7 +117,7 @@ impl Request {
             slot.disown();
             return Ok(None);
         }
-        if self.may_be_shifted(slot.id, saved).await {
+        if self.may_be_shifted(slot.id, saved, occasion).await {
             slot.disown();
             return Ok((!store.identity.geometry.has_state).then_some(Snapshot {
                 file,
@@ -121,18 +125,24 @@ impl Request {
                 _place: place,
             }));
         }
-        let is_exact = matches!(occasion, Occasion::Finished(_));
+        let is_exact = matches!(occasion, Occasion::Finished { .. });
         slot.claim(Content { tokens: file.tokens.as_slice().into(), prompt_tokens: common, is_exact });
         Ok(Some(Snapshot { file, length: saved, _place: place }))
     }
 
     /// With `--context-shift`, a full context loses half of the tokens after those that are kept. If the whole prompt is kept, the token
     /// ids look like an answer, although they were computed with the lost ones.
-    async fn may_be_shifted(&self, slot: usize, saved: usize) -> bool {
+    async fn may_be_shifted(&self, slot: usize, saved: usize, occasion: Occasion) -> bool {
         let prompt = self.prompt.len();
-        saved > prompt
-            && 2 * (saved + 2) >= self.instance.props.context + prompt
-            && self.shared.server.generated(slot).await.is_none_or(|generated| prompt + generated > saved + 1)
+        if saved <= prompt || 2 * (saved + 2) < self.instance.props.context + prompt {
+            return false;
+        }
+        let generated = match occasion {
+            Occasion::Finished { generated: Some(generated), .. } => Some(generated),
+            _ => self.shared.server.generated(slot).await,
+        };
+        // Only a count that explains the slot's length rules a shift out, because some builds report 0 for an idle slot.
+        generated.is_none_or(|generated| !(saved - prompt..=saved - prompt + 1).contains(&generated))
     }
 
     async fn store(
@@ -145,7 +155,7 @@ impl Request {
     ) -> Result<()> {
         let mut call = self.call().within(CALL_TIMEOUT);
         call.info.output_tokens = snapshot.length.saturating_sub(self.prompt.len()) as u32;
-        let hint = if let Occasion::Finished(hint) = occasion { hint } else { None };
+        let hint = if let Occasion::Finished { hint, .. } = occasion { hint } else { None };
         call.info.hint = hint.and_then(forecast_of);
 
         let putting = self.shared.saves.putting.lock().await;
@@ -164,7 +174,7 @@ impl Request {
         let keys = saved?;
 
         if let Some(session) = self.turn.session.as_ref().filter(|session| session.is_stored)
-            && matches!(occasion, Occasion::Finished(_))
+            && matches!(occasion, Occasion::Finished { .. })
         {
             ensure!(
                 ticket.open.borrow().len() <= MAX_OPEN_SAVES,

@@ -41,7 +41,6 @@ pub mod measure;
 pub mod node;
 pub mod overload;
 pub mod parallel;
-pub mod part_bytes;
 pub mod peers;
 pub mod plan;
 pub mod policy;
@@ -52,3 +51,5 @@ pub mod stalls;
 pub mod tenants;
 pub mod tiers;
 pub mod trace;
+
+pub use kvkeep_payload::part_bytes;

@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
+import skip_list
 
 ROOT = Path(__file__).parents[2]
 SUITE = """
@@ -21,17 +22,15 @@ def test_called(n): pytest.skip("a call")
 @pytest.mark.xfail
 def test_known(): assert False
 """
-CARGO = "test a::b ... ignored, slow\n\nSKIPPED c: no openssl\ntest c ... ok\ntest d ... ok\n"
 
 
 @pytest.fixture
 def run(tmp_path):
     """Runs Python in a repository that has this list."""
     shutil.copytree(ROOT / "tests/skips", tmp_path / "tests/skips")
-    shutil.copy(ROOT / "pytest.ini", tmp_path)
+    (tmp_path / "pytest.ini").write_text("[pytest]\npythonpath = tests/skips\naddopts = -p skip_list -rs")
     (tmp_path / "test_some.py").write_text(SUITE)
     (tmp_path / "test_whole.py").write_text("import pytest\npytest.importorskip('no_such_module')")
-    (tmp_path / "log").write_text(CARGO)
 
     def run(command, ci, *entries):
         (tmp_path / "tests/skips.txt").write_text("\n".join(entries))
@@ -59,18 +58,16 @@ def test_pytest_fails_in_ci_for_each_skip_that_is_not_listed(run):
     assert run(command, "true", *entries)[0] == 0
 
 
-@pytest.mark.parametrize(
-    ("ci", "entries", "status", "says"),
-    [
-        ("", [], 0, "skipped c: no openssl"),
-        ("true", ["c: why"], 1, "a::b did not run"),
-        ("true", ["a::b: why"], 1, "c did not run"),
-        ("true", ["a::b: why", "c: why", "test_some.py::test_marked: why"], 0, "skipped c"),
-        ("", ["e: why"], 1, "names e, but there is no such test"),
-        ("", ["test_some.py::test_gone: why"], 1, "there is no such test"),
-        ("", ["c"], 1, "NAME: REASON"),
-    ],
-)
-def test_the_output_of_cargo_is_checked_against_the_list(run, ci, entries, status, says):
-    result = run("tests/skips/skip_list.py log", ci, *entries)
-    assert result[0] == status and says in result[1], result
+def test_an_entry_needs_a_reason(run):
+    status, output = run("-m pytest -q", "true", "test_whole.py")
+    assert status != 0 and "NAME: REASON" in output, output
+
+
+@pytest.mark.parametrize("name", sorted(skip_list.listed()))
+def test_each_entry_names_a_test(name):
+    path, *_ = parts = name.partition("[")[0].split("::")
+    if path.endswith(".py"):
+        assert (f"def {parts[-1]}(" if parts[1:] else "def test_") in (ROOT / path).read_text()
+    else:
+        search = ["grep", "-rqF", "--include=*.rs", "--exclude-dir=target", f"fn {parts[-1]}(", ROOT]
+        assert subprocess.run(search, check=False).returncode == 0

@@ -20,7 +20,6 @@ pub mod layouts;
 pub mod leaks;
 pub mod ledger;
 pub mod node;
-pub mod payload;
 pub mod powercut;
 pub mod raw;
 pub mod raw_block;
@@ -35,6 +34,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::Command;
 
+pub use kvkeep_payload::payload;
 pub use node::{Node, Options, address_to_keep};
 pub use skip::skipped;
 
@@ -43,20 +43,13 @@ pub const SEED_VARIABLE: &str = "KVKEEP_SEED";
 /// Environment variable with the number of rounds of the crash tests.
 pub const ROUNDS_VARIABLE: &str = "KVKEEP_ROUNDS";
 
-/// Returns the seed of this run: from [`SEED_VARIABLE`], or a random one. Prints how to repeat `test` with it. Cargo shows
-/// this if the test fails.
+/// Returns the seed of this run: from [`SEED_VARIABLE`], or 1. Prints how to repeat `test` with it, which is shown if the test fails.
 ///
 /// # Panics
 /// If the variable is no number.
 pub fn seed(test: &str) -> u64 {
-    let seed = number(SEED_VARIABLE).unwrap_or_else(rand::random);
-    // The name of a test program is that of its target, a dash and a hash.
-    let program =
-        std::env::current_exe().unwrap_or_default().file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let target = program.split('-').next().unwrap_or_default();
-    println!(
-        "seed {seed}; again: {SEED_VARIABLE}={seed} cargo test --workspace --test {target} -- --include-ignored {test}"
-    );
+    let seed = number(SEED_VARIABLE).unwrap_or(1);
+    println!("seed {seed}; again: {SEED_VARIABLE}={seed} tests/rust --run-ignored all {test}");
     seed
 }
 
@@ -86,4 +79,28 @@ pub fn certificate(cert: &Path, key: &Path) -> bool {
         .arg(cert)
         .output();
     made.is_ok_and(|output| output.status.success()) && fs::set_permissions(key, Permissions::from_mode(0o600)).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_skip_is_reported_and_fails_in_ci_unless_it_is_listed() {
+        const NAME: &str = "KVKEEP_TEST_SKIP_AS";
+        if let Ok(name) = std::env::var(NAME) {
+            return std::thread::Builder::new().name(name).spawn(|| skipped("no tool")).unwrap().join().unwrap();
+        }
+        let reports = tempfile::NamedTempFile::new().unwrap();
+        let passes = |name, ci| {
+            let mut test = Command::new(std::env::current_exe().unwrap());
+            test.arg("a_skip_is_reported").env(NAME, name).env("CI", ci).env("KVKEEP_SKIPPED", reports.path());
+            test.output().unwrap().status.success()
+        };
+        assert!(passes("unlisted", ""));
+        assert_eq!(fs::read_to_string(reports.path()).unwrap(), "SKIPPED unlisted: no tool\n");
+        assert!(!passes("unlisted", "true"));
+        assert!(!passes("chat_reaches", "true"));
+        assert!(passes("chat_reaches_its_bar_simulated", "true"));
+    }
 }

@@ -4,11 +4,12 @@ use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader};
 use std::net::{SocketAddr, TcpListener};
+use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net as unix;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{LazyLock, mpsc};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use kvkeep_client::{Client, ClientConfig, Transport, TransportPreference};
@@ -130,13 +131,16 @@ fn profile_folder() -> PathBuf {
 /// # Panics
 /// If no such ports are free.
 pub fn address_to_keep() -> String {
-    const FIRST_PAIR: u16 = 10_000;
-    const PAIRS: u16 = 6000;
-    // A port looks free while its node has not started or restarts. So the tests of one program take the ports in turn.
-    static NEXT: LazyLock<AtomicU16> = LazyLock::new(|| AtomicU16::new(rand::random_range(0..PAIRS)));
+    // A port looks free while its node has not started or restarts. An abstract socket reserves it against all other tests, and the
+    // kernel releases that when this process ends.
+    let reserve = |port: u16| {
+        let name = unix::SocketAddr::from_abstract_name(format!("kvkeep-test-port-{port}"));
+        name.and_then(|name| unix::UnixDatagram::bind_addr(&name)).map(std::mem::forget).is_ok()
+    };
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let next = || (FIRST_PAIR + NEXT.fetch_add(1, Ordering::Relaxed) % PAIRS) * 2;
-    let port = std::iter::repeat_with(next).take(1000).find(|port| is_free(*port) && is_free(port + 1));
+    // kvkeep-bench takes its ports from 20,000 on.
+    let mut ports = std::iter::repeat_with(|| rand::random_range(5_000..10_000) * 2).take(1000);
+    let port = ports.find(|&port| reserve(port) && is_free(port) && is_free(port + 1));
     format!("127.0.0.1:{}", port.expect("two free ports"))
 }
 

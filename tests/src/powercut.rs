@@ -41,6 +41,11 @@ pub fn shim() -> Result<&'static Path, &'static str> {
 /// create it at the same time, so it gets its name when it is complete.
 fn compile() -> Result<PathBuf, String> {
     let folder = crate::node::disk_folder();
+    let name = format!("powercut-{:08x}.so", SHIM.bytes().fold(0, |h, b| crate::payload::mix(h ^ u64::from(b))) as u32);
+    let library = folder.path().with_file_name(name);
+    if library.exists() {
+        return Ok(library);
+    }
     let (source, built) = (folder.path().join("shim.c"), folder.path().join("shim.so"));
     fs::write(&source, SHIM).expect("the source code of the shim can be written");
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".into());
@@ -49,8 +54,6 @@ fn compile() -> Result<PathBuf, String> {
     let output = run.map_err(|e| format!("no C compiler ({compiler}: {e})"))?;
     // If a compiler exists and fails, the shim has a bug. The tests must not be skipped then.
     assert!(output.status.success(), "the shim does not compile: {}", String::from_utf8_lossy(&output.stderr));
-    let name = format!("powercut-{:08x}.so", SHIM.bytes().fold(0, |h, b| crate::payload::mix(h ^ u64::from(b))) as u32);
-    let library = folder.path().with_file_name(name);
     fs::rename(built, &library).expect("the shim can be renamed");
     Ok(library)
 }

@@ -1,0 +1,52 @@
+"""Chooses the slow suites for a commit. Nothing here depends on the clock or the machine."""
+
+import tomllib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from fnmatch import fnmatch
+from pathlib import Path
+
+SHARES = 10
+BUDGET_MINUTES = 25
+"""For the slow suites of one landing, by the times in suites.toml."""
+LANDING_SECONDS = 3 * 3600
+"""Git does not record which commits landed together, so those within this time count as one landing."""
+
+
+@dataclass(frozen=True)
+class Suite:
+    name: str
+    run: str
+    minutes: float
+    share: int
+    paths: list[str]
+
+    def is_touched_by(self, files: Iterable[str]) -> bool:
+        patterns = [*self.paths, *(word for word in self.run.split() if word.endswith(".py"))]
+        return any(fnmatch(file, pattern) for file in files for pattern in patterns)
+
+
+def read_suites() -> list[Suite]:
+    tables = tomllib.loads(Path(__file__).with_name("suites.toml").read_text())
+    return [Suite(name, **table) for name, table in tables.items()]
+
+
+def share_of(commit_times: Iterable[int]) -> int:
+    """Returns the share whose turn it is. It advances by one with each landing, where a hash of the commit would repeat some
+    shares and miss others."""
+    landings, began = 0, None
+    for time in sorted(commit_times):
+        if began is None or time - began > LANDING_SECONDS:
+            landings, began = landings + 1, time
+    return landings % SHARES
+
+
+def choose(suites: list[Suite], share: int, changed: list[str]) -> tuple[list[Suite], list[Suite]]:
+    """Returns the suites to run, and the touched ones for which the budget has no room."""
+    chosen, postponed = [suite for suite in suites if suite.share == share], []
+    # The shortest first, so that as many as possible fit.
+    for suite in sorted(suites, key=lambda suite: suite.minutes):
+        if suite.share != share and suite.is_touched_by(changed):
+            fits = sum(other.minutes for other in chosen) + suite.minutes <= BUDGET_MINUTES
+            (chosen if fits else postponed).append(suite)
+    return chosen, postponed

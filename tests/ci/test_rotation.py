@@ -1,0 +1,60 @@
+"""Every slow test has its turn, and a failing suite fails the pipeline."""
+
+import random
+
+import pytest
+from rotation import BUDGET_MINUTES, LANDING_SECONDS, SHARES, Suite, choose, read_suites, share_of
+from run_suites import ROOT, run
+from testbed.plugin import SLOW_SECONDS
+
+SUITES = read_suites()
+
+
+def suite(name, minutes=1, share=0, command="true"):
+    return Suite(name, command, minutes, share, [f"{name}/*"])
+
+
+def test_every_slow_test_file_belongs_to_a_suite():
+    named = {ROOT / word for suite in SUITES for word in suite.run.split() if word.startswith("tests/")}
+    files = [file for marker in SLOW_SECONDS for file in (ROOT / "tests" / marker).glob("test_*.py")]
+    assert files
+    assert [file for file in files if named.isdisjoint({file, file.parent})] == []
+    assert [path for path in named if not path.exists()] == []
+
+
+def test_every_pattern_matches_a_file():
+    assert [pattern for suite in SUITES for pattern in suite.paths if not any(ROOT.glob(pattern))] == []
+
+
+@pytest.mark.parametrize("share", range(SHARES))
+def test_a_share_fits_into_the_budget(share):
+    assert sum(suite.minutes for suite in SUITES if suite.share == share) <= BUDGET_MINUTES
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_any_ten_landings_in_a_row_run_every_suite(seed):
+    rng, times, runs = random.Random(seed), [0], []
+    for _ in range(4 * SHARES):
+        end = times[-1] + LANDING_SECONDS + rng.choice([1, 1800, 86_400])
+        times += [*sorted(end - rng.randrange(LANDING_SECONDS) for _ in range(rng.randrange(40))), end]
+        runs.append({suite.name for suite in choose(SUITES, share_of(times), [])[0]})
+    for first in range(len(runs) - SHARES):
+        assert set().union(*runs[first : first + SHARES]) == {suite.name for suite in SUITES}
+
+
+def test_touched_suites_fill_the_budget_that_the_share_leaves():
+    due, long, short = suite("due", BUDGET_MINUTES - 5, share=1), suite("long", 4), suite("short", 2)
+    edited = suite("edited", command="tests/run tests/test_edited.py")
+    changed = ["due/a", "long/a", "short/deep/a", "tests/test_edited.py"]
+    assert choose([long, short, suite("untouched"), edited, due], 1, changed) == ([due, edited, short], [long])
+
+
+def test_a_failure_fails_the_run_and_the_other_suites_still_run(tmp_path):
+    assert not run([suite("bad", command="false | true"), suite("good", command=f"touch {tmp_path}/ran")], 60)
+    assert (tmp_path / "ran").exists()
+
+
+def test_a_suite_that_would_end_too_late_is_named_and_not_started(capsys):
+    assert run([suite("long", 61, command="false"), suite("short")], 60)
+    output = capsys.readouterr().out
+    assert "long: NOT RUN" in output and "short: passed" in output

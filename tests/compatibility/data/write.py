@@ -3,7 +3,7 @@
     PYTHONPATH=PACKAGE python3 tests/compatibility/data/write.py PROGRAMS tests/compatibility/data/VERSION [STUBS]
 
 PACKAGE has the release's Python package, and PROGRAMS its kvkeepd and kvkeepctl. Each case becomes a tar file with what the
-release has stored (`data`, `dram`, `session`, `archive`) and with `expected.json`, which describes it in the current words.
+release has stored (`data`, `dram`, `session`, `archive`, `drives`) and with `expected.json`, which describes it in the current words.
 Release 0.1.0 also needs grpcio-tools, and its folder tests/python as STUBS.
 """
 
@@ -18,6 +18,7 @@ import time
 from pathlib import Path
 
 import kvkeep
+from packing import pack
 
 PROGRAMS, OUTPUT, *STUBS = (Path(argument).resolve() for argument in sys.argv[1:])
 FIRST = OUTPUT.name == "0.1.0"
@@ -243,6 +244,29 @@ def encrypted(folder):
     return stopped(folder, ["--key-file", "master-key"])
 
 
+def drives(folder):
+    folders = [folder / "drives" / name for name in "abc"]
+    for drive in folders:
+        drive.mkdir(parents=True)
+    server = Server(folder, ["--nvme-bytes", "192MiB", "--nvme-dirs", ",".join(map(str, folders))], 'codec = "raw"\n')
+    fill(server)
+    return server, server.process.terminate
+
+
+def idle(folder):
+    """All sessions but the pinned one leave for the archive."""
+    flags = ["--nvme-bytes", "64MiB", "--archive", str(folder / "archive")]
+    server = Server(folder, flags, "[archive]\ndelay_ms = 100\nidle_ms = 5000\n")
+    fill(server)
+
+    def stop():
+        while server.ctl("archive", "list").count("only_archived, idle") < 3:
+            time.sleep(0.5)
+        server.process.terminate()
+
+    return server, stop
+
+
 def memory_only(folder):
     server = Server(folder, ["--no-nvme"])
     fill(server, nvme=False)
@@ -285,18 +309,10 @@ def write(name, case):
         (folder / "expected.json").write_text(json.dumps([namespace.describe() for namespace in server.namespaces]))
         end()
         server.process.wait()
-        # The name of the arena depends on the path of the data folder, and the removed files contain paths.
+        # The name of the arena depends on the path of the data folder.
         for arena in (folder / "shm").iterdir():
             shutil.move(arena, folder / "dram")
-        for path in [*folder.glob("data/**/LOG*"), folder / "data/dram", folder / "data/archive-folder"]:
-            path.unlink(missing_ok=True)
-        # tar looks for zeros only in files that have holes.
-        for path in [*folder.glob("data/nvme/segments/*"), *folder.glob("dram/*.slots")]:
-            subprocess.run(["fallocate", "--dig-holes", path], check=True)
-        kept = ["expected.json", "data", "dram", "session", "archive", "master-key"]
-        tar = ["tar", "--sparse", "--hole-detection=raw", "--owner=0", "--group=0", "--numeric-owner", "-I", "gzip -9n"]
-        members = [member for member in kept if (folder / member).exists()]
-        subprocess.run([*tar, "-cf", OUTPUT / f"{name}.tar.gz", *members], cwd=folder, check=True)
+        pack(folder, OUTPUT / f"{name}.tar.gz")
 
 
 os.umask(0o077)
@@ -309,3 +325,6 @@ if FIRST:
     write("lossy", lossy)
 else:
     write("encrypted", encrypted)
+if OUTPUT.name not in ("0.1.0", "0.2.0"):
+    write("drives", drives)
+    write("idle", idle)

@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 
 const DEFAULT_TOKEN: &str = "token-of-the-default-tenant";
 const OTHER_TOKEN: &str = "token-of-the-tenant-acme";
+const DRIVES: [&str; 3] = ["drives/a", "drives/b", "drives/c"];
 
 fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("compatibility/data")
@@ -26,7 +27,9 @@ fn cases(names: &[&str]) -> Vec<String> {
     let releases = fs::read_dir(fixtures()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let all = releases.flat_map(|release| names.iter().map(move |name| format!("{release}/{name}")));
     let cases: Vec<_> = all.filter(|case| fixtures().join(format!("{case}.tar.gz")).exists()).collect();
-    assert!(cases.len() >= 2, "{cases:?}");
+    for name in names {
+        assert!(cases.iter().any(|case| case.ends_with(&format!("/{name}"))), "no release has the fixture {name}");
+    }
     cases
 }
 
@@ -59,6 +62,11 @@ impl Fixture {
         if !node.data_dir().join("nvme").exists() {
             node.options_mut().arguments.push("--no-nvme".to_owned());
         }
+        if node.beside("drives").exists() {
+            let drives = DRIVES.map(|drive| node.beside(drive).display().to_string()).join(",");
+            node.options_mut().arguments.extend(["--nvme-dirs".to_owned(), drives]);
+            node.options_mut().nvme_bytes *= DRIVES.len() as u64;
+        }
         let expected = serde_json::from_slice(&fs::read(node.beside("expected.json")).unwrap()).unwrap();
         Self { case: case.to_owned(), node, expected }
     }
@@ -74,6 +82,13 @@ impl Fixture {
         for file in fs::read_dir(self.node.beside("dram")).into_iter().flatten().map(Result::unwrap) {
             fs::copy(file.path(), self.arena().join(file.file_name())).unwrap();
         }
+    }
+
+    /// Sessions do not leave, however old the fixture becomes.
+    fn use_archive(&mut self) {
+        let archive = self.node.beside("archive").display().to_string();
+        self.node.options_mut().arguments.extend(["--archive".to_owned(), archive]);
+        self.node.options_mut().sections = "[archive]\nidle_ms = 0\nidle_blocks_ms = 0\n".into();
     }
 
     fn start(&mut self) {
@@ -237,6 +252,44 @@ async fn the_data_folder_of_every_release_opens_whole_and_takes_more() {
 }
 
 #[tokio::test]
+async fn the_drives_of_every_release_open_whole_and_take_more() {
+    for case in cases(&["drives"]) {
+        // Without its DRAM tier, the node must read every block from a drive.
+        let mut fixture = Fixture::unpack(&case);
+        for drive in DRIVES {
+            assert_ne!(fs::read_dir(fixture.node.beside(drive).join("kvkeep-segments")).unwrap().count(), 0, "{drive}");
+        }
+        fixture.start();
+        fixture.compare().await;
+        fixture.write_more().await;
+        fixture.compare().await;
+        fixture.ctl(&["fsck"]).unwrap();
+    }
+}
+
+#[tokio::test]
+async fn the_idle_sessions_of_every_release_return_whole_and_take_more() {
+    for case in cases(&["idle"]) {
+        let mut fixture = Fixture::unpack(&case);
+        fixture.use_archive();
+        fixture.start();
+        let active = fixture.ctl(&["session", "list", "--namespace", "default/chat", "--active"]).unwrap();
+        assert!(active.contains("fork") && !active.contains("draft"), "{case}: {active}");
+        for expected in &fixture.expected {
+            let namespace = fixture.namespace(expected).await;
+            for id in expected["sessions"].as_object().unwrap().keys() {
+                fixture.compare_session(&namespace, expected, id, Source::DataFolder).await;
+            }
+        }
+        // A fork also brings the blocks back, as durable as they were.
+        fixture.write_more().await;
+        fixture.compare().await;
+        fixture.ctl(&["fsck"]).unwrap();
+        fixture.ctl(&["archive", "fsck"]).unwrap();
+    }
+}
+
+#[tokio::test]
 async fn the_session_file_of_every_release_is_imported_whole() {
     for case in cases(&["stopped", "encrypted"]) {
         let mut fixture = Fixture::unpack(&case);
@@ -261,11 +314,10 @@ async fn the_session_file_of_every_release_is_imported_whole() {
 
 #[tokio::test]
 async fn the_archive_of_every_release_is_restored_whole() {
-    for case in cases(&["stopped", "encrypted"]).into_iter().filter(|case| !case.starts_with("0.1.0")) {
+    for case in cases(&["stopped", "encrypted", "idle"]).into_iter().filter(|case| !case.starts_with("0.1.0")) {
         let mut fixture = Fixture::unpack(&case);
         fs::remove_dir_all(fixture.node.data_dir()).unwrap();
-        let archive = fixture.node.beside("archive").display().to_string();
-        fixture.node.options_mut().arguments.extend(["--archive".to_owned(), archive]);
+        fixture.use_archive();
         fixture.start();
         fixture.ctl(&["archive", "restore", "--all"]).unwrap();
         for expected in &fixture.expected {

@@ -6,7 +6,7 @@ import threading
 from collections import deque
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from programs import own_host
+from testbed import own_host
 
 MODEL = "scripted"
 WAIT = object()

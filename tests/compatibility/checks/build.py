@@ -66,5 +66,8 @@ def write_baseline(path: Path, about: str, lines: list[str], comment: str = "#")
     """Writes a baseline below a comment that says what it contains."""
     if not lines:
         raise RuntimeError(f"found nothing for the baseline {path}")
-    head = [*about.splitlines(), "Written by `tests/run --script tests/compatibility/checks/record.py`. Do not edit it."]
+    head = [
+        *about.splitlines(),
+        "Written by `tests/run --script tests/compatibility/checks/record.py`. Do not edit it.",
+    ]
     path.write_text("\n".join([*(f"{comment} {line}".rstrip() for line in head), *lines, ""]))

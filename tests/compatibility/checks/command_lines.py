@@ -4,6 +4,7 @@ A name that has left the help is tried on the program, so that a hidden alias sa
 """
 
 import re
+import sys
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -19,6 +20,7 @@ PROGRAMS = ("kvkeepd", "kvkeepctl", "kvkeep-agent", "kvkeep-bench", "kvkeep-gate
 VARIABLES = {
     "kvkeepd": ("kvstore/node/src", ["KVKEEP_LOG"]),
     "clients": ("kvstore/client/src", ["KVKEEP_ENDPOINT", "KVKEEP_TOKEN", "KVKEEP_CA", "KVKEEP_KVKEEPD"]),
+    "kvkeep-gateway": ("gateway/src", ["KVKEEP_ENGINE_KEY"]),
 }
 
 
@@ -61,6 +63,20 @@ def walk(build: Build, command: tuple[str, ...]) -> Iterator[tuple[str, set[str]
             yield from walk(build, (*command, name))
 
 
+def walk_python(build: Build, words: tuple[str, ...] = ()) -> Iterator[tuple[str, set[str]]]:
+    """The command `kvkeep` has the help of argparse, which lists all aliases."""
+    text = run(sys.executable, "-Bm", "kvkeep", *words, "--help", PYTHONPATH=build.package, NO_COLOR=1).stdout
+    facts = set()
+    for head in re.findall(r"^  (-\S+(?: \S+)*)", section(text, "options"), re.MULTILINE):
+        takes_value = not head.split()[-1].startswith("-")
+        facts |= {flag + "=" * takes_value for flag in re.findall(r"(?:^|, )(--?[\w-]+)", head)}
+    positional = section(text, "positional arguments")
+    facts |= {f"argument {at}" for at, _ in enumerate(re.findall(r"^  \w", positional, re.MULTILINE), 1)}
+    yield " ".join(["kvkeep", *words]), facts
+    for name in re.findall(r"^    (\w\S*)", positional, re.MULTILINE):
+        yield from walk_python(build, (*words, name))
+
+
 @cache
 def commands(build: Build) -> dict[str, set[str]]:
     # A release can be older than a program.
@@ -72,7 +88,7 @@ def commands(build: Build) -> dict[str, set[str]]:
     for reader, (folder, names) in VARIABLES.items():
         code = "".join(file.read_text().split("#[cfg(test)]")[0] for file in (build.source / folder).rglob("*.rs"))
         found.setdefault(reader, set()).update(f"${name}" for name in names if f'"{name}"' in code)
-    return found
+    return found | dict(walk_python(build))
 
 
 def holds(build: Build, command: str, fact: str) -> bool:

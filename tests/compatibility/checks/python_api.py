@@ -3,6 +3,7 @@
 import ast
 import sys
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 
 import griffe
@@ -18,10 +19,13 @@ python_api.py). The other modules of the connectors are internal. `options` has 
 # The names of the connectors that users write. Where only an engine calls the methods of a class, its constructor counts.
 OFFERED = {
     "lmcache": {"KVKeepAdapter": "constructor"},
+    "lmcache.vllm": {"KVKeepLMCacheConnector": "constructor", "Options": "fields"},
+    "revision": {"of_weights": "members", "short": "members"},
     "sglang": {"KVKeepStorage": "constructor"},
     "transformers": {"PrefixStore": "members", "SessionNotSaved": "members", "Unsupported": "members"},
     "vllm": {"KVKeepConnector": "constructor"},
     "vllm_tier": {"KVKeepTier": "constructor"},
+    "weights": {"of_weights": "members", "short": "members"},
 }
 Kind = griffe.ParameterKind
 
@@ -51,7 +55,9 @@ def outline(name: str, member: griffe.Object | griffe.Alias, scope: str = "membe
     body = []
     for inner, value in member.all_members.items():
         is_public = not inner.startswith("_") or inner.endswith("__")
-        if inner == "__init__" or (is_public and scope == "members"):
+        if scope == "fields":
+            body += [f"{inner} = {value.value}"] if is_public and value.is_attribute else []
+        elif inner == "__init__" or (is_public and scope == "members"):
             body += outline(inner, value)
     # Callers catch an exception by its base class.
     return block(
@@ -78,6 +84,7 @@ def options(connector: griffe.Module) -> list[str]:
     ]
 
 
+@cache
 def package_outline(build: Build) -> list[str]:
     package = griffe.load("kvkeep", search_paths=[build.source / "python"], allow_inspection=False)
     # The stubs describe the native module, but only an import shows what the package exports.
@@ -88,11 +95,12 @@ def package_outline(build: Build) -> list[str]:
         if member is not None and (not name.startswith("_") or name == "__version__") and not member.is_module:
             body += outline(name, member)
     connectors, inner = package["connectors"], []
-    for module in sorted(OFFERED.keys() & connectors.members.keys()):
+    present = {module.path.removeprefix("kvkeep.connectors.") for module in modules(connectors)}
+    for module in sorted(OFFERED.keys() & present):
         offered = {name: scope for name, scope in OFFERED[module].items() if name in connectors[module].members}
         lines = [line for name, scope in offered.items() for line in outline(name, connectors[module][name], scope)]
         found = options(connectors[module])
-        inner += block(module, lines + (block("options", found) if found else []))
+        inner += block(module.replace(".", "_"), lines + (block("options", found) if found else []))
     words = [word for name in ("FIELDS", "KINDS") for word in ast.literal_eval(str(connectors[f"hints.{name}"].value))]
     return body + block("connectors", inner + block("hints", [f"{word}: ..." for word in words]))
 

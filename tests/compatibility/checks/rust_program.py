@@ -57,6 +57,9 @@ class Writer:
             item = crate["index"][str(number)]
             kind, inner = only(item["inner"])
             name, target = (inner["name"], inner["id"]) if kind == "use" else (item["name"], number)
+            if kind == "use" and inner["is_glob"] and str(target) not in crate["paths"]:
+                # rustdoc omits a private module whose items are all hidden, as the deprecated names are.
+                continue
             key = tuple(crate["paths"][str(target)]["path"])
             if kind == "use" and inner["is_glob"]:
                 self.walk(key, path)

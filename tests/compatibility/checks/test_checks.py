@@ -34,6 +34,7 @@ BREAKS = {
         ("python.txt", "def unpin(self, id, ", "def unpin(self, id, gone=1, ", "unpin(gone): Parameter was removed"),
         ("python.txt", "def fork(self, id, to,", "def fork(self, id, to=1,", "fork(to): Parameter is now required"),
         ("python.txt", "min_load_tokens = ", "gone = ", "connectors.vllm.options.gone"),
+        ("python.txt", "class KVKeepLMCacheConnector", "class Gone", "lmcache_vllm.Gone"),
     ],
     "command_lines": [
         ("command-lines.txt", None, "kvkeepd: global --gone=", "kvkeepd: global --gone="),
@@ -42,6 +43,8 @@ BREAKS = {
         ("command-lines.txt", None, "kvkeepctl session show: requires", "session show: requires"),
         ("command-lines.txt", None, "kvkeep-agent serve: --gpu-bytes", "serve: --gpu-bytes"),
         ("command-lines.txt", None, "kvkeep-bench replay: $KVKEEP_GONE", "$KVKEEP_GONE"),
+        ("command-lines.txt", "--slot-dir=", "--gone-dir=", "kvkeep-gateway: --gone-dir="),
+        ("command-lines.txt", "kvkeep serve: --durable", "kvkeep serve: --gone", "kvkeep serve: --gone"),
     ],
     "settings": [
         ("settings.txt", None, "dram.gone = 1", "`dram.gone = 1` is refused"),
@@ -53,6 +56,8 @@ BREAKS = {
         ("outputs.txt", None, "served metrics\n  kvkeep_gone", "`kvkeep_gone`"),
         ("outputs.txt", None, "documented metrics\n  kvkeep_blocks label gone", "`kvkeep_blocks label gone`"),
         ("outputs.txt", "vllm:kvkeep_loads ", "vllm:kvkeep_gone ", "vllm:kvkeep_gone"),
+        ("outputs.txt", "GET /v1/models: 200", "GET /v1/gone: 200", "GET /v1/gone: 200"),
+        ("outputs.txt", "event response.created", "event response.gone", "event response.gone"),
     ],
     "old_clients": [
         ("frames.txt", '"prefixBlocks": 3', '"prefixBlocks": 2', "prefixBlocks was 2, and is 3"),
@@ -63,7 +68,7 @@ BREAKS = {
 
 @pytest.fixture
 def release(tmp_path):
-    return shutil.copytree(RELEASES / "0.2.0", tmp_path / "release")
+    return shutil.copytree(RELEASES / "0.3.0", tmp_path / "release")
 
 
 @pytest.mark.parametrize("check", CHECKS)

@@ -10,6 +10,7 @@ from collections import defaultdict
 from pathlib import Path
 
 from build import TIMEOUT_SECONDS, Build, run
+from gateway_tour import GatewayTour
 from servers import Host, wait_until
 
 WORKLOAD = """\
@@ -53,6 +54,8 @@ archive list
 archive fsck
 session list
 session show -n model chat
+session tokens -n model chat
+session list --active
 session explain -n model chat
 session restore -n model chat
 session export -n model chat chat.tar --key-file key
@@ -115,6 +118,7 @@ class Tour:
         (self.folder / "chat.toml").write_text(WORKLOAD)
         workload = ["--workload=chat.toml", "--model=qwen3-0.6b", "--set=nvme=256G"]
         self.bench("plan", *workload, "--sweep=dram=1G,2G", "--min-hit-rate=1%", "--max-ttft-p95=10s")
+        self.bench("plan-archive", "--model=qwen3-0.6b", "--users=1M")
         self.planner_names = run(self.programs / "kvkeep-bench", "plan", "--list").stdout
         node = [f"--kvkeepd={self.programs / 'kvkeepd'}", "--data-dir=validate", "--part-bytes=4KiB"]
         self.bench("validate", *workload, *node, "--set=dram=256G", "--limit=8", "--speed=10000")
@@ -156,5 +160,7 @@ class Tour:
         wait_until(lambda: "kvkeep_tenant_quota_bytes{" in fetch(f"http://{metrics}/metrics"), "the metrics of a quota")
         self.scraped = fetch(f"http://{metrics}/metrics")
         self.bench("replay", f"--endpoint={self.endpoint}", "--sessions=4", "--part-bytes=4KiB", "--deadline-ms=60000")
+        self.printed |= GatewayTour(self.host, self.endpoint).replies
+        self.ctl("namespace drop-blocks model --yes")
         self.ctl("namespace remove model --yes --force")
         self.ctl("encryption delete-keys default --yes")

@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
@@ -19,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
-from . import _native, _programs
+from . import _native, _programs, _vllm
 
 ABOUT = """\
 Starts vLLM with KVKeep as its external KV cache. The model and all other flags go to `vllm serve`.
@@ -29,10 +28,16 @@ _TRANSFER = "--kv-transfer-config"
 _GIB = 1 << 30
 _START_SECONDS = 120.0
 _CPU_CACHE = "VLLM_CPU_KVCACHE_SPACE"
+_ALLOCATOR = "PYTORCH_CUDA_ALLOC_CONF"
+_EXPANDABLE = "expandable_segments:True"
 
 
 class ServeError(Exception):
     """The command cannot continue. The message says what to change."""
+
+
+class _NoCache(Exception):
+    """vLLM can start, but only without KVKeep."""
 
 
 @dataclass
@@ -70,17 +75,37 @@ def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
         raise ServeError("name a model, as in: kvkeep serve Qwen/Qwen3-0.6B")
     if importlib.util.find_spec("vllm") is None:
         raise ServeError(f"vLLM is not installed for {sys.executable}. Install it there: pip install vllm")
+    plain = Launch(list(for_vllm))
+    if _is_for_cpus():
+        _limit_cpu_cache(plain)
+    if _names_kvkeep(for_vllm):
+        if flags.durable or flags.option or _names_server(flags):
+            raise ServeError(f"{_TRANSFER} configures KVKeep already. Leave out either it or kvkeep's own flags")
+        print(f"kvkeep: {_TRANSFER} configures KVKeep already, so vLLM starts with its flags unchanged")
+    else:
+        try:
+            _serve_with_cache(flags, for_vllm, plain.environment)
+        except _NoCache as e:
+            print(_vllm.WITHOUT_CACHE, _native._printable(str(e)))
+    _vllm.become(plain.arguments, os.environ | plain.environment)
+
+
+def _serve_with_cache(flags: argparse.Namespace, for_vllm: Sequence[str], variables: dict[str, str]) -> NoReturn:
+    # These would otherwise fail only after minutes of loading.
     if refused := _refusing_part(for_vllm):
-        print(f"kvkeep: this engine runs without external cache: vLLM accepts only its own connectors with {refused}")
-        _become_vllm(Launch(list(for_vllm)))
+        raise _NoCache(f"vLLM accepts only its own connectors with {refused}")
+    if _has_flag(for_vllm, "--kv-offloading-size"):
+        raise _NoCache("--kv-offloading-size replaces every connector. Leave it out, and give that memory to --dram")
     try:
         client = _native.Client(endpoint_of(flags), name="kvkeep serve")
     except _native.Error as e:
         raise ServeError(str(e)) from None
     launch = launch_of(flags, client.endpoint, for_vllm)
-    lines = [("server", client.public_endpoint), ("cache", _start(client, flags.durable))]
-    if _is_for_cpus():
-        _limit_cpu_cache(launch)
+    lines = [("server", client.public_endpoint), ("cache", _start(client, flags))]
+    launch.environment |= variables
+    if replaced := _fix_segments(launch):
+        why = f"vLLM refuses connectors with {_EXPANDABLE}, so it is off. --enable-cumem-allocator keeps it on"
+        lines += [("allocator", why)]
     sessions = "durable" if flags.durable else "cached, so they can be evicted (--durable keeps them)"
     lines += [
         ("sessions", f"{sessions}. A request names its own in the header X-Session-ID"),
@@ -92,9 +117,25 @@ def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
         print(
             f"kvkeep: {name:<9} {_native._printable(what.replace(client.endpoint, client.public_endpoint))}", flush=True
         )
-    if client.endpoint.startswith("local:"):
-        _keep_server(client)
-    _become_vllm(launch)
+    keeper = _keep_server(client) if client.endpoint.startswith("local:") else None
+    _vllm.become(launch.arguments, os.environ | launch.environment, _vllm.SecondStart(for_vllm, replaced, keeper))
+
+
+def _names_kvkeep(for_vllm: Sequence[str]) -> bool:
+    return "KVKeep" in json.dumps(_without_transfer(for_vllm)[1])
+
+
+def _names_server(flags: argparse.Namespace) -> bool:
+    return any(each is not None for each in (flags.endpoint, flags.data_dir, flags.dram, flags.nvme))
+
+
+def _fix_segments(launch: Launch) -> dict[str, str]:
+    """Turns off PyTorch's expandable segments where vLLM refuses them. Returns the variables that it has replaced."""
+    given = os.environ.get(_ALLOCATOR, "")
+    if _EXPANDABLE not in given or _has_flag(launch.arguments, "--enable-cumem-allocator", "--enable-sleep-mode"):
+        return {}
+    launch.environment[_ALLOCATOR] = given.replace(_EXPANDABLE, "expandable_segments:False")
+    return {_ALLOCATOR: given}
 
 
 def _refusing_part(for_vllm: Sequence[str]) -> str | None:
@@ -106,14 +147,6 @@ def _refusing_part(for_vllm: Sequence[str]) -> str | None:
     except (OSError, ValueError, LookupError, TypeError):
         is_step_5 = for_vllm[0].startswith("stepfun-ai/Step-5-")
     return "Step-5" if is_step_5 else None
-
-
-def _become_vllm(launch: Launch) -> NoReturn:
-    sys.stdout.flush()
-    # The PATH can have the vLLM of another environment, which lacks this package.
-    script = shutil.which("vllm", path=Path(sys.executable).parent)
-    command = [script] if script else [sys.executable, "-P", "-m", "vllm.entrypoints.cli.main"]
-    os.execve(command[0], [*command, "serve", *launch.arguments], os.environ | launch.environment)
 
 
 def endpoint_of(flags: argparse.Namespace) -> str:
@@ -160,9 +193,12 @@ def _options(given: Sequence[str]) -> dict[str, Any]:
         if name not in ("namespace", "weights_id"):
             with contextlib.suppress(ValueError):
                 found[name] = json.loads(value)
-    # This imports vLLM, which takes seconds.
-    from .connectors.vllm.options import Options
-
+    try:
+        # This imports vLLM, which takes seconds.
+        from .connectors.vllm.options import Options
+    except (ImportError, AttributeError):
+        # The connector will say why it cannot run with this release.
+        return found
     try:
         Options.of(found)
     except ValueError as e:
@@ -182,29 +218,52 @@ def _has_flag(arguments: Sequence[str], *flags: str) -> bool:
 def _without_transfer(given: Sequence[str]) -> tuple[list[str], dict[str, Any] | None]:
     """Returns the other arguments, and the user's own connector."""
     arguments, theirs, rest = [], None, iter(given)
+    fields: dict[str, Any] = {}
     for argument in rest:
-        if _name_of(argument).startswith(f"{_TRANSFER}.") or _name_of(argument) == "--kv-offloading-size":
-            raise ServeError(f"{argument} would replace KVKeep. Pass another connector as the JSON of {_TRANSFER}")
-        if _name_of(argument) != _TRANSFER:
+        name, is_pair, text = argument.partition("=")
+        flag, *path = name.split(".")
+        if _name_of(flag) != _TRANSFER:
             arguments.append(argument)
             continue
+        text = text if is_pair else next(rest, "")
+        if path:
+            _set_field(fields, path, text)
+            continue
         try:
-            theirs = json.loads(argument.partition("=")[2] or next(rest, ""))
+            theirs = json.loads(text)
         except ValueError as e:
             raise ServeError(f"{_TRANSFER} is not valid JSON: {e}") from None
-        if not isinstance(theirs, dict) or "KVKeep" in json.dumps(theirs):
+        if not isinstance(theirs, dict):
             raise ServeError(f"{_TRANSFER} must be the JSON object of another connector. Set KVKeep's with --option")
-    return arguments, theirs
+    theirs = fields or theirs
+    return arguments, theirs if theirs and theirs.get("kv_connector") else None
 
 
-def _start(client: _native.Client, is_durable: bool) -> str:
+def _set_field(fields: dict[str, Any], path: list[str], text: str) -> None:
+    """vLLM accepts each field of a JSON object as a flag, such as `--flag.outer.inner 1`. A final + extends a list."""
+    *outer, name = path
+    for each in outer:
+        if not isinstance(fields.get(each), dict):
+            fields[each] = {}
+        fields = fields[each]
+    if name.endswith("+"):
+        former = fields.get(name[:-1])
+        fields[name[:-1]] = (former if isinstance(former, list) else []) + text.split(",")
+        return
+    fields[name] = text
+    with contextlib.suppress(ValueError):
+        fields[name] = json.loads(text)
+
+
+def _start(client: _native.Client, flags: argparse.Namespace) -> str:
     """Starts a private server, and describes the tiers. The engine does not need a server of others at its start."""
     is_private = client.endpoint.startswith("local:")
     try:
         client.namespaces(timeout=_START_SECONDS if is_private else 2.0)
     except _native.Error as e:
         if is_private:
-            raise ServeError(f"the KVKeep server does not start: {e}") from None
+            kind = ServeError if flags.durable or _names_server(flags) else _NoCache
+            raise kind(f"the KVKeep server does not start: {e}") from None
         return f"none at the moment, so vLLM computes all prompts until the server answers: {e}"
     command = [_programs.find("kvkeepctl") or "kvkeepctl", "--json", "status"]
     try:
@@ -213,7 +272,7 @@ def _start(client: _native.Client, is_durable: bool) -> str:
     except (OSError, subprocess.SubprocessError):
         return "the server answers, but `kvkeepctl status` does not show its sizes"
     sizes = {tier["tier"]: tier["capacity_bytes"] for tier in json.loads(status.stdout)["tiers"]}
-    if is_durable and not sizes.get("nvme"):
+    if flags.durable and not sizes.get("nvme"):
         raise ServeError("--durable needs a server with disk space, and this one has none")
     return ", ".join(f"{_size(size)} of {tier}" for tier, size in sizes.items() if size)
 
@@ -223,6 +282,8 @@ def _size(size: int) -> str:
 
 
 def _is_for_cpus() -> bool:
+    if os.environ.get("VLLM_TARGET_DEVICE") == "cpu":
+        return True
     with contextlib.suppress(importlib.metadata.PackageNotFoundError):
         return importlib.metadata.version("vllm").endswith("cpu")
     return any(importlib.metadata.distributions(name="vllm-cpu"))
@@ -251,11 +312,13 @@ def _masked(launch: Launch) -> str:
     return str(Launch(arguments, launch.environment))
 
 
-def _keep_server(client: _native.Client) -> None:
-    """A private server ends without clients, and vLLM becomes one only after it has loaded the model."""
+def _keep_server(client: _native.Client) -> int:
+    """A private server ends without clients, and vLLM becomes one only after it has loaded the model.
+
+    Returns the id of the process that stays its client."""
     engine = os.getpid()
-    if os.fork():
-        return
+    if keeper := os.fork():
+        return keeper
     try:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         for descriptor in (0, 1, 2):

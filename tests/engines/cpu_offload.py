@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import ctypes
 import time
 
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
+from vllm.v1.kv_offload.cpu import shared_offload_region
 from vllm.v1.kv_offload.cpu.shared_offload_region import SharedOffloadRegion
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
@@ -14,12 +16,14 @@ class CpuOffloadingSpec(TieringOffloadingSpec):
 
     def get_worker(self, kv_caches):
         if not self._worker:
+            segments = getattr(shared_offload_region, "REGION_SEGMENTS", None)
             region = SharedOffloadRegion(
                 engine_id=self._engine_id,
                 num_chunks=self.num_chunks,
                 rank=self.config.parallel.rank,
                 kv_bytes_per_chunk=self.kv_bytes_per_chunk,
                 cpu_page_size=self.cpu_page_size_per_worker,
+                **({"num_segments": segments} if segments else {}),
             )
             self._worker = CopyingWorker(kv_caches, self.blocks_per_chunk, region)
         return self._worker
@@ -45,10 +49,12 @@ class CopyingWorker(OffloadingWorker):
     def submit_store(self, job_id, src_spec, dst_spec) -> bool:
         return self._copy(job_id, src_spec, dst_spec, to_host=True)
 
-    def submit_load(self, job_id, src_spec, dst_spec) -> bool:
+    def submit_load(self, job_id, src_spec, dst_spec, expedited=False) -> bool:
         return self._copy(job_id, dst_spec, src_spec, to_host=False)
 
     def _copy(self, job_id, engine, host, to_host: bool) -> bool:
+        if hasattr(engine, "ptrs"):
+            return self._copy_addresses(job_id, engine, host, to_host)
         started, copied = time.perf_counter(), 0
         engine_ids, host_ids = list(engine.block_ids), list(host.block_ids)
         for layers, count, index in zip(self._groups, engine.group_sizes, engine.block_indices, strict=True):
@@ -69,12 +75,28 @@ class CopyingWorker(OffloadingWorker):
         self._over.append(TransferResult(job_id, True, copied, time.perf_counter() - started))
         return True
 
+    def _copy_addresses(self, job_id, engine, host, to_host: bool) -> bool:
+        """Newer releases name the address of each page, ordered by group, layer and block."""
+        started, pages, host_ids = time.perf_counter(), zip(engine.ptrs.tolist(), engine.sizes.tolist()), list(host.block_ids)
+        for layers, count, index in zip(self._groups, engine.group_block_counts, engine.block_indices, strict=True):
+            first = index % self._per_chunk if count else 0
+            for layer in layers:
+                _, chunks, page = self._pairs[layer.tensor_idx]
+                for n, (address, size) in zip(range(first, first + count), pages):
+                    in_host = chunks[int(host_ids[n // self._per_chunk]), n % self._per_chunk * page :].data_ptr()
+                    ctypes.memmove(*((in_host, address) if to_host else (address, in_host)), size)
+            del host_ids[: -(-(first + count) // self._per_chunk)]
+        self._over.append(TransferResult(job_id, True, int(engine.sizes.sum()), time.perf_counter() - started))
+        return True
+
     def get_finished(self):
         over, self._over = self._over, []
         return over
 
     def wait(self, job_ids) -> None:
         pass
+
+    make_compute_wait = wait
 
     def shutdown(self) -> None:
         self._pairs = []

@@ -14,8 +14,11 @@ import signal
 import sys
 import time
 import traceback
+from multiprocessing import forkserver
 from pathlib import Path
+from unittest import mock
 
+import vllm_on_cpu
 from harness import BLOCK, MODELS, shared_memory
 
 ENVIRONMENT = {
@@ -55,30 +58,39 @@ _SECONDS = 300
 
 
 @functools.cache
-def _context():
-    context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(_IMPORTED)
-    before = os.environ.copy()
-    os.environ.update(ENVIRONMENT)
-    try:
-        from multiprocessing import forkserver
+def _fork_server(release):
+    """Returns the process that has imported this release."""
+    server, folder = forkserver.ForkServer(), str(vllm_on_cpu.folder_of(release))
+    server.set_forkserver_preload(_IMPORTED)
+    variables = ENVIRONMENT | vllm_on_cpu.variables_of(release)
+    variables["PYTHONPATH"] = os.pathsep.join([folder, os.environ.get("PYTHONPATH", "")])
+    # Python passes its own flags on, of which -B would overrule the variables.
+    flags = mock.patch("multiprocessing.util._args_from_interpreter_flags", list)
+    with mock.patch.dict(os.environ, variables), mock.patch("sys.path", [folder, *sys.path]), flags:
+        server.ensure_running()
+    return server
 
-        forkserver.ensure_running()
-    finally:
-        os.environ.clear()
-        os.environ.update(before)
-    return context
+
+def fork(target, args, release=vllm_on_cpu.INSTALLED):
+    """Returns a started process that has imported vLLM."""
+    process = multiprocessing.get_context("forkserver").Process(target=target, args=args)
+    # multiprocessing knows only one fork server, and gives the child this process's path.
+    with (
+        mock.patch.object(forkserver, "connect_to_new_process", _fork_server(release).connect_to_new_process),
+        mock.patch("sys.path", [str(vllm_on_cpu.folder_of(release)), *sys.path]),
+    ):
+        process.start()
+    return process
 
 
 class QuickEngine:
-    def __init__(self, log, transfer=None, *, before=None, package=None, environment=None, **settings):
+    def __init__(self, log, transfer=None, *, before=None, package=None, environment=None, release=None, **settings):
         """`transfer`: vLLM's `kv_transfer_config`. `before`: a function that runs before vLLM starts. `package`: a
-        folder that comes first in `sys.path`."""
+        folder that comes first in `sys.path`. `release`: a version of vLLM other than the installed one."""
         self.log = Path(log)
         self._pipe, theirs = multiprocessing.Pipe()
         arguments = (theirs, self.log, transfer, before, package, environment or {}, SETTINGS | settings)
-        self._process = _context().Process(target=_serve, args=arguments)
-        self._process.start()
+        self._process = fork(_serve, arguments, release or vllm_on_cpu.INSTALLED)
         theirs.close()
         try:
             self.start_seconds = self.receive()

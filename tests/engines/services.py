@@ -9,7 +9,8 @@ import sys
 import urllib.request
 
 import psutil
-from harness import BLOCK, MODELS, free_port, shared_memory, wait_until
+import vllm_on_cpu
+from harness import BLOCK, HERE, MODELS, free_port, shared_memory, wait_until
 from quick_engine import ENVIRONMENT
 
 _FLAGS = (
@@ -36,14 +37,15 @@ class Services:
         self._started.append((process, health, log))
 
     def engine(self, model, *flags, port=None):
-        """Starts `kvkeep serve`, and returns its port."""
+        """Starts `kvkeep serve` with a tiny model, and returns its port."""
+        return self.serve(vllm_on_cpu.INSTALLED, model, *_FLAGS.split(), *flags, port=port)
+
+    def serve(self, release, *arguments, port=None, **variables):
+        """Starts `kvkeep serve` with a release of vLLM, and returns its port."""
         port = port or free_port()
-        arguments = ["-m", "kvkeep", "serve", model, *_FLAGS.split(), "--port", port, *flags]
-        # The package for CPUs has another name, so `vllm serve` would not find its own version.
-        described = self._folder / "packages/vllm-0+cpu.dist-info"
-        described.mkdir(parents=True, exist_ok=True)
-        (described / "METADATA").write_text("Metadata-Version: 2.1\nName: vllm\nVersion: 0+cpu\n")
-        self.start(arguments, f"{port}/health", described.parent, VLLM_WORKER_MULTIPROC_METHOD="fork")
+        path = os.pathsep.join([str(vllm_on_cpu.folder_of(release)), os.environ["PYTHONPATH"], str(HERE)])
+        variables |= vllm_on_cpu.variables_of(release) | {"PYTHONPATH": path, "VLLM_WORKER_MULTIPROC_METHOD": "fork"}
+        self.start(["-m", "kvkeep", "serve", *arguments, "--port", port], f"{port}/health", **variables)
         return port
 
     def wait(self):

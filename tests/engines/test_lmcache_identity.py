@@ -46,10 +46,9 @@ def test_lmcaches_own_connector_keeps_its_chunks_across_the_upgrade(bench):
 
 def test_l1_keeps_configurations_and_resets_apart(bench):
     port = with_lmcache.free_port()
-    lmcache = quick_engine._context().Process(
+    lmcache = quick_engine.fork(
         target=with_lmcache.serve, args=(port, with_lmcache.adapter({"endpoint": bench.server.endpoint}))
     )
-    lmcache.start()
 
     def engine(name, **settings):
         log, transfer = bench.folder / f"{name}.log", with_lmcache.transfer([port])

@@ -9,6 +9,7 @@
 * `comparison`: detects changes that the identity does not cover. `weights`: a quick weights id from samples.
 * `conversations`: saves finished requests to their sessions.
 * `versions`: the supported releases of the engines. `interfaces`: what the connectors use of them.
+* `guard`, `uncached`: with any other release, the engine runs without the cache.
 
 docs/engines/ has a page for each engine.
 """

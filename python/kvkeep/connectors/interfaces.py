@@ -16,52 +16,70 @@ _HERE = Path(__file__).parent
 class EngineUse(NamedTuple):
     """How a connector uses its engine."""
 
-    files: str
-    """Patterns of the paths of the connector in this folder."""
+    engines: tuple[str, ...]
+    module: str
+    """The path of the connector in this folder. The modules that it imports are checked too."""
     implements: dict[str, str]
     """Classes of the connector by file and name, and the classes of the engine that they extend."""
     reads: dict[str, str]
     """Attributes that the connector reads, by class of the engine. `a|b`: one of them is enough."""
+    shared_reads: tuple[dict[str, str], ...] = ()
 
 
-USES = {
-    "vllm": EngineUse(
-        files="vllm/*.py vllm_tier.py",
+_VLLM_ENGINE = {
+    "vllm.config.VllmConfig": "model_config cache_config parallel_config device_config load_config kv_events_config attention_config mamba_config "
+    "lora_config speculative_config compilation_config instance_id",
+    "vllm.config.CompilationConfig": "static_forward_context",
+    "vllm.config.CacheConfig": "enable_prefix_caching prefix_caching_hash_algo cache_dtype kv_cache_layout kv_cache_dtype_skip_layers",
+    "vllm.config.LoadConfig": "load_format download_dir",
+    "vllm.config.ModelConfig": "model model_weights revision dtype enable_sleep_mode hf_config multimodal_config quantization seed max_model_len "
+    "runner_type trust_remote_code is_hybrid get_vocab_size",
+    "vllm.config.ParallelConfig": "rank tensor_parallel_size pipeline_parallel_size prefill_context_parallel_size decode_context_parallel_size "
+    "enable_eplb distributed_executor_backend world_size",
+    "vllm.lora.request.LoRARequest": "lora_name lora_int_id lora_path load_inplace",
+    "vllm.multimodal.inputs.MultiModalFeatureSpec": "identifier",
+    "vllm.sampling_params.SamplingParams": "detokenize skip_reading_prefix_cache",
+    "vllm.v1.attention.backend.AttentionBackend": "get_supported_kernel_block_sizes",
+    "vllm.v1.core.sched.scheduler.Scheduler": "requests add_request",
+    "vllm.v1.engine.core.EngineCore": "vllm_config model_executor request_block_hasher collective_rpc reset_prefix_cache wake_up add_lora "
+    "remove_lora",
+    "vllm.v1.executor.abstract.Executor": "collective_rpc is_sleeping",
+    "vllm.v1.worker.worker_base.WorkerBase": "vllm_config get_model",
+    "vllm.v1.core.sched.output.SchedulerOutput": "total_num_scheduled_tokens",
+    "vllm.v1.kv_cache_interface.KVCacheConfig": "kv_cache_groups",
+    "vllm.v1.request.Request": "request_id num_tokens num_prompt_tokens num_computed_tokens all_token_ids block_hashes lora_request cache_salt "
+    "priority mm_features max_tokens is_finished prompt_embeds",
+}
+"""For the identity, and for noticing new weights and adapters."""
+_VLLM_BLOCKS = {
+    "vllm.distributed.kv_events.BlockStored": "block_hashes parent_block_hash token_ids block_size lora_id medium lora_name group_idx locality "
+    "ownership",
+    "vllm.distributed.kv_events.BlockRemoved": "block_hashes medium group_idx locality ownership",
+    "vllm.distributed.kv_events.KVEventBatch": "ts events",
+    "vllm.distributed.kv_events.ZmqEventPublisher": "publish _pub",
+    "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1": "_kv_cache_config",
+    "vllm.v1.kv_cache_interface.KVCacheTensor": "size",
+    "vllm.v1.core.sched.scheduler.Scheduler": "kv_cache_config kv_event_publisher",
+    "vllm.v1.kv_cache_interface.KVCacheConfig": "kv_cache_tensors prefix_cacheable_group_ids",
+}
+"""For describing the stored blocks, and announcing them to routers."""
+_VLLM_STEPS = {
+    "vllm.v1.core.sched.scheduler.Scheduler": "schedule update_from_output",
+}
+"""For `Engine.time_steps`."""
+
+WAYS = {
+    "vllm connector": EngineUse(
+        engines=("vllm",),
+        module="vllm/connector.py",
         implements={
             "vllm/connector.py KVKeepConnector": "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1",
             "vllm/messages.py WorkerReport": "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorWorkerMetadata",
             "vllm/metrics.py Stats": "vllm.distributed.kv_transfer.kv_connector.v1.metrics.KVConnectorStats",
             "vllm/metrics.py PromMetrics": "vllm.distributed.kv_transfer.kv_connector.v1.metrics.KVConnectorPromMetrics",
-            "vllm_tier.py KVKeepTier": "vllm.v1.kv_offload.tiering.base.SecondaryTierManager",
         },
         reads={
-            "vllm.config.VllmConfig": "model_config cache_config parallel_config device_config load_config kv_events_config "
-            "attention_config mamba_config lora_config speculative_config compilation_config instance_id",
-            "vllm.config.CompilationConfig": "static_forward_context",
-            "vllm.config.CacheConfig": "enable_prefix_caching prefix_caching_hash_algo cache_dtype kv_cache_layout kv_cache_dtype_skip_layers",
             "vllm.config.KVTransferConfig": "kv_connector_extra_config engine_id kv_load_failure_policy kv_role",
-            "vllm.config.LoadConfig": "load_format download_dir",
-            "vllm.config.ModelConfig": "model model_weights revision dtype enable_sleep_mode hf_config multimodal_config quantization "
-            "seed max_model_len runner_type trust_remote_code is_hybrid get_vocab_size",
-            "vllm.config.ParallelConfig": "rank tensor_parallel_size pipeline_parallel_size prefill_context_parallel_size "
-            "decode_context_parallel_size enable_eplb distributed_executor_backend world_size",
-            "vllm.lora.request.LoRARequest": "lora_name lora_int_id lora_path load_inplace",
-            "vllm.multimodal.inputs.MultiModalFeatureSpec": "identifier",
-            "vllm.sampling_params.SamplingParams": "detokenize skip_reading_prefix_cache",
-            "vllm.v1.attention.backend.AttentionBackend": "get_supported_kernel_block_sizes",
-            "vllm.v1.core.sched.scheduler.Scheduler": "requests add_request schedule update_from_output kv_cache_config "
-            "kv_event_publisher",
-            "vllm.v1.engine.core.EngineCore": "vllm_config model_executor request_block_hasher collective_rpc "
-            "reset_prefix_cache wake_up add_lora remove_lora",
-            "vllm.v1.executor.abstract.Executor": "collective_rpc is_sleeping",
-            "vllm.v1.worker.worker_base.WorkerBase": "vllm_config get_model model_runner",
-            "vllm.distributed.kv_events.BlockStored": "block_hashes parent_block_hash token_ids block_size lora_id medium lora_name "
-            "group_idx locality ownership",
-            "vllm.distributed.kv_events.BlockRemoved": "block_hashes medium group_idx locality ownership",
-            "vllm.distributed.kv_events.KVEventBatch": "ts events",
-            "vllm.distributed.kv_events.ZmqEventPublisher": "publish _pub",
-            "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1": "_vllm_config _kv_transfer_config _kv_cache_config "
-            "_connector_metadata _role _cache_hit_source",
             "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorTransferResults": "finished_recving failed_recving",
             "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector.MultiConnector": "_connectors",
             "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector.MultiKVConnectorMetadata": "metadata",
@@ -69,29 +87,43 @@ USES = {
             "vllm.v1.core.kv_cache_manager.KVCacheBlocks": "get_block_ids",
             "vllm.v1.core.sched.output.CachedRequestData": "req_ids new_block_ids",
             "vllm.v1.core.sched.output.KVConnectorBlockState": "resolve_block_ids boundary_state_offloads",
-            "vllm.v1.core.sched.output.SchedulerOutput": "scheduled_cached_reqs num_scheduled_tokens total_num_scheduled_tokens "
-            "kv_connector_block_state kv_connector_metadata kv_cache_block_copies",
-            "vllm.v1.kv_cache_interface.KVCacheConfig": "num_blocks kv_cache_tensors kv_cache_groups kv_cache_layout "
-            "prefix_cacheable_group_ids needs_kv_cache_zeroing",
-            "vllm.v1.kv_cache_interface.KVCacheTensor": "size layers block_stride",
+            "vllm.v1.outputs.KVConnectorOutput": "finished_recving failed_recving kv_connector_worker_meta",
+            "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1": "_vllm_config _kv_transfer_config _connector_metadata _role "
+            "_cache_hit_source",
+            "vllm.v1.core.sched.output.SchedulerOutput": "scheduled_cached_reqs kv_connector_block_state kv_connector_metadata "
+            "kv_cache_block_copies num_scheduled_tokens",
+            "vllm.v1.kv_cache_interface.KVCacheConfig": "num_blocks kv_cache_layout needs_kv_cache_zeroing",
+            "vllm.v1.kv_cache_interface.KVCacheTensor": "layers block_stride",
+            "vllm.v1.worker.worker_base.WorkerBase": "model_runner",
+            "vllm.v1.request.Request": "kv_transfer_params session_id trace_headers kv_hints skip_reading_external_kv|skip_reading_prefix_cache",
+        },
+        shared_reads=(_VLLM_ENGINE, _VLLM_BLOCKS),
+    ),
+    "vllm tier": EngineUse(
+        engines=("vllm",),
+        module="vllm_tier.py",
+        implements={
+            "vllm_tier.py KVKeepTier": "vllm.v1.kv_offload.tiering.base.SecondaryTierManager",
+        },
+        reads={
             "vllm.v1.kv_offload.base.OffloadingEvent": "keys medium removed locality ownership",
             "vllm.v1.kv_offload.base.OffloadingSpec": "config kv_events_config",
-            "vllm.v1.kv_offload.base.ReqContext": "req_id kv_transfer_params kv_hints set_state get_state get_offload_key_position "
-            "_offload_key_positions",
+            "vllm.v1.kv_offload.base.ReqContext": "req_id kv_transfer_params kv_hints get_offload_key_position "
+            "get_prefix_keys|_offload_key_positions",
             "vllm.v1.kv_offload.config.OffloadingConfig": "groups model cache parallel replicated_layout canonical_layout kv_cache_layout",
             "vllm.v1.kv_offload.config.OffloadingParallelConfig": "world_size tp_size pp_size pcp_size dcp_size is_parallelism_agnostic",
             "vllm.v1.kv_offload.tiering.base.JobResult": "job_id success successful_keys transfer_time transfer_bytes",
             "vllm.v1.kv_offload.tiering.base.SecondaryTierManager": "block_size_bytes locality",
             "vllm.v1.kv_offload.tiering.base.TransferJob": "job_id keys chunk_ids is_promotion req_context",
-            "vllm.v1.outputs.KVConnectorOutput": "finished_recving failed_recving kv_connector_worker_meta",
-            "vllm.v1.request.Request": "request_id num_tokens num_prompt_tokens num_computed_tokens all_token_ids block_hashes lora_request "
-            "kv_transfer_params session_id trace_headers cache_salt priority mm_features max_tokens is_finished "
-            "kv_hints prompt_embeds skip_reading_external_kv|skip_reading_prefix_cache",
         },
+        shared_reads=(_VLLM_ENGINE, _VLLM_BLOCKS, _VLLM_STEPS),
     ),
-    "sglang": EngineUse(
-        files="sglang/*.py",
-        implements={"sglang/storage.py KVKeepStorage": "sglang.srt.mem_cache.hicache_storage.HiCacheStorage"},
+    "sglang backend": EngineUse(
+        engines=("sglang",),
+        module="sglang/storage.py",
+        implements={
+            "sglang/storage.py KVKeepStorage": "sglang.srt.mem_cache.hicache_storage.HiCacheStorage",
+        },
         reads={
             "sglang.srt.configs.model_config.ModelConfig": "hf_config dtype quantization",
             "sglang.srt.lora.lora_registry.LoRARef": "lora_id lora_name lora_path",
@@ -110,23 +142,16 @@ USES = {
             "sglang.srt.mem_cache.hicache_storage.PoolTransfer": "name keys host_indices hit_policy block_pages group_pages",
             "sglang.srt.mem_cache.pool_host.mha.MHATokenToKVPoolHost": "page_size size layout start_layer end_layer dtype allocator "
             "get_page_buffer_meta",
+            "sglang.srt.mem_cache.base_prefix_cache.BasePrefixCache": "reset",
         },
     ),
-    "lmcache": EngineUse(
-        files="lmcache/*.py",
+    "lmcache adapter": EngineUse(
+        engines=("lmcache",),
+        module="lmcache/adapter.py",
         implements={
             "lmcache/adapter.py KVKeepAdapter": "lmcache.v1.distributed.l2_adapters.base.L2AdapterInterface",
-            "lmcache/vllm.py KVKeepLMCacheConnector": "lmcache.integration.vllm.lmcache_mp_connector.LMCacheMPConnector",
         },
         reads={
-            "lmcache.integration.vllm.lmcache_mp_connector.LMCacheMPConnector": "scheduler_adapter worker_adapter request_trackers "
-            "lazy_offload _can_store _get_or_create_request_tracker",
-            "lmcache.integration.vllm.lmcache_mp_metadata.LMCacheMPRequestTracker": "cache_salt max_offload_tokens num_stored_tokens "
-            "all_token_ids request_configs",
-            "lmcache.integration.vllm.vllm_multi_process_adapter.LMCacheMPSchedulerAdapter": "model_name req_clients parallel_strategy "
-            "lmcache_tokens_per_chunk",
-            "lmcache.integration.vllm.vllm_multi_process_adapter.LMCacheMPWorkerAdapter": "model_name parallel_strategy",
-            "lmcache.integration.vllm.vllm_multi_process_adapter.ParallelStrategy": "mla_only n_servers vllm_worker_id vllm_world_size",
             "lmcache.v1.distributed.api.MemoryLayoutDesc": "shapes dtypes",
             "lmcache.v1.distributed.api.ObjectKey": "chunk_hash model_name kv_rank object_group_id cache_salt WorldSizeFromKVRank",
             "lmcache.v1.distributed.internal_api.L1MemoryDesc": "ptr size",
@@ -135,26 +160,63 @@ USES = {
             "lmcache.v1.memory_management.MemoryObjMetadata": "shapes dtypes shape dtype",
         },
     ),
-    "transformers": EngineUse(
-        files="transformers*.py",
+    "lmcache connector": EngineUse(
+        engines=("lmcache", "vllm"),
+        module="lmcache/vllm.py",
+        implements={
+            "lmcache/vllm.py KVKeepLMCacheConnector": "lmcache.integration.vllm.lmcache_mp_connector.LMCacheMPConnector",
+        },
+        reads={
+            "lmcache.integration.vllm.lmcache_mp_connector.LMCacheMPConnector": "scheduler_adapter worker_adapter request_trackers lazy_offload "
+            "_can_store _get_or_create_request_tracker",
+            "lmcache.integration.vllm.lmcache_mp_metadata.LMCacheMPRequestTracker": "cache_salt max_offload_tokens num_stored_tokens all_token_ids "
+            "request_configs",
+            "lmcache.integration.vllm.vllm_multi_process_adapter.LMCacheMPSchedulerAdapter": "model_name req_clients parallel_strategy "
+            "lmcache_tokens_per_chunk",
+            "lmcache.integration.vllm.vllm_multi_process_adapter.LMCacheMPWorkerAdapter": "model_name parallel_strategy",
+            "lmcache.integration.vllm.vllm_multi_process_adapter.ParallelStrategy": "mla_only n_servers vllm_worker_id vllm_world_size",
+            "vllm.v1.core.sched.output.SchedulerOutput": "num_scheduled_tokens",
+        },
+        shared_reads=(_VLLM_ENGINE, _VLLM_STEPS),
+    ),
+    "transformers store": EngineUse(
+        engines=("transformers",),
+        module="transformers.py",
         implements={},
-        reads={"transformers.cache_utils.DynamicLayer": "keys values"},
+        reads={
+            "transformers.cache_utils.DynamicLayer": "keys values",
+        },
     ),
 }
+"""The ways to connect an engine."""
 
 
-def changes(engine: str, folder: Path) -> list[str]:
-    """Returns everything that the connector uses and that this release does not have, with the file of the engine. `folder` has the package."""
-    use, source = USES[engine], _Source(folder, engine)
-    ours = [path for pattern in use.files.split() for path in sorted(_HERE.glob(pattern))]
-    found = [problem for path in ours for problem in _missing_imports(source, ast.parse(path.read_text()).body)]
+def changes(way: str, engine: str, folder: Path) -> list[str]:
+    """Returns everything that a way uses and that this release does not have, with the file of the engine. `folder` has the package."""
+    use, source = WAYS[way], _Source(folder, engine)
+    found = [problem for tree in _imported_from(_HERE / use.module) for problem in _missing_imports(source, tree.body)]
     for our_name, their_name in use.implements.items():
-        path, name = our_name.split()
-        our_class = next(c for c in ast.parse((_HERE / path).read_text()).body if getattr(c, "name", "") == name)
-        found += _changed_methods(source, our_class, their_name)
-    for their_name, attributes in use.reads.items():
-        found += _missing_attributes(source, their_name, attributes.split())
+        if their_name.startswith(f"{engine}."):
+            path, name = our_name.split()
+            our_class = next(c for c in ast.parse((_HERE / path).read_text()).body if getattr(c, "name", "") == name)
+            found += _changed_methods(source, our_class, their_name)
+    for reads in (*use.shared_reads, use.reads):
+        for their_name, attributes in reads.items():
+            if their_name.startswith(f"{engine}."):
+                found += _missing_attributes(source, their_name, attributes.split())
     return list(dict.fromkeys(found))
+
+
+def _imported_from(first: Path) -> Iterator[ast.Module]:
+    """Returns one of our modules, and all others that importing it needs."""
+    paths = [first]
+    for path in paths:
+        yield (tree := ast.parse(path.read_text()))
+        for node in _statements(tree):
+            if isinstance(node, ast.ImportFrom) and node.level:
+                origin = path.parents[node.level - 1].joinpath(*(node.module or "").split("."))
+                named = (each.with_suffix(".py") for each in (origin, *(origin / name.name for name in node.names)))
+                paths += [each for each in named if each.is_file() and each not in paths]
 
 
 class _Found(NamedTuple):

@@ -20,22 +20,29 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
-from transformers import Cache, DynamicCache, PreTrainedConfig, PreTrainedModel
-from transformers.cache_utils import DynamicLayer
 
 import kvkeep
 
 from .. import _deprecated
-from . import gpu, versions
+from . import gpu, guard
 from .comparison import Sketch, tolerance_of
 from .idle_sessions import stored_blocks
 from .option_values import microseconds, seconds
 from .store import Calls
 from .transformers_inputs import Prompt, Unsupported
-from .transformers_probe import Probe, sketch_of
 from .transformers_sessions import Conversation, SessionNotSaved
-from .transformers_sharing import Admission, Sharing, Target
-from .transformers_watcher import Watcher, mark
+
+_import_error = None
+try:
+    from transformers import Cache, DynamicCache, PreTrainedConfig, PreTrainedModel
+    from transformers.cache_utils import DynamicLayer
+
+    from .transformers_probe import Probe, sketch_of
+    from .transformers_sharing import Admission, Sharing, Target
+    from .transformers_watcher import Watcher, mark
+except Exception as e:
+    # The end of this module replaces the class.
+    _import_error = e
 
 log = logging.getLogger("kvkeep.transformers")
 
@@ -50,8 +57,10 @@ _LENGTH_DEPENDENT = ("dynamic", "longrope")
 _STORES: weakref.WeakSet[PrefixStore] = weakref.WeakSet()
 
 
-class PrefixStore:
+class PrefixStore(metaclass=guard.Guarded):
     """The caches of one model in KVKeep. Thread safe, but only one call runs at a time. A forked child can use it."""
+
+    _way = guard.TRANSFORMERS
 
     @_deprecated.accepts_options
     def __init__(
@@ -81,10 +90,10 @@ class PrefixStore:
         `prefill_us_per_token`: the time to compute a token, for `kvkeepctl status`, until the store has measured it.
         `durable_sessions`: sessions and their blocks are durable. Unlike with `durability`, other blocks can be evicted.
 
-        Raises Unsupported if the cache of the model does not have keys and values of every token, ValueError for a configuration without
-        `weights_id` and `dtype`, and versions.UnknownVersion.
+        Raises Unsupported if the cache of the model does not have keys and values of every token, and ValueError for a configuration without
+        `weights_id` and `dtype`.
         """
-        versions.check("transformers", log, any_version=any_version)
+        self._way.check(any_version)
         lease_seconds, deadline = seconds("lease_seconds", lease_seconds), seconds("deadline", deadline)
         liveness_timeout = seconds("liveness_timeout", liveness_timeout)
         prefill_us_per_token = microseconds("prefill_us_per_token", prefill_us_per_token)
@@ -484,3 +493,7 @@ def _ids(token_ids: Sequence[int] | torch.Tensor) -> list[int]:
             raise ValueError(f"token_ids must have one sequence, not the shape {tuple(token_ids.shape)}")
         return token_ids.tolist()
     return [int(t) for t in token_ids]
+
+
+if _import_error is not None:
+    PrefixStore = guard.TRANSFORMERS.substitute(_import_error)

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from transformers import PreTrainedConfig
+import transformers
 
 from .identity import digest_of
 from .transformers_digest import bytes_of
@@ -47,7 +47,7 @@ class Prompt(NamedTuple):
 class Inputs:
     """The inputs of one model."""
 
-    def __init__(self, config: PreTrainedConfig, model: torch.nn.Module | None):
+    def __init__(self, config: transformers.PreTrainedConfig, model: torch.nn.Module | None):
         """Raises Unsupported if the KV cache of a token depends on more than the inputs up to this token."""
         text = config.get_text_config(decoder=True)
         for each in (config, text):
@@ -176,8 +176,8 @@ def _content(value: object) -> object:
     raise Unsupported(f"inputs contains a {type(value).__name__}: pass what the processor returned")
 
 
-def _settings(config: PreTrainedConfig) -> Iterator[tuple[str, Any]]:
+def _settings(config: transformers.PreTrainedConfig) -> Iterator[tuple[str, Any]]:
     for name, value in vars(config).items():
         yield name, value
-        if isinstance(value, PreTrainedConfig):
+        if isinstance(value, transformers.PreTrainedConfig):
             yield from _settings(value)

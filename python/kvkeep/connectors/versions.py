@@ -7,13 +7,12 @@ import importlib.metadata
 import importlib.util
 import logging
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 from . import interfaces
 
 TESTED: dict[str, tuple[str, ...]] = {
-    "vllm": ("0.32.0", "0.33.0", "0.34.0", "0.35.0"),
+    "vllm": ("0.32.0", "0.33.0", "0.34.0", "0.35.0", "0.36.0"),
     "sglang": ("0.5.23", "1.0.1"),
     "lmcache": ("0.5.6", "0.5.7.post1"),
     "transformers": ("5.19.0", "5.27.1"),
@@ -30,29 +29,39 @@ class UnknownVersion(RuntimeError):
     """This release of an engine does not have what the connector needs."""
 
 
-def check(engine: str, log: logging.Logger, *, any_version: bool = False) -> None:
-    """Accepts releases that were tested, and others that have everything the connector uses. `any_version`: accepts all.
+def check(way: str, log: logging.Logger, *, any_version: bool = False) -> None:
+    """Accepts releases that were tested, and others that have everything that this one of `interfaces.WAYS` uses. `any_version`: accepts all.
 
     Raises UnknownVersion with the differences.
     """
-    version = version_of(engine)
-    if any_version or release_of(engine, version) in {release_of(engine, tested) for tested in TESTED[engine]}:
+    if any_version or not (engines := untested(way)):
         return
-    if changes := interfaces.changes(engine, _folder_of(engine)):
-        raise _unknown(f"{engine} {version}", engine, changes)
-    log.warning("kvkeep: %s %s was not tested, but it has all interfaces that the connector uses", engine, version)
+    if changes := _changes(way, engines):
+        raise UnknownVersion(_refusal(way, engines, changes))
+    log.warning("kvkeep: %s was not tested, but it has all interfaces that the %s uses", _named(engines), way)
 
 
-@contextlib.contextmanager
-def imports(engine: str) -> Iterator[None]:
-    """For statements that import a connector. If the engine does not have what the connector imports, the error names all differences."""
-    try:
-        yield
-    except (ImportError, AttributeError) as e:
-        changes = interfaces.changes(engine, _folder_of(engine)) if importlib.util.find_spec(engine) else []
-        if not changes:
-            raise
-        raise _unknown(f"this release of {engine}", engine, changes) from e
+def supported(way: str, engine: str) -> tuple[str, ...]:
+    """Returns the tested versions of an engine with which a way works."""
+    tested = TESTED[engine]
+    # LMCache's own connector reads a field of the KV cache groups that vLLM 0.35 has removed.
+    return tested[: tested.index("0.35.0")] if (way, engine) == ("lmcache connector", "vllm") else tested
+
+
+def untested(way: str) -> list[str]:
+    """Returns the engines of a way whose installed versions were not tested. A nightly build has the numbers of a patch, so these count too."""
+    return [engine for engine in interfaces.WAYS[way].engines if version_of(engine).split("+")[0] not in supported(way, engine)]
+
+
+def explain(way: str, error: Exception) -> str:
+    """Returns why a connector could not be imported or created, and what to do."""
+    if isinstance(error, UnknownVersion):
+        return str(error)
+    engines, changes = list(interfaces.WAYS[way].engines), [f"{type(error).__name__}: {error}"]
+    # The comparison can be what has failed.
+    with contextlib.suppress(Exception):
+        changes += _changes(way, engines)
+    return _refusal(way, engines, changes)
 
 
 def version_of(engine: str) -> str:
@@ -78,9 +87,18 @@ def _folder_of(engine: str) -> Path:
     return Path(importlib.util.find_spec(engine).origin).parents[1]
 
 
-def _unknown(release: str, engine: str, changes: list[str]) -> UnknownVersion:
+def _changes(way: str, engines: list[str]) -> list[str]:
+    return [change for engine in engines for change in interfaces.changes(way, engine, _folder_of(engine))]
+
+
+def _named(engines: list[str]) -> str:
+    return " with ".join(f"{engine} {version_of(engine)}" for engine in engines)
+
+
+def _refusal(way: str, engines: list[str], changes: list[str]) -> str:
     more = f"; and {len(changes) - _MAX_SHOWN} more" if len(changes) > _MAX_SHOWN else ""
-    return UnknownVersion(
-        f"kvkeep's connector does not support {release}: {'; '.join(changes[:_MAX_SHOWN])}{more}. "
-        f"Install {engine} {TESTED[engine][-1]}, or a newer version of kvkeep"
+    newest = " with ".join(f"{engine} {supported(way, engine)[-1]}" for engine in engines)
+    return (
+        f"kvkeep's {way} does not support {_named(engines)}: {'; '.join(changes[:_MAX_SHOWN])}{more}. "
+        f"Install {newest}, or a newer version of kvkeep"
     )

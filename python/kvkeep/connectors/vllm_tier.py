@@ -26,23 +26,10 @@ from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
-from vllm.v1.core.kv_cache_utils import DEFAULT_NONE_HASH_SEED
-from vllm.v1.kv_offload.base import (
-    Locality,
-    LookupResult,
-    Medium,
-    OffloadingCounterMetadata,
-    OffloadingEvent,
-    get_offload_group_idx,
-    make_offload_key,
-)
-from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
-
 import kvkeep
 
 from .. import _deprecated
-from . import versions, weights
+from . import guard, versions, weights
 from .binding import Binding, unknown_weights
 from .hints import HintReader, SessionHints, in_envelope
 from .identity import Identity, Named, Unknown, digest_of
@@ -50,18 +37,39 @@ from .leases import look_up
 from .memory import Chunks
 from .option_values import microseconds, seconds, switch
 from .speed import Speed
-from .vllm.adapters import Adapters
-from .vllm.announcer import Announcer
-from .vllm.engine import Engine
-from .vllm.identity import former_id_of
-from .vllm.lookups import request_name
-from .vllm.metrics import COUNTERS
-from .vllm.probe import Probe
-from .vllm.publisher import residence_of
-from .vllm.releases import CAN_RELEASE_LATER, EVENTS_HAVE_REQUESTS, AsyncLookupManager, TierRequestContext, Unsupported
-from .vllm.segments import Spacing
-from .vllm.settings import adapter_settings_of
-from .vllm.sharing import Share, Sharing
+
+_import_error = None
+try:
+    from vllm.distributed.kv_transfer.kv_connector.v1.offloading.metrics import OffloadingConnectorStats
+    from vllm.v1.core.kv_cache_utils import DEFAULT_NONE_HASH_SEED
+    from vllm.v1.kv_offload.base import (
+        Locality,
+        LookupResult,
+        Medium,
+        OffloadingCounterMetadata,
+        OffloadingEvent,
+        get_offload_group_idx,
+        make_offload_key,
+    )
+    from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
+
+    from .vllm.adapters import Adapters
+    from .vllm.announcer import Announcer
+    from .vllm.engine import Engine
+    from .vllm.identity import former_id_of
+    from .vllm.lookups import request_name
+    from .vllm.metrics import COUNTERS
+    from .vllm.probe import Probe
+    from .vllm.publisher import residence_of
+    from .vllm.releases import Unsupported
+    from .vllm.segments import Spacing
+    from .vllm.settings import adapter_settings_of
+    from .vllm.sharing import Share, Sharing
+    from .vllm.tier_releases import CAN_RELEASE_LATER, AsyncLookupManager, TierRequestContext, has_memory, keys_of, origin_of_event
+except Exception as e:
+    # The end of this module replaces the class.
+    _import_error = e
+    SecondaryTierManager = AsyncLookupManager = Medium = object
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -75,10 +83,14 @@ _COUNTERS = {f"vllm:kvkeep_tier_{name}": name for name in ("unshared_requests", 
 
 
 @dataclass(slots=True)
-class _Prefix:
-    """The keys of a request that were seen so far, by (group, end token)."""
+class _Request:
+    """The state of a request."""
 
+    req_id: str
+    share: Share
+    hints: SessionHints
     keys: dict[tuple[int, int], bytes] = field(default_factory=dict)
+    """The keys that were seen so far, by (group, end token)."""
     suffix: bytes | None = None
     """What follows vLLM's key in KVKeep. None: no block of the request was shared so far."""
     request: object | None = None
@@ -91,7 +103,31 @@ class _Job:
     started: float
 
 
-class KVKeepTier(SecondaryTierManager):
+def _safely(otherwise: Callable[..., object]) -> Callable:
+    """For methods that use vLLM's objects, whose behaviour no check of a release can see. After an error, the tier neither finds nor stores
+    anything, and the method returns `otherwise(tier, ...)`."""
+
+    def wrap(method: Callable) -> Callable:
+        @functools.wraps(method)
+        def safe(self: KVKeepTier, *args: object, **kwargs: object) -> object:
+            try:
+                return method(self, *args, **kwargs)
+            except Exception:
+                if not self._has_failed:
+                    log.exception("kvkeep: this engine runs without external cache: the tier's %s failed", method.__name__)
+                self._has_failed = True
+                return otherwise(self, *args, **kwargs)
+
+        return safe
+
+    return wrap
+
+
+def _fail(tier: KVKeepTier, job_metadata: TransferJob, *_: object, **__: object) -> None:
+    tier._over.append(JobResult(job_metadata.job_id, False))
+
+
+class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
     """Stores the chunks of vLLM's host tier in KVKeep.
 
     `endpoint`, `namespace`, `weights_id`, `update_weights`, `tolerance`, `lease_seconds`, `prefill_us_per_token` and `any_version` are the options
@@ -99,14 +135,15 @@ class KVKeepTier(SecondaryTierManager):
     of LoRA adapters, by name; the others are computed from their files. `locality` and `access_mode`: as for vLLM's own tiers (docs/engines/vllm.md).
     """
 
-    medium = Medium.STORAGE
+    _way = guard.VLLM_TIER
+    medium = getattr(Medium, "STORAGE", None)
 
     @_deprecated.accepts_options
     def __init__(
         self,
         offloading_spec,
-        primary_kv_view: memoryview,
-        tier_type: str,
+        primary_kv_view: memoryview | None = None,
+        tier_type: str = "KVKeepTier",
         *,
         endpoint: str | None = None,
         namespace: str | None = None,
@@ -121,11 +158,15 @@ class KVKeepTier(SecondaryTierManager):
         prefill_us_per_token: int | str = 0,
         tolerance: float | None = None,
         backpressure_detector=None,
+        parent_ctx=None,
     ):
         # vLLM passes the access mode only if it is configured.
         more = {} if access_mode is None else {"access_mode": access_mode}
-        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector, **more)
-        versions.check("vllm", log, any_version=switch("any_version", any_version))
+        # Since 0.36, the memory comes in a context.
+        parent = primary_kv_view if parent_ctx is None else parent_ctx
+        primary_kv_view = getattr(parent, "kv_view", parent)
+        super().__init__(offloading_spec, parent, tier_type, backpressure_detector, **more)
+        self._way.check(switch("any_version", any_version))
         self.locality = Locality(locality) if locality is not None else None
         config = offloading_spec.config
         self._lease_seconds = seconds("lease_seconds", lease_seconds)
@@ -146,6 +187,8 @@ class KVKeepTier(SecondaryTierManager):
         # vLLM's host memory can have several files.
         address = ctypes.addressof(ctypes.c_char.from_buffer(primary_kv_view.cast("B")))
         self._chunks = Chunks(address, self.block_size_bytes, primary_kv_view.shape[0], log)
+        self._requests: dict[str, _Request] = {}
+        self._has_failed = False
         self._jobs: dict[int, _Job] = {}
         self._over: list[JobResult] = []
         self._unsettled: list[Callable[[], object]] = []
@@ -194,38 +237,43 @@ class KVKeepTier(SecondaryTierManager):
 
     def _suffix(self, req_context) -> bytes | None:
         """Returns what follows vLLM's keys in a call that starts now. None: the blocks of this request are not shared."""
-        if self._sharing is None or self._binding.usable is None:
+        if self._sharing is None or self._has_failed or self._binding.usable is None:
             return None
-        suffix = self._sharing.suffix(self._share(req_context))
+        state = self._state(req_context)
+        suffix = self._sharing.suffix(state.share)
         if suffix is not None:
-            req_context.get_state(_Prefix).suffix = suffix
+            state.suffix = suffix
         return suffix
 
-    def _share(self, req_context) -> Share:
-        if (share := req_context.get_state(Share)) is None:
+    def _state(self, req_context) -> _Request:
+        """vLLM makes no call for a request after `on_request_finished`, which removes its state."""
+        if (state := self._requests.get(req_context.req_id)) is None:
+            params = req_context.kv_transfer_params if isinstance(req_context.kv_transfer_params, dict) else {}
+            hints = self._hints.read(params.get("kvkeep", in_envelope(req_context.kv_hints)))
             if request := self._engine and self._engine.request(req_context.req_id):
                 share = self._sharing.admit(request)
             else:
                 # Another tier makes requests for its peers, and they do not name their adapters.
                 share = Share(None) if self._engine and self._engine.config.lora_config else self._sharing.admit_plain()
-            req_context.set_state(share)
-            req_context.set_state(_Prefix(request=request))
-        return share
+            state = self._requests[req_context.req_id] = _Request(req_context.req_id, share, hints, request=request)
+        return state
 
     # Lookups.
 
+    @_safely(lambda *_, **__: LookupResult.MISS)
     def lookup(self, key: bytes, req_context) -> LookupResult:
-        if self._sharing is None:
+        if self._sharing is None or self._has_failed:
             return LookupResult.MISS
-        share = self._share(req_context)
-        if self._sharing.must_wait(share):
+        state = self._state(req_context)
+        if self._sharing.must_wait(state.share):
             return LookupResult.RETRY
         # The whole check is too slow for each key. The load repeats it.
-        is_known = req_context.get_state(_Prefix).suffix is not None and self._sharing.is_current(share)
+        is_known = state.suffix is not None and self._sharing.is_current(state.share)
         if not is_known and self._suffix(req_context) is None:
             return LookupResult.MISS
         self._remember(key, req_context)
-        found = self._lookups.lookup(key, req_context)
+        # The state goes along as the context, because other requests can wait for this lookup after its own has finished.
+        found = self._lookups.lookup(key, state)
         return LookupResult.RETRY if found is None else LookupResult.HIT if found else LookupResult.MISS
 
     def are_there(self, keys: list[bytes], request_id: str, hints: SessionHints = SessionHints()) -> list[bool]:
@@ -234,28 +282,30 @@ class KVKeepTier(SecondaryTierManager):
         # The load follows immediately, so the blocks need no space in the server's DRAM before it.
         return look_up(self._namespace, keys, self._lease_seconds, call, promote=False)[0]
 
+    @_safely(lambda *_, **__: TierRequestContext())
     def on_new_request(self, req_context) -> TierRequestContext:
-        if self._sharing is not None:
-            self._share(req_context)
-        params = req_context.kv_transfer_params if isinstance(req_context.kv_transfer_params, dict) else {}
-        req_context.set_state(self._hints.read(params.get("kvkeep", in_envelope(req_context.kv_hints))))
+        if self._has_failed:
+            self._counts["unshared_requests"] += 1
+        elif self._sharing is not None:
+            self._state(req_context)
         return TierRequestContext()
 
+    @_safely(lambda *_, **__: None)
     def on_request_finished(self, req_context) -> None:
-        if self._sharing is None:
+        if req_context.req_id not in self._requests:
             return
-        self._lookups.cleanup(req_context.req_id)
-        suffix = self._suffix(req_context)
-        self._sharing.finish(self._share(req_context))
-        if req_context.get_state(_Prefix).suffix is not None:
-            self._namespace.release(requests=[request_name(req_context.req_id)])
-        if self._announcer is not None and suffix is not None and (request := req_context.get_state(_Prefix).request):
-            self._announcer.add(request, self._announced_group + suffix)
+        suffix, state = self._suffix(req_context), self._requests.pop(req_context.req_id)
+        self._lookups.cleanup(state.req_id)
+        self._sharing.finish(state.share)
+        if state.suffix is not None:
+            self._namespace.release(requests=[request_name(state.req_id)])
+        if self._announcer is not None and suffix is not None and state.request:
+            self._announcer.add(state.request, self._announced_group + suffix)
         # The server does not see which blocks vLLM had in its own memory.
         if suffix is not None and self._touches.qsize() < _MAX_TOUCHES_WAITING:
-            keys = [key + suffix for key in req_context._offload_key_positions]
-            self._touches.put((req_context.req_id, keys, _hints_of(req_context)))
+            self._touches.put((state.req_id, [key + suffix for key in keys_of(req_context)], state.hints))
 
+    @_safely(lambda *_, **__: None)
     def on_schedule_end(self, context) -> None:
         self._lookups.flush()
         if self._probe is not None:
@@ -263,6 +313,7 @@ class KVKeepTier(SecondaryTierManager):
 
     # Transfers.
 
+    @_safely(_fail)
     def submit_store(self, job_metadata: TransferJob) -> None:
         if self._probe is not None and self._probe.is_request(job_metadata.req_context.req_id):
             self._read_probe(job_metadata)
@@ -289,8 +340,9 @@ class KVKeepTier(SecondaryTierManager):
                 self._probe.compare_bytes(bytearray(self._memory.cast("B")[first : first + self.block_size_bytes]))
         self._over.append(JobResult(job.job_id, True, transfer_bytes=0))
 
+    @_safely(_fail)
     def submit_load(self, job_metadata: TransferJob) -> None:
-        keys = list(job_metadata.keys)
+        keys = list(job_metadata.keys) if has_memory(job_metadata) else []
         self._submit(
             job_metadata,
             keys,
@@ -308,14 +360,14 @@ class KVKeepTier(SecondaryTierManager):
             except (kvkeep.Error, TypeError, ValueError):
                 log.exception("kvkeep: a transfer failed")
         if ticket is None:
-            self._over.append(JobResult(job.job_id, not keys, (), transfer_bytes=0))
             if job.is_promotion:
                 self._lookups.mark_miss(keys)
+            self._over.append(JobResult(job.job_id, not keys, transfer_bytes=0))
         else:
             self._jobs[ticket] = _Job(job, keys, time.monotonic())
 
     def _call(self, job: TransferJob) -> kvkeep.Call:
-        hints = _hints_of(job.req_context)
+        hints = self._state(job.req_context).hints
         return kvkeep.Call(
             request_name(job.req_context.req_id),
             deadline=self._deadline,
@@ -367,7 +419,7 @@ class KVKeepTier(SecondaryTierManager):
                 if kept:
                     self._lookups.mark_stored(running.keys[:kept])
                 if self._events is not None and kept:
-                    more = {"req_context": job.req_context} if EVENTS_HAVE_REQUESTS else {}
+                    more = origin_of_event(job.req_context, running.keys[:kept])
                     more["ownership"] = self._residence["ownership"]
                     self._events.append(OffloadingEvent(running.keys[:kept], Medium.STORAGE, False, self.locality, **more))
             self._over.append(result)
@@ -422,9 +474,8 @@ class KVKeepTier(SecondaryTierManager):
     # Order of the keys.
 
     def _remember(self, key: bytes, req_context) -> int | None:
-        block, prefix = req_context.get_offload_key_position(key), req_context.get_state(_Prefix)
-        if block is not None and prefix is not None:
-            prefix.keys[(get_offload_group_idx(key), block)] = key
+        if (block := req_context.get_offload_key_position(key)) is not None:
+            self._state(req_context).keys[(get_offload_group_idx(key), block)] = key
         return block
 
     def _parent(self, keys: list[bytes], req_context) -> tuple[bytes | None, bool]:
@@ -439,8 +490,7 @@ class KVKeepTier(SecondaryTierManager):
             return None, False
         if blocks[0] == step:
             return None, True
-        prefix = req_context.get_state(_Prefix)
-        before = prefix.keys.get((group, blocks[0] - step)) if prefix else None
+        before = self._state(req_context).keys.get((group, blocks[0] - step))
         return before, before is not None
 
     def _touch(self) -> None:
@@ -463,18 +513,13 @@ class _Lookups(AsyncLookupManager):
         self._tier = tier
         super().__init__("kvkeep")
 
-    def batch_lookup(self, keys: list[bytes], req_context) -> Iterable[bool]:
-        suffix = req_context.get_state(_Prefix).suffix
-        return self._tier.are_there([key + suffix for key in keys], req_context.req_id, _hints_of(req_context))
+    def batch_lookup(self, keys: list[bytes], state: _Request) -> Iterable[bool]:
+        return self._tier.are_there([key + state.suffix for key in keys], state.req_id, state.hints)
 
     def mark_stored(self, keys: list[bytes]) -> None:
         """Corrects results of lookups that were made before these keys were stored. vLLM can do this since 0.34."""
         if hasattr(self, "mark_present"):
             self.mark_present(keys)
-
-
-def _hints_of(req_context) -> SessionHints:
-    return req_context.get_state(SessionHints) or SessionHints()
 
 
 def _bind(
@@ -551,3 +596,7 @@ def layout_of(config, name: str, chunk_bytes: int, tokens_per_block: int) -> kvk
         cp=1 if free else parallel.pcp_size * parallel.dcp_size,
         canonical=free,
     )
+
+
+if _import_error is not None:
+    KVKeepTier = guard.VLLM_TIER.substitute(_import_error)

@@ -87,10 +87,11 @@ class Worker:
             module.kv_cache_dtype = self.vllm_config.cache_config.cache_dtype
             self.vllm_config.compilation_config.static_forward_context[layer] = module
         kv_transfer_state._KV_CONNECTOR_AGENT = self.connector
-        self.hooks = ActiveKVConnector(self.vllm_config, self.caches)
+        self.hooks = ActiveKVConnector(self.vllm_config, config, self.caches, None)
 
     def execute_model(self, step: SchedulerOutput) -> ModelRunnerOutput:
         """Writes to the KV cache and calls the connector in the order of vLLM's runner."""
+        self.hooks.handle_preemptions(step)
         wait_for_stream()
         for layer in self.caches:
             for block in step.new_block_ids_to_zero or ():

@@ -8,8 +8,11 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import os
+import threading
 from pathlib import Path
 
+import kvkeep
+import pytest
 import vllm
 import vllm.v1.kv_offload.tiering.fs.manager as fs
 from kvkeep.connectors import versions
@@ -37,6 +40,10 @@ NOT_PASSING_SINCE_0_33 = {
     "test_read_access_mode_writes_nothing_and_serves_a_shared_cache": "looks for a file with the configuration",
     "test_store_accepts_block_published_by_another_writer": READS,
     "test_store_reports_only_newly_written_blocks": READS,
+    "test_canonical_fs_upgrade_isolates_legacy_files": "expects the version of vLLM's format in a path; releases share no namespace",
+    "test_promotion_fs_file_availability": DAMAGES,
+    "test_store_result_reports_when_the_job_finished": "the tier learns of the end of a job only when vLLM polls it",
+    "test_submit_load_rejects_materialized_promotion_job": "expects an exception, and the tier lets none reach the engine",
 }
 """Tests that only some releases have."""
 
@@ -48,9 +55,10 @@ class Tier(KVKeepTier):
         self,
         *,
         offloading_spec,
-        primary_kv_view,
         tier_type,
         root_dir,
+        primary_kv_view=None,
+        parent_ctx=None,
         locality=None,
         access_mode=None,
         backpressure_detector=None,
@@ -68,6 +76,7 @@ class Tier(KVKeepTier):
             endpoint=os.environ["KVKEEP_TEST_ENDPOINT"],
             namespace="contract-" + hashlib.sha256(str(root_dir).encode()).hexdigest()[:16],
             weights_id="weights 1",
+            parent_ctx=parent_ctx,
             locality=locality,
             access_mode=access_mode,
             backpressure_detector=backpressure_detector,
@@ -80,19 +89,32 @@ class Tier(KVKeepTier):
     events = property(lambda self: self._events)
     _store_job_keys = _store_jobs = _job_block_counts = property(lambda self: self._jobs)
     _block_size = property(lambda self: self.block_size_bytes)
-    file_mapper = property(lambda self: self)
+    file_mapper = _pool = property(lambda self: self)
+    wait_idle = KVKeepTier.drain_jobs
     base_path = property(lambda self: self._namespace.layout.fingerprint)
+    fields = property(lambda self: {"canonical_format": self.base_path})
+
+    def get_run_config(self) -> dict:
+        return {"tp_size": self._offloading_spec.config.parallel.tp_size}
 
     def get_file_name(self, key) -> str:
         """Returns a file that exists if the block is stored. The tests check it, and some damage it."""
         file = self._root / key.hex()
         file.unlink(missing_ok=True)
         if self.are_there([key], "a path")[0]:
-            file.touch()
+            size = self.block_size_bytes
+            region = kvkeep.Region(size)
+            assert self._namespace.get_into([key], kvkeep.Geometry([(region.slice(0, size), size)], 1), [0]).hits
+            file.write_bytes(memoryview(region)[:size])
         return str(file)
 
 
 fs.FileSystemTierManager = Tier
+
+
+@pytest.fixture
+def manager_lock():
+    return threading.Lock()
 
 
 def pytest_collection_modifyitems(items):

@@ -11,9 +11,11 @@
 docs/engines/lmcache.md has the options.
 """
 
-from .. import versions
+from .. import guard
 
-with versions.imports("lmcache"):
+try:
     from .adapter import KVKeepAdapter
+except Exception as e:
+    KVKeepAdapter = guard.LMCACHE_ADAPTER.substitute(e)
 
 __all__ = ["KVKeepAdapter"]

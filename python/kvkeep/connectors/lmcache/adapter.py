@@ -19,7 +19,7 @@ from lmcache.v1.memory_management import MemoryObj
 
 import kvkeep
 
-from .. import versions
+from .. import guard
 from ..comparison import Comparison
 from ..hints import HintReader
 from ..leases import look_up
@@ -96,15 +96,17 @@ class _Tasks:
                 os.close(self.fd)
 
 
-class KVKeepAdapter(L2AdapterInterface):
+class KVKeepAdapter(L2AdapterInterface, metaclass=guard.Guarded):
     """The adapter that LMCache creates for `{"type": "plugin"}` (docs/engines/lmcache.md). Thread safe."""
 
+    _way = guard.LMCACHE_ADAPTER
+
     def __init__(self, adapter_params: dict[str, Any], l1_memory_desc: L1MemoryDesc | None = None):
-        """Raises an error if the configuration is wrong or the release was not tested. If only the server is unreachable, lookups miss."""
+        """Raises an error if the configuration is wrong. If only the server is unreachable, lookups miss."""
         # KVKeep evicts by itself, so the adapter declares no capacity.
         super().__init__(max_capacity_bytes=0)
         self._options = Options.of(adapter_params or {})
-        versions.check("lmcache", log, any_version=self._options.any_version)
+        self._way.check(self._options.any_version)
         if self._options.tolerance is not None:
             # Refuses a wrong value now. Later, the error would only be logged.
             Comparison(self._options.tolerance, log)

@@ -20,24 +20,32 @@ from dataclasses import dataclass, field
 from typing import Any, cast
 
 import torch
-from lmcache.integration.vllm.lmcache_mp_connector import LMCacheMPConnector
-from lmcache.v1.multiprocess.custom_types import IPCCacheServerKey
-from vllm.distributed import get_pp_group
-from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
-from vllm.v1.kv_cache_interface import FullAttentionSpec
 
-from .. import versions
+from .. import guard
 from ..binding import unknown_weights
 from ..comparison import probe_ids
 from ..identity import Identity, Unknown, digest_of
 from ..option_values import switch
 from ..speed import Speed
-from ..vllm.adapters import Adapters
-from ..vllm.engine import Engine
-from ..vllm.identity import identity_of
-from ..vllm.settings import adapter_settings_of
-from ..vllm.sharing import Share, Sharing
 from .tags import PRIVATE, PROBE, SPEED_SETTING, Contents, ModelTag, SaltTag
+
+_import_error = None
+try:
+    from lmcache.integration.vllm.lmcache_mp_connector import LMCacheMPConnector
+    from lmcache.v1.multiprocess.custom_types import IPCCacheServerKey
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+    from vllm.distributed.parallel_state import get_pp_group
+    from vllm.v1.kv_cache_interface import FullAttentionSpec
+
+    from ..vllm.adapters import Adapters
+    from ..vllm.engine import Engine
+    from ..vllm.identity import identity_of
+    from ..vllm.settings import adapter_settings_of
+    from ..vllm.sharing import Share, Sharing
+except Exception as e:  # noqa: BLE001
+    # The end of this module replaces the class.
+    _import_error = e
+    LMCacheMPConnector = object
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -152,15 +160,15 @@ class _Request:
     """The salt for LMCache. None: the request has neither been looked up nor stored."""
 
 
-class KVKeepLMCacheConnector(LMCacheMPConnector):
+class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
     """vLLM creates one in its scheduler and one in each worker."""
+
+    _way = guard.LMCACHE_CONNECTOR
 
     def __init__(self, vllm_config: Any, role: KVConnectorRole, kv_cache_config: Any = None):
         options = Options.of(vllm_config.kv_transfer_config.get_from_extra_config("kvkeep", None) or {})
-        any_version = switch("any_version", options.any_version)
         # The adapter may run in another environment, so it cannot check this one.
-        versions.check("lmcache", log, any_version=any_version)
-        versions.check("vllm", log, any_version=any_version)
+        self._way.check(switch("any_version", options.any_version))
         super().__init__(vllm_config, role, kv_cache_config)
         contents = _contents_of(vllm_config, kv_cache_config)
         if role == KVConnectorRole.WORKER:
@@ -286,3 +294,7 @@ def _at_node(tag: ModelTag, node: int, strategy: Any) -> ModelTag:
     return (
         tag if strategy.n_servers == 1 or strategy.mla_only else tag._replace(node=f"{node + 1}of{strategy.n_servers}")
     )
+
+
+if _import_error is not None:
+    KVKeepLMCacheConnector = guard.LMCACHE_CONNECTOR.substitute(_import_error)  # type: ignore[misc]

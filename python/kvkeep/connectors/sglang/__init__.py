@@ -15,9 +15,11 @@ For each request, SGLang calls exists, and then get with the smallest result of 
 they are not evicted in between. docs/engines/sglang.md has the options and the table of keys.
 """
 
-from .. import versions
+from .. import guard
 
-with versions.imports("sglang"):
+try:
     from .storage import KVKeepStorage
+except Exception as e:
+    KVKeepStorage = guard.SGLANG.substitute(e)
 
 __all__ = ["KVKeepStorage"]

@@ -88,8 +88,8 @@ class Engine:
             frame = frame.f_back
         return None
 
-    def _watch_afterwards(self, call: Callable[[], None]) -> None:
-        call()
+    def _watch_afterwards(self, call: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        call(*args, **kwargs)
         self._watch()
 
     def _watch(self) -> None:
@@ -97,7 +97,7 @@ class Engine:
         # Several components keep their own reference to `flush_cache`, but all of them end here.
         _wrap(self._scheduler.tree_cache, "reset", self._empty_cache)
 
-    def _dispatch(self, call: Callable[[Any], Any], request: Any) -> Any:
+    def _dispatch(self, call: Callable[..., Any], request: Any, *args: Any, **kwargs: Any) -> Any:
         kind = type(request).__name__
         if not self._sample:
             # Not earlier, because SGLang can finish loading the weights after it has created the backend.
@@ -107,7 +107,7 @@ class Engine:
         elif kind in _NEW_ADAPTER:
             self.adapters.on_loading(request.lora_id)
         try:
-            return call(request)
+            return call(request, *args, **kwargs)
         finally:
             if kind in MAY_CHANGE_WEIGHTS:
                 self._check_weights()
@@ -134,10 +134,10 @@ class Engine:
         self.speed.end(getattr(result, _STEP, None))
         return processed
 
-    def _name_adapter(self, call: Callable[[Any], None], request: Any) -> None:
+    def _name_adapter(self, call: Callable[..., Any], request: Any, *args: Any, **kwargs: Any) -> Any:
         if suffix := self.adapters.suffix(request.lora_id):
             request.extra_key = (request.extra_key or "") + suffix
-        call(request)
+        return call(request, *args, **kwargs)
 
     def _check_weights(self) -> None:
         sample = self._sample_weights()

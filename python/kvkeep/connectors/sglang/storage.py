@@ -22,7 +22,7 @@ from sglang.srt.runtime_context import process_model_config
 
 import kvkeep
 
-from .. import versions
+from .. import guard
 from ..binding import unknown_weights
 from ..comparison import Comparison
 from ..hints import ACTION, HintReader, in_envelope
@@ -66,17 +66,18 @@ def _none_of_all(transfers, *_args, **_kwargs) -> dict[str, list[bool]]:
     return {transfer.name: [False] * len(transfer.keys or ()) for transfer in transfers}
 
 
-class KVKeepStorage(HiCacheStorage):
+class KVKeepStorage(HiCacheStorage, metaclass=guard.Guarded):
     """The backend that SGLang creates as a `dynamic` backend (docs/engines/sglang.md)."""
 
+    _way = guard.SGLANG
     rank_keyed_mha_drafts = True
     """Since 1.0: all ranks save the pages of a draft model whose ranks have different bytes."""
 
     def __init__(self, storage_config: HiCacheStorageConfig, kwargs: dict[str, Any] | None = None):
-        """Raises an error if the configuration is wrong or the release was not tested. If only the server is unreachable, lookups miss."""
+        """Raises an error if the configuration is wrong. If only the server is unreachable, lookups miss."""
         extra = storage_config.extra_config or {}
         self._options = Options.of(extra.get("kvkeep") or {})
-        versions.check("sglang", log, any_version=self._options.any_version)
+        self._way.check(self._options.any_version)
         if not extra.get("interface_v1"):
             raise ValueError('kvkeep needs "interface_v1": 1 in --hicache-storage-backend-extra-config')
         if storage_config.dcp_size > 1:

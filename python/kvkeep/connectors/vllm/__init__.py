@@ -13,7 +13,7 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 
 * `connector`: vLLM's interface. It raises no exceptions on the engine's threads.
 * `options`: the options in `kv_connector_extra_config`.
-* `layout`: the layout of vLLM's KV cache. `placement`: its memory. `workers`: the start of the workers. `releases`: the differences between releases of vLLM.
+* `layout`: the layout of vLLM's KV cache. `placement`: its memory. `workers`: the start of the workers. `releases`, `tier_releases`: the differences between releases of vLLM.
 * `identity`, `settings`: the identity of the engine. `contact`: finds its namespace.
 * `sharing`: the keys of each request, after resets and with `adapters`. `engine`: notices new weights. `probe`, `values`: the comparison.
 * `scheduler`, `worker`: the two sides of the connector. `lookups`: running lookups and their results.
@@ -24,17 +24,19 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 docs/engines/vllm.md has the options and the table of keys, and docs/engines/README.md the tested releases.
 """
 
-from .. import versions
+import contextlib
 
-with versions.imports("vllm"):
-    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
-
-    from .connector import KVKeepConnector
+from .. import guard
 
 try:
-    # MultiConnector finds the classes of its connectors by name.
+    from .connector import KVKeepConnector
+except Exception as e:
+    KVKeepConnector = guard.VLLM_CONNECTOR.substitute(e)
+
+# MultiConnector finds the classes of its connectors by name. A ValueError means that it is registered already.
+with contextlib.suppress(ValueError, ImportError, AttributeError, TypeError):
+    from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+
     KVConnectorFactory.register_connector("KVKeepConnector", __name__, "KVKeepConnector")
-except ValueError:
-    pass  # registered already
 
 __all__ = ["KVKeepConnector"]

@@ -18,7 +18,7 @@ from vllm.v1.metrics.cache_hit_source import CacheHitSource
 
 import kvkeep
 
-from .. import versions
+from .. import guard, versions
 from ..binding import unknown_weights
 from ..identity import Unknown
 from . import contact, layout, placement, values
@@ -70,15 +70,16 @@ def _check_endpoint(options: Options, engine: Engine | None) -> None:
         )
 
 
-class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
+class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
     """The KV connector. The documentation of the package describes it."""
 
+    _way = guard.VLLM_CONNECTOR
     _cache_hit_source = CacheHitSource.HOST
 
     def __init__(self, vllm_config, role: KVConnectorRole, kv_cache_config):
         super().__init__(vllm_config, role, kv_cache_config)
         options = Options.of(self._kv_transfer_config.kv_connector_extra_config)
-        versions.check("vllm", log, any_version=options.any_version)
+        self._way.check(options.any_version)
         self._compute_what_cannot_be_loaded(role)
         self._logged, self._spent, self._stats_without_cache = 0, 0.0, Stats()
         self._side: SchedulerSide | WorkerSide | None = None
@@ -196,11 +197,12 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
         if self._side is None and self._problem is None:
             try:
                 self._shape, bind = self._open(stages)
-            except Unsupported as e:
-                self._problem = str(e)
-            else:
                 self._side = WorkerSide(self._options, self._shape, bind, self._vllm_config.parallel_config.rank)
                 self._register()
+            except Unsupported as e:
+                self._problem = str(e)
+            except (AttributeError, TypeError) as e:
+                self._problem = versions.explain(self._way.name, e)
         return self._problem
 
     def _register(self) -> None:
@@ -282,8 +284,13 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA):
         return Stats(data=data or {})
 
     @classmethod
-    def build_prom_metrics(cls, vllm_config, metric_types, labelnames, per_engine_labelvalues) -> PromMetrics:
-        return PromMetrics(vllm_config, metric_types, labelnames, per_engine_labelvalues)
+    def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> PromMetrics | None:
+        # The front end calls this without an instance, and so without a check of the release.
+        try:
+            return PromMetrics(*args, **kwargs)
+        except (AttributeError, TypeError) as e:
+            log.warning("kvkeep: this release of vLLM does not export the connector's metrics: %s", e)
+            return None
 
     def shutdown(self) -> None:
         if self._side is not None:

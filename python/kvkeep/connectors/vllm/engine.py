@@ -132,14 +132,15 @@ class Engine:
         """Reports the calls with which a program can change the computation of a running engine."""
         self._sample = self._sample_weights()
 
-        def add_request(call: Callable[..., None], request: Request) -> None:
+        def add_request(call: Callable[..., Any], request: Request, *args: Any, **kwargs: Any) -> Any:
             self._arriving[request.request_id] = request
             try:
-                call(request)
+                result = call(request, *args, **kwargs)
             finally:
                 del self._arriving[request.request_id]
             while self._own:
                 self._scheduler.add_request(self._own.pop())
+            return result
 
         def call_workers(call: Callable[..., Any], method: object, *args: Any, **kwargs: Any) -> Any:
             try:
@@ -163,15 +164,15 @@ class Engine:
             self._check_weights(listener)
             return result
 
-        def add_adapter(call: Callable[..., bool], lora_request: Any) -> bool:
+        def add_adapter(call: Callable[..., bool], lora_request: Any, *args: Any, **kwargs: Any) -> bool:
             listener.on_adapter_loading(lora_request)
-            is_loaded = call(lora_request)
+            is_loaded = call(lora_request, *args, **kwargs)
             # An adapter from a hub has files only now.
             listener.on_adapter_loading(lora_request)
             return is_loaded
 
-        def remove_adapter(call: Callable[..., bool], lora_id: int) -> bool:
-            is_removed = call(lora_id)
+        def remove_adapter(call: Callable[..., bool], lora_id: int, *args: Any, **kwargs: Any) -> bool:
+            is_removed = call(lora_id, *args, **kwargs)
             listener.on_adapter_removed(lora_id)
             return is_removed
 

@@ -1,28 +1,12 @@
-"""The differences between the releases of vLLM, which are recognized by what they have. No other module depends on the release."""
+"""The differences between the releases of vLLM, which are recognized by what they have. Only this module and `tier_releases` depend on the release."""
 
 from __future__ import annotations
-
-from dataclasses import fields
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.kv_cache_interface import MambaSpec
-from vllm.v1.kv_offload.base import OffloadingEvent
-from vllm.v1.kv_offload.tiering import base as tiering
 
-try:
-    from vllm.v1.kv_offload.async_lookup import AsyncLookupManager
-except ImportError:
-    # Until 0.34.
-    from vllm.v1.kv_offload.tiering.async_lookup import AsyncLookupManager
-
-TierRequestContext = getattr(tiering, "SecondaryTierRequestContext", tiering.RequestOffloadingContext)
-"""What a tier returns for a new request. Since 0.35, this is a class of its own."""
-CAN_RELEASE_LATER = "deferred_release" in {field.name for field in fields(tiering.JobResult)}
-"""Since 0.34, a load can fail before its memory can be used again."""
-EVENTS_HAVE_REQUESTS = "req_context" in {field.name for field in fields(OffloadingEvent)}
-"""Since 0.34, vLLM describes a stored block with the request of the event."""
 CAN_SLEEP = hasattr(KVConnectorBase_V1, "unregister_kv_caches")
 """Since 0.33, vLLM calls the connector before sleep mode removes the KV cache."""
 

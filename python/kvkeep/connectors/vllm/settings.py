@@ -34,7 +34,7 @@ class Section(NamedTuple):
 _MULTIMODAL_HARMLESS = """language_model_only enable_mm_embeds mm_processor_cache_gb mm_processor_cache_type
     mm_hasher_algorithm mm_shm_cache_max_object_size_mb mm_shm_cache_buffer_name mm_encoder_only mm_encoder_tp_mode
     mm_encoder_attn_backend mm_encoder_fp8_scale_save_path mm_encoder_fp8_scale_save_margin interleave_mm_strings
-    skip_mm_profiling mm_tensor_ipc mm_ipc_gpu_memory_gb mm_device_do_normalize"""
+    skip_mm_profiling mm_tensor_ipc mm_ipc_gpu_memory_gb mm_device_do_normalize mm_encoder_fp8_scale_save_every_wrap"""
 _MULTIMODAL_IDENTITY = """media_io_kwargs mm_processor_kwargs mm_encoder_attn_dtype mm_encoder_fp8_scale_path
     video_pruning_rate video_pruning_method"""
 
@@ -42,7 +42,7 @@ SECTIONS = {
     "VllmConfig": Section(
         identity="additional_config diffusion_config num_hash_lookahead_tokens",
         derived="""model_config cache_config parallel_config device_config load_config attention_config mamba_config
-            lora_config speculative_config quant_config""",
+            lora_config speculative_config quant_config model_share_config""",
         harmless="""scheduler_config offload_config aux_output_config engram_config kernel_config watermark_config
             structured_outputs_config observability_config logging_config compilation_config profiler_config
             kv_transfer_config kv_events_config ec_transfer_config ec_events_config ec_manager_config reasoning_config
@@ -68,7 +68,7 @@ SECTIONS = {
     "CacheConfig": Section(
         identity="""cache_dtype sliding_window kv_cache_dtype_skip_layers mamba_cache_dtype mamba_ssm_cache_dtype
             mamba_page_size_padded skip_page_size_padded use_replayssm replayssm_buffer_len use_kda_recoverssm
-            kv_sharing_fast_prefill swa_bounded_replay""",
+            kv_sharing_fast_prefill swa_bounded_replay sliding_window_cache_dtype""",
         derived="block_size kv_cache_layout prefix_match_unit prefix_caching_hash_algo mamba_block_size",
         harmless="""user_specified_block_size gpu_memory_utilization is_attention_free num_gpu_blocks_override
             enable_prefix_caching prefix_cache_retention_interval mamba_cache_mode enable_mamba_shared_prefix_checkpoint
@@ -90,18 +90,18 @@ SECTIONS = {
             placement_group distributed_executor_backend worker_cls worker_extension_cls master_addr master_port
             node_rank nnodes numa_bind numa_bind_nodes numa_bind_cpus assigned_physical_gpu_ids
             distributed_timeout_seconds cpu_distributed_timeout_seconds world_size rank dcp_comm_backend dcp_q_replicate
-            enable_fault_tolerance fault_tolerance_config""",
+            enable_fault_tolerance fault_tolerance_config all2all_timeout_seconds""",
     ),
     "DeviceConfig": Section(identity="device_type", harmless="device"),
     "LoadConfig": Section(
         derived="load_format download_dir",
         harmless="""safetensors_load_strategy safetensors_prefetch_num_threads safetensors_prefetch_block_size
             shuffle_safetensors_files model_loader_extra_config device ignore_patterns use_tqdm_on_load
-            pt_load_map_location""",
+            pt_load_map_location release_weight_page_cache""",
     ),
     "AttentionConfig": Section(
         identity="""use_prefill_query_quantization disable_flashinfer_q_quantization indexer_kv_dtype
-            indexer_logits_dtype use_non_causal sparse_mla_force_mqa""",
+            indexer_logits_dtype use_non_causal sparse_mla_force_mqa flashinfer_paged_backend""",
         derived="backend backend_per_kind",
         harmless="""minimax_m3_msa_decode_backend flash_attn_version flash_attn_max_num_splits_for_cuda_graph
             tokenspeed_mla_min_split_kv tq_max_kv_splits_for_cuda_graph use_trtllm_attention trtllm_ragged_backend
@@ -133,7 +133,8 @@ SECTIONS = {
             draft_lm_head_quantization suffix_decoding_max_tree_depth suffix_decoding_max_cached_requests
             suffix_decoding_max_spec_factor suffix_decoding_min_token_prob suffix_decoding_corpus_tokens
             rejection_sample_method synthetic_acceptance_rates synthetic_acceptance_length enable_adaptive_verification
-            draft_sample_method dspark_draft_topk xpress_topc fly_window_size fly_entropy_threshold fly_entropy_top_k""",
+            draft_sample_method dspark_draft_topk xpress_topc fly_window_size fly_entropy_threshold fly_entropy_top_k
+            prefill_skip_draft_verification draft_temperature_scale""",
     ),
 }
 

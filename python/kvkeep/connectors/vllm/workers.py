@@ -54,6 +54,8 @@ def _stage_of_worker(worker: Any, options: dict[str, Any]) -> tuple[int, Stage] 
 
 
 def _begin_in_worker(worker: Any, options: dict[str, Any], stages: Sequence[Stage]) -> str | None:
+    if not hasattr(worker.model_runner, "execute_model"):
+        return "this release's model runner has no execute_model, so it could overwrite blocks that are being saved"
     connector = _connector_of_worker(options)
     problem: str | None = connector.begin_worker(stages)
     if problem is None:

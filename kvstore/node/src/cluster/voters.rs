@@ -132,6 +132,25 @@ mod tests {
         assert_eq!(settle(&mut members, "aab"), [1, 2, 3]);
         assert_eq!(settle(&mut members, "aabc"), [1, 3, 4]);
         assert_eq!(settle(&mut members, "aabC"), [1, 2, 3]);
-        assert_eq!(settle(&mut members, "aabcaaaab"), [1, 2, 3, 4, 9]);
+        assert_eq!(settle(&mut members.clone(), "aabcaaaab"), [1, 2, 3, 4, 9]);
+        // Two, two and one is the best spread over three zones, so node 11 has no reason to take the vote of node 2.
+        assert_eq!(settle(&mut members, "aabcaaaabbc"), [1, 2, 3, 4, 9]);
+    }
+
+    #[test]
+    fn voters_spread_evenly_over_three_zones_in_whatever_order_seven_nodes_join() {
+        for order in 0..3usize.pow(7) {
+            let (mut members, mut zones) = (first(), String::new());
+            for place in 0..7 {
+                zones.push(['a', 'b', 'c'][order / 3usize.pow(place) % 3]);
+                let voters = settle(&mut members, &zones);
+                assert_eq!(voters.len(), [1, 2, 3, 3, 5, 5, 5][place as usize], "{zones}");
+                let zone = |node: u64| zones.as_bytes()[node as usize - 1];
+                let votes_near = |node: u64| voters.iter().filter(|voter| zone(**voter) == zone(node)).count();
+                let most = voters.iter().copied().map(votes_near).max().unwrap();
+                let mut learners = (1..=zones.len() as u64).filter(|node| !voters.contains(node));
+                assert!(learners.all(|learner| votes_near(learner) + 1 >= most), "{zones}: {voters:?}");
+            }
+        }
     }
 }

@@ -50,6 +50,8 @@ mod endpoint;
 pub mod engine;
 pub mod error;
 pub mod events;
+#[cfg(test)]
+mod fake_server;
 pub mod get;
 pub mod lookup;
 pub mod namespace;

@@ -104,6 +104,8 @@ pub(crate) struct Tries<'a> {
     reconnected: bool,
     /// The first error that showed that the server is unreachable.
     lost: Option<Error>,
+    /// Time that is left for pauses while the server is unreachable. `None`: the call cannot end as a miss.
+    patience: Option<Duration>,
 }
 
 impl ClientInner {
@@ -179,6 +181,7 @@ impl ClientInner {
             hellos: 0,
             reconnected: false,
             lost: None,
+            patience: (self.config.on_unreachable == OnUnreachable::Misses).then_some(self.config.liveness_timeout),
         }
     }
 
@@ -221,7 +224,7 @@ impl ClientInner {
     where
         Sent: Future<Output = Result<tonic::Response<Reply>, tonic::Status>>,
     {
-        let mut tries = self.begin(call);
+        let mut tries = Tries { patience: None, ..self.begin(call) };
         loop {
             let (choice, connections) = (self.servers.choice(), &self.servers.current().connections);
             let attempt = async {
@@ -296,6 +299,10 @@ impl Tries<'_> {
             return Err(error);
         }
         let pause = budget.pause(self.made).max(error.retry_after().unwrap_or_default());
+        if let Some(patience) = self.patience.as_mut().filter(|_| error.kind() == ErrorKind::Unreachable) {
+            let Some(left) = patience.checked_sub(pause) else { return Err(error) };
+            *patience = left;
+        }
         if Instant::now() + pause >= self.deadline {
             return Err(error);
         }

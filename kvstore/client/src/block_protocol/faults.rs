@@ -1,5 +1,6 @@
 //! Simulated failures of a server, for tests of programs that use this SDK.
 
+use std::io;
 use std::time::Duration;
 
 use crate::error::{Error, ErrorKind, Result};
@@ -26,7 +27,8 @@ impl Fault {
             Fault::Refused => Err(Error::new(ErrorKind::Unreachable, "the connection was refused (simulated)")),
             Fault::Silent => {
                 tokio::time::sleep(liveness_timeout).await;
-                Err(Error::new(ErrorKind::Unreachable, "the server does not answer (simulated)").maybe_executed())
+                let silent = Error::new(ErrorKind::Unreachable, "the server does not answer (simulated)");
+                Err(silent.maybe_executed().caused_by(io::Error::from(io::ErrorKind::TimedOut)))
             }
             Fault::Miss => Err(Error::new(ErrorKind::Unreachable, "a miss (simulated)").not_retryable()),
         }

@@ -70,7 +70,7 @@ impl Engine {
 }
 
 impl Io {
-    async fn with_namespace<T, F>(
+    pub(super) async fn with_namespace<T, F>(
         self: Arc<Self>,
         call: Call,
         until: Instant,

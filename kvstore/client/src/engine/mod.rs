@@ -71,6 +71,8 @@ mod server_health;
 mod submit;
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod timing_tests;
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -11,9 +11,9 @@ use kvkeep_core::{Group, KvLayout, LeaseId, MissReason, PartStatus, RequestId, R
 use super::*;
 use crate::{ClientConfig, ErrorKind, GetItem, LookupQuery, MemorySlice, PartOutcome, Put, PutBlock, Region};
 
-const BYTES: usize = 4096;
-/// Additional time for a busy machine.
-const SLACK: Duration = Duration::from_secs(20);
+pub(super) const BYTES: usize = 4096;
+/// Time after which a thread counts as hanging. `timing_tests` checks the exact times.
+const HANGS: Duration = Duration::from_secs(20);
 
 fn layout() -> KvLayout {
     let size = SizeRule::Exact(BYTES as u64);
@@ -32,7 +32,7 @@ fn layout() -> KvLayout {
     }
 }
 
-fn config(endpoint: &str, change: impl FnOnce(&mut EngineConfig)) -> EngineConfig {
+pub(super) fn config(endpoint: &str, change: impl FnOnce(&mut EngineConfig)) -> EngineConfig {
     let mut config = EngineConfig::new("test", layout(), "weights");
     config.client = ClientConfig::to(endpoint);
     change(&mut config);
@@ -67,21 +67,21 @@ impl Drop for Silent {
     }
 }
 
-fn keys(n: usize) -> Vec<Bytes> {
+pub(super) fn keys(n: usize) -> Vec<Bytes> {
     (0..n).map(|i| Bytes::from(format!("key {i}"))).collect()
 }
 
-fn items(n: usize) -> Vec<GetItem> {
+pub(super) fn items(n: usize) -> Vec<GetItem> {
     keys(n).into_iter().map(GetItem::of).collect()
 }
 
-fn buffers(n: usize) -> Vec<MemorySlice> {
+pub(super) fn buffers(n: usize) -> Vec<MemorySlice> {
     let region = Region::new(n * BYTES).unwrap();
     // SAFETY: each slice is given to one call.
     (0..n).map(|i| unsafe { region.slice(i * BYTES, BYTES) }).collect()
 }
 
-fn put(n: usize) -> Put<MemorySlice> {
+pub(super) fn put(n: usize) -> Put<MemorySlice> {
     let blocks = keys(n).into_iter().zip(buffers(n)).map(|(key, buffer)| PutBlock::of(key, buffer)).collect();
     Put { blocks, ..Put::default() }
 }
@@ -139,12 +139,11 @@ fn a_server_that_is_down_is_misses_for_every_verb() {
     assert!(!engine.update_weights("others", &call).unwrap());
     assert!(engine.settle(Duration::from_secs(1)).unwrap());
     assert!(!engine.register(&Region::new(4096).unwrap(), Duration::from_millis(50)).unwrap());
-    // Calls on sessions fail with a reason.
+    // Calls on sessions fail. `timing_tests` checks the reason, which a busy I/O thread may deliver too late.
     let brief = call.clone().within(Duration::from_millis(200));
     let error =
         engine.with_namespace(&brief, |ns, call| async move { ns.sessions().get("s", &call).await }).unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Unreachable);
-    assert!(error.to_string().contains("Unix socket"), "{error}");
+    assert!(error.is_unreachable(), "{error}");
     assert!(engine.submit_get(0, items(3), buffers(3), None, call.clone()).unwrap().is_some());
     assert!(engine.submit_put(1, put(2), call.clone()).unwrap().is_some());
     assert!(engine.submit_lookup(1, vec![LookupQuery::of(keys(2)); 2], call).unwrap().is_some());
@@ -175,27 +174,6 @@ fn wrong_arguments_are_errors() {
     for bits in [0, 1, u64::MAX] {
         assert!(engine.cancel(Ticket::from_bits(bits)).unwrap_err().to_string().contains("no such ticket"));
     }
-}
-
-/// Measures the time of each call. The first one waits for the liveness timeout, the others do not wait.
-#[test]
-fn a_silent_server_is_waited_for_once() {
-    let silent = Silent::new();
-    let engine = Engine::open(config(&silent.endpoint(), |_| {})).unwrap();
-    let timed = || {
-        let began = Instant::now();
-        let found = engine.lookup(LookupQuery::of(keys(3)), &call(b"")).unwrap();
-        assert_eq!(found.reason, Some(MissReason::Unreachable));
-        began.elapsed()
-    };
-    let first = timed();
-    assert!(
-        first >= crate::config::LIVENESS_TIMEOUT / 2 && first < crate::config::LIVENESS_TIMEOUT + SLACK,
-        "{first:?}"
-    );
-    let mut later: Vec<_> = (0..200).map(|_| timed()).collect();
-    later.sort_unstable();
-    assert!(later[later.len() / 2] < crate::config::LIVENESS_TIMEOUT / 2, "{later:?}");
 }
 
 /// A queue accepts four of six calls to a silent server. After they are polled, it accepts four more.
@@ -256,7 +234,7 @@ fn a_call_that_is_taken_back_has_its_completion_at_once() {
     assert_eq!(engine.counters().unwrap().cancelled, 6);
     // The end of the engine cancels the last call, and does not wait for it.
     drop(engine);
-    assert!(began.elapsed() < Duration::from_secs(20), "{:?}", began.elapsed());
+    assert!(began.elapsed() < HANGS, "{:?}", began.elapsed());
 }
 
 /// The deadline ends a waiting call and a submitted one, long before the liveness timeout.
@@ -274,7 +252,7 @@ fn a_deadline_is_kept() {
     assert_eq!(got[0].reason, Some(MissReason::Late));
     let Outcome::Get(got) = &all(&engine, 0, 1)[0].outcome else { panic!("a get was submitted") };
     assert_eq!(got[0].reason, Some(MissReason::Late));
-    assert!(began.elapsed() < Duration::from_millis(200) + SLACK, "{:?}", began.elapsed());
+    assert!(began.elapsed() < HANGS, "{:?}", began.elapsed());
 }
 
 /// Engines are dropped before their first call, within a runtime, and with running calls. None of them takes long.

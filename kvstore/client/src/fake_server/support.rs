@@ -1,24 +1,24 @@
 //! A server in this process that stores blocks in a map, counts calls, and fails on request.
 
-#![expect(clippy::unwrap_used, reason = "the support of tests: an unwrap is an assertion")]
-
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::AsRawFd as _;
 use std::pin::Pin;
 use std::sync::Arc;
 
+use crate::{Client, ClientConfig, Namespace, convert};
 use bytes::{Bytes, BytesMut};
-use kvkeep_client::{Client, ClientConfig, Namespace, convert};
 use kvkeep_core::{Error, ErrorKind, Group, KvLayout, Rule, SizeRule, Topology};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::blocks_server::{Blocks, BlocksServer};
 use kvkeep_proto::v1::sessions_server::SessionsServer;
 use parking_lot::Mutex;
+use tokio::net::{UnixListener, UnixStream};
 use tokio_stream::Stream;
-use tokio_stream::wrappers::TcpListenerStream;
+use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::fake_sessions::FakeSession;
+use super::fake_sessions::FakeSession;
 
 /// Maximum number of keys per call.
 pub const BATCH_KEYS: u32 = 4;
@@ -26,6 +26,8 @@ pub const BATCH_KEYS: u32 = 4;
 pub const CHUNK_BYTES: u32 = 128 * 1024;
 /// Bytes that one reserve grants.
 pub const RESERVE_BYTES: u64 = 1 << 20;
+/// Stands for every client of the Unix socket.
+const UNIX_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// A simulated failure of one call.
 #[derive(Clone)]
@@ -89,7 +91,7 @@ impl Fake {
         let addr = listener.local_addr().unwrap();
         let blocks = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         fake.state.lock().block_port = blocks.local_addr().unwrap().port();
-        tokio::spawn(crate::fake_blocks::serve(fake.clone(), blocks));
+        tokio::spawn(super::fake_blocks::serve(fake.clone(), blocks));
         let service = BlocksServer::new(fake.clone());
         tokio::spawn(
             tonic::transport::Server::builder()
@@ -100,10 +102,27 @@ impl Fake {
         (fake, addr.to_string())
     }
 
+    /// Serves gRPC and the block protocol on one socket.
+    pub async fn serve_unix(self, listener: UnixListener) {
+        let (grpc, incoming) = tokio::sync::mpsc::channel(1);
+        let server = tonic::transport::Server::builder().add_service(BlocksServer::new(self.clone()));
+        tokio::spawn(server.serve_with_incoming(ReceiverStream::new(incoming)));
+        while let Ok((stream, _)) = listener.accept().await {
+            let (fake, grpc) = (self.clone(), grpc.clone());
+            tokio::spawn(async move {
+                if is_grpc(&stream).await {
+                    grpc.send(std::io::Result::Ok(stream)).await.ok()
+                } else {
+                    super::fake_blocks::connection(&fake, UNIX_PEER, kvkeep_wire::stream::unix(stream)).await
+                }
+            });
+        }
+    }
+
     /// Returns a client and its namespace.
     pub async fn client(addr: &str, change: impl FnOnce(&mut ClientConfig)) -> (Client, Namespace) {
         let mut config = ClientConfig::to(addr);
-        config.on_unreachable = kvkeep_client::OnUnreachable::Errors;
+        config.on_unreachable = crate::OnUnreachable::Errors;
         // Calls without an answer must end by their deadline and not by this timeout.
         config.liveness_timeout = std::time::Duration::from_secs(10);
         change(&mut config);
@@ -142,7 +161,7 @@ impl Fake {
         if let Some(token) = request.metadata().get("authorization") {
             self.state.lock().tokens.insert(token.to_str().unwrap().to_owned());
         }
-        let peer = request.remote_addr().unwrap();
+        let peer = request.remote_addr().unwrap_or(UNIX_PEER);
         self.call(method, peer, request.into_inner(), act).await.map(Response::new)
     }
 
@@ -174,6 +193,16 @@ impl Fake {
             None => act(&mut self.state.lock(), request),
         }
     }
+}
+
+async fn is_grpc(stream: &UnixStream) -> bool {
+    let mut first = [0u8; 4];
+    let peek = || {
+        // SAFETY: the buffer has this length.
+        let read = unsafe { libc::recv(stream.as_raw_fd(), first.as_mut_ptr().cast(), first.len(), libc::MSG_PEEK) };
+        usize::try_from(read).map_err(|_| std::io::Error::last_os_error())
+    };
+    stream.async_io(tokio::io::Interest::READABLE, peek).await.is_ok() && first == *b"PRI "
 }
 
 pub fn refusal(kind: ErrorKind) -> Status {

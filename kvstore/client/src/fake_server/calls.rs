@@ -2,9 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-use crate::support::{Fake, Fault, key, refusal};
+use super::simulation::Simulation;
+use super::support::{Fake, Fault, key, refusal};
+use crate::{Call, Client, ClientConfig, ErrorKind, LookupQuery, Namespace, Put, RetryBudget, Watch};
 use bytes::Bytes;
-use kvkeep_client::{Call, Client, ClientConfig, ErrorKind, LookupQuery, Namespace, Put, RetryBudget, Watch};
 use kvkeep_core::{Error, ErrorKind as CoreKind};
 use tonic::Status;
 
@@ -34,7 +35,7 @@ async fn a_restarted_server_is_greeted_again_and_the_caller_sees_nothing() {
 async fn a_server_that_asks_for_hello_for_ever_is_given_up() {
     let (fake, addr) = Fake::start().await;
     let (_, ns) = Fake::client(&addr, |_| ()).await;
-    let required = kvkeep_client::convert::status_from_detail(&kvkeep_client::convert::hello_required());
+    let required = crate::convert::status_from_detail(&crate::convert::hello_required());
     (0..50).for_each(|_| fake.fault("list", Fault::Refuse(required.clone())));
     let e = ns.list(&Bytes::new(), 1, &Call::default()).await.unwrap_err();
     assert_eq!(e.kind(), ErrorKind::HelloRequired);
@@ -47,7 +48,7 @@ async fn the_retry_after_of_a_throttled_answer_is_waited_for() {
     let (client, ns) = Fake::client(&addr, |_| ()).await;
     let wait = Duration::from_millis(300);
     let throttled = Error::new(CoreKind::Throttled, "busy").retry_after(wait);
-    fake.fault("lookup", Fault::Refuse(kvkeep_client::convert::status_from_error(&throttled)));
+    fake.fault("lookup", Fault::Refuse(crate::convert::status_from_error(&throttled)));
     let began = Instant::now();
     ns.lookup(&query(), &Call::default()).await.unwrap();
     assert!(began.elapsed() >= wait);
@@ -59,7 +60,7 @@ async fn a_wait_beyond_the_deadline_is_not_waited() {
     let (fake, addr) = Fake::start().await;
     let (_, ns) = Fake::client(&addr, |_| ()).await;
     let throttled = Error::new(CoreKind::Throttled, "busy").retry_after(Duration::from_secs(3600));
-    fake.fault("lookup", Fault::Refuse(kvkeep_client::convert::status_from_error(&throttled)));
+    fake.fault("lookup", Fault::Refuse(crate::convert::status_from_error(&throttled)));
     let e = ns.lookup(&query(), &Call::default()).await.unwrap_err();
     assert_eq!(e.kind(), ErrorKind::Refused(CoreKind::Throttled));
     assert_eq!(e.retry_after(), Some(Duration::from_secs(3600)), "the caller may wait where we do not");
@@ -110,16 +111,18 @@ async fn a_step_that_must_happen_once_is_not_repeated_when_its_answer_was_lost()
     assert_eq!((next.handle.weights_version.0, fake.calls("update_weights")), (2, 3));
 }
 
-#[tokio::test]
-async fn every_call_ends_by_its_deadline_and_tells_the_server() {
-    let (fake, addr) = Fake::start().await;
-    let (_, ns) = Fake::client(&addr, |_| ()).await;
-    fake.fault("lookup", Fault::Stall);
-    let e = ns.lookup(&query(), &Call::default().within(Duration::from_millis(200))).await.unwrap_err();
-    assert_eq!(e.kind(), ErrorKind::Late);
-    ns.lookup(&query(), &Call::default().within(Duration::from_millis(7000))).await.unwrap();
-    let deadlines = fake.state.lock().deadlines.clone();
-    assert!(deadlines.iter().all(|ms| (1..=7000).contains(ms)), "{deadlines:?}");
+#[test]
+fn every_call_ends_by_its_deadline_and_tells_the_server() {
+    let mut simulation = Simulation::without_server();
+    simulation.start_server();
+    let ((_, ns), _) = simulation.run(Fake::client(&simulation.endpoint(), |_| ()));
+    let lookup = |ms| simulation.run(ns.lookup(&query(), &Call::default().within(Duration::from_millis(ms))));
+    lookup(7000).0.unwrap();
+    assert_eq!(simulation.fake.state.lock().deadlines, [7000]);
+    simulation.fake.fault("lookup", Fault::Stall);
+    let (answer, took) = lookup(200);
+    assert_eq!((answer.unwrap_err().kind(), took.as_millis()), (ErrorKind::Late, 200));
+    lookup(7000).0.unwrap();
 }
 
 #[tokio::test]

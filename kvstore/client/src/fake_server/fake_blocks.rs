@@ -1,32 +1,33 @@
 //! The block protocol of the fake server. Each connection processes one call at a time.
 
-#![expect(clippy::unwrap_used, reason = "the support of tests: an unwrap is an assertion")]
-
 use std::net::SocketAddr;
 
+use crate::convert;
 use bytes::{Bytes, BytesMut};
-use kvkeep_client::convert;
 use kvkeep_core::{ChunkSums, Error, ErrorKind};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::Envelope;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_wire::reader::FrameReader;
 use kvkeep_wire::{frame, stream};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tonic::Status;
 
-use crate::support::{CHUNK_BYTES, Fake, RESERVE_BYTES, State, Step, hello};
+use super::support::{CHUNK_BYTES, Fake, RESERVE_BYTES, State, Step, hello};
 
 pub async fn serve(fake: Fake, listener: TcpListener) {
     while let Ok((stream, peer)) = listener.accept().await {
         let fake = fake.clone();
-        tokio::spawn(async move { connection(&fake, peer, stream).await });
+        tokio::spawn(async move { connection(&fake, peer, stream::tcp(stream)).await });
     }
 }
 
 /// Answers calls. A failure without a detail closes the connection.
-async fn connection(fake: &Fake, peer: SocketAddr, stream: TcpStream) -> Option<()> {
-    let (read, mut write) = stream::tcp(stream);
+pub async fn connection(
+    fake: &Fake,
+    peer: SocketAddr,
+    (read, mut write): (stream::ReadHalf, stream::WriteHalf),
+) -> Option<()> {
     let mut frames = FrameReader::new(read);
     let mut chunks = Vec::new();
     while let Some(head) = frames.head().await.ok()? {

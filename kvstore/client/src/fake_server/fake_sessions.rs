@@ -1,18 +1,16 @@
 //! The sessions of the fake server: lists in memory, compare-and-set, and small pages.
 
-#![expect(clippy::unwrap_used, reason = "the support of tests: an unwrap is an assertion")]
-
 use std::pin::Pin;
 
+use crate::convert;
 use bytes::Bytes;
-use kvkeep_client::convert;
 use kvkeep_core::{DigestKey, Error, ErrorKind, KeyDomain};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::sessions_server::Sessions;
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
-use crate::support::{Fake, State};
+use super::support::{Fake, State};
 
 /// Number of blocks on one page of a manifest.
 pub const MANIFEST_PAGE: usize = 3;

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use crate::support::{BATCH_KEYS, Fake, Fault, Step, content, key, refusal};
-use kvkeep_client::{Call, ErrorKind, GetItem, LookupQuery, PartOutcome, Put, PutBlock, PutPart};
+use super::simulation::Simulation;
+use super::support::{BATCH_KEYS, Fake, Fault, Step, content, key, refusal};
+use crate::{Call, ErrorKind, GetItem, LookupQuery, PartOutcome, Put, PutBlock, PutPart};
 use kvkeep_core::ids::{GroupId, RankId};
 use kvkeep_core::{ErrorKind as CoreKind, MissReason, PartStatus};
 use tonic::Status;
@@ -16,7 +17,7 @@ fn items(parts: std::ops::Range<usize>) -> Vec<GetItem> {
     parts.map(|i| GetItem::of(key(i))).collect()
 }
 
-async fn stored(parts: usize, len: usize) -> (Fake, kvkeep_client::Client, kvkeep_client::Namespace) {
+async fn stored(parts: usize, len: usize) -> (Fake, crate::Client, crate::Namespace) {
     let (fake, addr) = Fake::start().await;
     let (client, ns) = Fake::client(&addr, |c| c.deadline = Duration::from_secs(5)).await;
     ns.put(&put_of(0..parts, len), &Call::default()).await.expect("an honest put");
@@ -178,17 +179,20 @@ async fn a_damaged_part_is_read_once_more_and_is_then_a_miss() {
     assert_eq!(client.counters().violations, 0);
 }
 
-#[tokio::test]
-async fn at_the_deadline_the_prefix_that_arrived_is_the_answer() {
-    let (fake, client, ns) = stored(4, 200_000).await;
-    fake.bend(|replies| {
+#[test]
+fn at_the_deadline_the_prefix_that_arrived_is_the_answer() {
+    let mut simulation = Simulation::without_server();
+    simulation.start_server();
+    simulation.fake.state.lock().blocks.extend((0..4).map(|i| ((key(i), 0, 0), content(i, 200_000))));
+    let ((client, ns), _) = simulation.run(Fake::client(&simulation.endpoint(), |_| ()));
+    simulation.fake.bend(|replies| {
         let mut steps: Vec<_> = replies.into_iter().map(Step::Reply).collect();
         steps.truncate(3); // two chunks of the first part, one of the second
         steps.push(Step::Stall);
         steps
     });
     let call = Call::default().within(Duration::from_secs(3));
-    let got = ns.get(&items(0..4), None, &call).await.unwrap();
+    let got = simulation.run(ns.get(&items(0..4), None, &call)).0.unwrap();
     assert!(got[0].is_hit() && got[0].data == content(0, 200_000));
     for part in &got[1..] {
         assert_eq!((part.status, part.reason), (PartStatus::Miss, Some(MissReason::Late)));

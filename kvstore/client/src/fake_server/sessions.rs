@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use kvkeep_client::sessions::{Append, ContentPart, ForkOrigin, ListSessions, OpenSession, Progress, Restore};
-use kvkeep_client::{Call, ErrorKind, Namespace, Put, PutBlock, SessionHint, SessionState};
+use crate::sessions::{Append, ContentPart, ForkOrigin, ListSessions, OpenSession, Progress, Restore};
+use crate::{Call, ErrorKind, Namespace, Put, PutBlock, SessionHint, SessionState};
 use kvkeep_core::{Durability, ErrorKind as CoreKind, Tier};
 use kvkeep_proto::v1;
 use tonic::Status;
 
-use crate::support::{Fake, Fault, content, key};
+use super::support::{Fake, Fault, content, key};
 
 /// Puts the first `n` blocks.
 async fn put(ns: &Namespace, n: usize) {
@@ -81,7 +81,7 @@ async fn sessions_are_listed_forked_pinned_hinted_closed_and_deleted() {
     assert_eq!(fork.parent, Some(ForkOrigin { id: "a".to_owned(), blocks: 3 }));
     assert_eq!(sessions.fork("a", "c", None, &call).await.unwrap().0.blocks, 4);
 
-    let ids = |list: Vec<kvkeep_client::SessionInfo>| list.into_iter().map(|s| s.id).collect::<Vec<_>>();
+    let ids = |list: Vec<crate::SessionInfo>| list.into_iter().map(|s| s.id).collect::<Vec<_>>();
     let (list, more) = sessions.list(&ListSessions::default(), 2, &call).await.unwrap();
     assert_eq!((ids(list), more), (vec!["a".to_owned(), "b".to_owned()], true));
     let (list, more) = sessions.list(&ListSessions::default(), 3, &call).await.unwrap();
@@ -149,9 +149,8 @@ async fn a_lost_server_is_an_error_whatever_a_miss_would_be() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap().to_string();
     drop(listener);
-    let client = kvkeep_client::Client::lazy(kvkeep_client::ClientConfig::to(addr)).unwrap();
-    let handle =
-        kvkeep_client::convert::handle_from_proto(Some(v1::Handle { namespace_id: 1, weights_version: 1 })).unwrap();
+    let client = crate::Client::lazy(crate::ClientConfig::to(addr)).unwrap();
+    let handle = crate::convert::handle_from_proto(Some(v1::Handle { namespace_id: 1, weights_version: 1 })).unwrap();
     let sessions = client.attach(handle).sessions();
     let e = sessions.get("a", &Call::default()).await.unwrap_err();
     assert!(e.is_unreachable(), "{e}");

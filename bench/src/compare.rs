@@ -508,7 +508,7 @@ mod tests {
 
     #[tokio::test]
     async fn calls_are_counted_and_background_clients_end() {
-        let mut beside = Clients::default();
+        let (mut beside, began) = (Clients::default(), Instant::now());
         beside.start(Duration::from_millis(2), || async { Ok(1) });
         let sample = calls(Duration::from_millis(20), 2, &[], |_| async {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -517,6 +517,6 @@ mod tests {
         let sample = sample.await.unwrap();
         assert!(sample["calls"] >= 2.0 && sample["p50_us"] >= 1000.0 && sample["gb_per_s"] > 0.0);
         let (latencies, done) = beside.stop().await.unwrap();
-        assert!(done > 0 && done <= 20 && latencies.count() == done);
+        assert!(done > 0 && u128::from(done) <= began.elapsed().as_millis() / 2 && latencies.count() == done);
     }
 }

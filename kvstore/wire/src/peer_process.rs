@@ -65,13 +65,15 @@ pub(crate) async fn with_timeout<T>(
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::process::{Child, Command};
+    use std::task::Poll;
 
     use rustix::process::{Signal, kill_process};
 
     use super::*;
 
-    const TIMEOUT: Duration = Duration::from_millis(50);
+    const TIMEOUT: Duration = Duration::from_millis(1);
 
     /// A process that runs and does nothing.
     struct Idle(Child);
@@ -93,25 +95,27 @@ mod tests {
         }
     }
 
-    async fn answer_after(timeouts: u32, peer: Option<PeerProcess>) -> io::Result<()> {
-        let answer = async {
-            tokio::time::sleep(TIMEOUT * timeouts).await;
-            Ok(())
+    /// Waits for an answer that comes after some timeouts. The error is the number of timeouts after which the wait ended.
+    async fn answer_after(timeouts: u32, peer: Option<PeerProcess>) -> Result<(), u32> {
+        let passed = Cell::new(0);
+        let may_wait = || {
+            passed.set(passed.get() + 1);
+            runs(peer)()
         };
-        with_timeout(Some(TIMEOUT), runs(peer), answer).await
+        let answer =
+            std::future::poll_fn(|_| if passed.get() < timeouts { Poll::Pending } else { Poll::Ready(Ok(())) });
+        with_timeout(Some(TIMEOUT), may_wait, answer).await.map_err(|error| {
+            assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+            passed.get()
+        })
     }
 
     #[tokio::test]
     async fn a_silent_server_is_waited_for_while_its_process_runs() {
         let server = Idle::new();
-        answer_after(4, Some(server.peer())).await.unwrap();
-        assert_eq!(
-            answer_after(4, None).await.unwrap_err().kind(),
-            io::ErrorKind::TimedOut,
-            "the state of the process is unknown"
-        );
-        let never = answer_after(BUSY_FACTOR * 10, Some(server.peer())).await;
-        assert_eq!(never.unwrap_err().kind(), io::ErrorKind::TimedOut, "it runs, but does not answer");
+        assert_eq!(answer_after(4, Some(server.peer())).await, Ok(()));
+        assert_eq!(answer_after(4, None).await, Err(1), "the state of the process is unknown");
+        assert_eq!(answer_after(100, Some(server.peer())).await, Err(10), "it runs, but does not answer");
     }
 
     #[tokio::test]
@@ -122,7 +126,7 @@ mod tests {
         while peer.runs() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        assert_eq!(answer_after(4, Some(peer)).await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(answer_after(4, Some(peer)).await, Err(1));
         server.0.kill().unwrap();
         server.0.wait().unwrap();
         assert!(!peer.runs());

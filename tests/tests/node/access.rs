@@ -195,7 +195,7 @@ async fn a_client_with_the_role_read_loads_blocks_and_changes_nothing() {
     );
     super::is_refused(ns.remove(&keys, &Call::default()).await, ErrorKind::Denied);
     // This token is only for the metrics.
-    let config = ClientConfig { token: Some(SCRAPER.into()), ..ClientConfig::to(node.endpoint()) };
+    let config = ClientConfig { token: Some(SCRAPER.into()), ..super::patient(node.endpoint()) };
     super::is_refused(Client::connect(config).await, ErrorKind::Denied);
 }
 
@@ -204,7 +204,7 @@ async fn a_removed_token_ends_its_connections_and_no_others() {
     let node = Node::start(options());
     let new = token(&node, &["create", "acme"]);
     until("a new token is accepted", async || {
-        let config = ClientConfig { token: Some(new.clone()), ..ClientConfig::to(node.endpoint()) };
+        let config = ClientConfig { token: Some(new.clone()), ..super::patient(node.endpoint()) };
         Client::connect(config).await.is_ok()
     })
     .await;
@@ -217,7 +217,7 @@ async fn a_removed_token_ends_its_connections_and_no_others() {
     assert!(removed.is_closed().await, "a connection of the block protocol");
     let end = async { while events.next_batch().await.is_some_and(|batch| batch.is_ok()) {} };
     tokio::time::timeout(MAX_RELOAD, end).await.expect("a connection of gRPC ends");
-    let config = ClientConfig { token: Some(new.clone()), ..ClientConfig::to(node.endpoint()) };
+    let config = ClientConfig { token: Some(new.clone()), ..super::patient(node.endpoint()) };
     super::is_refused(Client::connect(config).await, ErrorKind::Denied);
     assert!(other.call(Message::Lookup(v1::LookupRequest::default())).await.is_ok(), "the other token is unchanged");
     assert!(!fs::read_to_string(node.beside("tokens")).unwrap().contains(WRITER));
@@ -256,7 +256,7 @@ async fn a_new_certificate_is_used_while_clients_work() {
     let node = Node::start(options);
     let connect = async |ca: PathBuf| {
         let endpoint = format!("https://{}", node.endpoint());
-        Client::connect(ClientConfig { token: Some(WRITER.into()), ca_file: Some(ca), ..ClientConfig::to(endpoint) })
+        Client::connect(ClientConfig { token: Some(WRITER.into()), ca_file: Some(ca), ..super::patient(endpoint) })
             .await
     };
     let (old, copy) = (connect(cert.clone()).await.unwrap(), folder.path().join("old.pem"));
@@ -272,7 +272,7 @@ async fn a_new_certificate_is_used_while_clients_work() {
     assert!(connect(copy).await.is_err(), "the old certificate is not used any more");
     // It is valid for two days.
     let socket = format!("unix:{}", node.data_dir().join("kvkeepd.sock").display());
-    let operator = Client::connect(ClientConfig::to(socket)).await.unwrap();
+    let operator = Client::connect(super::patient(socket)).await.unwrap();
     let warnings = operator.admin().status(&Call::default()).await.unwrap().warnings;
     assert!(warnings.iter().any(|w| w.contains("listen.tls_cert") && w.contains("expires in 1 days")), "{warnings:?}");
 }
@@ -294,8 +294,7 @@ async fn a_certificate_that_is_not_valid_yet_does_not_replace_a_valid_one() {
     assert!(made.as_ref().is_ok_and(|made| made.status.success()), "{made:?}");
     until("the status has a warning", async || {
         let endpoint = format!("https://{}", node.endpoint());
-        let config =
-            ClientConfig { token: Some(ROOT.into()), ca_file: Some(old.clone()), ..ClientConfig::to(endpoint) };
+        let config = ClientConfig { token: Some(ROOT.into()), ca_file: Some(old.clone()), ..super::patient(endpoint) };
         let status = Client::connect(config).await.unwrap().admin().status(&Call::default()).await.unwrap();
         status.warnings.iter().any(|warning| warning.contains("not valid yet"))
     })
@@ -311,11 +310,8 @@ async fn only_an_administrator_can_act_for_another_tenant() {
     ns.sessions().open("chat", &OpenSession::default(), &call).await.unwrap();
 
     let acting = async |token: &str, tenant: &str| {
-        let config = ClientConfig {
-            tenant: Some(tenant.into()),
-            token: Some(token.into()),
-            ..ClientConfig::to(node.endpoint())
-        };
+        let config =
+            ClientConfig { tenant: Some(tenant.into()), token: Some(token.into()), ..super::patient(node.endpoint()) };
         Client::connect(config).await
     };
     for (token, tenant) in [(WRITER, "ops"), (READER, "acme")] {
@@ -393,7 +389,7 @@ async fn the_audit_log_has_who_changed_what_and_no_token() {
     super::is_refused(client(&node, ROOT).await.admin().remove_node(7, &call).await, ErrorKind::InvalidArgument);
     writer.remove_namespace(id, false, &call).await.unwrap();
     let wrong = "wrong-0123456789abcdef";
-    let config = ClientConfig { token: Some(wrong.into()), ..ClientConfig::to(node.endpoint()) };
+    let config = ClientConfig { token: Some(wrong.into()), ..super::patient(node.endpoint()) };
     super::is_refused(Client::connect(config).await, ErrorKind::Denied);
     token(&node, &["create", "acme"]);
 

@@ -48,7 +48,7 @@ impl Private {
     }
 
     async fn client(&self, parameters: &str) -> Client {
-        let config = ClientConfig::to(self.endpoint(parameters));
+        let config = super::patient(self.endpoint(parameters));
         Client::connect(config).await.unwrap_or_else(|e| panic!("{e}\n{}", self.log()))
     }
 

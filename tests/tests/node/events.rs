@@ -140,9 +140,9 @@ async fn a_watcher_that_comes_back_after_a_restart_receives_a_notice_of_the_gap(
 #[tokio::test]
 async fn watchers_are_limited_until_one_is_closed() {
     let node = Node::start(Options { limits: "max_watchers = 2\n".into(), ..Options::default() });
-    let client = node.client().await;
+    let client = node.client_with(|c| c.retry.max_attempts = 1).await;
     let held = (watch(&client, true, 0).await, watch(&client, true, 0).await);
-    let call = Call::default().within(Duration::from_millis(500));
+    let call = Call::default();
     let refused = client.watch_events(&Watch { snapshot: true, ..Watch::default() }, &call).await;
     super::is_refused(refused, kvkeep_core::ErrorKind::Throttled);
     drop(held);

@@ -70,7 +70,7 @@ async fn a_request_counts_as_one_use_of_a_block() {
 #[tokio::test]
 async fn an_instance_over_its_bound_of_leases_is_throttled_and_others_are_not() {
     let node = Node::start(Options { limits: "max_leases_per_instance = 100\n".into(), ..Options::default() });
-    let (client, other) = (node.client().await, node.client().await);
+    let (client, other) = (node.client_with(|c| c.retry.max_attempts = 1).await, node.client().await);
     let ns = super::namespace(&client, &layouts::any_size(4096)).await;
     let keys = payload::prefix(1, 2);
     super::store(&ns, &keys, 1024, Durability::Cached).await;
@@ -78,8 +78,8 @@ async fn an_instance_over_its_bound_of_leases_is_throttled_and_others_are_not() 
     for n in 0..100 {
         assert!(ns.lookup(&query, &Call::of(request(n))).await.unwrap().lease.is_some());
     }
-    let brief = |n| Call::of(request(n)).within(Duration::from_millis(500));
-    let refused = ns.lookup(&query, &brief(100)).await;
+    let call = |n| Call::of(request(n));
+    let refused = ns.lookup(&query, &call(100)).await;
     let held = match refused {
         Ok(found) => found.lease.is_some(),
         Err(e) => {
@@ -89,9 +89,9 @@ async fn an_instance_over_its_bound_of_leases_is_throttled_and_others_are_not() 
     };
     assert!(!held, "this lease exceeds the limit");
     // The request has a lease already, so this one is no new one.
-    assert!(ns.lookup(&query, &brief(7)).await.unwrap().lease.is_some());
+    assert!(ns.lookup(&query, &call(7)).await.unwrap().lease.is_some());
     let theirs = super::namespace(&other, &layouts::any_size(4096)).await;
-    assert!(theirs.lookup(&query, &brief(100)).await.unwrap().lease.is_some());
+    assert!(theirs.lookup(&query, &call(100)).await.unwrap().lease.is_some());
 }
 
 #[tokio::test]
@@ -102,19 +102,21 @@ async fn a_lease_that_ended_is_a_typed_error_and_a_second_lookup_extends_the_fir
     let keys = payload::prefix(1, 8);
     super::store(&ns, &keys, 1024, Durability::Cached).await;
     let call = Call::of(request(1));
-    let short = LookupQuery::of(keys[..4].to_vec()).leased(Duration::from_millis(300));
+    let short = LookupQuery::of(keys[..4].to_vec()).leased(Duration::from_secs(60));
     let first = ns.lookup(&short, &call).await.unwrap().lease.unwrap();
-    let long = LookupQuery::of(keys.clone()).leased(Duration::from_millis(300));
+    let long = LookupQuery::of(keys.clone()).leased(Duration::from_secs(60));
     let second = ns.lookup(&long, &call).await.unwrap().lease.unwrap();
     assert_eq!(first.id, second.id, "a request must have only one lease");
     assert_eq!(client.stats(&Call::default()).await.unwrap().leased_blocks, 8);
-    ns.renew(first.id, Some(Duration::from_millis(300)), &call).await.unwrap();
+    ns.renew(first.id, Some(Duration::from_secs(60)), &call).await.unwrap();
     let item = [GetItem::of(keys[0].clone())];
     assert!(ns.get(&item, Some(first.id), &call).await.unwrap()[0].is_hit());
+    ns.release(&[first.id], &[], &call).await.unwrap();
 
+    let brief = ns.lookup(&long.leased(Duration::from_millis(300)), &call).await.unwrap().lease.unwrap();
     leaks::nothing_is_held(&client).await;
-    super::is_refused(ns.renew(first.id, None, &call).await, ErrorKind::Expired);
-    super::is_refused(ns.get(&item, Some(first.id), &call).await, ErrorKind::Expired);
+    super::is_refused(ns.renew(brief.id, None, &call).await, ErrorKind::Expired);
+    super::is_refused(ns.get(&item, Some(brief.id), &call).await, ErrorKind::Expired);
     super::is_refused(ns.get(&item, Some(LeaseId(77)), &call).await, ErrorKind::Expired);
     // Without the lease, the blocks are still cached.
     assert_eq!(super::found(&ns, &keys, 1024).await, 8);

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::Duration;
 
-use kvkeep_client::{Call, Client, ClientConfig, GetItem, LookupQuery, Region};
+use kvkeep_client::{Call, Client, GetItem, LookupQuery, Region};
 use kvkeep_core::{Durability, RequestId};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
 use rustix::process::{Pid, Signal, kill_process};
@@ -63,7 +63,7 @@ impl Drop for Process {
 async fn a_client_process() {
     let Ok(role) = std::env::var(ROLE_VARIABLE) else { return };
     let (role, endpoint) = role.split_once(' ').unwrap();
-    let client = Client::connect(ClientConfig::to(endpoint)).await.unwrap();
+    let client = Client::connect(super::patient(endpoint)).await.unwrap();
     let ns = super::namespace(&client, &layouts::plain(BYTES as u64)).await;
     let keys = payload::prefix(1, BLOCKS);
     let say = |word: &str| {

@@ -92,7 +92,7 @@ async fn secrets_that_powershell_has_saved_work_on_both_sides() {
     let config = ClientConfig {
         token: Some(format!("\u{feff}{TOKEN}\r\n")),
         ca_file: Some(cert),
-        ..ClientConfig::to(format!("https://{}", node.endpoint()))
+        ..super::patient(format!("https://{}", node.endpoint()))
     };
     let client = Client::connect(config).await.unwrap();
     assert_eq!(client.hello().tenant, "acme");

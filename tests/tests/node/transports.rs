@@ -27,7 +27,7 @@ async fn tls_lets_in_who_trusts_the_certificate_and_has_the_token() {
     let config = |secure: bool, token: Option<&str>, ca: bool| ClientConfig {
         token: token.map(str::to_owned),
         ca_file: ca.then(|| cert.clone()),
-        ..ClientConfig::to(format!("{}://{}", if secure { "https" } else { "http" }, node.endpoint()))
+        ..super::patient(format!("{}://{}", if secure { "https" } else { "http" }, node.endpoint()))
     };
     let client = Client::connect(config(true, Some(TOKEN), true)).await.unwrap();
     let namespace = super::namespace(&client, &layouts::plain(4096)).await;

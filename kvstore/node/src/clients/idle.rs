@@ -38,10 +38,10 @@ mod tests {
             async move { idle(&all, after).await }
         });
         tokio::time::sleep(after / 2).await;
-        drop(connection);
         let closed = Instant::now();
+        drop(connection);
         assert!(waiting.await.unwrap() >= after);
-        assert!(closed.elapsed() >= after - Duration::from_millis(1), "{:?}", closed.elapsed());
+        assert!(closed.elapsed() >= after, "{:?}", closed.elapsed());
     }
 
     #[tokio::test]

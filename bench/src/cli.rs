@@ -81,7 +81,7 @@ enum Command {
         "kvkeep-bench peers --quick",
         "kvkeep-bench peers --only peer --python venv/bin/python",
     ]))]
-    Peers(peers::PeersCommand),
+    Peers(peers::command::PeersCommand),
     /// Measure the token hits of eviction policies for a trace, without a node
     #[command(after_help = examples(&["kvkeep-bench policy --workload chat --limit 3000 --policies lru,sage"]))]
     Policy(policy::PolicyCommand),
@@ -134,7 +134,7 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Encryption(c) => encryption::command(c).await,
         Command::Archive(c) => archive::command(c).await,
         Command::Idle(c) => idle::command(c).await,
-        Command::Peers(c) => peers::command(c).await,
+        Command::Peers(c) => peers::command::command(c).await,
         Command::Policy(c) => policy::command(c).await,
         Command::Tiers(c) => tiers::command(c).await,
         Command::Tenants(c) => tenants::command(c).await,

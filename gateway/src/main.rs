@@ -8,7 +8,7 @@
 //! 3. `store`: conversations as logs in durable sessions.
 //! 4. `cache`: what the gateway does for the engine's KV cache. `llama` does it for llama-server, and both use `preload`.
 //! 5. `engine`, `tenants`: the clients of the engine and of KVKeep.
-//! 6. `item`, `ids`, `memory`, `error`, `args`: shared types.
+//! 6. `item`, `turn`, `ids`, `memory`, `error`, `args`: shared types.
 
 mod api;
 mod args;
@@ -23,6 +23,7 @@ mod memory;
 mod preload;
 mod store;
 mod tenants;
+mod turn;
 
 use std::process::ExitCode;
 use std::sync::Arc;

@@ -256,3 +256,11 @@ pub(crate) fn buffers(
     }
     Ok(buffers)
 }
+
+#[pymethods]
+impl Region {
+    #[pyo3(signature = (offset, bytes, *, stride = 0, count = 1))]
+    fn slice(&self, offset: usize, bytes: usize, stride: usize, count: u32) -> PyResult<MemorySlice> {
+        Memory::of_region(&self.region).slice(offset, Some(bytes), stride, count)
+    }
+}

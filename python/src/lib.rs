@@ -3,7 +3,7 @@
 //!
 //! Read the modules in this order:
 //!
-//! 1. `error`: the exception, `logging`: warnings
+//! 1. `error`: the exception, `logging`: warnings, `locks`
 //! 2. `held`: buffers of Python objects during a call
 //! 3. `args`, `text`, `layout`: conversion of arguments
 //! 4. `region`, `buffer`, `gpu`: memory of blocks
@@ -29,6 +29,7 @@ mod gpu;
 mod held;
 mod items;
 mod layout;
+mod locks;
 mod logging;
 mod mapped;
 mod namespace;

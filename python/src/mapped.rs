@@ -4,16 +4,19 @@
 //! lease ends when none is left, or after a call of `release` when no buffer is open.
 
 use std::collections::BTreeMap;
+use std::ffi::c_int;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 use kvkeep_client as sdk;
 use kvkeep_core::ids::LeaseId;
 use pyo3::exceptions::PyBufferError;
+use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use crate::args::{self, Call, Query};
-use crate::namespace::{Namespace, lock};
+use crate::locks::lock;
+use crate::namespace::Namespace;
 use crate::results::CachedPrefix;
 
 /// All existing lookups. Only threads with the GIL lock it. Lock the state of a lookup before this.
@@ -188,7 +191,7 @@ impl MappedPart {
     }
 }
 
-/// A part in the memory of the server. `region` has its buffer.
+/// A part in the memory of the server.
 #[pyclass(frozen, module = "kvkeep")]
 pub(crate) struct MappedBytes {
     lookup: Arc<MappedLookup>,
@@ -201,7 +204,7 @@ impl MappedBytes {
     }
 
     /// Returns the part if a buffer can be opened.
-    pub(crate) fn readable(&self) -> PyResult<&sdk::MappedBytes> {
+    fn readable(&self) -> PyResult<&sdk::MappedBytes> {
         let closed = self.lookup.state().closed;
         match (self.block(), closed) {
             (Some(block), None) => Ok(block),
@@ -209,11 +212,11 @@ impl MappedBytes {
         }
     }
 
-    pub(crate) fn view_begins(&self) {
+    fn view_begins(&self) {
         self.lookup.state().views += 1;
     }
 
-    pub(crate) fn view_ends(&self) {
+    fn view_ends(&self) {
         let mut state = self.lookup.state();
         state.views -= 1;
         if state.closed.is_some() {
@@ -224,6 +227,28 @@ impl MappedBytes {
 
 #[pymethods]
 impl MappedBytes {
+    /// # Safety
+    /// Python calls this with a `view` to fill.
+    unsafe fn __getbuffer__(slf: PyRef<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
+        let block = slf.readable()?;
+        let (base, len) = (block.as_ptr().cast_mut(), block.len());
+        // SAFETY: the `view` comes from Python and is read-only (1). The mapping is read-only too. It lives as long as
+        // this object, and the view has a reference to it. In a forked child, `_after_fork` maps zeroes there
+        // first. After the end of the lease, the server may overwrite the bytes, so readers check `is_still_there`.
+        let failed = unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), base.cast(), len as isize, 1, flags) } != 0;
+        if failed {
+            return Err(PyErr::fetch(slf.py()));
+        }
+        slf.view_begins();
+        Ok(())
+    }
+
+    /// # Safety
+    /// Python calls this for a view that was filled above.
+    unsafe fn __releasebuffer__(&self, _view: *mut ffi::Py_buffer) {
+        self.view_ends();
+    }
+
     fn __len__(&self) -> usize {
         self.block().map_or(0, sdk::MappedBytes::len)
     }

@@ -1,6 +1,6 @@
 //! Methods of a namespace that wait. They release the GIL in the meantime.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 use kvkeep_client as sdk;
@@ -15,10 +15,10 @@ use crate::error::{invalid, raise};
 use crate::held::release_unused;
 use crate::items::{PutOptions, get_items, put_blocks};
 use crate::layout::KvLayout;
+use crate::locks::lock;
 use crate::logging::forward_warnings;
 use crate::region::Region;
 use crate::results::{CachedPrefix, GetResult, Lease, PutResult, codes};
-use crate::sessions::Sessions;
 use crate::text::{opt_time, time};
 
 /// Interval of the checks for signals during a wait.
@@ -29,11 +29,6 @@ type Slot = Mutex<Option<Arc<Engine>>>;
 
 /// All existing namespaces, for the end of the interpreter. Only threads with the GIL lock it.
 static ALL: Mutex<Vec<Weak<Slot>>> = Mutex::new(Vec::new());
-
-/// Locks a mutex whose value stays valid if a thread panics.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Closes all namespaces at the end of the interpreter, because calls must not use the memory of deleted objects.
 #[pyfunction]
@@ -147,11 +142,6 @@ impl Namespace {
     fn instance<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyBytes>> {
         let instance = self.engine()?.instance().map_err(|e| raise(&e))?;
         Ok(PyBytes::new(py, &instance.0))
-    }
-
-    #[getter]
-    fn sessions(slf: PyRef<'_, Self>) -> Sessions {
-        Sessions(slf.into())
     }
 
     #[pyo3(signature = (keys, *, key_len = None, lease = None, promote = false, statuses = false, release = None, call = None))]

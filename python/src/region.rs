@@ -18,10 +18,8 @@ use pyo3::exceptions::{PyBufferError, PyOSError};
 use pyo3::ffi;
 use pyo3::prelude::*;
 
-use crate::buffer::{Memory, MemorySlice};
 use crate::error::{invalid_with, raise};
-use crate::mapped::MappedBytes;
-use crate::namespace::lock;
+use crate::locks::lock;
 use crate::text::size;
 
 /// Regions by their first address. Only threads with the GIL lock it.
@@ -188,11 +186,6 @@ impl Region {
         self.region.as_ptr().addr()
     }
 
-    #[pyo3(signature = (offset, bytes, *, stride = 0, count = 1))]
-    fn slice(&self, offset: usize, bytes: usize, stride: usize, count: u32) -> PyResult<MemorySlice> {
-        Memory::of_region(&self.region).slice(offset, Some(bytes), stride, count)
-    }
-
     /// # Safety
     /// Python calls this with a `view` to fill.
     unsafe fn __getbuffer__(slf: PyRef<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
@@ -208,31 +201,5 @@ impl Region {
 
     fn __repr__(&self) -> String {
         format!("Region({} bytes at {:#x})", self.region.len(), self.address())
-    }
-}
-
-/// The buffer of a part in the memory of the server. `mapped` has its other methods.
-#[pymethods]
-impl MappedBytes {
-    /// # Safety
-    /// Python calls this with a `view` to fill.
-    unsafe fn __getbuffer__(slf: PyRef<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
-        let block = slf.readable()?;
-        let (base, len) = (block.as_ptr().cast_mut(), block.len());
-        // SAFETY: the `view` comes from Python and is read-only (1). The mapping is read-only too. It lives as long as
-        // this object, and the view has a reference to it. In a forked child, `mapped::_after_fork` maps zeroes there
-        // first. After the end of the lease, the server may overwrite the bytes, so readers check `is_still_there`.
-        let failed = unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), base.cast(), len as isize, 1, flags) } != 0;
-        if failed {
-            return Err(PyErr::fetch(slf.py()));
-        }
-        slf.view_begins();
-        Ok(())
-    }
-
-    /// # Safety
-    /// Python calls this for a view that was filled above.
-    unsafe fn __releasebuffer__(&self, _view: *mut ffi::Py_buffer) {
-        self.view_ends();
     }
 }

@@ -269,3 +269,11 @@ impl Sessions {
         self.0.get().run(call, async move |ns, call| ns.sessions().delete(&id, &call).await)
     }
 }
+
+#[pymethods]
+impl Namespace {
+    #[getter]
+    fn sessions(slf: PyRef<'_, Self>) -> Sessions {
+        Sessions(slf.into())
+    }
+}

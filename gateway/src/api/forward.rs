@@ -11,9 +11,10 @@ use serde_json::{Map, Value};
 
 use super::streams::{self, DONE, Lines};
 use super::{Caller, Gateway};
-use crate::cache::{Ending, RunningTurn, Turn};
+use crate::cache::RunningTurn;
 use crate::engine::next_chunk;
 use crate::error::{ApiError, Result, json_response};
+use crate::turn::{Ending, Turn};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACE: HeaderName = HeaderName::from_static("traceparent");

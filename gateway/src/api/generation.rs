@@ -6,10 +6,11 @@ use serde_json::{Map, Value};
 use super::output::Output;
 use super::streams::{self, BodyWriter, DONE, Lines};
 use super::{Gateway, prompt, truncation};
-use crate::cache::{Ending, RunningTurn, Turn};
+use crate::cache::RunningTurn;
 use crate::engine::{next_chunk, refusal};
 use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
 use crate::item::Item;
+use crate::turn::{Ending, Turn};
 
 const ROUTE: &str = "/v1/chat/completions";
 

@@ -16,11 +16,11 @@ use serde_json::{Map, Value};
 
 use super::request::Continues;
 use super::{Caller, Gateway, conversations};
-use crate::cache::{CacheSession, Turn};
 use crate::error::{ApiError, Result};
 use crate::ids::LogId;
 use crate::item::Item;
 use crate::store::{History, Log, Logs, Record, ResponseHead, Settings, StoredResponse};
+use crate::turn::{CacheSession, Turn};
 
 pub struct Lineage {
     /// The log of the new response.

@@ -27,13 +27,14 @@ use serde_json::{Map, Value};
 
 use self::fields::Fields;
 use crate::args::{Args, Limits};
-use crate::cache::{Cache, CacheSession};
+use crate::cache::Cache;
 use crate::engine::Engine;
 use crate::error::{ApiError, Result};
 use crate::ids;
 use crate::memory::Reservation;
 use crate::store::Log;
 use crate::tenants::Tenant;
+use crate::turn::CacheSession;
 
 /// What all routes share.
 pub struct Gateway {

@@ -5,11 +5,11 @@ use std::fmt::Write as _;
 use serde_json::{Map, Value, json};
 
 use super::request::object;
-use crate::cache::Ending;
 use crate::engine::too_large;
 use crate::error::Result;
 use crate::ids::LogId;
 use crate::item::{Content, Item, ItemBody, ItemStatus, Speaker};
+use crate::turn::Ending;
 
 /// What an item holds besides its text, in bytes.
 const ITEM_BYTES: usize = 256;

@@ -14,10 +14,10 @@ use super::output::{Events, Output};
 use super::request::{Continues, ResponseRequest, object};
 use super::streams::{self, BodyWriter};
 use super::{Caller, Gateway, fields, input, paging, unix_seconds};
-use crate::cache::Turn;
 use crate::error::{ApiError, Result, json_response};
 use crate::item::{Item, ItemBody};
 use crate::store::{Log, Logs, Record, StoredResponse};
+use crate::turn::Turn;
 
 pub async fn create(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> Result<Response> {
     let request = ResponseRequest::parse(caller.take_body(), gateway.cache.engine_takes_named_tool())?;

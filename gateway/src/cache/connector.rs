@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 use tokio::sync::Semaphore;
 
-use super::Turn;
 use super::deletions::Deletions;
 use super::namespaces::Candidates;
 use crate::preload::{if_known, load_from};
 use crate::tenants::Tenant;
+use crate::turn::Turn;
 
 /// Preloads that run at the same time. Further ones are left out, and the engine loads the blocks itself.
 const MAX_PRELOADS: usize = 64;

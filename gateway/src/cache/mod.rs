@@ -8,9 +8,7 @@ mod salt;
 mod warm_up;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value};
 
 use self::connector::Connector;
@@ -20,31 +18,7 @@ use crate::args::Args;
 use crate::engine::Engine;
 use crate::llama::{SlotTurn, Slots};
 use crate::tenants::{Tenant, Tenants};
-
-/// The session under which a request's KV cache is kept.
-#[derive(Clone, Debug)]
-pub struct CacheSession {
-    /// Unique among all tenants.
-    pub id: String,
-    /// `false`: the id only connects hints, and no token ids may be stored under it.
-    pub is_stored: bool,
-    pub ttl: Option<Duration>,
-}
-
-/// A request for the engine.
-#[derive(Clone)]
-pub struct Turn {
-    pub tenant: Arc<Tenant>,
-    pub session: Option<CacheSession>,
-    pub kind: RequestKind,
-}
-
-/// How the engine has ended its reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ending {
-    ToolCall,
-    Answer,
-}
+use crate::turn::{Ending, Turn};
 
 pub struct Cache {
     pace: Arc<Pace>,

@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 use kvkeep_client::SessionHint;
 use parking_lot::Mutex;
 
-use super::{Ending, Turn};
+use crate::turn::{Ending, Turn};
 
 /// Sessions in each of the two generations. A forgotten session is learned again.
 const GENERATION: usize = 32_768;

@@ -5,6 +5,7 @@
 //! end     the engine saves the slot ──> free the slot ──> put the new blocks ──> save the session
 //! ```
 
+mod args;
 mod folder;
 mod format;
 mod identity;
@@ -22,29 +23,27 @@ mod table;
 mod warnings;
 mod weights;
 
-use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use clap::ValueHint;
-use clap::builder::NonEmptyStringValueParser;
 use kvkeep_client::{Call, SessionHint};
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
+pub use self::args::LlamaArgs;
 use self::folder::{Folder, Record};
 use self::instance::Instance;
-use self::request::Request;
-use self::saver::{Occasion, Queue};
+use self::request::{Occasion, Request};
+use self::saver::Queue;
 use self::server::Server;
 use self::table::{Content, Reservation, Wish};
 use self::warnings::Warnings;
 use self::weights::digest_of;
-use crate::cache::Turn;
 use crate::engine::Engine;
 use crate::preload::load_from;
 use crate::tenants::{Tenant, Tenants};
+use crate::turn::Turn;
 
 /// Time between two looks at the engine and at a failed KVKeep, so that the first request after their start finds everything ready.
 const WATCH_EVERY: Duration = Duration::from_millis(250);
@@ -52,30 +51,6 @@ const LOOKS_PER_SWEEP: usize = 120;
 /// Longest wait for the saves that are running.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 const PRELOAD_TIMEOUT: Duration = Duration::from_secs(30);
-
-#[derive(Clone, Debug, clap::Args)]
-#[command(next_help_heading = "llama.cpp")]
-pub struct LlamaArgs {
-    /// The --slot-save-path of llama-server, ideally on tmpfs. The gateway then keeps the engine's KV cache in KVKeep
-    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
-    pub slot_dir: Option<PathBuf>,
-    /// Make the KV cache of stored conversations durable: it survives a power cut, and is never evicted
-    #[arg(long, requires = "slot_dir")]
-    pub durable: bool,
-    /// Namespace of the KV cache [default: the name of the model's file]
-    #[arg(long, value_name = "NAME", requires = "slot_dir", value_parser = NonEmptyStringValueParser::new())]
-    pub namespace: Option<String>,
-    /// Names the weights, if the gateway cannot read the model's file. Change it whenever they change
-    #[arg(long, value_name = "TEXT", requires = "slot_dir", value_parser = NonEmptyStringValueParser::new())]
-    pub weights_id: Option<String>,
-    /// Relative difference of the probe up to which engines share a namespace
-    #[arg(long, value_name = "FRACTION", default_value_t = 0.01, value_parser = tolerance)]
-    pub probe_tolerance: f64,
-}
-
-fn tolerance(text: &str) -> Result<f64, &'static str> {
-    text.parse().ok().filter(|value| (0.001..=1.0).contains(value)).ok_or("the tolerance must be 0.001 to 1")
-}
 
 /// What outlives a restart of the engine.
 pub struct Shared {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use kvkeep_client::Call;
+use kvkeep_client::{Call, SessionHint};
 use kvkeep_core::RequestInfo;
 use serde_json::{Map, Value};
 
@@ -13,10 +13,9 @@ use super::instance::Instance;
 use super::keys::Keys;
 use super::namespaces::Binding;
 use super::prompt::system_tokens;
-use super::saver::Occasion;
 use super::store::{Found, Store};
 use super::table::{Content, Reservation, common_length};
-use crate::cache::Turn;
+use crate::turn::Turn;
 
 /// Limit for all lookups of a request.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
@@ -31,6 +30,18 @@ const OPENING_TOKENS: usize = 8;
 /// The engine keeps a state of its own this many tokens before the end of a prompt.
 const CHECKPOINT_TOKENS: usize = 4;
 const NOT_RESTORED: &str = "a stored KV cache was not restored";
+
+/// Why a slot is saved.
+#[derive(Clone, Copy)]
+pub enum Occasion {
+    Finished {
+        hint: Option<SessionHint>,
+        /// The length of the answer, if the reply has stated it.
+        generated: Option<usize>,
+    },
+    /// The client has left, or the prompt is computed only in part so far.
+    Unfinished,
+}
 
 /// What the parts of a request's handling share.
 pub struct Request {

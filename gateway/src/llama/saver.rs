@@ -17,10 +17,10 @@ use super::format::SlotFile;
 use super::identity::saved_file;
 use super::keys::BLOCK_TOKENS;
 use super::namespaces::Binding;
-use super::request::Request;
+use super::request::{Occasion, Request};
 use super::store::{SavedKeys, Store};
 use super::table::{Content, Reservation, common_length};
-use crate::cache::CacheSession;
+use crate::turn::CacheSession;
 
 /// Limit for each call of a save to KVKeep.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -62,18 +62,6 @@ impl Drop for Ticket {
     fn drop(&mut self) {
         self.open.send_modify(|open| _ = open.remove(&self.number));
     }
-}
-
-/// Why a slot is saved.
-#[derive(Clone, Copy)]
-pub enum Occasion {
-    Finished {
-        hint: Option<SessionHint>,
-        /// The length of the answer, if the reply has stated it.
-        generated: Option<usize>,
-    },
-    /// The client has left, or the prompt is computed only in part so far.
-    Unfinished,
 }
 
 /// A file that the engine has written, of which the first `length` tokens may be stored.

@@ -6,8 +6,9 @@ use kvkeep_client::embedded::LocalEndpoint;
 use kvkeep_client::{Client, Route, Transport};
 use serde_json::{Value, json};
 
-use crate::args::{Connection, DoctorArgs};
+use crate::args::DoctorArgs;
 use crate::checks::{self, Check, Severity};
+use crate::common_args::Connection;
 use crate::failure::{Failure, Outcome};
 use crate::kvkeepd;
 use crate::output::{Output, cell};

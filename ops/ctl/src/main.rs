@@ -1,6 +1,6 @@
 //! `kvkeepctl`: the command line tool for operators of KVKeep.
 //!
-//! `args` defines the command line, and `units` reads its sizes and durations.
+//! `args` and `common_args` define the command line, and `units` reads its sizes and durations.
 //! `server` connects to the server, and `discovery` finds it if the command line names none.
 //! The commands are in `status`, `node`, `cluster`, `namespaces`, `tenants`, `codecs`, `archive`,
 //! `encryption`, `blocks` and `sessions`; `demo`, `doctor` (with
@@ -15,6 +15,7 @@ mod blocks;
 mod checks;
 mod cluster;
 mod codecs;
+mod common_args;
 mod confirm;
 mod demo;
 mod discovery;

@@ -11,7 +11,7 @@ use kvkeep_core::ids::{NamespaceId, WeightsVersion};
 use kvkeep_core::reserved_names::{PRIVATE_PREFIX, SYSTEM_PREFIX};
 use kvkeep_core::{ErrorKind as CoreKind, Handle};
 
-use crate::args::Connection;
+use crate::common_args::Connection;
 use crate::discovery;
 use crate::failure::{Failure, Outcome};
 use crate::output::Output;

@@ -13,7 +13,7 @@ use kvkeep_input::tokens::{TokenLine, parse_tokens};
 use rustix::fs::{FlockOperation, flock};
 use serde_json::{Value, json};
 
-use crate::args::one_of;
+use crate::common_args::one_of;
 use crate::failure::{Failure, Outcome};
 use crate::output::{Output, fields};
 

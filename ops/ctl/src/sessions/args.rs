@@ -9,7 +9,7 @@ use kvkeep_client::{SessionHint, SessionState};
 use kvkeep_core::{Durability, Tier};
 use kvkeep_help::examples;
 
-use crate::args::{NamespaceArg, one_of, tier};
+use crate::common_args::{NamespaceArg, one_of, tier};
 use crate::encryption::MasterKeyArgs;
 use crate::units::{DAY, FOREVER, SECOND, duration};
 

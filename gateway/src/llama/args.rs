@@ -1,0 +1,30 @@
+//! The flags for llama-server.
+
+use std::path::PathBuf;
+
+use clap::ValueHint;
+use clap::builder::NonEmptyStringValueParser;
+
+#[derive(Clone, Debug, clap::Args)]
+#[command(next_help_heading = "llama.cpp")]
+pub struct LlamaArgs {
+    /// The --slot-save-path of llama-server, ideally on tmpfs. The gateway then keeps the engine's KV cache in KVKeep
+    #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
+    pub slot_dir: Option<PathBuf>,
+    /// Make the KV cache of stored conversations durable: it survives a power cut, and is never evicted
+    #[arg(long, requires = "slot_dir")]
+    pub durable: bool,
+    /// Namespace of the KV cache [default: the name of the model's file]
+    #[arg(long, value_name = "NAME", requires = "slot_dir", value_parser = NonEmptyStringValueParser::new())]
+    pub namespace: Option<String>,
+    /// Names the weights, if the gateway cannot read the model's file. Change it whenever they change
+    #[arg(long, value_name = "TEXT", requires = "slot_dir", value_parser = NonEmptyStringValueParser::new())]
+    pub weights_id: Option<String>,
+    /// Relative difference of the probe up to which engines share a namespace
+    #[arg(long, value_name = "FRACTION", default_value_t = 0.01, value_parser = tolerance)]
+    pub probe_tolerance: f64,
+}
+
+fn tolerance(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|value| (0.001..=1.0).contains(value)).ok_or("the tolerance must be 0.001 to 1")
+}

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use kvkeep_core::{InstanceId, Result};
 use kvkeep_store::BlockStore;
 use kvkeep_store::clock::Clock;
+use kvkeep_store::clock_record::ClockRecord;
 use kvkeep_store::namespaces::Views;
 use kvkeep_store::recovery::{self, Background};
 use tokio::sync::Semaphore;
@@ -90,7 +91,8 @@ impl Node {
         let keys = NodeKeys::open(&config)?;
         let bucket = ArchiveTier::open_bucket(&config)?;
         refuse_orphans(data_dir)?;
-        let clock = Arc::new(Clock::new(config.policy_clock == PolicyClock::Request));
+        let recorded_ms = ClockRecord::of(data_dir).read();
+        let clock = Arc::new(Clock::new(config.policy_clock == PolicyClock::Request).after(recorded_ms));
         let stamps = Arc::clone(&clock);
         let stamp = Arc::new(move || stamps.steady_unix_ms());
         let peers = cluster
@@ -186,6 +188,8 @@ impl Node {
         self.publish_metrics();
         self.blocks.start(background);
         self.blocks.spawn(Arc::clone(self).tick());
+        let record = ClockRecord::of(&self.config.data_dir);
+        self.blocks.spawn(record.keep(Arc::clone(&self.blocks.clock), self.blocks.stopping().clone()));
         self.telemetry.start();
         self.namespaces.start();
         self.sessions.start(self.removals.on_expired());

@@ -12,6 +12,8 @@ use parking_lot::Mutex;
 const STEP_LASTS: Duration = Duration::from_secs(600);
 /// A smaller difference of the wall clock is not a step.
 const MIN_STEP_MS: u64 = 1000;
+/// A start this long after the recorded time may have a wrong clock, which a node cannot tell from a long stop.
+const MAX_TRUSTED_STOP_MS: u64 = 900_000;
 
 /// Reads the clocks. `kvkeep-core` never does.
 #[derive(Debug)]
@@ -22,6 +24,7 @@ pub struct Clock {
     /// Largest `policy_clock_ms` of all requests.
     told: AtomicU64,
     steady: Mutex<Steady>,
+    has_record: bool,
 }
 
 /// The wall clock without its steps.
@@ -31,6 +34,8 @@ struct Steady {
     zero_ms: u64,
     /// When the wall clock was first seen with a different time.
     stepped: Option<Instant>,
+    /// The recorded time, as long as the wall clock of the start is in doubt.
+    recorded_ms: Option<u64>,
 }
 
 impl Steady {
@@ -45,13 +50,49 @@ impl Steady {
         }
         self.zero_ms
     }
+
+    /// Returns the earliest of the times that may be right.
+    fn trusted_ms(&mut self, now: Instant, unix_ms: u64) -> u64 {
+        let zero_ms = self.look(now, unix_ms);
+        if now.since(Instant(0)) >= STEP_LASTS {
+            self.recorded_ms = None;
+        }
+        self.recorded_ms.unwrap_or(zero_ms).saturating_add(now.0).min(unix_ms)
+    }
 }
 
 impl Clock {
     /// Starts at 0 ms. `from_requests`: the time of the policy is the largest time in any request.
     pub fn new(from_requests: bool) -> Self {
-        let steady = Mutex::new(Steady { zero_ms: Self::unix_ms(), stepped: None });
-        Self { start: std::time::Instant::now(), from_requests, told: AtomicU64::new(0), steady }
+        let steady = Mutex::new(Steady { zero_ms: Self::unix_ms(), stepped: None, recorded_ms: None });
+        Self { start: std::time::Instant::now(), from_requests, told: AtomicU64::new(0), steady, has_record: false }
+    }
+
+    /// Compares the wall clock with the time that the last run of this node has recorded.
+    #[must_use]
+    pub fn after(mut self, recorded_ms: Option<u64>) -> Self {
+        let steady = self.steady.get_mut();
+        let gap_ms = recorded_ms.map_or(0, |ms| steady.zero_ms.saturating_sub(ms));
+        if gap_ms > MAX_TRUSTED_STOP_MS {
+            steady.recorded_ms = recorded_ms;
+            tracing::warn!(
+                minutes = gap_ms / 60_000,
+                "this node was stopped for a long time, or its clock is ahead: if the clock is wrong, correct it within ten \
+                 minutes, after which sessions expire by it"
+            );
+        }
+        Self { has_record: recorded_ms.is_some(), ..self }
+    }
+
+    /// Returns whether [`Clock::after`] had a time to compare with.
+    pub fn has_record(&self) -> bool {
+        self.has_record
+    }
+
+    /// The time by which sessions expire and archived objects are deleted. It equals [`Clock::steady_unix_ms`], except that it
+    /// follows a step back at once, and continues from the recorded time for ten minutes after a long stop.
+    pub fn trusted_unix_ms(&self) -> u64 {
+        self.steady.lock().trusted_ms(self.monotonic(), Self::unix_ms())
     }
 
     /// Milliseconds since the node started, for leases and deadlines.
@@ -120,10 +161,20 @@ mod tests {
     const LASTS: u64 = STEP_LASTS.as_millis() as u64;
 
     #[test]
+    fn the_time_of_a_doubtful_start_counts_after_it_has_lasted_and_never_after_its_correction() {
+        let (recorded, start) = (20_000 * DAY, 20_365 * DAY);
+        for wall in [start, recorded + DAY] {
+            let mut steady = Steady { zero_ms: start, stepped: None, recorded_ms: Some(recorded) };
+            let zeros = [LASTS - 1, LASTS, 3 * LASTS].map(|now| steady.trusted_ms(Instant(now), wall + now) - now);
+            assert_eq!(zeros, [recorded, wall, wall]);
+        }
+    }
+
+    #[test]
     fn a_step_of_the_wall_clock_counts_after_it_has_lasted() {
         let noon = 20_000 * DAY;
         for (there, back) in [(noon + DAY, noon), (noon - DAY, noon)] {
-            let mut steady = Steady { zero_ms: noon, stepped: None };
+            let mut steady = Steady { zero_ms: noon, stepped: None, recorded_ms: None };
             let mut at = |now: u64, zero: u64| steady.look(Instant(now), zero + now);
             assert_eq!(at(1000, noon + 1), noon + 1, "it drifts");
             assert_eq!(at(2000, there), noon + 1);

@@ -33,6 +33,7 @@
 
 mod claims;
 pub mod clock;
+pub mod clock_record;
 mod compression;
 pub mod config;
 mod control;

@@ -80,6 +80,9 @@ impl Deletions {
     /// Returns the copies in one folder that can be deleted because they expired `since_ms` ago, or the copy that superseded them did. The
     /// latter stays until they are gone, or they would return in its place.
     pub(super) fn ended_copies(&self, all: &[CopyId], in_use: &[CopyId], since_ms: u64) -> Vec<CopyId> {
+        if !self.view.may_delete_by_age() {
+            return Vec::new();
+        }
         let is_free = |id: &CopyId| {
             let inventory = self.archive.inventory();
             let after_ms = inventory.copy(*id).map_or(0, |copy| copy.last.name.written_ms);

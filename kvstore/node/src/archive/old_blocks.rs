@@ -17,8 +17,8 @@ pub(super) fn has_dropped_blocks(copy: &SessionCopy, dropped_ms: u64) -> bool {
 /// Drops the old blocks in some folders, and returns the number of changed copies. `since`: the last departure before their listing.
 pub(super) async fn drop_old_blocks(view: &ArchiveView, folders: &[Scope], since: u64) -> Result<u64> {
     let (archive, mut count, mut failure) = (&view.archive, 0, Ok(()));
-    let keep_ms = Some(archive.config.keep_blocks_ms).filter(|ms| *ms > 0);
-    let old_ms = keep_ms.map_or(0, |ms| view.blocks.clock.steady_unix_ms().saturating_sub(ms));
+    let keep_ms = Some(archive.config.keep_blocks_ms).filter(|ms| *ms > 0 && view.may_delete_by_age());
+    let old_ms = keep_ms.map_or(0, |ms| view.blocks.clock.trusted_unix_ms().saturating_sub(ms));
     for folder in folders {
         tokio::task::consume_budget().await;
         let Some(namespace) = archive.namespace_id(folder.namespace).and_then(|id| view.blocks.views.any(id)) else {

@@ -230,7 +230,7 @@ impl Scan {
     /// Blocks.
     fn folders_with_orphans(&self) -> Vec<Scope> {
         let archive = &self.view.archive;
-        let young_ms = self.view.blocks.clock.steady_unix_ms().saturating_sub(archive.config.grace_ms());
+        let young_ms = self.view.blocks.clock.trusted_unix_ms().saturating_sub(archive.config.grace_ms());
         let ids = archive.inventory().copy_ids(None);
         let ids = ids.into_iter().filter(|id| self.view.group.stored().has_uid(id.uid));
         let ids = ids.filter(|id| !archive.inventory().orphans(*id, young_ms, true).is_empty());

@@ -144,7 +144,13 @@ impl ArchiveView {
     pub fn has_expired(&self, session: &ArchivedSession, since_ms: u64) -> bool {
         session.ttl_ms != 0
             && session.changed_ms.saturating_add(session.ttl_ms).saturating_add(since_ms)
-                <= self.blocks.clock.steady_unix_ms()
+                <= self.blocks.clock.trusted_unix_ms()
+    }
+
+    /// Returns whether copies may be deleted or reduced because of their age. A new node has no recorded time that would reveal a
+    /// wrong clock, so it waits for the grace time.
+    pub(super) fn may_delete_by_age(&self) -> bool {
+        self.blocks.clock.has_record() || self.blocks.clock.monotonic().0 >= self.archive.config.grace_ms()
     }
 
     /// Fails if another node may be unable to apply the replacement.

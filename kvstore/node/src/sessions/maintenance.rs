@@ -90,7 +90,7 @@ impl Sessions {
 
     /// Deletes expired sessions, if this node leads the group.
     async fn expire_sessions(&self, on_expired: &OnExpired) -> Result<()> {
-        let due_ms = self.blocks.clock.steady_unix_ms();
+        let due_ms = self.blocks.clock.trusted_unix_ms();
         while self.group.led().is_some_and(|sessions| sessions.any_due(due_ms)) {
             let uids = self.before_expiry(due_ms).await;
             let SessionOutcome::Expired(names) =

@@ -175,3 +175,41 @@ async fn the_refused_calls_of_another_tenant_do_not_keep_a_session_active() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn starts_with_a_clock_that_is_a_year_ahead_end_no_session_and_drop_no_blocks() {
+    const DAY_MS: u64 = 86_400_000;
+    let (vault, call) = (Vault::new(), Call::default());
+    let mut node = Node::start(large(vault.options(), RECORDS_LEAVE));
+    let ns = engine(&node).await;
+    for (id, ttl_ms) in [("idle", 30 * DAY_MS), ("old", 1000 * DAY_MS), ("active", 30 * DAY_MS)] {
+        ns.sessions().open(id, &with_ttl(ttl_ms), &call).await.unwrap();
+        extend(&ns, id, 1, 0..2).await.unwrap();
+    }
+    ns.sessions().pin("active", kvkeep_core::Tier::Nvme, &call).await.unwrap();
+    eventually(&node, "two leave", async || active(&ns).await == ["active"]).await;
+    archived(&node).await;
+    node.terminate().await;
+
+    let mut options = vault.small_options();
+    options.sections += "idle_ms = 0\nkeep_blocks_ms = 86400000";
+    std::fs::write(vault.path("step"), (365 * DAY_MS).to_string()).unwrap();
+    options.environment = vec![("KVKEEP_CLOCK_STEP_MS".into(), vault.path("step").display().to_string())];
+    *node.options_mut() = options.clone();
+    // The first start must not vouch for the second one.
+    for _ in 0..2 {
+        node.restart();
+        // Active sessions expire once a second.
+        tokio::time::sleep(Duration::from_millis(1500)).await;
+        ask(&node, "archive prune");
+        assert_eq!(copies(&node), ["active current 2", "idle only_archived 2", "old only_archived 2"]);
+        assert_eq!(ask(&node, "session list")["sessions"].as_array().unwrap().len(), 3);
+        node.kill();
+    }
+
+    options.sections = options.sections.replace("list_interval_ms = 200", "list_interval_ms = 60000");
+    let new = Node::start(options);
+    engine(&new).await;
+    ask(&new, "archive prune");
+    assert_eq!(copies(&new), ["active only_archived 2", "idle only_archived 2", "old only_archived 2"]);
+}

@@ -21,8 +21,9 @@ use object_store::{
 };
 use parking_lot::Mutex;
 
+use crate::checked_listings::CheckedListings;
 use crate::folder::ArchiveFolder;
-use crate::names::{NameHash, ROOT, Scope};
+use crate::names::{NameHash, ObjectName, ROOT, Scope};
 use crate::pages::Listing;
 
 /// How often a failed request is repeated. The pauses grow from 100 ms on.
@@ -203,11 +204,23 @@ impl ArchiveBucket {
         Ok(())
     }
 
-    /// Begins to read an object, or a range of it. The error is `Expired` if the object does not exist.
+    /// Begins to read an object, or a range of it. The error is `Expired` if the object does not exist, which a listing must
+    /// confirm, because stores and proxies sometimes deny an object that they have.
     pub(crate) async fn get(self: &Arc<Self>, path: &str, range: Option<Range<u64>>) -> Result<Download> {
         let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
-        let got = match self.store.get_opts(&Path::from(path), options).await {
-            Err(e) if is_missing(&e) => Ok(self.check_mounted().await.map(|()| None)?),
+        let location = Path::from(path);
+        let got = match self.store.get_opts(&location, options.clone()).await {
+            Err(e) if is_missing(&e) => {
+                self.check_mounted().await?;
+                // Prefixes can be computed again, and their folder is too large to list for each of them.
+                let is_prefix = ObjectName::parse(path).is_some_and(|name| name.copy.is_prefixes());
+                if is_prefix || !self.is_listed(path).await? {
+                    Ok(None)
+                } else {
+                    self.traffic.requests.fetch_add(1, Ordering::Relaxed);
+                    self.store.get_opts(&location, options).await.map(Some)
+                }
+            }
             got => got.map(Some),
         };
         let got =
@@ -217,6 +230,16 @@ impl ArchiveBucket {
             GetResultPayload::Stream(chunks) => chunks,
         };
         Ok(Download { bucket: Arc::clone(self), chunks, rest: Bytes::new(), object_bytes: got.meta.size })
+    }
+
+    /// Returns whether the folder of a path contains that object.
+    pub(crate) async fn is_listed(&self, path: &str) -> Result<bool> {
+        if let Some(folder) = &self.folder {
+            return tokio::fs::try_exists(folder.path.join(path)).await.map_err(|e| self.failed(&e));
+        }
+        let folder = path.rsplit_once('/').map(|(folder, _)| Path::from(folder));
+        let listing = self.count(self.store.list_with_delimiter(folder.as_ref()).await)?;
+        Ok(listing.objects.iter().any(|object| object.location.as_ref() == path))
     }
 
     /// Returns path and size of all objects in a folder.
@@ -390,7 +413,9 @@ fn cloud_store(
                 builder.with_config(AmazonS3ConfigKey::Client(key), value)
             });
             check_endpoint(&builder)
-                .and_then(|()| builder.with_bucket_name(bucket).with_retry(retry).build())
+                .and_then(|()| {
+                    builder.with_bucket_name(bucket).with_retry(retry).with_http_connector(CheckedListings).build()
+                })
                 .map(shared)
         }
         "gs" => timeouts
@@ -399,6 +424,7 @@ fn cloud_store(
             })
             .with_bucket_name(bucket)
             .with_retry(retry)
+            .with_http_connector(CheckedListings)
             .build()
             .map(shared),
         "az" => timeouts
@@ -407,6 +433,7 @@ fn cloud_store(
             })
             .with_container_name(bucket)
             .with_retry(retry)
+            .with_http_connector(CheckedListings)
             .build()
             .map(shared),
         _ => return None,

@@ -8,7 +8,7 @@
 //! Objects never change. Each upload of a session adds objects with its new blocks, and each object names the one before it. The
 //! archive has no other state, so any cluster can continue from it.
 //!
-//! Read in this order: `names` (paths) -> `object` (the format) -> `bucket` (requests, with `folder` and `pages`) -> `keyring` -> `inventory`
+//! Read in this order: `names` (paths) -> `object` (the format) -> `bucket` (requests, with `checked_listings`, `folder` and `pages`) -> `keyring` -> `inventory`
 //! (which objects make a session, and which are orphans) -> `block_index` -> `known_folders` -> `archive` (joins them) -> `listings` -> `upload`.
 //!
 //! The node decides what is uploaded, loaded and deleted. This crate does not depend on its blocks or on raft.
@@ -16,6 +16,7 @@
 mod archive;
 mod block_index;
 mod bucket;
+mod checked_listings;
 mod config;
 mod folder;
 mod idle_mark;

@@ -34,6 +34,27 @@ impl IdleMark {
         Ok(())
     }
 
+    /// Returns whether this node has found or written the mark.
+    pub fn is_seen(&self) -> bool {
+        self.is_seen.load(Ordering::Relaxed)
+    }
+
+    /// Brings [`Self::is_seen`] up to date in a cluster that need not have written the mark itself.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn look(&self) -> Result<()> {
+        match self.check().await {
+            Err(error) if error.kind() == ErrorKind::Config => Ok(()),
+            // A mark in a cold storage class cannot be read.
+            Err(_) if self.bucket.is_listed(PATH).await? => {
+                self.is_seen.store(true, Ordering::Relaxed);
+                Ok(())
+            }
+            checked => checked,
+        }
+    }
+
     /// Looks for the mark, until it has been found once.
     ///
     /// # Errors

@@ -100,6 +100,7 @@ impl Api {
             holds = continued(until, listings.buffer_unordered(MAX_FOLDERS).boxed().try_collect()).await?;
             page
         };
+        continued(until, tier.archive.idle_mark.look()).await?;
         self.walk_archive(move |group, tier| {
             tier.view.follow_namespaces();
             let ids = page.folders.iter().flat_map(|folder| tier.archive.inventory().copy_ids(Some(*folder)));
@@ -200,6 +201,9 @@ impl Api {
         let listings = stream::iter(folders.clone()).map(|folder| tier.archive.refresh(folder, Urgency::Operator));
         let _holds: Vec<_> = listings.buffer_unordered(MAX_FOLDERS).boxed().try_collect().await?;
         self.sessions.group.consensus().barrier().await?;
+        if !ids.is_empty() {
+            tier.archive.idle_mark.look().await?;
+        }
         let named = ids.to_vec();
         let check = self.walk_archive(move |group, tier| {
             let is_better = |id: CopyId| {
@@ -246,12 +250,12 @@ impl Api {
     }
 }
 
-/// Returns whether a copy may be all that is left of a session of this cluster.
+/// Returns whether a copy may be all that is left of an idle session. Only the mark can tell, because a cluster that was rebuilt or
+/// restored from a backup remembers neither the departure nor the namespace.
 fn is_idle(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -> bool {
     let id = copy.last.name.copy;
     let has_idle_sessions = group.stored().has_idle_sessions();
-    has_idle_sessions
-        && tier.archive.namespace_id(id.namespace).is_some()
+    (has_idle_sessions || tier.archive.idle_mark.is_seen())
         && in_cluster(group, tier, copy).is_none()
         && tier.archive.inventory().newest_copy(id.scope()).is_some_and(|newest| newest.last.name.copy == id)
 }

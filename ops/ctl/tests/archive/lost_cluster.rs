@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use kvkeep_client::Call;
 use kvkeep_tests::cluster::Cluster;
-use kvkeep_tests::{Options, rounds, seed};
+use kvkeep_tests::{Node, Options, rounds, seed};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
+use crate::idle::{RECORDS_LEAVE, all_leave, large};
 use crate::support::*;
 
 /// Clients that append at the same time.
@@ -76,4 +77,26 @@ async fn a_new_cluster_restores_every_session_that_the_archive_has_acknowledged(
     let vault = Vault::new();
     vault.set_keys("a");
     lose_clusters(&vault.encrypted_options(), seed("a_new_cluster_restores"), rounds(2)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prune_spares_the_idle_sessions_of_a_lost_cluster() {
+    let vault = Vault::new();
+    let old = Node::start(large(vault.options(), RECORDS_LEAVE));
+    let ns = engine(&old).await;
+    session(&ns, "a", 1, 1).await;
+    session(&ns, "b", 2, 1).await;
+    all_leave(&old, &ns).await;
+    let listed = ask(&old, "archive list");
+    let ids = [0, 1].map(|n| listed["archived_sessions"][n]["copy_id"].as_str().unwrap().to_owned());
+    drop(old);
+
+    let mut node = Node::start(vault.small_options());
+    let pruned = node.client().await.admin().prune_archive(&ids, &Call::default()).await.unwrap();
+    assert_eq!(pruned.kept_sessions, 2, "without a list before, and without their namespace");
+    node.kill();
+    node.restart();
+    engine(&node).await;
+    assert_eq!(ask(&node, "archive prune --older-than 0s --yes")["kept_idle_sessions"], 2);
+    assert_eq!(ask(&node, "archive prune --older-than 0s --idle --yes")["deleted_sessions"], 2);
 }

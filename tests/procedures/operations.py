@@ -205,14 +205,10 @@ def rotate_key(world):
     host, keys = world.host, (world.new_master_key(), *world.settings.master_keys)
     host.write_keys("master-keys", keys)
     host.settings = replace(host.settings, master_keys=keys)
-    # An upload can create a data key during the first rotation, and the manual then asks for a second one.
-    for _ in range(2):
-        host.must("encryption", "rotate")
-        status = host.must("encryption", "status")
-        old = [key for key in status["master_keys"] if key["state"] != "current"]
-        if is_free := not any(key["nvme_keys"] or key["archive_keys"] for key in old):
-            break
-    require(is_free, "a rotation frees the old keys", status)
+    host.must("encryption", "rotate")
+    status = host.must("encryption", "status")
+    old = [key for key in status["master_keys"] if key["state"] != "current"]
+    require(not any(key["nvme_keys"] or key["archive_keys"] for key in old), "a rotation frees the old keys", status)
     if world.chance(0.7):
         host.write_keys("master-keys", keys[:1])
         host.settings = replace(host.settings, master_keys=keys[:1])

@@ -4,8 +4,8 @@
 //! object names its own.
 
 use std::collections::{BTreeMap, HashSet};
-use std::sync::Arc;
-use std::time::Instant;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use kvkeep_core::{Error, ErrorKind, Result};
@@ -17,6 +17,9 @@ use crate::names::{KeyName, NameHash, Scope};
 
 /// Maximum number of keys that a rotation reads or writes at the same time.
 const MAX_KEY_REQUESTS: usize = 16;
+/// Longest time that a rotation waits for keys that are being deleted, and the pause between two looks at such a key.
+const MAX_DELETION_WAIT: Duration = Duration::from_secs(30);
+const DELETION_PAUSE: Duration = Duration::from_millis(250);
 
 /// The master keys that wrap the data keys of the archive.
 #[derive(Clone, Debug, Default)]
@@ -114,6 +117,8 @@ impl Keyring {
         rewrap: bool,
         is_deleted: impl Fn(NameHash) -> bool + Sync,
     ) -> Result<MasterKeyCounts> {
+        // A key that is being created may be wrapped by the former master key, and is listed only once it is written.
+        drop(self.turn.lock().await);
         let (mut names, mut counts) = (Vec::new(), MasterKeyCounts::default());
         let listings = stream::iter(self.bucket.namespaces().await?).map(|namespace| self.list(namespace));
         for listing in listings.buffer_unordered(MAX_KEY_REQUESTS).boxed().collect::<Vec<_>>().await {
@@ -123,15 +128,23 @@ impl Keyring {
                 Err(error) => return Err(error),
             }
         }
-        let is_deleted = &is_deleted;
+        let (is_deleted, deadline) = (&is_deleted, &OnceLock::new());
         let master_of = |name: KeyName| async move {
             self.bucket.wait_for_budget().await;
             let mut wrapped = self.read(name).await?;
             if let Some(masters) =
                 self.masters.as_ref().filter(|masters| rewrap && masters.current() != wrapped.master())
                 && let Ok(key) = self.unwrap(wrapped).await
-                && !is_deleted(name.namespace)
             {
+                // Writing a key that is being deleted could bring it back. The read fails once it is gone.
+                while is_deleted(name.namespace) {
+                    if Instant::now() >= *deadline.get_or_init(|| Instant::now() + MAX_DELETION_WAIT) {
+                        return Ok(wrapped.master());
+                    }
+                    tokio::time::sleep(DELETION_PAUSE).await;
+                    self.bucket.wait_for_budget().await;
+                    self.read(name).await?;
+                }
                 wrapped = masters.wrap(&key);
                 self.bucket.put(&name.to_string(), vec![wrapped.to_bytes()]).await?;
             }
@@ -174,5 +187,56 @@ impl Keyring {
         };
         let masters = self.masters.clone().ok_or_else(off)?;
         tokio::task::spawn_blocking(move || masters.unwrap(&wrapped)).await.map_err(|_| stopping())?
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+    use kvkeep_crypto::EncryptionSection;
+
+    use super::*;
+
+    const NAMESPACE: NameHash = NameHash([1; 16]);
+    /// A rotation that waits for nothing ends within this time.
+    const HEAD_START: std::time::Duration = std::time::Duration::from_millis(300);
+
+    /// Returns a keyring whose master key changes with the next reload.
+    fn before_rotation(folder: &std::path::Path) -> (Keyring, Arc<MasterKeys>) {
+        let (file, old, new) = (folder.join("masters"), "a".repeat(64), "b".repeat(64));
+        std::fs::write(&file, &old).unwrap();
+        let source = EncryptionSection { key_command: Some(format!("cat '{}'", file.display())), ..Default::default() };
+        let masters = Arc::new(MasterKeys::open(&source).unwrap().unwrap());
+        std::fs::write(&file, format!("{new} {old}")).unwrap();
+        let bucket = ArchiveBucket::open(folder.to_str().unwrap(), 1000, &folder.join("record")).unwrap();
+        (Keyring::new(Arc::new(bucket), Some(Arc::clone(&masters))), masters)
+    }
+
+    #[tokio::test]
+    async fn one_rotation_covers_a_key_that_an_upload_is_creating() {
+        let folder = tempfile::tempdir().unwrap();
+        let (keyring, masters) = before_rotation(folder.path());
+        let mut creation = pin!(futures_util::future::maybe_done(keyring.for_upload(NAMESPACE)));
+        // This wraps the key, and stops before its put.
+        let _ = creation.as_mut().now_or_never();
+        masters.reload().unwrap();
+        let late = tokio::time::sleep(HEAD_START).then(|()| creation);
+        tokio::join!(keyring.masters_in_use(true, |_| false), late).0.unwrap();
+        assert_eq!(keyring.masters_in_use(false, |_| false).await.unwrap().wrapped, [(masters.current(), 1)].into());
+    }
+
+    #[tokio::test]
+    async fn one_rotation_outlasts_a_key_that_is_being_deleted() {
+        let folder = tempfile::tempdir().unwrap();
+        let (keyring, masters) = before_rotation(folder.path());
+        let id = keyring.for_upload(NAMESPACE).await.unwrap().unwrap().id();
+        masters.reload().unwrap();
+        let paths = [KeyName { namespace: NAMESPACE, id }.to_string()];
+        let deletion = tokio::time::sleep(HEAD_START).then(|()| keyring.bucket.delete(&paths));
+        let counts = tokio::join!(keyring.masters_in_use(true, |_| true), deletion).0.unwrap();
+        assert_eq!(counts.wrapped, BTreeMap::new());
+        assert!(keyring.list(NAMESPACE).await.unwrap().is_empty());
     }
 }

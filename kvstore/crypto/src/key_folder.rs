@@ -96,6 +96,8 @@ impl KeyFolder {
     /// `Io`.
     pub fn rewrap(&self) -> Result<u64> {
         let mut count = 0;
+        // A key that is being created may be wrapped by the former master key, and is listed only once it is written.
+        drop(self.changing.lock());
         for (namespace, _) in self.list().into_iter().filter(|(_, master)| *master != self.masters.current()) {
             let _changing = self.changing.lock();
             if let Some(key) = self.get(namespace) {
@@ -181,6 +183,20 @@ fn io_error(path: &Path, cause: &io::Error) -> Error {
 mod tests {
     use super::*;
     use crate::master_keys::tests::masters;
+
+    #[test]
+    fn one_rotation_covers_a_key_that_is_being_created() {
+        let (data, new) = (tempfile::tempdir().unwrap(), Arc::new(masters("ba")));
+        let keys = KeyFolder::open(data.path().join("keys"), Some(Arc::clone(&new))).unwrap().unwrap();
+        std::thread::scope(|threads| {
+            // These are the steps of `get_or_create` on a slow disk.
+            let _changing = keys.changing.lock();
+            threads.spawn(|| keys.rewrap().unwrap());
+            std::thread::sleep(std::time::Duration::from_millis(200));
+            keys.remember(NamespaceId(1), &Arc::new(DataKey::generate()), new.ids()[1]);
+        });
+        assert_eq!(keys.list(), [(NamespaceId(1), new.current())]);
+    }
 
     #[test]
     fn keys_survive_a_restart_and_a_rotation_until_they_are_destroyed() {

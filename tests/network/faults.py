@@ -15,7 +15,7 @@ from nodes import Nodes
 
 FAULTS = ("kill", "stop", "partition", "nothing arrives", "no connection arrives", "full disk")
 CONNECT_S, HEALTHY_S, FAULT_S, LAST_CALLS_S = 2, 10, 10, 20
-MIN_LOADED = 0.5
+MIN_LOADED = 0.75
 """The share of a healthy host's prompts that must be hits. On a busy machine, its engine leaves out some of them."""
 
 

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from conftest import NEW_TOKENS, PROMPTS
 from harness import BLOCK, KVKEEPD, ON_DEVICE, Engine, connector, prompt, wait_until
-from kvkeep.connectors import versions
 from test_suites import run_with_vllm
 
 if ON_DEVICE:
@@ -77,7 +76,7 @@ def test_vllm_finds_its_blocks_in_gpu_memory_after_a_restart(folder, server, pla
 def test_deployments_that_need_a_gpu_get_every_byte_back(server, tmp_path, monkeypatch, suite):
     # A copy must be able to outlast a step.
     monkeypatch.setenv("FAKE_CUDA_DELAY_US", "30000" if suite == "gpu_deployments" else "200")
-    run_with_vllm(versions.TESTED["vllm"][-1], ROOT / f"tests/engines/suites/{suite}.py", "fake_gpu", tmp_path, server)
+    run_with_vllm("0.35.0", ROOT / f"tests/engines/suites/{suite}.py", "fake_gpu", tmp_path, server)
 
 
 def test_all_steps_of_the_benchmark_run_without_a_wrong_byte(folder):

@@ -1,4 +1,4 @@
-"""The newest vLLM's engine core, planner, asynchronous scheduler and allocation, with workers that have no model.
+"""vLLM 0.35's engine core, planner, asynchronous scheduler and allocation, with workers that have no model.
 
 A worker fills each finished block with bytes that depend on its layer and on all tokens up to its end. When a request
 continues a cached prefix, the worker compares every block that vLLM has given it for that prefix.
@@ -87,11 +87,10 @@ class Worker:
             module.kv_cache_dtype = self.vllm_config.cache_config.cache_dtype
             self.vllm_config.compilation_config.static_forward_context[layer] = module
         kv_transfer_state._KV_CONNECTOR_AGENT = self.connector
-        self.hooks = ActiveKVConnector(self.vllm_config, config, self.caches, None)
+        self.hooks = ActiveKVConnector(self.vllm_config, self.caches)
 
     def execute_model(self, step: SchedulerOutput) -> ModelRunnerOutput:
         """Writes to the KV cache and calls the connector in the order of vLLM's runner."""
-        self.hooks.handle_preemptions(step)
         wait_for_stream()
         for layer in self.caches:
             for block in step.new_block_ids_to_zero or ():

@@ -72,12 +72,7 @@ pub(super) fn places(folder: &Path, what: &[u8]) -> Vec<(PathBuf, u64)> {
     let mut places = Vec::new();
     for path in files(folder) {
         let data = fs::read(&path).unwrap();
-        let first = what[0];
-        for at in 0..data.len().saturating_sub(what.len()) {
-            if data[at] == first && data[at..].starts_with(what) {
-                places.push((path.clone(), at as u64));
-            }
-        }
+        places.extend(memchr::memmem::find_iter(&data, what).map(|at| (path.clone(), at as u64)));
     }
     places
 }

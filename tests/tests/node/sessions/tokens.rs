@@ -97,7 +97,7 @@ fn flip(node: &Node, bytes: &[u8]) -> usize {
     for name in kvkeep_tests::leaks::names(&node.segments_dir()) {
         let path = node.segments_dir().join(name);
         let mut data = std::fs::read(&path).unwrap();
-        let at: Vec<_> = data.windows(bytes.len()).enumerate().filter(|(_, w)| *w == bytes).map(|(at, _)| at).collect();
+        let at: Vec<_> = memchr::memmem::find_iter(&data, &bytes).collect();
         flipped += at.len();
         at.iter().for_each(|at| data[*at] ^= 1);
         if !at.is_empty() {

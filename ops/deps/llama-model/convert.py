@@ -87,7 +87,9 @@ def convert(model: str, output: str) -> None:
         if heads := rotated.get(name.split(".")[-2]):
             tensor = interleave(tensor, heads)
         kind = gguf.GGMLQuantizationType.Q8_0 if tensor.ndim == 2 else gguf.GGMLQuantizationType.F32
-        writer.add_tensor(names.get_name(name, [".weight"]), gguf.quantize(tensor, kind), raw_dtype=kind)
+        if not (gguf_name := names.get_name(name, [".weight"])):
+            raise SystemExit(f"kvkeep: {model} has the tensor {name}, which a Llama model in GGUF cannot hold")
+        writer.add_tensor(gguf_name, gguf.quantize(tensor, kind), raw_dtype=kind)
     writer.write_header_to_file()
     writer.write_kv_data_to_file()
     writer.write_tensors_to_file()

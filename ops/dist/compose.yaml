@@ -23,7 +23,7 @@ services:
     build:
       context: .                # the folder with the Python package
       dockerfile_inline: |
-        FROM vllm/vllm-openai:v0.32.0
+        FROM vllm/vllm-openai:v0.36.0
         COPY kvkeep-*.whl /tmp/
         RUN python3 -m pip install /tmp/kvkeep-*.whl
     # The options are those of docs/engines/vllm.md.

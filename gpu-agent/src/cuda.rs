@@ -1,7 +1,7 @@
 //! The functions of the CUDA driver that KVKeep calls. No other module calls the driver.
 //!
 //! The `unsafe` blocks are sound for these reasons:
-//! - [`load`] has checked that the driver has every function that is called here, except for batches. All values here exist only after it succeeded.
+//! - [`load`] has checked that the driver has every function that is called here, except optional ones. All values here exist only after it succeeded.
 //! - Handles are used only as long as their owner exists, and each owner keeps the context.
 //! - Functions that need a current context take an [`Entered`], which exists only while the context is current on this thread.
 //! - The driver allows calls from several threads at the same time.
@@ -15,7 +15,7 @@ use std::ptr::{NonNull, null_mut};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use kvkeep_client::region::device::CopyRun;
+use kvkeep_client::region::device::{CopyRun, Direction, StridedRun};
 use kvkeep_core::{Error, ErrorKind, Result};
 
 use self::driver::{self as sys, CudaCode, FUNCTIONS, PERMANENT_ERRORS};
@@ -222,6 +222,13 @@ impl PrimaryContext {
         Ok(Arc::new(Self { device, context }))
     }
 
+    fn attribute(&self, attribute: c_uint) -> Option<usize> {
+        let mut value: c_int = 0;
+        // SAFETY: see the module.
+        let code = unsafe { sys::cuDeviceGetAttribute(&mut value, attribute, self.device) };
+        usize::try_from(value).ok().filter(|_| code == sys::SUCCESS)
+    }
+
     /// Makes the context current on this thread, until the result is dropped. Meanwhile, another thread can capture a graph. Otherwise, some
     /// calls of ours would make its capture fail.
     ///
@@ -306,6 +313,8 @@ pub struct CudaStream {
     driver_version: (u32, u32),
     /// Whether the driver can submit several copies with one call.
     has_batches: AtomicBool,
+    /// The largest distance between the rows of a strided copy.
+    max_pitch: usize,
     _context: Arc<PrimaryContext>,
     _counted: Counted,
 }
@@ -322,7 +331,11 @@ impl CudaStream {
         Ok(Self {
             handle: StreamHandle(stream as u64),
             driver_version,
-            has_batches: AtomicBool::new(driver_version >= (12, 8)),
+            // In a batch, the GPU may access registered memory by its address on the host, which some platforms do not support.
+            has_batches: AtomicBool::new(
+                driver_version >= (12, 8) && entered.context.attribute(sys::ATTRIBUTE_CAN_USE_HOST_POINTER) != Some(0),
+            ),
+            max_pitch: entered.context.attribute(sys::ATTRIBUTE_MAX_PITCH).unwrap_or(0),
             _context: Arc::clone(&entered.context),
             _counted: Counted::new(),
         })
@@ -343,6 +356,45 @@ impl CudaStream {
     pub unsafe fn copy(&self, _entered: &Entered, run: &CopyRun) -> Result<()> {
         // SAFETY: the caller promises it.
         check("cuMemcpyAsync", unsafe { sys::cuMemcpyAsync(run.to, run.from, run.bytes, self.handle.raw()) })
+    }
+
+    /// Submits all rows as one copy. `false`: nothing was submitted, because the driver does not support their distance or their memory.
+    ///
+    /// # Safety
+    /// As for [`Self::copy`].
+    ///
+    /// # Errors
+    /// `Io` if the driver refuses for another reason; `Unavailable` if the GPU has failed.
+    pub unsafe fn copy_strided(&self, _entered: &Entered, direction: Direction, run: &StridedRun) -> Result<bool> {
+        if run.stride > self.max_pitch {
+            return Ok(false);
+        }
+        let host = (sys::CUmemorytype::CU_MEMORYTYPE_HOST, run.host as *mut c_void, 0, run.row_bytes);
+        let device = (sys::CUmemorytype::CU_MEMORYTYPE_DEVICE, null_mut(), run.device, run.stride);
+        let (to, from) = if direction == Direction::Load { (device, host) } else { (host, device) };
+        let copy = sys::CUDA_MEMCPY2D {
+            srcXInBytes: 0,
+            srcY: 0,
+            srcMemoryType: from.0,
+            srcHost: from.1,
+            srcDevice: from.2,
+            srcArray: null_mut(),
+            srcPitch: from.3,
+            dstXInBytes: 0,
+            dstY: 0,
+            dstMemoryType: to.0,
+            dstHost: to.1,
+            dstDevice: to.2,
+            dstArray: null_mut(),
+            dstPitch: to.3,
+            WidthInBytes: run.row_bytes,
+            Height: run.rows,
+        };
+        // SAFETY: the driver reads the description before it returns. The caller promises the rest.
+        match unsafe { sys::cuMemcpy2DAsync_v2(&copy, self.handle.raw()) } {
+            code if code == sys::INVALID_VALUE || sys::UNSUPPORTED.contains(&code) => Ok(false),
+            code => check("cuMemcpy2DAsync_v2", code).map(|()| true),
+        }
     }
 
     /// Submits copies that can run in any order: with one call if the driver supports that, else with one call each.
@@ -497,8 +549,20 @@ impl HostRegistration {
     /// # Errors
     /// `Io` if the driver refuses, for example because the memory is mapped read-only; `Unavailable` if the GPU has failed.
     pub fn new(entered: &Entered, base: NonNull<u8>, bytes: usize) -> Result<Self> {
+        Self::with_flags(entered, base, bytes, 0)
+    }
+
+    /// Registers memory that is mapped read-only.
+    ///
+    /// # Errors
+    /// `Io` if the driver refuses, for example because the GPU does not support this; `Unavailable` if the GPU has failed.
+    pub fn read_only(entered: &Entered, base: NonNull<u8>, bytes: usize) -> Result<Self> {
+        Self::with_flags(entered, base, bytes, sys::HOST_REGISTER_READ_ONLY)
+    }
+
+    fn with_flags(entered: &Entered, base: NonNull<u8>, bytes: usize, flags: c_uint) -> Result<Self> {
         // SAFETY: the driver checks that the range is mapped, and does not change it.
-        check("cuMemHostRegister_v2", unsafe { sys::cuMemHostRegister_v2(base.as_ptr().cast(), bytes, 0) })
+        check("cuMemHostRegister_v2", unsafe { sys::cuMemHostRegister_v2(base.as_ptr().cast(), bytes, flags) })
             .map_err(|error| error.with("bytes", bytes))?;
         Ok(Self { base, context: Arc::clone(&entered.context), _counted: Counted::new() })
     }

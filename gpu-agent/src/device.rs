@@ -5,7 +5,7 @@
 //!                         ^               stream for saves ──┤ one event after the runs of each call
 //!                         └── queries the events every 50 us ┘ (only while copies run)
 //! ```
-//! Lower bound: one call of the driver per batch of runs (before CUDA 12.8: per contiguous run), and two per copy for its event.
+//! Lower bound: one call of the driver per strided run and per batch of other runs (before CUDA 12.8: per contiguous run), and two per copy for its event.
 //!
 //! Neither the threads of the engine nor those of tokio wait for the GPU. The driver's own callbacks are not used, because it never
 //! calls them after an error.
@@ -19,7 +19,9 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use kvkeep_client::region::device::{CopyEnd, CopyRun, Device, DeviceCopy, DeviceEvent, Gate, MappedMemory};
+use kvkeep_client::region::device::{
+    CopyEnd, CopyRun, Device, DeviceCopy, DeviceEvent, Direction, Gate, MappedMemory, StridedRun,
+};
 use kvkeep_core::{Error, ErrorKind, Result};
 use tokio::sync::oneshot;
 
@@ -31,6 +33,8 @@ use crate::cuda::{
 const QUERY_EVERY: Duration = Duration::from_micros(50);
 /// Smaller runs are several times slower per byte on a GPU.
 const SMALL_RUN_BYTES: usize = 32 << 10;
+/// Fewer rows join a batch, instead of costing a call of their own.
+const MIN_STRIDED_ROWS: usize = 4;
 
 /// The memory of one GPU. When it is dropped, submitted copies still end.
 #[derive(Debug)]
@@ -52,6 +56,7 @@ struct Shared {
 }
 
 struct Job {
+    strided: Vec<StridedRun>,
     copy: DeviceCopy,
     done: oneshot::Sender<Result<CopyEnd>>,
 }
@@ -121,6 +126,16 @@ impl Device for CudaDevice {
         Ok(Box::new(HostRegistration::new(&self.context.enter()?, base, bytes)?))
     }
 
+    fn register_read_only(&self, base: NonNull<u8>, bytes: usize) -> Result<Box<dyn Any + Send + Sync>> {
+        self.check()?;
+        Ok(Box::new(HostRegistration::read_only(&self.context.enter()?, base, bytes)?))
+    }
+
+    fn try_direct_copies(&self) -> Result<()> {
+        self.check()?;
+        crate::trial::direct_copies(&self.context.enter()?)
+    }
+
     fn mark(&self, stream: u64) -> Result<DeviceEvent> {
         self.check()?;
         let (stream, entered) = (StreamHandle(stream), self.context.enter()?);
@@ -133,14 +148,25 @@ impl Device for CudaDevice {
         Ok(DeviceEvent(Arc::new(event)))
     }
 
+    fn has_reached(&self, mark: &DeviceEvent) -> Result<bool> {
+        self.check()?;
+        let _entered = self.context.enter()?;
+        event_of(mark)?.is_reached()
+    }
+
     unsafe fn copy(&self, copy: DeviceCopy) -> oneshot::Receiver<Result<CopyEnd>> {
+        // SAFETY: the caller promises it.
+        unsafe { self.copy_strided(Vec::new(), copy) }
+    }
+
+    unsafe fn copy_strided(&self, strided: Vec<StridedRun>, copy: DeviceCopy) -> oneshot::Receiver<Result<CopyEnd>> {
         let (done, end) = oneshot::channel();
         if let Err(error) = self.check() {
             // The receiver exists until this function returns it.
             let _ = done.send(Err(error));
         } else {
             // If the thread has ended, the receiver reports that.
-            let _ = self.jobs.send(Job { copy, done });
+            let _ = self.jobs.send(Job { strided, copy, done });
         }
         end
     }
@@ -210,28 +236,21 @@ impl Copier {
     }
 
     fn submit(&mut self, job: Job) {
-        let Job { copy: DeviceCopy { direction, runs, after, gate, owner }, done } = job;
+        let Job { strided, copy: DeviceCopy { direction, runs, after, gate, owner }, done } = job;
         if let Some(failure) = self.shared.failure.get() {
             let _ = done.send(Err(failure.clone()));
             return;
         }
-        let runs = joined(runs);
-        self.count_small(&runs);
-        let batches = batches(&runs);
         let (entered, stream) = (&self.entered, &self.streams[direction as usize]);
         let (mut result, mut is_submitted) = (Ok(CopyEnd::Copied), false);
-        let passed = gate.pass(|| {
+        let passed = gate.pass_in_order(direction, || {
             let end = CudaEvent::new(entered)?;
             if let Some(after) = &after {
                 stream.handle().wait_for(event_of(after)?)?;
             }
             is_submitted = true;
-            // SAFETY: the caller of `Device::copy` promises it, `owner` is kept until the event, and the runs of a batch do not
-            // overlap.
-            result = batches
-                .iter()
-                .try_for_each(|batch| unsafe { stream.copy_batch(entered, batch) })
-                .map(|()| CopyEnd::Copied);
+            // SAFETY: the caller of `Device::copy` promises it, and `owner` is kept until the event.
+            result = unsafe { self.submit_runs(direction, &strided, runs) }.map(|()| CopyEnd::Copied);
             // Without an event, this thread waits for the end.
             end.record(stream.handle()).or_else(|_| stream.synchronize(entered))?;
             Ok(DeviceEvent(Arc::new(end)))
@@ -251,6 +270,23 @@ impl Copier {
                 let _ = done.send(Err(error));
             }
         }
+    }
+
+    /// # Safety
+    /// See [`Device::copy_strided`].
+    unsafe fn submit_runs(&self, direction: Direction, strided: &[StridedRun], runs: Vec<CopyRun>) -> Result<()> {
+        let (stream, mut contiguous) = (&self.streams[direction as usize], Vec::new());
+        for run in strided {
+            // SAFETY: the caller promises it.
+            if run.rows < MIN_STRIDED_ROWS || !unsafe { stream.copy_strided(&self.entered, direction, run) }? {
+                contiguous.extend(run.each_row(direction));
+            }
+        }
+        contiguous.extend(runs);
+        let runs = joined(contiguous);
+        self.count_small(&runs);
+        // SAFETY: the caller promises it, and the runs of a batch do not overlap.
+        batches(&runs).iter().try_for_each(|batch| unsafe { stream.copy_batch(&self.entered, batch) })
     }
 
     /// Reports the copies that have ended.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! device.rs     the trait `Device` of kvkeep-client: a queue, and the thread `kvkeep-gpu` that submits copies
+//!  ├ trial.rs   checks at the start whether the driver supports direct copies
 //!  └ cuda.rs    the functions of the CUDA driver, with all `unsafe` code. cuda/driver.rs declares them
 //! tier/         the tier `gpu`: which parts are in the memory of a GPU
 //!  └ serve.rs   its server for the engines of a host
@@ -17,3 +18,4 @@ pub mod probe;
 pub mod selftest;
 pub mod serve;
 pub mod tier;
+mod trial;

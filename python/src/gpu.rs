@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kvkeep_agent::device::CudaDevice;
 use kvkeep_client as sdk;
-use kvkeep_client::region::staging::{CHUNK_BYTES, DeviceOrder, STAGING_BYTES, StagedDevice};
+use kvkeep_client::region::staging::{CHUNK_BYTES, DeviceOrder, STAGING_BYTES, StagedDevice, default_pinned_bytes};
 use pyo3::prelude::*;
 
 use crate::error::{invalid, raise, raise_core};
@@ -23,17 +23,36 @@ pub(crate) struct Gpu {
 #[pymethods]
 impl Gpu {
     #[new]
-    #[pyo3(signature = (number = 0, *, staging_bytes = STAGING_BYTES, chunk_bytes = CHUNK_BYTES))]
+    #[pyo3(signature = (number = 0, *, staging_bytes = STAGING_BYTES, chunk_bytes = CHUNK_BYTES, direct_copies = true, max_pinned_bytes = None))]
     fn new(
         py: Python<'_>,
         number: u32,
         #[pyo3(from_py_with = size)] staging_bytes: usize,
         #[pyo3(from_py_with = size)] chunk_bytes: usize,
+        direct_copies: bool,
+        max_pinned_bytes: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
+        let limit = max_pinned_bytes.map(size).transpose()?.map_or_else(default_pinned_bytes, |bytes| bytes as u64);
+        let limit = if direct_copies { limit } else { 0 };
         let device = py.detach(|| CudaDevice::open(number)).map_err(raise_core)?;
-        let staged = py.detach(|| StagedDevice::new(Arc::new(device), staging_bytes, chunk_bytes));
+        let staged = py.detach(|| StagedDevice::with_pinned_limit(Arc::new(device), staging_bytes, chunk_bytes, limit));
         forward_warnings(py);
         Ok(Self { staged: staged.map_err(|e| raise(&e))?, number })
+    }
+
+    #[getter]
+    fn direct_copies(&self) -> bool {
+        self.staged.has_direct_copies()
+    }
+
+    #[getter]
+    fn pinned_bytes(&self) -> u64 {
+        self.staged.pinned_bytes()
+    }
+
+    #[getter]
+    fn direct_bytes(&self) -> u64 {
+        self.staged.direct_bytes()
     }
 
     fn region(&self, address: usize, bytes: usize) -> PyResult<Region> {
@@ -61,6 +80,14 @@ pub(crate) struct GpuOrder(pub(crate) DeviceOrder);
 
 #[pymethods]
 impl GpuOrder {
+    fn at_once(&self) -> Self {
+        Self(self.0.clone().at_once())
+    }
+
+    fn is_due(&self) -> bool {
+        self.0.is_due()
+    }
+
     fn fence(&self) -> PyResult<()> {
         self.0.fence().map_err(raise_core)
     }

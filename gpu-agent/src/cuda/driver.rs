@@ -9,15 +9,16 @@ use std::ffi::{c_char, c_int, c_uint, c_void};
 use std::sync::LazyLock;
 
 pub(super) use cudarc::driver::sys::{
-    CUcontext, CUdevice, CUevent, CUmemAccess_flags, CUmemAccessDesc, CUmemAllocationHandleType, CUmemAllocationProp,
-    CUmemAllocationType, CUmemLocation, CUmemLocationType, CUmemcpyAttributes, CUmemcpySrcAccessOrder, CUstream,
-    CUuuid_st, culib, is_culib_present,
+    CUDA_MEMCPY2D, CUcontext, CUdevice, CUevent, CUmemAccess_flags, CUmemAccessDesc, CUmemAllocationHandleType,
+    CUmemAllocationProp, CUmemAllocationType, CUmemLocation, CUmemLocationType, CUmemcpyAttributes,
+    CUmemcpySrcAccessOrder, CUmemorytype, CUstream, CUuuid_st, culib, is_culib_present,
 };
 
 /// `CUresult` of `cuda.h`.
 pub(super) type CudaCode = c_uint;
 
 pub(super) const SUCCESS: CudaCode = 0;
+pub(super) const INVALID_VALUE: CudaCode = 1;
 pub(super) const STUB_LIBRARY: CudaCode = 34;
 pub(super) const NO_DEVICE: CudaCode = 100;
 pub(super) const INVALID_DEVICE: CudaCode = 101;
@@ -28,6 +29,9 @@ pub(super) const UNSUPPORTED: [CudaCode; 3] = [36, NOT_FOUND, 801];
 /// The errors after which, according to `cuda.h`, the process cannot use the GPU any more.
 pub(super) const PERMANENT_ERRORS: [CudaCode; 13] = [226, 700, 702, 710, 714, 715, 716, 717, 718, 719, 721, 810, 911];
 
+pub(super) const ATTRIBUTE_MAX_PITCH: c_uint = 11;
+pub(super) const ATTRIBUTE_CAN_USE_HOST_POINTER: c_uint = 91;
+pub(super) const HOST_REGISTER_READ_ONLY: c_uint = 8;
 pub(super) const CAPTURE_MODE_RELAXED: c_uint = 2;
 pub(super) const CAPTURE_STATUS_NONE: c_uint = 0;
 
@@ -92,6 +96,9 @@ functions! {
         cuMemUnmap(address: u64, bytes: usize);
     }
     optional {
+        // Only direct copies depend on these, and their trial notices if one is missing.
+        cuDeviceGetAttribute(value: *mut c_int, attribute: c_uint, device: CUdevice);
+        cuMemcpy2DAsync_v2(copy: *const CUDA_MEMCPY2D, stream: CUstream);
         // From CUDA 12.8 on.
         cuMemcpyBatchAsync(
             to: *mut u64, from: *mut u64, bytes: *mut usize, count: usize, attributes: *mut CUmemcpyAttributes,

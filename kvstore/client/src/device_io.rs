@@ -1,8 +1,9 @@
-//! Gets and puts of blocks in the memory of a GPU. They pass through chunks of host memory, several at the same time, see
+//! Gets and puts of blocks in the memory of a GPU. They run in chunks, several at the same time, see
 //! [`crate::region::staging`]. If the GPU has a tier `gpu` ([`crate::region::gpu_tier`]), gets first copy the parts that it has. All other
 //! parts are also copied to their slots there.
 //!
-//! Lower bound: each byte crosses the link to the GPU once, after one copy on the host, or none if the disk writes into the chunk.
+//! Lower bound: each byte crosses the link to the GPU once, and the server reads it once for the checksums. The processor copies
+//! it only if its slot is not lent and the disk does not write it into the chunk.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -14,39 +15,19 @@ use futures_util::{StreamExt as _, stream};
 use kvkeep_core::ids::{GroupId, LeaseId, RankId, Version};
 use kvkeep_core::{MissReason, Tier};
 use kvkeep_proto::v1;
-use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::call::Call;
 use crate::error::{Error, ErrorKind, Result};
 use crate::get::item::{GetItem, GetResult};
 use crate::namespace::Namespace;
+use crate::pinning::pin_new_files;
 use crate::put::{PartOutcome, Put, PutBlock};
 use crate::region::MemorySlice;
 use crate::region::chunks::divide;
 use crate::region::device::{CopyEnd, Direction};
 use crate::region::gpu_tier::{GpuTierClient, Reservation, Slot};
-use crate::region::staging::{DeviceOrder, StagedDevice, StagedPart, runs};
-
-/// Maximum number of chunks of one call that are in use at the same time.
-const MAX_CHUNKS: usize = 8;
-
-/// Limits the chunks of one get that the server fills at the same time. More of them than processors would delay the first full
-/// chunk, and the GPU would wait for it.
-fn fills() -> Semaphore {
-    Semaphore::new(crate::process::processors().min(MAX_CHUNKS))
-}
-
-/// Lets the engine wait for the copies of a call that is dropped. So the memory belongs to the engine again.
-struct FencedAtEnd(DeviceOrder);
-
-impl Drop for FencedAtEnd {
-    fn drop(&mut self) {
-        if let Err(error) = self.0.fence() {
-            tracing::warn!(%error, "a GPU cannot wait for the copies of a call that has ended");
-        }
-    }
-}
+use crate::region::staging::{DeviceOrder, FencedAtEnd, MAX_CHUNKS, StagedDevice, StagedPart, runs};
 
 /// A part that a get reads into the memory of a GPU.
 #[derive(Clone, Copy)]
@@ -64,8 +45,6 @@ struct DeviceCall<'a> {
     order: &'a DeviceOrder,
     /// Slots in the tier `gpu`. `None`: the call does not use the tier.
     tier: Option<Arc<Reservation>>,
-    /// Limits the chunks that the server fills at the same time.
-    fills: Semaphore,
     until: Instant,
     call: &'a Call,
 }
@@ -117,7 +96,7 @@ impl Namespace {
                 Some((tier, request)) if !tier.is_paused() => self.reserve_current(&tier, request, call).await,
                 _ => None,
             };
-            let state = DeviceCall { staged, order: &fenced.0, tier, fills: fills(), until, call };
+            let state = DeviceCall { staged, order: &fenced.0, tier, until, call };
 
             let item = |(index, (item, buffer))| DeviceItem { index, item, buffer, slot: state.slot(index) };
             let in_tier =
@@ -178,30 +157,40 @@ impl Namespace {
         };
         let places = chunk.slices(parts.iter().map(|part| part.buffer.len()));
         let items: Vec<_> = parts.iter().map(|part| part.item.clone()).collect();
-        let filling = state.fills.acquire().await;
-        let mut got = chunk.lend(self.get_into_shared(&items, &places, lease, &state.rest())).await?;
+        let Ok(filling) = tokio::time::timeout_at(state.until, state.staged.fills.acquire()).await else {
+            return misses(MissReason::Late);
+        };
+        let mut borrowed = state.staged.borrower(Direction::Load);
+        let mut got =
+            chunk.lend(self.get_into_shared(&items, &places, lease, &state.rest(), Some(&mut borrowed))).await?;
         drop(filling);
-        let hits = got.iter().zip(parts.iter().zip(&places)).filter(|(got, _)| got.is_hit());
+        let borrowed = Arc::new(borrowed);
+        let hits = got.iter().enumerate().zip(parts.iter().zip(&places)).filter(|((_, got), _)| got.is_hit());
         let hits: Vec<_> = hits
-            .map(|(got, (part, place))| StagedPart {
+            .map(|((n, got), (part, place))| StagedPart {
                 on_device: part.buffer,
                 here: place.address(),
+                lent: borrowed.address(n),
                 // A part can be smaller than its slice. The rest of the slice is not changed.
                 bytes: got.len as u64,
                 slot: part.slot.reserved(),
             })
             .collect();
+        if hits.iter().any(|hit| hit.lent.is_none()) {
+            pin_new_files(&self.client, state.staged);
+        }
         let ended = state
             .staged
-            .copy_chunk(&chunk, Direction::Load, &hits, state.order, state.tier.as_ref(), state.until)
+            .copy_chunk((&chunk, &borrowed), Direction::Load, &hits, state.order, state.tier.as_ref(), state.until)
             .await;
+        let missed = miss_reason(&ended).or_else(|| (!borrowed.is_valid()).then_some(MissReason::Unreachable));
         for (got, part) in got.iter_mut().zip(parts) {
             // The server cannot access the memory of the GPU.
             got.in_doubt = false;
             if !got.is_hit() {
                 continue;
             }
-            match miss_reason(&ended) {
+            match missed {
                 Some(reason) => *got = GetResult::miss(reason),
                 None => got.version.iter().for_each(|version| state.stored(part.index, got.len as u64, *version)),
             }
@@ -231,7 +220,7 @@ impl Namespace {
                 Some((tier, request)) => tier.reserve(request).await,
                 None => None,
             };
-            let state = DeviceCall { staged, order: &fenced.0, tier, fills: fills(), until, call };
+            let state = DeviceCall { staged, order: &fenced.0, tier, until, call };
             let saves: Vec<_> = chunks.iter().map(|chunk| self.save_chunk(&state, put, chunk.clone())).collect();
             let mut saved: Vec<Result<Vec<PartOutcome>>> = stream::iter(saves).buffered(MAX_CHUNKS).collect().await;
             // Several chunks at once can need more reservations than the server allows. The refused ones follow one after the other.
@@ -269,13 +258,21 @@ impl Namespace {
             .map(|(n, (part, place))| StagedPart {
                 on_device: &part.data,
                 here: place.address(),
+                lent: None,
                 bytes: part.data.len(),
                 slot: state.slot(n).reserved(),
             })
             .collect();
         match state
             .staged
-            .copy_chunk(&chunk, Direction::Save, &copied, state.order, state.tier.as_ref(), state.until)
+            .copy_chunk(
+                (&chunk, &Arc::default()),
+                Direction::Save,
+                &copied,
+                state.order,
+                state.tier.as_ref(),
+                state.until,
+            )
             .await
         {
             Ok(CopyEnd::Copied) => {}
@@ -317,7 +314,8 @@ async fn load_from_tier(state: &DeviceCall<'_>, parts: &[DeviceItem<'_>]) -> Vec
     });
     let (copies, owner) = (copies.flatten().collect(), Box::new(Arc::clone(tier)));
     // SAFETY: the creator of a slice promises that nobody else uses its memory during a call. `owner` keeps the slots.
-    let ended = unsafe { state.staged.copy(Direction::Load, copies, state.order, owner, state.until).await };
+    let ended =
+        unsafe { state.staged.copy(Direction::Load, Vec::new(), copies, state.order, owner, state.until).await };
     let result = |part: &DeviceItem<'_>| match (part.slot, miss_reason(&ended)) {
         (Slot::Stored { bytes, version, .. }, None) => GetResult::hit(Tier::Gpu, bytes, version),
         (_, reason) => GetResult::miss(reason.unwrap_or(MissReason::Io)),

@@ -55,6 +55,7 @@ mod fake_server;
 pub mod get;
 pub mod lookup;
 pub mod namespace;
+mod pinning;
 mod process;
 pub mod put;
 pub mod region;

@@ -368,7 +368,7 @@ impl Namespace {
         let left = state.tries.left(v1::PutFromRequest::METHOD)?;
         let reserve = Some(self.reserve_request(state.put, &asked, state.call.to_proto(left)));
         let request = |from, cancel_flag| v1::PutFromRequest { reserve, from, sums: Vec::new(), cancel_flag };
-        let reply = self.client.call_with_memory(borrowed, buffers.iter().copied(), left, request).await?;
+        let (reply, _) = self.client.call_with_memory(borrowed, buffers.iter().copied(), left, request).await?;
         let reserved = reply.reserve.ok_or_else(|| Error::protocol("the answer to put_from has no reserve"))?;
         self.decide_next_put(&reserved);
         state.leases.extend((reserved.lease_id != 0).then_some(reserved.lease_id));

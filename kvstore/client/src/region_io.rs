@@ -1,6 +1,7 @@
 //! Calls on blocks without sending their bytes: into regions, from regions, and in mapped memory. See
 //! [`crate::region`].
 
+use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,9 @@ use crate::get::check_buffer_count;
 use crate::get::item::{GetItem, GetResult};
 use crate::lookup::{CachedPrefix, LookupQuery};
 use crate::namespace::Namespace;
+use crate::pinning::pin_new_files;
 use crate::region::cancel_flags::CallCancelFlag;
+use crate::region::loan::BorrowedSlots;
 use crate::region::mapped::{self, MappedPart, PageTable};
 use crate::region::{MemorySlice, Region, RegionSink};
 use crate::transport::{BlockRequest, Safety, Tries, bounded};
@@ -67,19 +70,20 @@ impl Namespace {
         if buffers.iter().any(MemorySlice::is_on_device) {
             self.get_into_device(items, buffers, lease, call).await
         } else if buffers.iter().all(MemorySlice::is_shared) {
-            self.get_into_shared(items, buffers, lease, call).await
+            self.get_into_shared(items, buffers, lease, call, None).await
         } else {
             self.get_into_unshared(items, buffers, lease, call).await
         }
     }
 
-    /// [`Self::get_into_region`] for memory that can be shared with the server.
+    /// [`Self::get_into_region`] for memory that can be shared with the server. Parts that it lends to `slots` are not copied.
     pub(crate) fn get_into_shared<'a>(
         &'a self,
         items: &'a [GetItem],
         buffers: &'a [MemorySlice],
         lease: Option<LeaseId>,
         call: &'a Call,
+        mut slots: Option<&'a mut BorrowedSlots>,
     ) -> BoxFuture<'a, Result<Vec<GetResult>>> {
         Box::pin(async move {
             let shared = &self.client.shared;
@@ -91,7 +95,8 @@ impl Namespace {
                 let answer = match shared.connection().await {
                     Ok(borrowed) if borrowed.may_register() => {
                         let (items, buffers) = (&rest[..batch], &buffers[..batch]);
-                        match self.get_into_once(borrowed, items, buffers, lease, &tries, call).await {
+                        let slots = slots.as_deref_mut().map(|slots| (slots, got.len()));
+                        match self.get_into_once(borrowed, (items, buffers), slots, lease, &tries, call).await {
                             Err(e) if e.is_region_refused => {
                                 self.fetch(items, lease, call, &mut RegionSink(buffers)).await
                             }
@@ -134,11 +139,12 @@ impl Namespace {
         fit.count().max(1)
     }
 
+    /// `slots` comes with the index that the first item has there.
     async fn get_into_once(
         &self,
         borrowed: PooledConnection<'_>,
-        items: &[GetItem],
-        buffers: &[MemorySlice],
+        (items, buffers): (&[GetItem], &[MemorySlice]),
+        slots: Option<(&mut BorrowedSlots, usize)>,
         lease: Option<LeaseId>,
         tries: &Tries<'_>,
         call: &Call,
@@ -151,10 +157,12 @@ impl Namespace {
             lease_id: convert::lease_to_proto(lease),
             ..Default::default()
         };
-        let request = |into, cancel_flag| v1::GetIntoRequest { get: Some(get), into, want_sums: false, cancel_flag };
+        let loan_files = slots.as_ref().map(|(slots, _)| slots.files()).unwrap_or_default();
+        let request =
+            |into, cancel_flag| v1::GetIntoRequest { get: Some(get), into, want_sums: false, cancel_flag, loan_files };
         let reply = self.client.call_with_memory(borrowed, buffers.iter(), left, request).await;
         // Another attempt must not use the same memory.
-        let reply = reply.map_err(|e| if e.in_doubt || e.is_timeout() { e.not_retryable() } else { e })?;
+        let (reply, socket) = reply.map_err(|e| if e.in_doubt || e.is_timeout() { e.not_retryable() } else { e })?;
         if reply.items.len() != items.len() {
             return Err(Error::protocol("the answer to get_into has another number of items than the request"));
         }
@@ -162,7 +170,11 @@ impl Namespace {
             true => GetResult::from_proto(&reply, item),
             false => Err(Error::protocol("the items in the answer to get_into are out of order")),
         };
-        reply.items.into_iter().zip(items).enumerate().map(read).collect()
+        let got: Vec<_> = reply.items.into_iter().zip(items).enumerate().map(read).collect::<Result<_>>()?;
+        if let (Some(loan), Some((slots, first))) = (reply.loan, slots) {
+            slots.add(&loan, socket, first, |item| Some(got.get(item)?.len as u64))?;
+        }
+        Ok(got)
     }
 
     /// Looks up one prefix, leases its cached blocks, and returns their addresses in the memory of the server. `parts`
@@ -226,13 +238,14 @@ impl Namespace {
 impl Client {
     /// Makes a call that names memory. If it fails, [`Error::in_doubt`] says whether the server may still use the
     /// memory, and [`Error::is_region_refused`] whether the bytes must be sent instead. `request` gets the memory and the cancel flag in the form of the protocol.
+    /// The reply comes with the descriptor that has travelled beside it.
     pub(crate) async fn call_with_memory<'p, Req: BlockRequest>(
         &self,
         mut borrowed: PooledConnection<'_>,
         buffers: impl Iterator<Item = &'p MemorySlice> + Clone,
         left: Duration,
         request: impl FnOnce(Vec<v1::Scatter>, Option<v1::CancelFlag>) -> Req,
-    ) -> Result<Req::Reply> {
+    ) -> Result<(Req::Reply, Option<OwnedFd>)> {
         let shared = &self.shared;
         let flag = match shared.cancel_flags.take(borrowed.conn().server.clone()) {
             Ok(flag) => flag,
@@ -264,6 +277,7 @@ impl Client {
         };
         let request = request(named, cancel_flag).pack();
         let answer = bounded(Req::METHOD, left, borrowed.conn().call(Req::METHOD, request)).await;
+        let descriptor = borrowed.conn().frames().take_descriptor();
         let is_lost = answer.as_ref().is_err_and(Error::is_unreachable);
         match shared.block_answered(borrowed, answer) {
             Err(mut e) if is_lost => {
@@ -283,7 +297,7 @@ impl Client {
                     buffers.flat_map(MemorySlice::regions).for_each(|region| region.forget(instance));
                     shared.cancel_flags.forget(instance);
                 }
-                Req::unpack(answer?)
+                Ok((Req::unpack(answer?)?, descriptor))
             }
         }
     }
@@ -347,7 +361,7 @@ impl Client {
 
     /// Registers a region before its first use, so that the first call is faster. Returns `false` if the transport does
     /// not support regions, or the region cannot be shared or is refused. For memory on a GPU, registers the host memory through which its blocks pass,
-    /// and connects to the tier `gpu`.
+    /// starts to pin the server's memory, and connects to the tier `gpu`.
     ///
     /// # Errors
     /// `unreachable` if the server does not answer.
@@ -368,6 +382,7 @@ impl Client {
             borrowed.give_back_unused();
             false
         };
+        staged.into_iter().for_each(|staged| pin_new_files(self, staged));
         if let (Some(staged), Some(server)) = (staged, shared.socket())
             && let Some(tier) = staged.tier(&server, &shared.hello().tenant)
         {

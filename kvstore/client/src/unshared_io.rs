@@ -257,7 +257,8 @@ impl<'a> UnsharedCall<'a> {
     async fn load_chunk(&self, pool: &Arc<ChunkPool>, items: &[GetItem], to: &[MemorySlice]) -> Result<Vec<GetResult>> {
         let Some(chunk) = self.take(pool, Direction::Load).await else { return self.through_socket(items, to).await };
         let (places, to) = (chunk.slices(to.iter().map(MemorySlice::len)), to.to_vec());
-        let mut got = chunk.lend(self.namespace.get_into_shared(items, &places, self.lease, &self.rest())).await?;
+        let mut got =
+            chunk.lend(self.namespace.get_into_shared(items, &places, self.lease, &self.rest(), None)).await?;
         // The server cannot access the memory of the engine.
         got.iter_mut().for_each(|got| got.in_doubt = false);
         let copy = move |part: usize, range: Range<u64>| {

@@ -5,7 +5,7 @@
 //! get     DRAM slot, or NVMe -> slot (promoted) -> caller
 //! evict   ahead of demand: drop DRAM copies that NVMe has, then the coldest blocks
 //! ```
-//! [`BlockStore`] serves requests ([`put`], [`upload`], [`get`], [`mapped`], [`lookup`], [`transfer`], `control`). It leaves all
+//! [`BlockStore`] serves requests ([`put`], [`upload`], [`get`], [`mapped`], [`loans`], [`lookup`], [`transfer`], `control`). It leaves all
 //! other work to components, which own their state and their tasks and never call back into it. Each component uses only those
 //! below it:
 //!
@@ -50,6 +50,7 @@ mod index_sort;
 pub mod journal;
 mod leases;
 mod lifecycle;
+pub mod loans;
 pub mod lookup;
 mod maintenance;
 pub mod mapped;
@@ -122,6 +123,7 @@ pub struct BlockStore {
     secret: DigestKey,
     reservations: Arc<Mutex<Reservations>>,
     mapped: Arc<mapped_slots::Mapped>,
+    lent_bytes: AtomicU64,
     unsaved: Arc<unsaved::Unsaved>,
     dram_refused: usage::RefusedBytes,
     /// Admits one [`dram_hold::DramHold`] at a time.

@@ -85,6 +85,7 @@ impl BlockStore {
             unsaved,
             dram_refused: RefusedBytes::default(),
             hold_turn: Semaphore::new(1),
+            lent_bytes: AtomicU64::new(0),
             first_hit_ms: AtomicU64::new(0),
             storage,
             write_queue,

@@ -208,9 +208,15 @@ impl BlockStore {
     }
 
     /// A file of the arena for a process of this instance. From then on, the end of the process is detected.
-    pub fn open_arena_file(&self, caller: Caller, pid: u32, nonce: u64) -> Result<(std::fs::File, u64)> {
+    pub fn open_arena_file(
+        &self,
+        caller: Caller,
+        pid: u32,
+        nonce: u64,
+        is_writable: bool,
+    ) -> Result<(std::fs::File, u64)> {
         self.mapped.admit(caller.instance, pid)?;
-        self.storage.arena.open_file(caller.tenant, nonce)
+        self.storage.arena.open_file(caller.tenant, nonce, is_writable)
     }
 }
 

@@ -320,6 +320,7 @@ impl BlockStore {
             token_ids: Arc::clone(&block.token_ids),
             slot,
             written: 0,
+            lent: None,
             sums: RunningSums::default(),
         };
         let ends = self.clock.monotonic().after(self.config.limits.reservation_term());
@@ -392,6 +393,7 @@ impl BlockStore {
         client_sums: &[u32],
     ) -> Result<CommittedPart> {
         let mut reservation = self.reservations.lock().take(id, caller.tenant)?;
+        reservation.accept_lent();
         let (written, wanted) = (reservation.written, reservation.meta.len);
         if reservation.slot.is_some() && written != wanted {
             self.reservations.lock().give_back(id, reservation);

@@ -18,6 +18,8 @@ use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::ids::PartId;
 use kvkeep_core::{Error, ErrorKind, InstanceId, Instant, PartMeta, Priority, RequestId, Result, TenantId};
 use kvkeep_tiers::dram::Reserved;
+use kvkeep_tiers::io::IoBuf;
+use parking_lot::Mutex;
 
 /// A tenant with at most one of this many equal shares of the limit has reserved little.
 const SMALL_SHARE: u64 = 16;
@@ -51,6 +53,22 @@ pub struct Reservation<S = Reserved> {
     pub written: u32,
     /// Their checksums.
     pub sums: RunningSums,
+    /// Set if the client fills the slot itself.
+    pub lent: Option<LentMemory>,
+}
+
+/// Keeps the memory of a slot until its commit, or until both its reservation and its loan have ended.
+pub type LentMemory = Arc<Mutex<Option<IoBuf>>>;
+
+impl Reservation {
+    /// Takes a lent slot back from the client that has filled it, and computes its checksums.
+    pub(super) fn accept_lent(&mut self) {
+        let Some(lent) = self.lent.take() else { return };
+        if let Some(memory) = lent.lock().take() {
+            self.sums.add(&memory.as_slice()[..self.meta.len as usize]);
+            self.written = self.meta.len;
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -150,7 +168,8 @@ impl<S> Reservations<S> {
         request: &RequestId,
     ) -> Option<Instant> {
         let id = *self.by_part.get(part)?;
-        let unheard_of = |r: &Reservation<S>| r.written == 0 && r.instance == instance && r.request == *request;
+        let unheard_of =
+            |r: &Reservation<S>| r.written == 0 && r.lent.is_none() && r.instance == instance && r.request == *request;
         if matches!(&self.entries.get(&id)?.state, ReservationState::Idle(reservation) if unheard_of(reservation)) {
             self.forget(id);
         }

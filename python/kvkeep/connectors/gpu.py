@@ -25,17 +25,19 @@ def current_stream(number: int) -> int:
 
 
 @functools.cache
-def _open(number: int, chunk_bytes: int) -> kvkeep.Gpu:
+def _open(number: int, chunk_bytes: int, direct_copies: bool) -> kvkeep.Gpu:
     # At least four chunks: saves use only half of them.
-    return kvkeep.Gpu(number, staging_bytes=max(STAGING_BYTES, 4 * chunk_bytes), chunk_bytes=chunk_bytes)
+    staging_bytes = max(STAGING_BYTES, 4 * chunk_bytes)
+    return kvkeep.Gpu(number, staging_bytes=staging_bytes, chunk_bytes=chunk_bytes, direct_copies=direct_copies)
 
 
 class GpuMemory:
     """Memory of blocks on a GPU. It must stay allocated as long as this object."""
 
-    def __init__(self, number: int, allocations: Iterable[tuple[int, int]], block_bytes: int):
+    def __init__(self, number: int, allocations: Iterable[tuple[int, int]], block_bytes: int, direct_copies: bool = True):
         """`allocations`: addresses and sizes."""
-        self._number, self._gpu = number, _open(number, max(_CHUNK_BYTES, block_bytes))
+        self._number, self._gpu = number, _open(number, max(_CHUNK_BYTES, block_bytes), direct_copies)
+        self.direct_copies: bool = self._gpu.direct_copies
         # Slices of this memory find their region by its address, as long as it exists.
         self.regions = [self._gpu.region(address, size) for address, size in allocations]
 

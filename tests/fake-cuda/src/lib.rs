@@ -6,6 +6,8 @@
 //!   are wrong.
 //! - The copies of a batch run in reverse order, so bytes are wrong if one depends on another.
 //! - If memory is freed or unregistered before a copy of it has run, all later calls fail, as after error 700 of a GPU.
+//! - A copy must lie within one allocation and one registration. Read-only memory needs its flag, and no copy may write to it.
+//! - Strided copies obey the limits of their pitches, and are refused within the device, where a GPU may refuse them.
 //! - While a graph is captured, unsafe calls fail on threads that have not relaxed their capture mode.
 //!
 //! | environment variable | meaning |
@@ -14,6 +16,7 @@
 //! | `FAKE_CUDA_FAIL=function:n:code,...` | The n-th call of a function fails with this code. The function `copy` is a copy on its stream |
 //! | `FAKE_CUDA_DELAY_US=200` | The longest pause before a copy |
 //! | `FAKE_CUDA_VERSION=13000` | The version that the driver reports |
+//! | `FAKE_CUDA_MAX_PITCH=2147483647`, `FAKE_CUDA_READ_ONLY=1`, `FAKE_CUDA_HOST_POINTER=1` | The device attributes 11, 113 and 91 |
 //! | `FAKE_CUDA_SEED=1` | The seed of the pauses |
 //! | `FAKE_CUDA_MBPS=0` | The speed of copies between host and device, in MB/s. 0 is the speed of the memory |
 //! | `FAKE_CUDA_JOURNAL=FILE` | The driver lists copies to shared memory that have not ended in this file, see [`journal`] |
@@ -55,6 +58,7 @@ pub(crate) const NOT_READY: c_int = 600;
 pub(crate) const ILLEGAL_ADDRESS: c_int = 700;
 pub(crate) const ALREADY_REGISTERED: c_int = 712;
 pub(crate) const NOT_REGISTERED: c_int = 713;
+pub(crate) const NOT_SUPPORTED: c_int = 801;
 const CAPTURE_UNSUPPORTED: c_int = 900;
 
 /// After one of these errors, a GPU accepts no call any more.
@@ -73,6 +77,8 @@ pub(crate) struct Driver {
     /// Whether a thread captures a graph.
     is_capturing: AtomicBool,
     captured_stream: AtomicUsize,
+    pub(crate) is_stalled: AtomicBool,
+    pub(crate) is_discarding: AtomicBool,
     /// Bytes from host to device, from device to host, and within the device.
     pub(crate) copied: [AtomicU64; 3],
     /// Copies of host memory that is not registered.
@@ -92,6 +98,8 @@ pub(crate) static DRIVER: LazyLock<Driver> = LazyLock::new(|| {
         is_initialized: AtomicBool::new(false),
         is_capturing: AtomicBool::new(false),
         captured_stream: AtomicUsize::new(0),
+        is_stalled: AtomicBool::new(false),
+        is_discarding: AtomicBool::new(false),
         copied: Default::default(),
         unregistered: AtomicU64::new(0),
     }
@@ -230,6 +238,43 @@ pub unsafe extern "C" fn fake_cuda_fail(name: *const c_char, nth: u64, code: c_i
     DRIVER.failures.lock().push((name, nth, code));
 }
 
+/// For tests: whether submitted copies wait instead of running.
+#[unsafe(no_mangle)]
+pub extern "C" fn fake_cuda_stall(on: c_int) {
+    DRIVER.is_stalled.store(on != 0, SeqCst);
+}
+
+/// For benchmarks: whether copies are dropped at once, so that they cost the processor nothing.
+#[unsafe(no_mangle)]
+pub extern "C" fn fake_cuda_discard(on: c_int) {
+    DRIVER.is_discarding.store(on != 0, SeqCst);
+}
+
+/// For tests: the number of calls of a function so far.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn fake_cuda_calls(name: *const c_char) -> u64 {
+    DRIVER.calls.lock().get(&*unsafe { CStr::from_ptr(name) }.to_string_lossy()).copied().unwrap_or(0)
+}
+
+/// For tests: the bytes that were copied from the device to the host so far.
+#[unsafe(no_mangle)]
+pub extern "C" fn fake_cuda_to_host_bytes() -> u64 {
+    DRIVER.copied[1].load(SeqCst)
+}
+
+pub(crate) const MAX_PITCH: c_uint = 11;
+pub(crate) const CAN_USE_HOST_POINTER: c_uint = 91;
+pub(crate) const READ_ONLY_SUPPORTED: c_uint = 113;
+
+pub(crate) fn attribute(number: c_uint) -> CudaResult<u64> {
+    match number {
+        MAX_PITCH => Ok(env("FAKE_CUDA_MAX_PITCH", c_int::MAX as u64)),
+        CAN_USE_HOST_POINTER => Ok(env("FAKE_CUDA_HOST_POINTER", 1)),
+        READ_ONLY_SUPPORTED => Ok(env("FAKE_CUDA_READ_ONLY", 1)),
+        _ => Err(INVALID_VALUE),
+    }
+}
+
 fn devices() -> c_int {
     env("FAKE_CUDA_DEVICES", 1) as c_int
 }
@@ -245,6 +290,11 @@ api! {
     cuDeviceGet(device: *mut c_int, ordinal: c_int) {
         if !(0..devices()).contains(&ordinal) { return Err(INVALID_DEVICE); }
         *device = ordinal;
+        Ok(())
+    }
+    cuDeviceGetAttribute(value: *mut c_int, number: c_uint, device: c_int) {
+        if !(0..devices()).contains(&device) { return Err(INVALID_DEVICE); }
+        *value = attribute(number)? as c_int;
         Ok(())
     }
     cuDeviceGetName(name: *mut c_char, len: c_int, _device: c_int) {
@@ -290,6 +340,7 @@ fn error_name(code: c_int) -> &'static CStr {
         ILLEGAL_ADDRESS => c"CUDA_ERROR_ILLEGAL_ADDRESS",
         ALREADY_REGISTERED => c"CUDA_ERROR_HOST_MEMORY_ALREADY_REGISTERED",
         NOT_REGISTERED => c"CUDA_ERROR_HOST_MEMORY_NOT_REGISTERED",
+        NOT_SUPPORTED => c"CUDA_ERROR_NOT_SUPPORTED",
         CAPTURE_UNSUPPORTED => c"CUDA_ERROR_STREAM_CAPTURE_UNSUPPORTED",
         _ => c"CUDA_ERROR_UNKNOWN",
     }

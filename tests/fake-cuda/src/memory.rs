@@ -8,7 +8,8 @@ use std::sync::LazyLock;
 use parking_lot::Mutex;
 
 use crate::{
-    ALREADY_REGISTERED, CudaResult, INVALID_VALUE, NOT_REGISTERED, OUT_OF_MEMORY, api, env, need_context, stream,
+    ALREADY_REGISTERED, CudaResult, INVALID_VALUE, NOT_REGISTERED, NOT_SUPPORTED, OUT_OF_MEMORY, READ_ONLY_SUPPORTED,
+    api, attribute, env, need_context, stream,
 };
 
 /// The page size of a GPU.
@@ -42,8 +43,8 @@ struct Shareable {
 #[derive(Default)]
 struct Addresses {
     device: BTreeMap<usize, DeviceMemory>,
-    /// Registered host memory: its address and size.
-    host: BTreeMap<usize, usize>,
+    /// Registered host memory: its address, its size, and whether copies may write to it.
+    host: BTreeMap<usize, (usize, bool)>,
     shareable: HashMap<u64, Shareable>,
     /// Reserved addresses and their size.
     reserved: BTreeMap<usize, usize>,
@@ -88,7 +89,28 @@ pub(crate) fn is_device(at: usize) -> bool {
 
 pub(crate) fn is_registered(at: usize, bytes: usize) -> bool {
     let addresses = ADDRESSES.lock();
-    addresses.host.range(..=at).next_back().is_some_and(|(start, len)| at + bytes <= start + len)
+    addresses.host.range(..=at).next_back().is_some_and(|(start, (len, _))| at + bytes <= start + len)
+}
+
+/// Refuses a range that is only partly within a registration, and a write to read-only memory.
+pub(crate) fn check_host(at: usize, bytes: usize, is_written: bool) -> CudaResult {
+    let addresses = ADDRESSES.lock();
+    let overlapping = addresses.host.range(..at + bytes).next_back().filter(|(start, (len, _))| *start + len > at);
+    let is_valid = overlapping.is_none_or(|(&start, &(len, is_writable))| {
+        start <= at && at + bytes <= start + len && (is_writable || !is_written)
+    });
+    if is_valid { Ok(()) } else { Err(INVALID_VALUE) }
+}
+
+/// Faults the pages in, as pinning does. This fails if one is not mapped, or not with this access.
+fn populate(at: usize, bytes: usize, is_writable: bool) -> CudaResult {
+    let before = at % unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as usize;
+    let advice = if is_writable { libc::MADV_POPULATE_WRITE } else { libc::MADV_POPULATE_READ };
+    if unsafe { libc::madvise((at - before) as *mut c_void, before + bytes, advice) } == 0 {
+        Ok(())
+    } else {
+        Err(INVALID_VALUE)
+    }
 }
 
 /// For tests: treats host memory as device memory, so that an engine on the CPU can test the path for GPUs.
@@ -183,14 +205,18 @@ api! {
         stream::wait_for_all();
         ADDRESSES.lock().remove(at)
     }
-    cuMemHostRegister_v2(at: usize, bytes: usize, _flags: c_uint) {
+    cuMemHostRegister_v2(at: usize, bytes: usize, flags: c_uint) {
+        const READ_ONLY: c_uint = 8;
         need_context()?;
-        if at == 0 || bytes == 0 { return Err(INVALID_VALUE); }
+        if at == 0 || bytes == 0 || flags > 0xf { return Err(INVALID_VALUE); }
+        let is_writable = flags & READ_ONLY == 0;
+        if !is_writable && attribute(READ_ONLY_SUPPORTED)? == 0 { return Err(NOT_SUPPORTED); }
+        populate(at, bytes, is_writable)?;
         let mut addresses = ADDRESSES.lock();
-        if addresses.host.range(..at + bytes).next_back().is_some_and(|(start, len)| start + len > at) {
+        if addresses.host.range(..at + bytes).next_back().is_some_and(|(start, (len, _))| start + len > at) {
             return Err(ALREADY_REGISTERED);
         }
-        addresses.host.insert(at, bytes);
+        addresses.host.insert(at, (bytes, is_writable));
         Ok(())
     }
     cuMemHostUnregister(at: usize) {

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 
 use crate::journal::{self, SubmittedCopy};
-use crate::memory::{is_device, is_registered, readable};
+use crate::memory::{check_host, is_device, is_registered, readable};
 use crate::{
-    CudaResult, DRIVER, ILLEGAL_ADDRESS, INVALID_HANDLE, INVALID_VALUE, NOT_READY, OUT_OF_MEMORY, api, env,
-    need_context, permanent_error, planned_failure,
+    CAN_USE_HOST_POINTER, CudaResult, DRIVER, ILLEGAL_ADDRESS, INVALID_HANDLE, INVALID_VALUE, MAX_PITCH, NOT_READY,
+    OUT_OF_MEMORY, api, attribute, env, need_context, permanent_error, planned_failure,
 };
 
 /// A wait ends after this time if the device has failed.
@@ -177,6 +177,9 @@ impl Operation {
     fn run(self) -> CudaResult {
         match self {
             Self::Copy { to, from, bytes, is_registered: was_registered, entry } => {
+                while DRIVER.is_stalled.load(SeqCst) {
+                    std::thread::sleep(Duration::from_millis(1));
+                }
                 let is_gone = |at| !is_device(at) && !is_registered(at, bytes);
                 if was_registered && (is_gone(to) || is_gone(from)) {
                     return Err(ILLEGAL_ADDRESS);
@@ -236,8 +239,12 @@ fn copy(to: usize, from: usize, bytes: usize) -> CudaResult {
 }
 
 fn submit(to: usize, from: usize, bytes: usize, stream: usize) -> CudaResult {
+    if DRIVER.is_discarding.load(SeqCst) {
+        return Ok(());
+    }
     need_context()?;
     let stream = Stream::of(stream)?;
+    check_host(to, bytes, true).and(check_host(from, bytes, false))?;
     let is_wrong = |at| is_device(at) && readable(at, bytes).is_none();
     if is_wrong(to) || is_wrong(from) {
         return Err(INVALID_VALUE);
@@ -265,7 +272,50 @@ unsafe fn submit_batch(
         return Err(INVALID_VALUE);
     }
     let [to, from, bytes] = lists.map(|list| unsafe { std::slice::from_raw_parts(list, count) });
+    if attribute(CAN_USE_HOST_POINTER)? == 0 && to.iter().chain(from).any(|at| is_registered(*at, 1)) {
+        return Err(ILLEGAL_ADDRESS);
+    }
     (0..count).rev().try_for_each(|n| submit(to[n], from[n], bytes[n], stream))
+}
+
+/// The source or the destination in `CUDA_MEMCPY2D`.
+#[repr(C)]
+struct PitchedMemory {
+    x_bytes: usize,
+    y: usize,
+    memory_type: c_uint,
+    host: usize,
+    device: usize,
+    array: usize,
+    pitch: usize,
+}
+
+/// `CUDA_MEMCPY2D`.
+#[repr(C)]
+pub struct PitchedCopy {
+    from: PitchedMemory,
+    to: PitchedMemory,
+    width: usize,
+    height: usize,
+}
+
+impl PitchedCopy {
+    /// Checks one side, and returns the address of its first row.
+    fn start(&self, side: &PitchedMemory, is_written: bool) -> CudaResult<usize> {
+        const HOST: c_uint = 1;
+        const DEVICE: c_uint = 2;
+        if self.height == 0 || side.pitch < self.width + side.x_bytes || side.pitch as u64 > attribute(MAX_PITCH)? {
+            return Err(INVALID_VALUE);
+        }
+        let (ahead, span) = (side.y * side.pitch + side.x_bytes, (self.height - 1) * side.pitch + self.width);
+        match side.memory_type {
+            HOST if !is_device(side.host) => {
+                check_host(side.host + ahead, span, is_written).map(|()| side.host + ahead)
+            }
+            DEVICE if readable(side.device + ahead, span).is_some() => Ok(side.device + ahead),
+            _ => Err(INVALID_VALUE),
+        }
+    }
 }
 
 api! {
@@ -283,6 +333,12 @@ api! {
         submit_batch([to, from, bytes], count, (attributes, first_copies, attribute_count), stream)
     }
     cuMemcpyAsync(to: usize, from: usize, bytes: usize, stream: usize) { submit(to, from, bytes, stream) }
+    cuMemcpy2DAsync_v2(copy: *const PitchedCopy, stream: usize) {
+        let copy = &*copy;
+        let (to, from) = (copy.start(&copy.to, true)?, copy.start(&copy.from, false)?);
+        if copy.to.memory_type == copy.from.memory_type { return Err(INVALID_VALUE); }
+        (0..copy.height).rev().try_for_each(|n| submit(to + n * copy.to.pitch, from + n * copy.from.pitch, copy.width, stream))
+    }
     cuMemsetD8Async(to: usize, value: u8, bytes: usize, stream: usize) {
         Stream::of(stream)?.push(Operation::Fill { to, value, bytes });
         Ok(())

@@ -57,8 +57,8 @@ fn get_into(handle: Handle, key: &Bytes, runs: Vec<v1::RegionRuns>, cancel_flag:
     Message::GetInto(v1::GetIntoRequest {
         get: Some(get),
         into: vec![v1::Scatter { runs }],
-        want_sums: false,
         cancel_flag,
+        ..Default::default()
     })
 }
 

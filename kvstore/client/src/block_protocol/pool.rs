@@ -112,6 +112,11 @@ impl PooledConnection<'_> {
         self.conn.as_ref().is_some_and(|c| c.hello.may_map)
     }
 
+    /// Whether the server lends slots of its arena over it.
+    pub(crate) fn may_borrow(&self) -> bool {
+        self.conn.as_ref().is_some_and(|c| c.hello.may_map && c.hello.has("loans"))
+    }
+
     /// Gives the connection back if no call on it has been answered. If it was to test the server, the next call does so.
     pub(crate) fn give_back_unused(self) {
         self.pool.breaker.not_tested();

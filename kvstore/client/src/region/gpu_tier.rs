@@ -245,7 +245,7 @@ impl Agent {
         let files = reserve(conn, v1::GpuReserveRequest::default()).await?.files;
         let mut memory = Vec::new();
         for file in 0..files {
-            let request = Message::OpenFile(v1::OpenFileRequest { file: file.into() });
+            let request = Message::OpenFile(v1::OpenFileRequest { file: file.into(), writable: false });
             let Message::OpenFileReply(reply) = conn.call("open_file", request).await? else {
                 return Err(Error::protocol("the answer to open_file has the wrong type"));
             };

@@ -6,7 +6,7 @@
 //! compare the generation of the slot after each copy.
 
 use std::collections::HashMap;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
@@ -183,17 +183,8 @@ impl Files {
             *used = Instant::now();
             return Ok(Arc::clone(file));
         }
-        let request = Message::OpenFile(v1::OpenFileRequest { file: nonce });
-        let Message::OpenFileReply(reply) = conn.call("open_file", request).await? else {
-            return Err(Error::protocol("the answer to open_file has the wrong type"));
-        };
-        let descriptor = conn
-            .frames()
-            .take_descriptor()
-            .ok_or_else(|| Error::protocol("the answer to open_file has no descriptor"))?;
-        let bytes = usize::try_from(reply.length)
-            .map_err(|_| Error::protocol("an arena file is larger than the address space"))?;
-        let mapped = Memory::map_arena(descriptor.as_fd(), bytes);
+        let (descriptor, bytes) = open_file(conn, nonce, false).await?;
+        let mapped = Memory::map_arena(descriptor.as_fd(), bytes, false);
         let mapped =
             mapped.map_err(|e| Error::config("an arena file cannot be mapped").with("bytes", bytes).caused_by(e))?;
         let mapped = Arc::new(if table == PageTable::Filled { mapped.populated() } else { mapped });
@@ -201,6 +192,19 @@ impl Files {
         self.expiry.get_or_init(|| tokio::spawn(Self::expire(Arc::downgrade(self))));
         Ok(mapped)
     }
+}
+
+/// Asks the server for a file of its arena. Returns its descriptor and size.
+pub(crate) async fn open_file(conn: &mut Conn, nonce: u64, writable: bool) -> Result<(OwnedFd, usize)> {
+    let request = Message::OpenFile(v1::OpenFileRequest { file: nonce, writable });
+    let Message::OpenFileReply(reply) = conn.call("open_file", request).await? else {
+        return Err(Error::protocol("the answer to open_file has the wrong type"));
+    };
+    let descriptor =
+        conn.frames().take_descriptor().ok_or_else(|| Error::protocol("the answer to open_file has no descriptor"))?;
+    let bytes =
+        usize::try_from(reply.length).map_err(|_| Error::protocol("an arena file is larger than the address space"))?;
+    Ok((descriptor, bytes))
 }
 
 /// Checks that a hit is within its file.

@@ -77,10 +77,10 @@ impl Memory {
         Ok(Self::of(mapping, Some((descriptor, start))).populated())
     }
 
-    /// Maps a file of the server's arena for reading. Child processes do not get the mapping, because they could read it without a
+    /// Maps a file of the server's arena. Child processes do not get the mapping, because they could read it without a
     /// lease.
-    pub(crate) fn map_arena(descriptor: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
-        let mapping = map_file(descriptor, 0, bytes, false)?;
+    pub(crate) fn map_arena(descriptor: BorrowedFd<'_>, bytes: usize, is_writable: bool) -> io::Result<Self> {
+        let mapping = map_file(descriptor, 0, bytes, is_writable)?;
         mapping.exclude_from_children()?;
         let mut memory = Self::of(mapping, None);
         memory.only_in = Some(process::current());
@@ -283,7 +283,7 @@ mod tests {
             let start = format!("{:x}-", at.addr());
             std::fs::read_to_string("/proc/self/maps").unwrap().lines().any(|line| line.starts_with(&start))
         };
-        let mut memory = Memory::map_arena(Memory::new(4096).unwrap().file().unwrap().0, 4096).unwrap();
+        let mut memory = Memory::map_arena(Memory::new(4096).unwrap().file().unwrap().0, 4096, false).unwrap();
         assert!(memory.is_mapped());
         // In a child, something else can be at this address.
         memory.only_in = Some(process::current() + 1);

@@ -17,7 +17,8 @@
 //! `memory` has the mappings, `sink` writes the parts that arrive over a socket. [`geometry`] converts block ids into
 //! slices, and [`maps`] finds the file of a mapping. [`mapped`] is the opposite direction: memory of the server that
 //! clients read in place. [`device`] has the interface of a GPU, [`staging`] the copies between it and `chunks` of shared
-//! memory, and [`gpu_tier`] the memory of a GPU that engines share.
+//! memory, and [`gpu_tier`] the memory of a GPU that engines share. A GPU also copies slots of the arena
+//! itself, if they are in `pinned_files` and it has a `loan` of them.
 
 pub(crate) mod cancel_flags;
 pub(crate) mod chunks;
@@ -25,9 +26,11 @@ pub(crate) mod copiers;
 pub mod device;
 pub mod geometry;
 pub mod gpu_tier;
+pub(crate) mod loan;
 pub mod mapped;
 pub mod maps;
 pub(crate) mod memory;
+pub(crate) mod pinned_files;
 mod sink;
 pub mod staging;
 pub(crate) mod unshared;

@@ -1,5 +1,5 @@
 //! Host memory between the store and a GPU. The server and the disk write blocks into it, and the GPU copies them from there, or in the
-//! opposite direction.
+//! opposite direction. With direct copies, the server lends the slots of parts in DRAM instead, and those bypass the chunk.
 //!
 //! ```text
 //! server ── block ──> chunk 1 ── copy ──> GPU        each chunk belongs to one call; while the GPU copies one,
@@ -10,15 +10,19 @@ use std::any::Any;
 use std::path::Path;
 use std::ptr::NonNull;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use kvkeep_core::{Error as CoreError, ErrorKind as CoreKind};
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use super::cancel_flags::CancelFlags;
 use super::chunks::{ChunkPool, StagingChunk};
-use super::device::{CopyEnd, CopyRun, Device, DeviceCopy, DeviceEvent, Direction, Gate};
+use super::device::{CopyEnd, CopyRun, Device, DeviceCopy, DeviceEvent, Direction, Gate, StridedRun};
 use super::gpu_tier::{GpuTierClient, Reservation, agent_socket};
+use super::loan::BorrowedSlots;
+use super::pinned_files::PinnedFiles;
 use super::{MemoryOwner, MemorySlice, Region};
 use crate::error::{Error, Result};
 use crate::process;
@@ -27,6 +31,15 @@ use crate::process;
 pub const STAGING_BYTES: usize = 256 << 20;
 /// Size of a chunk of it.
 pub const CHUNK_BYTES: usize = 16 << 20;
+/// Maximum number of chunks of one call that are in use at the same time.
+pub(crate) const MAX_CHUNKS: usize = 8;
+
+/// Returns the default limit of the server's memory that is pinned for a GPU: three quarters of the host's memory. All GPUs of a host
+/// pin the same pages.
+pub fn default_pinned_bytes() -> u64 {
+    let host = rustix::system::sysinfo();
+    (u128::from(host.totalram) * u128::from(host.mem_unit) / 4 * 3) as u64
+}
 
 /// The memory of a GPU, with host memory through which its blocks pass.
 #[derive(Debug)]
@@ -39,6 +52,12 @@ pub struct StagedDevice {
     process: u64,
     /// The tier `gpu` of each server.
     tiers: Mutex<Vec<Arc<GpuTierClient>>>,
+    /// `None`: direct copies are off.
+    pinned: Option<Arc<PinnedFiles>>,
+    direct_bytes: AtomicU64,
+    /// Limits the chunks that the server fills at the same time. More of them than processors would delay the first full chunk, and the
+    /// GPU would wait for it.
+    pub(crate) fills: Semaphore,
 }
 
 /// The place of a call in the work of a GPU. Each call needs its own.
@@ -49,6 +68,28 @@ pub struct DeviceOrder {
     gate: Arc<Gate>,
     /// The GPU, and the stream of the engine.
     engine: Option<(Arc<dyn Device>, u64)>,
+    /// The call is one piece of a transfer, whose other pieces pass the same gate.
+    is_piece: bool,
+}
+
+/// Lets the engine wait for the copies of a call that is dropped. So the memory belongs to the engine again.
+pub(crate) struct FencedAtEnd(pub(crate) DeviceOrder);
+
+impl FencedAtEnd {
+    /// Returns the order for a piece of this call. The end of a piece leaves the gate open.
+    pub(crate) fn piece(&self) -> DeviceOrder {
+        DeviceOrder { is_piece: true, ..self.0.clone() }
+    }
+}
+
+impl Drop for FencedAtEnd {
+    fn drop(&mut self) {
+        if !self.0.is_piece
+            && let Err(error) = self.0.fence()
+        {
+            tracing::warn!(%error, "a GPU cannot wait for the copies of a call that has ended");
+        }
+    }
 }
 
 impl PartialEq for DeviceOrder {
@@ -60,6 +101,20 @@ impl PartialEq for DeviceOrder {
 impl Eq for DeviceOrder {}
 
 impl DeviceOrder {
+    /// Lets the copies start without waiting for the engine's work, which must not use the memory of the call.
+    #[must_use]
+    pub fn at_once(self) -> Self {
+        Self { after: None, ..self }
+    }
+
+    /// Whether the GPU has finished the work that precedes the call, or has failed. This function does not wait.
+    pub fn is_due(&self) -> bool {
+        match (&self.engine, &self.after) {
+            (Some((device, _)), Some(after)) => device.has_reached(after).unwrap_or(true),
+            _ => true,
+        }
+    }
+
     /// Prevents further copies, and lets the stream of the engine wait on the GPU for those that have started. Work that is submitted to
     /// the stream from now on can use the memory of the call. This function does not wait.
     ///
@@ -82,6 +137,20 @@ impl StagedDevice {
     /// # Errors
     /// `config` if there are fewer than two chunks, or the memory cannot be allocated.
     pub fn new(device: Arc<dyn Device>, bytes: usize, chunk_bytes: usize) -> Result<Arc<Self>> {
+        Self::with_pinned_limit(device, bytes, chunk_bytes, default_pinned_bytes())
+    }
+
+    /// [`Self::new`] with a limit of the server's memory that is pinned for direct copies. With 0, or if the device fails their trial, all
+    /// blocks pass through the chunks.
+    ///
+    /// # Errors
+    /// As [`Self::new`].
+    pub fn with_pinned_limit(
+        device: Arc<dyn Device>,
+        bytes: usize,
+        chunk_bytes: usize,
+        max_pinned_bytes: u64,
+    ) -> Result<Arc<Self>> {
         let count = bytes.checked_div(chunk_bytes).unwrap_or_default();
         if count < 2 {
             return Err(Error::config("the memory between the store and a GPU needs at least two chunks")
@@ -95,12 +164,20 @@ impl StagedDevice {
         if let Err(error) = &registration {
             tracing::warn!(%error, "host memory is not registered with the GPU, so copies are slow");
         }
+        let pinned =
+            (registration.is_ok() && max_pinned_bytes > 0).then(|| PinnedFiles::new(&device, max_pinned_bytes));
+        if let Some(Err(error)) = &pinned {
+            tracing::warn!(%error, "the trial of direct copies has failed, so the processor copies all blocks for the GPU");
+        }
         Ok(Arc::new(Self {
             device,
             _registration: registration.ok(),
             chunks,
             process: process::current(),
             tiers: Mutex::default(),
+            pinned: pinned.and_then(Result::ok),
+            direct_bytes: AtomicU64::new(0),
+            fills: Semaphore::new(process::processors().min(MAX_CHUNKS)),
         }))
     }
 
@@ -111,12 +188,37 @@ impl StagedDevice {
     /// See [`Device::mark`].
     pub fn order(&self, stream: u64) -> kvkeep_core::Result<DeviceOrder> {
         let after = Some(self.device.mark(stream)?);
-        Ok(DeviceOrder { after, gate: Arc::default(), engine: Some((Arc::clone(&self.device), stream)) })
+        Ok(DeviceOrder { after, engine: Some((Arc::clone(&self.device), stream)), ..DeviceOrder::default() })
     }
 
     /// Returns the host memory through which blocks pass.
     pub(crate) fn host_memory(&self) -> &Region {
         &self.chunks.region
+    }
+
+    /// Whether direct copies are on, and have passed their trial.
+    pub fn has_direct_copies(&self) -> bool {
+        self.pinned.is_some()
+    }
+
+    /// Returns how much of the server's memory is pinned for this GPU.
+    pub fn pinned_bytes(&self) -> u64 {
+        self.pinned_files().map_or(0, |files| files.bytes())
+    }
+
+    /// Returns the bytes that the GPU has copied straight from and to the server's memory.
+    pub fn direct_bytes(&self) -> u64 {
+        self.direct_bytes.load(Ordering::Relaxed)
+    }
+
+    /// `None`: direct copies are off, or this is a forked child.
+    pub(crate) fn pinned_files(&self) -> Option<&Arc<PinnedFiles>> {
+        self.pinned.as_ref().filter(|_| process::current() == self.process)
+    }
+
+    /// Prepares to borrow slots for copies in this direction.
+    pub(crate) fn borrower(&self, direction: Direction) -> BorrowedSlots {
+        BorrowedSlots::within(self.pinned_files().map(|files| files.usable(direction)).unwrap_or_default())
     }
 
     /// Returns the largest part that can be copied.
@@ -147,17 +249,18 @@ impl StagedDevice {
     pub(crate) async unsafe fn copy(
         &self,
         direction: Direction,
+        strided: Vec<StridedRun>,
         runs: Vec<CopyRun>,
         order: &DeviceOrder,
         owner: MemoryOwner,
         until: Instant,
     ) -> kvkeep_core::Result<CopyEnd> {
-        if runs.is_empty() {
+        if strided.is_empty() && runs.is_empty() {
             return Ok(CopyEnd::Copied);
         }
         let copy = DeviceCopy { direction, runs, after: order.after.clone(), gate: Arc::clone(&order.gate), owner };
         // SAFETY: the caller promises it.
-        let mut end = unsafe { self.device.copy(copy) };
+        let mut end = unsafe { self.device.copy_strided(strided, copy) };
         let ended = match tokio::time::timeout_at(until, &mut end).await {
             Ok(ended) => ended,
             Err(_) => {
@@ -181,22 +284,31 @@ impl StagedDevice {
         self.chunks.take(direction, flags).await
     }
 
-    /// Copies parts between a chunk and the GPU, and waits for the end. Also copies parts to their slots in the tier `gpu`.
+    /// Copies parts between the GPU and a chunk or borrowed slots, and waits for the end. Also copies them to the tier `gpu`.
     pub(crate) async fn copy_chunk(
         self: &Arc<Self>,
-        chunk: &Arc<StagingChunk>,
+        (chunk, borrowed): (&Arc<StagingChunk>, &Arc<BorrowedSlots>),
         direction: Direction,
         parts: &[StagedPart<'_>],
         order: &DeviceOrder,
         tier: Option<&Arc<Reservation>>,
         until: Instant,
     ) -> kvkeep_core::Result<CopyEnd> {
-        let here = parts.iter().flat_map(|part| runs(direction, part.on_device, part.here, part.bytes));
+        let mut strided: Vec<_> = parts.iter().flat_map(StagedPart::strided_runs).collect();
+        let mut contiguous = Vec::new();
+        if !self.has_direct_copies() {
+            contiguous.extend(strided.drain(..).flat_map(|run| run.each_row(direction)));
+        }
         let slots = parts.iter().filter_map(|part| Some((part, part.slot?)));
-        let to_tier = slots.flat_map(|(part, slot)| runs(Direction::Save, part.on_device, slot, part.bytes));
-        let owner = Box::new((Arc::clone(chunk), Arc::clone(self), tier.cloned()));
+        contiguous.extend(slots.flat_map(|(part, slot)| runs(Direction::Save, part.on_device, slot, part.bytes)));
+        let owner = Box::new((Arc::clone(chunk), Arc::clone(borrowed), Arc::clone(self), tier.cloned()));
         // SAFETY: the creator of a slice promises that nobody else uses its memory during a call. `owner` keeps the chunk and the slots.
-        unsafe { self.copy(direction, here.chain(to_tier).collect(), order, owner, until).await }
+        let end = unsafe { self.copy(direction, strided, contiguous, order, owner, until).await }?;
+        if end == CopyEnd::Copied {
+            let bytes = parts.iter().filter(|part| part.lent.is_some()).map(|part| part.bytes).sum();
+            self.direct_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        Ok(end)
     }
 }
 
@@ -206,9 +318,38 @@ pub(crate) struct StagedPart<'a> {
     pub(crate) on_device: &'a MemorySlice,
     /// Its address in the chunk.
     pub(crate) here: u64,
+    /// The address of its slot in the arena, if the GPU copies that instead.
+    pub(crate) lent: Option<u64>,
     pub(crate) bytes: u64,
     /// The address of its reserved slot in the tier `gpu`.
     pub(crate) slot: Option<u64>,
+}
+
+impl StagedPart<'_> {
+    fn strided_runs(&self) -> Vec<StridedRun> {
+        let (mut strided, mut host, mut left) = (Vec::new(), self.lent.unwrap_or(self.here), self.bytes);
+        for (region, runs) in &self.on_device.runs {
+            let bytes = left.min(runs.bytes * u64::from(runs.count));
+            let (device, rows) = (region.as_ptr() as u64 + runs.offset, bytes / runs.bytes);
+            // A part that is smaller than its slice can end within a row.
+            for (device, row_bytes, rows) in
+                [(device, runs.bytes, rows), (device + rows * runs.stride, bytes % runs.bytes, 1)]
+            {
+                if row_bytes * rows > 0 {
+                    strided.push(StridedRun::new(
+                        host,
+                        device,
+                        row_bytes as usize,
+                        runs.stride as usize,
+                        rows as usize,
+                    ));
+                    host += row_bytes * rows;
+                }
+            }
+            left -= bytes;
+        }
+        strided
+    }
 }
 
 /// Returns the copies between a part in the memory of an engine and the same part at another address.

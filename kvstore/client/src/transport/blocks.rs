@@ -67,6 +67,8 @@ methods! {
     "commit": Commit(CommitRequest) -> CommitReply;
     "get_into": GetInto(GetIntoRequest) -> GetIntoReply;
     "locate": Locate(LocateRequest) -> LocateReply;
+    "list_files": ListFiles(ListFilesRequest) -> ListFilesReply;
+    "reserve": ReserveOnLoan(ReserveOnLoanRequest) -> ReserveOnLoanReply;
     "put_from": PutFrom(PutFromRequest) -> PutFromReply;
     "unregister_region": UnregisterRegion(UnregisterRegionRequest) -> UnregisterRegionReply;
 }

@@ -67,6 +67,7 @@ impl Api {
                 ("whole_put", true),
                 ("packed_keys", true),
                 ("locate", true),
+                ("loans", true),
                 ("archive", self.archive.is_some()),
                 ("encryption", self.namespaces.keys.is_some()),
             ]

@@ -61,6 +61,7 @@ roles! {
         Map: MapRequest,
         Locate: LocateRequest,
         OpenFile: OpenFileRequest,
+        ListFiles: ListFilesRequest,
         RegisterRegion: RegisterRegionRequest,
         UnregisterRegion: UnregisterRegionRequest,
     }
@@ -88,6 +89,7 @@ roles! {
         ReportGpu: ReportGpuRequest, // `kvkeep-agent` has the token of the engines.
         // Only in the block protocol:
         PutFrom: PutFromRequest,
+        ReserveOnLoan: ReserveOnLoanRequest,
     }
     Admin {
         Status: StatusRequest,
@@ -134,11 +136,14 @@ pub fn role_of(message: &Message) -> (&'static str, Role) {
         Message::Get(m) => of(m),
         Message::GetInto(m) => of(m),
         Message::Map(m) => of(m),
+        Message::Locate(m) => of(m),
         Message::OpenFile(m) => of(m),
+        Message::ListFiles(m) => of(m),
         Message::LatestEvent(m) => of(m),
         Message::RegisterRegion(m) => of(m),
         Message::UnregisterRegion(m) => of(m),
         Message::Reserve(m) => of(m),
+        Message::ReserveOnLoan(m) => of(m),
         Message::Write(m) => of(m),
         Message::Commit(m) => of(m),
         Message::PutFrom(m) => of(m),

@@ -111,6 +111,7 @@ fn reservation<S>(instance: InstanceId, tenant: TenantId, id: PartId, slot: S) -
         token_ids: std::sync::Arc::from([]),
         slot: Some(slot),
         written: 0,
+        lent: None,
         sums: RunningSums::default(),
     }
 }

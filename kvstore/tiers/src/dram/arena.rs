@@ -247,12 +247,17 @@ impl Arena {
         victims
     }
 
-    /// A file of this tenant, opened read-only, and its length in bytes. It is sent to a process that may map the arena. A
+    /// The nonces of the files of this tenant.
+    pub fn files_of(&self, tenant: TenantId) -> Vec<u64> {
+        self.shared().state.lock().all_files().filter(|f| f.tenant == Some(tenant)).map(|f| f.nonce).collect()
+    }
+
+    /// An open file of this tenant, and its length in bytes. It is sent to a process that may map the arena. A
     /// file belongs to the same tenant as long as it exists.
     ///
     /// # Errors
     /// `InvalidArgument` if the tenant has no such file (any more); `Io` if it cannot be opened.
-    pub fn open_file(&self, tenant: TenantId, nonce: u64) -> Result<(std::fs::File, u64)> {
+    pub fn open_file(&self, tenant: TenantId, nonce: u64, is_writable: bool) -> Result<(std::fs::File, u64)> {
         let found = {
             let state = self.shared().state.lock();
             let mut files = state.all_files();
@@ -260,8 +265,11 @@ impl Arena {
         };
         let (path, bytes) =
             found.ok_or_else(|| Error::new(ErrorKind::InvalidArgument, "the arena has no such file of this tenant"))?;
-        let file =
-            std::fs::File::open(&path).map_err(|e| io_error("cannot open an arena file for a reader", &path, &e))?;
+        let file = std::fs::File::options()
+            .read(true)
+            .write(is_writable)
+            .open(&path)
+            .map_err(|e| io_error("cannot open an arena file for a client", &path, &e))?;
         Ok((file, bytes))
     }
 

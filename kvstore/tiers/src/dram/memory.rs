@@ -167,7 +167,8 @@ impl Taken {
 
     pub(super) fn bytes(&self) -> &[u8] {
         // SAFETY: the memory is mapped and allocated as long as `mapping` exists. The bitmap ensures that no other `Taken` has
-        // these units, and `&self` excludes `bytes_mut`. Other processes do not write: the folder has mode 0700 and is locked.
+        // these units, and `&self` excludes `bytes_mut`. The folder has mode 0700 and is locked, and clients write to a lent slot
+        // only while an `IoBuf` of it exists.
         unsafe { std::slice::from_raw_parts(self.as_ptr(), self.len()) }
     }
 

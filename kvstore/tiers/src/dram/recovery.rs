@@ -1,6 +1,6 @@
 //! Takes over the files of the previous run: keeps intact slots, and removes everything else before new memory is allocated.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
@@ -26,6 +26,8 @@ use super::slot_ref::{MAX_FILES, MAX_GENERATION, Purpose, SlotAt};
 
 /// Threads that verify payloads at the start.
 const MAX_VERIFY_THREADS: usize = 8;
+/// Longest wait for clients that still write to slots which the previous run has lent to them.
+const WRITERS_WAIT: Duration = Duration::from_secs(2);
 
 /// The result of the recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -151,8 +153,9 @@ type ExaminedFile = Result<Examined, (PathBuf, io::Error)>;
 /// Maps and verifies the files, several at a time.
 fn examine_all(shared: &ArenaShared, kept: &[(u16, ArenaFileHeader)]) -> Vec<ExaminedFile> {
     let threads = std::thread::available_parallelism().map_or(1, usize::from).min(MAX_VERIFY_THREADS);
+    let until = Instant::now() + WRITERS_WAIT;
     let one = |(index, header): &(u16, ArenaFileHeader)| {
-        examine(shared, *index, header).map_err(|e| (path_of(&shared.config.dir, *index), e))
+        examine(shared, *index, header, until).map_err(|e| (path_of(&shared.config.dir, *index), e))
     };
     std::thread::scope(|scope| {
         let shares = kept.chunks(kept.len().div_ceil(threads).max(1));
@@ -162,9 +165,24 @@ fn examine_all(shared: &ArenaShared, kept: &[(u16, ArenaFileHeader)]) -> Vec<Exa
     })
 }
 
-fn examine(shared: &ArenaShared, index: u16, header: &ArenaFileHeader) -> io::Result<Examined> {
+/// Waits until no client has locked the file. Its GPU could otherwise overwrite a slot that this run has given to another part.
+fn wait_for_writers(file: &File, until: Instant) -> io::Result<()> {
+    loop {
+        match file.try_lock() {
+            Ok(()) => return file.unlock(),
+            Err(TryLockError::WouldBlock) if Instant::now() < until => std::thread::sleep(Duration::from_millis(10)),
+            Err(TryLockError::WouldBlock) => {
+                return Err(io::Error::other("the GPU of an engine may still write to it"));
+            }
+            Err(TryLockError::Error(error)) => return Err(error),
+        }
+    }
+}
+
+fn examine(shared: &ArenaShared, index: u16, header: &ArenaFileHeader, until: Instant) -> io::Result<Examined> {
     let path = path_of(&shared.config.dir, index);
     let file = OpenOptions::new().read(true).write(true).open(&path)?;
+    wait_for_writers(&file, until)?;
     let len = usize::try_from(header.bytes).map_err(io::Error::other)?;
     let mapping = ArenaMapping::new(&file, len, index, shared.config.huge_pages, shared.lock.clone())?;
     let mut file = ArenaFile::new(Arc::clone(&mapping), path, header.nonce)

@@ -36,6 +36,12 @@ pub(super) struct SlotEnd {
     pub(super) pins: AtomicU32,
 }
 
+impl SlotEnd {
+    fn file_and_offset(&self) -> (u64, u64) {
+        (self.nonce, u64::from(self.at.unit) * UNIT_BYTES as u64)
+    }
+}
+
 impl Drop for SlotEnd {
     fn drop(&mut self) {
         // If the arena was dropped before, there is no allocator, and the mapping ends by itself.
@@ -70,6 +76,11 @@ impl Reserved {
     /// Always `false`: a slot has at least one byte.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
+    }
+
+    /// The nonce of its file, and the offset of the payload there.
+    pub fn file_and_offset(&self) -> (u64, u64) {
+        self.memory.end().file_and_offset()
     }
 
     /// The tenant for which it was reserved.
@@ -157,6 +168,11 @@ impl Pinned {
             end.gauge.bytes.fetch_add(end.slot_bytes, Ordering::Relaxed);
         }
         Self { memory }
+    }
+
+    /// The nonce of its file, and the offset of the payload there.
+    pub fn file_and_offset(&self) -> (u64, u64) {
+        self.memory.end().file_and_offset()
     }
 
     /// The reference of the slot.

@@ -60,7 +60,12 @@ class _Run:
 
 
 def placement_of(
-    vllm_config: Any, kv_cache_config: Any, kv_caches: Mapping[str, torch.Tensor], shape: Shape, share: bool
+    vllm_config: Any,
+    kv_cache_config: Any,
+    kv_caches: Mapping[str, torch.Tensor],
+    shape: Shape,
+    share: bool,
+    direct_copies: bool = True,
 ) -> Placement:
     """`kv_caches`: the tensors by layer. Raises Unsupported if they cannot be copied."""
     groups = [kv_cache_config.kv_cache_groups[group.number] for group in shape.groups]
@@ -74,7 +79,7 @@ def placement_of(
         if (number := gpu.number_of(device)) is not None:
             _check_gpu(vllm_config)
             block_bytes = sum(max(group.stage_bytes) * group.pieces for group in shape.groups)
-            memory = gpu.GpuMemory(number, allocations, block_bytes)
+            memory = gpu.GpuMemory(number, allocations, block_bytes, direct_copies)
             regions = memory.regions
         elif device.type != "cpu":
             raise Unsupported(

@@ -7,17 +7,19 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use bytes::BytesMut;
+use futures_util::TryFutureExt as _;
 use kvkeep_core::{Error, ErrorKind, RequestId, Result};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::{CallContext, Envelope};
-use kvkeep_store::{Caller, failpoint};
+use kvkeep_store::{Caller, failpoint, loans};
 use kvkeep_wire::convert;
 use kvkeep_wire::frame::{self, Head, MAX_SUM_BYTES};
 use kvkeep_wire::reader::FrameReader;
 use kvkeep_wire::stream::{ReadHalf, WriteHalf};
 use tokio_util::sync::CancellationToken;
 
+use super::loan::{self, ReplyWithLoan};
 use super::payload::OpenWrites;
 use super::peer::{Peer, RunningCall, last_frame};
 use super::whole_put::WholePut;
@@ -271,7 +273,19 @@ impl ConnectionReader {
             Message::Map(mut m) => Ok(Some(Message::MapReply(map(&api, open(&mut m.ctx)?, m, may_map)?))),
             Message::Locate(m) if may_map => Ok(Some(Message::LocateReply(locate::serve(&api, hello, m)?))),
             Message::Locate(_) => Err(may_not_map()),
-            Message::OpenFile(m) => self.open_file(number, hello, m.file).await,
+            Message::OpenFile(m) => self.open_file(number, hello, m).await,
+            Message::ListFiles(_) | Message::ReserveOnLoan(_) if !may_map => Err(may_not_map()),
+            Message::ListFiles(_) => {
+                let (files, writable) = (loans::files_of(&api.blocks, hello.tenant), loan::may_write(hello));
+                Ok(Some(Message::ListFilesReply(v1::ListFilesReply { files, writable })))
+            }
+            Message::ReserveOnLoan(m) => {
+                let mut reserve = m.reserve.unwrap_or_default();
+                let call = open(&mut reserve.ctx)?;
+                let files = if loan::may_write(hello) { m.loan_files } else { Vec::new() };
+                self.spawn_lending(start(&call)?, async move { loan::reserve(&api, &call, reserve, &files).await })
+                    .await
+            }
             Message::Lookup(mut m) => {
                 let call = open(&mut m.ctx)?;
                 // A lookup can wait for another node.
@@ -302,7 +316,7 @@ impl ConnectionReader {
                 let get = get_into::GetInto::open(&api, hello, m)?;
                 let running = start(&get.get.call)?;
                 let stop = running.stop.clone();
-                self.spawn_call(running, async { get.run(stop).await.map(Message::GetIntoReply) }).await
+                self.spawn_lending(running, get.run(stop)).await
             }
             Message::PutFrom(m) => {
                 let put = put_from::PutFrom::open(&api, hello, m)?;
@@ -333,18 +347,23 @@ impl ConnectionReader {
         running: RunningCall,
         call: impl Future<Output = Result<Message>> + Send + 'static,
     ) -> Result<Option<Message>> {
+        self.spawn_lending(running, call.map_ok(|reply| (reply, None))).await
+    }
+
+    /// The same for a call whose reply can have a loan.
+    async fn spawn_lending(
+        &self,
+        running: RunningCall,
+        call: impl Future<Output = Result<ReplyWithLoan>> + Send + 'static,
+    ) -> Result<Option<Message>> {
         let mut call = Box::pin(call);
         // The first step is done here: to wake up another thread takes longer than to copy about 100 KiB.
         if let Poll::Ready(answer) = futures_util::poll!(&mut call) {
-            return answer.map(Some);
+            end_call(&self.peer, running, answer).await;
+            return Ok(None);
         }
         let peer = Arc::clone(&self.peer);
-        tokio::spawn(async move {
-            let (number, answer) = (running.call, call.await);
-            // The call must end before the client has the reply, because the client can then use its number again.
-            drop(running);
-            peer.answer(number, answer).await;
-        });
+        tokio::spawn(async move { end_call(&peer, running, call.await).await });
         Ok(None)
     }
 
@@ -367,7 +386,7 @@ impl ConnectionReader {
                 Ok(pending) => (Ok(Message::RegisterRegionReply(pending.reply())), Some(pending)),
                 Err(error) => (Err(error), None),
             };
-            drop(running); // as in `spawn_call`
+            drop(running); // as in `end_call`
             // If the client does not get the reply, the region is unregistered.
             if peer.send(&last_frame(number, answer), &[], None).await.is_ok()
                 && let Some(pending) = pending
@@ -379,17 +398,42 @@ impl ConnectionReader {
     }
 
     /// Sends the file descriptor of an arena file to a client that may map it.
-    async fn open_file(&self, number: u64, hello: &ClientHello, file: u64) -> Result<Option<Message>> {
+    async fn open_file(
+        &self,
+        number: u64,
+        hello: &ClientHello,
+        request: v1::OpenFileRequest,
+    ) -> Result<Option<Message>> {
+        let v1::OpenFileRequest { file, writable } = request;
+        if writable && !loan::may_write(hello) {
+            return Err(Error::new(
+                ErrorKind::Denied,
+                "only root and the server's user can write to its memory, with the role write",
+            ));
+        }
         let (api, via) = (&self.peer.api, self.peer.connection.via);
         let caller = Caller { instance: hello.instance, tenant: hello.tenant };
         let (descriptor, length) = match via {
-            Via::Unix { pid, .. } if via.may_map(&api.config.auth) => api.blocks.open_arena_file(caller, pid, file)?,
+            Via::Unix { pid, .. } if via.may_map(&api.config.auth) => {
+                api.blocks.open_arena_file(caller, pid, file, writable)?
+            }
             _ => return Err(may_not_map()),
         };
         failpoint::at("open_file.sent");
         let reply = last_frame(number, Ok(Message::OpenFileReply(v1::OpenFileReply { file, length })));
         let _ = self.peer.send(&reply, &[], Some(descriptor.as_fd())).await; // as in `answer`
         Ok(None)
+    }
+}
+
+async fn end_call(peer: &Peer, running: RunningCall, answer: Result<ReplyWithLoan>) {
+    let number = running.call;
+    // The call must end before the client has the reply, because the client can then use its number again.
+    drop(running);
+    match answer {
+        // If this fails, the connection is lost, and closing the descriptor ends the loan.
+        Ok((reply, Some(loan))) => drop(peer.send(&last_frame(number, Ok(reply)), &[], Some(loan.as_fd())).await),
+        answer => peer.answer(number, answer.map(|(reply, _)| reply)).await,
     }
 }
 

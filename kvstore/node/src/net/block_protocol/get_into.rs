@@ -2,7 +2,7 @@
 //!
 //! Lower bound for a part of 1 MiB: one pass of non-temporal copies (1 MiB read, 1 MiB written), which also computes the
 //! checksums, and no system call except for the two messages. From NVMe: a DMA transfer into the region,
-//! and one pass for the checksums.
+//! and one pass for the checksums. A part that is lent to the client costs only that pass.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,12 +11,15 @@ use kvkeep_core::cancel_flag::{begin_copy, end_copy};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{Error, ErrorKind, MissReason, PartMeta, Result, Tier};
 use kvkeep_proto::v1;
+use kvkeep_proto::v1::envelope::Message;
 use kvkeep_store::config::VerifyDram;
 use kvkeep_store::failpoint;
 use kvkeep_store::get::{Compare, Fetched, PartRead};
 use kvkeep_tiers::client_memory::CancelFlag;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::loan::{LoanDraft, ReplyWithLoan};
 use super::scatter::{Copied, Scatter, cancel_flag, side_by_side};
 use crate::api::Api;
 use crate::api::get::{Get, hit_reply, miss, no_hit};
@@ -38,6 +41,7 @@ pub struct GetInto {
     plan: ReadPlan,
     budget: ReadBudget,
     next: AtomicUsize,
+    loan: Mutex<Option<LoanDraft>>,
 }
 
 impl GetInto {
@@ -56,7 +60,9 @@ impl GetInto {
             VerifyDram::Always => Compare::All,
         };
         let plan = get.plan(&api.reads);
+        let lends = !request.loan_files.is_empty() && hello.via.may_map(&api.config.auth);
         Ok(Self {
+            loan: Mutex::new(lends.then(|| LoanDraft::new(api, get.call.caller, &request.loan_files)).flatten()),
             into: Scatter::open_all(api, hello.instance, request.into)?,
             cancel_flag: cancel_flag(api, hello.instance, request.cancel_flag)?,
             compare,
@@ -70,7 +76,7 @@ impl GetInto {
     }
 
     /// Serves the call.
-    pub async fn run(self, stop: CancellationToken) -> Result<v1::GetIntoReply> {
+    pub async fn run(self, stop: CancellationToken) -> Result<ReplyWithLoan> {
         let mut meter = self.get.meter(&self.api.telemetry);
         let _transfer = self.api.clients.admission.begin(self.get.call.caller.tenant);
         if self.get.current {
@@ -86,7 +92,9 @@ impl GetInto {
         }
         items.sort_unstable_by_key(|reply: &v1::GetReply| reply.item);
         items.iter().for_each(|reply| meter.reply(reply));
-        Ok(v1::GetIntoReply { items })
+        let (loan, descriptor) =
+            this.loan.lock().take().filter(|loan| !loan.lent.is_empty()).map(LoanDraft::grant).unzip();
+        Ok((Message::GetIntoReply(v1::GetIntoReply { items, loan }), descriptor))
     }
 
     async fn work(self: Arc<Self>, stop: CancellationToken) -> Result<Vec<v1::GetReply>> {
@@ -159,7 +167,7 @@ impl GetInto {
         Some(self.hit(item, &meta, Tier::Nvme, 0))
     }
 
-    /// Copies a part into the region. `None`: `verify` was set, and the part is damaged.
+    /// Lends a part, or copies it into the region. `None`: `verify` was set, and the part is damaged.
     async fn copy(self: &Arc<Self>, item: usize, fetched: Fetched, verify: bool) -> Result<Option<v1::GetReply>> {
         let (part, meta, range, tier) = match fetched {
             Fetched::No(status, reason) => return Ok(Some(no_hit(item, status, reason))),
@@ -168,6 +176,17 @@ impl GetInto {
         };
         if range.len() as u64 > self.into[item].bytes() {
             return Ok(Some(miss(item, MissReason::Layout)));
+        }
+        let lent = self.loan.lock().as_mut().and_then(|loan| loan.slots.lend_part(&part));
+        if let Some((file, offset)) = lent {
+            // A part from another tier was verified in this slot when it arrived.
+            if verify && tier == Tier::Dram && !meta.sums.matches(&part) {
+                return Ok(None);
+            }
+            if let Some(loan) = &mut *self.loan.lock() {
+                loan.lent.push(v1::LentSlot { item: item as u32, file, offset: offset + range.start as u64 });
+            }
+            return Ok(Some(self.hit(item, &meta, tier, range.start)));
         }
         let (this, start) = (Arc::clone(self), range.start);
         let write = move || {

@@ -16,6 +16,7 @@
 pub mod accept;
 pub(crate) mod connection;
 mod get_into;
+mod loan;
 mod locate;
 mod payload;
 pub(crate) mod peer;

@@ -1,0 +1,98 @@
+//! Slots that are lent to a client while its GPU copies from or to them. Nobody can stop such a copy, so their memory is not reused
+//! before the end of the loan, even if the part is removed, or its lease, reservation or instance ends.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use kvkeep_core::TenantId;
+use kvkeep_tiers::dram::Pinned;
+use parking_lot::Mutex;
+
+use super::reservations::{LentMemory, ReservationId};
+use super::{BlockStore, Caller};
+
+/// The files of the arena whose slots can be lent to this tenant.
+pub fn files_of(store: &BlockStore, tenant: TenantId) -> Vec<u64> {
+    store.storage.arena.files_of(tenant)
+}
+
+/// The slots of one call. Dropping this value ends the loan. All loans together hold at most `limits.max_mapped_bytes`.
+pub struct SlotLoan {
+    store: Arc<BlockStore>,
+    caller: Caller,
+    /// The files that the client's GPU can access.
+    files: HashSet<u64>,
+    bytes: u64,
+    parts: Vec<Pinned>,
+    reserved: Vec<LentMemory>,
+    reservations: Vec<ReservationId>,
+}
+
+impl SlotLoan {
+    /// Begins a loan of slots in these files.
+    pub fn new(store: &Arc<BlockStore>, caller: Caller, files: &[u64]) -> Self {
+        let (store, files) = (Arc::clone(store), files.iter().copied().collect());
+        Self { store, caller, files, bytes: 0, parts: Vec::new(), reserved: Vec::new(), reservations: Vec::new() }
+    }
+
+    fn charge(&mut self, bytes: u64) -> bool {
+        let max = self.store.config.limits.max_mapped_bytes.0;
+        let add = |lent: u64| Some(lent + bytes).filter(|sum| *sum <= max);
+        let fits = self.store.lent_bytes.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).is_ok();
+        self.bytes += if fits { bytes } else { 0 };
+        fits
+    }
+
+    /// Lends a part for reading, and returns its file and offset. `None`: it must be copied.
+    pub fn lend_part(&mut self, part: &Pinned) -> Option<(u64, u64)> {
+        let (file, offset) = part.file_and_offset();
+        (self.files.contains(&file) && self.charge(part.len() as u64)).then(|| {
+            self.parts.push(part.clone());
+            (file, offset)
+        })
+    }
+
+    /// Lets these reservations end with the loan, and lends all of their slots for writing, or none. Returns the file and offset of
+    /// each lent slot. An upgrade has no slot.
+    pub fn lend_reserved(&mut self, ids: Vec<ReservationId>) -> Vec<(u64, u64)> {
+        let (store, tenant) = (Arc::clone(&self.store), self.caller.tenant);
+        let mut reservations = store.reservations.lock();
+        let taken: Vec<_> = ids.iter().filter_map(|id| Some((*id, reservations.take(*id, tenant).ok()?))).collect();
+        let slots = || taken.iter().filter_map(|(_, reservation)| reservation.slot.as_ref());
+        let is_lent = taken.len() == ids.len()
+            && slots().all(|slot| self.files.contains(&slot.file_and_offset().0))
+            && self.charge(slots().map(|slot| slot.len() as u64).sum());
+        let mut locations = Vec::new();
+        for (id, mut reservation) in taken {
+            if is_lent && let Some(slot) = &mut reservation.slot {
+                locations.push(slot.file_and_offset());
+                let memory = Arc::new(Mutex::new(Some(slot.io_buf())));
+                self.reserved.push(Arc::clone(&memory));
+                reservation.lent = Some(memory);
+            }
+            reservations.give_back(id, reservation);
+        }
+        self.reservations.extend(ids);
+        locations
+    }
+
+    /// Abandons the reservations that were not committed, so that others can store their parts. The slots stay lent.
+    pub fn abandon(&mut self) {
+        if !self.reservations.is_empty() {
+            self.store.abandon(self.caller, self.reservations.drain(..));
+        }
+    }
+}
+
+impl Drop for SlotLoan {
+    fn drop(&mut self) {
+        self.abandon();
+        if self.bytes > 0 {
+            self.parts.clear();
+            self.reserved.clear();
+            self.store.lent_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+            self.store.dram_evictor.unblock();
+        }
+    }
+}

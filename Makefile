@@ -208,6 +208,10 @@ EXAMPLES := kvkeep-core/directory_cost kvkeep-tiers/arena_cost kvkeep-store/inde
 bench-archive: build ## Measure the archive with a real S3 server (installs MinIO)
 	@tests/with-s3 --start $(BIN)/kvkeep-bench archive --bucket kvkeep $(ARGS)
 
+.PHONY: bench-pace
+bench-pace: build ## Compare KVKeep with other stores in vLLM on a simulated H100 (installs 7 GB)
+	@$(SCRIPT) tests/engines/bench_pace.py $(ARGS)
+
 .PHONY: bench-idle
 bench-idle: build ## Measure a node with a million idle sessions in a real S3 server (installs MinIO, takes an hour, and three files for each session)
 	@tests/with-s3 --start $(BIN)/kvkeep-bench idle --bucket kvkeep $(ARGS)

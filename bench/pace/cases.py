@@ -1,0 +1,86 @@
+"""Runs each case in a process of its own, forked from one that has imported vLLM."""
+
+from __future__ import annotations
+
+import faulthandler
+import gc
+import importlib
+import logging
+import multiprocessing
+import os
+import pickle
+import signal
+import sys
+import tempfile
+import traceback
+from collections.abc import Callable
+from concurrent.futures import Future, ProcessPoolExecutor
+from functools import partial
+from pathlib import Path
+from typing import Any, ParamSpec, TypeVar
+
+P = ParamSpec("P")
+T = TypeVar("T")
+CASE_SECONDS = 900
+OFFLINE = {
+    **dict.fromkeys(("VLLM_NO_USAGE_STATS", "DO_NOT_TRACK", "HF_HUB_DISABLE_TELEMETRY", "HF_HUB_OFFLINE"), "1"),
+    "LMCACHE_TRACK_USAGE": "false",
+}
+
+
+class CaseFailed(Exception):
+    """Carries the traceback of a case."""
+
+
+class Cases:
+    def __init__(self, vllm: Path, bytecode: Path, jobs: int = 1) -> None:
+        """`vllm`: the folder of its source. `bytecode`: where Python keeps what it compiles."""
+        self._pool = ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), _import_vllm, (vllm, bytecode))
+
+    def start(self, case: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+        return self._pool.submit(_fork, partial(case, *args, **kwargs))
+
+    def close(self) -> None:
+        self._pool.shutdown(cancel_futures=True)
+
+
+def _import_vllm(source: Path, bytecode: Path) -> None:
+    os.environ.update(OFFLINE, VLLM_TARGET_DEVICE="cpu", OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
+    for level in ("VLLM_LOGGING_LEVEL", "LMCACHE_LOG_LEVEL"):
+        os.environ.setdefault(level, "ERROR")
+    logging.basicConfig(level=os.environ["VLLM_LOGGING_LEVEL"])
+    sys.path.insert(0, str(source))
+    sys.dont_write_bytecode, sys.pycache_prefix = False, str(bytecode)
+    gc.disable()
+    importlib.import_module("pace.core").preload()
+    # It would print whole prompts before each traceback.
+    logging.getLogger("vllm.logging_utils.dump_input").disabled = True
+    gc.freeze()
+    gc.enable()
+
+
+def _fork(case: Callable[[], Any]) -> Any:
+    with tempfile.TemporaryDirectory(prefix="pace-", dir="/dev/shm") as folder:
+        outcome = Path(folder, "outcome")
+        if not (child := os.fork()):
+            try:
+                os.setpgid(0, 0)
+                tempfile.tempdir = folder
+                faulthandler.dump_traceback_later(CASE_SECONDS, exit=True)
+                outcome.write_bytes(pickle.dumps(case()))
+            except BaseException:
+                outcome.write_bytes(pickle.dumps(CaseFailed(traceback.format_exc())))
+                raise
+            finally:
+                sys.stdout.flush()
+                os._exit(0)
+        try:
+            os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)
+        finally:
+            # The group includes the case's server.
+            os.killpg(child, signal.SIGKILL)
+            code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+        result = pickle.loads(outcome.read_bytes()) if outcome.exists() else CaseFailed(f"the case ended with {code}")
+    if isinstance(result, CaseFailed):
+        raise result
+    return result

@@ -1,0 +1,59 @@
+"""The `kv_transfer_config` of KVKeep and of vLLM's offloading, for simulated and real engines."""
+
+from __future__ import annotations
+
+import enum
+import time
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import Any
+
+from .engine import Engine
+from .specs import Capacity
+from .workloads import text
+
+_CONNECT_SECONDS = 120
+_RANDOM = Random("warm-up")
+
+
+class Store(enum.StrEnum):
+    NONE = "no store"
+    KVKEEP = "KVKeep"
+    OFFLOADING = "vLLM's offloading"
+    LMCACHE = "LMCache"
+    FREE = "free transfers"
+
+    def capacity_for(self, working_set: float, capacity: Capacity) -> Capacity:
+        """If everything fits into DRAM, the `fs` tier would only slow vLLM's offloading down."""
+        return replace(capacity, disk=0) if self is Store.OFFLOADING and working_set < 1 else capacity
+
+
+HIT_OPTIONS = {"default": {}, "forced loading": {"always_load": True}, "forced computing": {"load": False}}
+
+
+def connector(endpoint: str, **options: object) -> dict[str, Any]:
+    return {
+        "kv_connector": "KVKeepConnector",
+        "kv_connector_module_path": "kvkeep.connectors.vllm",
+        "kv_connector_extra_config": {"endpoint": endpoint, "namespace": "pace", "weights_id": "pace"} | options,
+    }
+
+
+def offloading(dram_bytes: int, files: Path | None) -> dict[str, Any]:
+    """`files`: the folder of the `fs` tier, if there is one."""
+    options: dict[str, Any] = {"cpu_bytes_to_use": dram_bytes}
+    if files:
+        options |= {"spec_name": "TieringOffloadingSpec", "secondary_tiers": [{"type": "fs", "root_dir": str(files)}]}
+    return {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": options}
+
+
+def wait_for_saves(engine: Engine, block_tokens: int) -> None:
+    """Sends short prompts until KVKeep has saved one."""
+    engine.drain()
+    deadline, saved = time.perf_counter() + _CONNECT_SECONDS, engine.counters["save_blocks"]
+    while engine.counters["save_blocks"] == saved:
+        if time.perf_counter() > deadline:
+            raise TimeoutError(f"the engine has saved nothing in {_CONNECT_SECONDS} s: {engine.counters}")
+        time.sleep(0.05)
+        engine.answer(text(_RANDOM, block_tokens + 1))

@@ -1,0 +1,318 @@
+"""The connector in vLLM's engine core at a GPU's pace, on the rig of bench/pace, whose steps write and check blocks.
+
+The tests count tokens, bytes and steps. `KVKEEP_SEED=N KVKEEP_ROUNDS=1` with `-k random` repeats a seed, and
+`VLLM_LOGGING_LEVEL=INFO` shows the connector's log.
+"""
+
+import atexit
+import functools
+import math
+from dataclasses import replace
+from random import Random
+
+import bench_pace
+import pytest
+from pace.machine import Way
+from pace.rig import Rig
+from pace.specs import LLAMA_8B, LLAMA_70B, Hardware
+from pace.stores import wait_for_saves
+from pace.workloads import text
+from testbed import seeds
+
+new_text = functools.partial(text, Random(0))
+
+
+@functools.cache
+def cases():
+    started = bench_pace.cases()
+    atexit.register(started.close)
+    return started
+
+
+def forked(test):
+    @functools.wraps(test)
+    def in_own_process(**arguments):
+        cases().start(run_body, test.__name__, arguments).result()
+
+    return in_own_process
+
+
+def run_body(name, arguments):
+    globals()[name].__wrapped__(**arguments)
+
+
+def start(model=LLAMA_8B, disk_bytes=0, **settings):
+    rig = Rig(model, **{"tick": 0.01, "piece_blocks": 64} | settings)
+    rig.start_server(disk_bytes=disk_bytes)
+    return rig
+
+
+def cached(engine, jobs):
+    return [engine.core.model_executor.starts[job.name].cached_tokens for job in jobs]
+
+
+def expect(engine, what, found, expected):
+    assert found == expected, f"{what}: {found} instead of {expected}; {dict(engine.counters)}"
+
+
+def check_end(engine, jobs):
+    engine.drain()
+    expect(engine, "failed requests", [job for job in jobs if job.finish_reason not in ("length", "abort")], [])
+    expect(engine, "wrong bytes", engine.core.model_executor.contents.wrong, [])
+    expect(engine, "blocks in use", engine.used_blocks, 0)
+    expect(engine, "errors", engine.counters["errors"], 0)
+
+
+def check_stored(rig, prompts, is_complete=True):
+    """Another engine loads what the server has of each prompt."""
+    rig.clock.is_paced, rig.hardware = False, Hardware(*[math.inf] * 4)
+    reader = rig.engine(max(map(len, prompts)) + 10_000, always_load=True)
+    jobs = [job for prompt in prompts for job in reader.answer(prompt)]
+    check_end(reader, jobs)
+    if is_complete:
+        size = rig.model.block_tokens
+        expect(reader, "stored tokens", cached(reader, jobs), [(len(each) - 1) // size * size for each in prompts])
+
+
+def store(engine, prompts):
+    for prompt in prompts:
+        engine.answer(prompt)
+    engine.forget()
+    engine.counters.clear()
+
+
+def slow_down_loads(rig, tokens_per_second):
+    rig.machine.set_speed(Hardware(to_gpu=tokens_per_second * rig.model.token_bytes))
+
+
+def surplus_bytes(rig, engine):
+    """Real bytes that have left the GPUs, beyond the distinct ones."""
+    return round(rig.machine.moved(Way.SAVE) / rig.machine.scale) - engine.core.model_executor.contents.distinct_bytes
+
+
+@forked
+def test_a_prompt_that_fills_most_of_the_cache_is_answered_after_its_load_has_failed():
+    rig, prompt = start(piece_blocks=8), new_text(8001)
+    engine = rig.engine(12_000, always_load=True, max_load_seconds=0.5)
+    store(engine, [prompt])
+    slow_down_loads(rig, 2000)
+    rig.clock.is_paced = True
+    jobs = engine.answer(prompt, new_text(50))
+    check_end(engine, jobs)
+    expect(engine, "failed loads", engine.counters["load_failures"], 1)
+
+
+@forked
+def test_a_prompt_is_saved_although_its_steps_outlast_the_time_limit_of_a_save():
+    rig, prompt = start(piece_blocks=None, tick=0.005), new_text(200_001)
+    engine = rig.engine()
+    rig.clock.is_paced = True
+    check_end(engine, engine.answer(prompt))
+    check_stored(rig, [prompt])
+
+
+@forked
+def test_prompts_are_saved_although_each_takes_the_blocks_of_the_one_before():
+    rig, prompts = start(piece_blocks=None, tick=0.001), [new_text(16_001) for _ in range(3)]
+    engine = rig.engine(20_000)
+    check_end(engine, engine.answer(*prompts))
+    check_stored(rig, prompts)
+
+
+@forked
+def test_four_ranks_load_from_a_disk_that_is_faster_than_computing():
+    """The server measures its disk in real time, so disk and GPU are five times slower than real ones."""
+    model = replace(LLAMA_70B, token_seconds=5 * LLAMA_70B.token_seconds)
+    rig = start(model, disk_bytes=512 << 20, hardware=Hardware(disk_read=2.8e9), piece_blocks=32)
+    prompts = [new_text(4097) for _ in range(3)]
+    store(rig.engine(20_000, durability="durable"), prompts)
+    rig.server.lose_memory()
+    rig.restart_server()
+    engine = rig.engine(20_000)
+    engine.answer(new_text(4097))
+    rig.clock.is_paced = True
+    jobs = [job for prompt in prompts for job in engine.answer(prompt)]
+    check_end(engine, jobs)
+    assert rig.machine.moved(Way.READ) > 0
+    expect(engine, "loaded tokens", cached(engine, jobs), [4096] * 3)
+
+
+@forked
+def test_loads_that_together_outlast_the_time_limit_all_end_in_their_order():
+    rig, prompts = start(piece_blocks=None, tick=0.05), [new_text(8001) for _ in range(4)]
+    engine = rig.engine(80_000, always_load=True)
+    store(engine, prompts)
+    slow_down_loads(rig, 2700)
+    rig.clock.is_paced = True
+    jobs = engine.answer(*prompts)
+    check_end(engine, jobs)
+    expect(engine, "failed loads", engine.counters["load_failures"], 0)
+    expect(engine, "loaded tokens", cached(engine, jobs), [8000] * 4)
+    expect(engine, "order", sorted(jobs, key=lambda job: job.ended), jobs)
+
+
+@forked
+def test_a_document_leaves_the_gpu_once_for_all_questions_about_it():
+    rig, document = start(), new_text(8000)
+    engine, prompts = rig.engine(40_000), [document + new_text(100) for _ in range(32)]
+    before = surplus_bytes(rig, engine)
+    check_end(engine, engine.answer(*prompts))
+    expect(engine, "bytes saved again", surplus_bytes(rig, engine) - before, 0)
+    check_stored(rig, prompts)
+
+
+@forked
+def test_a_load_that_ends_within_a_step_delays_its_request_by_at_most_two():
+    rig, prompt = start(), new_text(8001)
+    engine = rig.engine(80_000, always_load=True)
+    store(engine, [prompt])
+    workers = engine.core.model_executor
+    for step in range(10):
+        if step == 3:
+            hit, step_of_a_miss = engine.add(prompt), workers.steps + 1
+        engine.add(new_text(4000))
+        engine.step()
+    check_end(engine, [hit])
+    expect(engine, "loaded tokens", cached(engine, [hit]), [8000])
+    assert (delay := workers.starts[hit.name].step - step_of_a_miss) <= 2, f"{delay} steps later than a miss"
+
+
+@forked
+def test_requests_that_wait_longer_than_their_leases_are_looked_up_and_counted_once():
+    rig, prompts = start(replace(LLAMA_8B, step_seconds=0.1)), [new_text(801) for _ in range(20)]
+    engine = rig.engine(4000, always_load=True, lease_seconds=3)
+    store(engine, prompts)
+    blocker = engine.add(new_text(3500), 400)
+    engine.run_until(lambda: blocker.answer)
+    engine.counters.clear()
+    jobs, rig.clock.is_paced = [engine.add(prompt) for prompt in prompts], True
+    engine.run_for(4)
+    assert not any(job.answer for job in jobs)
+    engine.abort(blocker)
+    rig.clock.is_paced = False
+    check_end(engine, jobs)
+    expect(engine, "lookups", engine.counters["lookups"], 20)
+    expect(engine, "counted tokens", engine.counters["lookup_hit_tokens"], 20 * 800)
+    expect(engine, "loaded tokens", cached(engine, jobs), [800] * 20)
+
+
+@pytest.mark.parametrize("model", [LLAMA_8B, LLAMA_70B], ids=["one rank", "four ranks"])
+@forked
+def test_what_has_arrived_before_the_server_dies_is_used(model):
+    rig, prompt = start(model, piece_blocks=8), new_text(8001)
+    engine = rig.engine(20_000, always_load=True)
+    store(engine, [prompt])
+    slow_down_loads(rig, 8000)
+    job = engine.add(prompt)
+    engine.run_for(0.5)
+    rig.server.kill()
+    rig.clock.is_paced = True
+    check_end(engine, [job])
+    assert 2000 <= cached(engine, [job])[0] < 8000, f"{cached(engine, [job])} tokens were used"
+
+
+@forked
+def test_a_hole_is_filled_while_the_engine_still_has_its_blocks():
+    rig, prompt = start(replace(LLAMA_8B, step_seconds=0.1)), new_text(30_001)
+    engine = rig.engine(60_000)
+    engine.counters.clear()
+    job = engine.add(prompt, 20_000)
+    engine.run_until(lambda: engine.counters["save_blocks"])
+    rig.server.kill()
+    rig.clock.is_paced = True
+    engine.run_until(lambda: len(job.answer) > 3)
+    rig.restart_server()
+    saved = engine.counters["save_blocks"]
+    assert saved < 30_000 // 16
+    engine.run_until(lambda: engine.counters["save_blocks"] > saved or len(job.answer) > 600)
+    rig.clock.is_paced = False
+    engine.run_for(10)
+    engine.abort(job)
+    check_end(engine, [job])
+    check_stored(rig, [prompt])
+
+
+class Scenario:
+    """Random traffic. Consecutive seeds take the states of the server and the lengths in turn."""
+
+    def __init__(self, seed):
+        self.random = random = Random(seed)
+        self.state = ("dies", "healthy", "slow", "healthy", "stalls")[seed % 5]
+        self.longest = (2000, 1_000_000, 6000, 20_000, 100_000, 6000, 2000)[seed % 7]
+        block_tokens = 256 if self.longest >= 100_000 else random.choice([16, 64])
+        kinds = random.choice([("full",), ("full",), ("full", "window"), ("latent",)])
+        ranks = random.choice([1, 2, 4] if self.longest <= 100_000 else [1, 2])
+        model = replace(random.choice([LLAMA_8B, LLAMA_70B]), ranks=ranks, kinds=kinds, block_tokens=block_tokens)
+        gpu_tokens = int(self.longest * random.choice([1.05, 1.5, 3])) + 200
+        options = random.choice([{}, {"always_load": True}])
+        print(f"\nseed {seed}: server {self.state}, {self.longest} of {gpu_tokens} tokens, {options}, {model}")
+        piece_blocks = max(2, self.longest // block_tokens // random.choice([4, 24]))
+        # On a slow link, more faults and aborts meet a running load.
+        hardware = Hardware(to_gpu=random.choice([50e9, 5e9]) if self.longest < 100_000 else 50e9)
+        self.rig = start(model, hardware=hardware, piece_blocks=piece_blocks, tick=0.005)
+        self.engine = self.rig.engine(gpu_tokens, **options)
+        self.jobs = []
+
+    def run(self):
+        random, engine = self.random, self.engine
+        self.jobs += engine.answer(*(text(random, tokens) for tokens in (self.longest, self.length(), self.length())))
+        for _ in range(3):
+            engine.forget()
+            others = random.choices([self.burst, self.abort, self.preempt, self.trouble], [3, 2, 1, 2], k=5)
+            for action in (self.burst, *others):
+                action()
+                for _ in range(random.choice([0, 1, 2, 3, 10])):
+                    engine.step()
+            self.recover()
+            check_end(engine, self.jobs)
+
+    def burst(self):
+        random, earlier = self.random, self.random.choice([self.jobs[0], self.random.choice(self.jobs)])
+        whole = earlier.prompt + earlier.answer
+        shared = random.choice([whole, whole, whole[: random.randrange(len(whole))], text(random, self.length())])
+        for _ in range(random.choice([1, 2, 8]) if len(shared) < 100_000 else 1):
+            prompt = (shared + text(random, self.length()))[: self.longest]
+            self.jobs.append(self.engine.add(prompt, random.choice([1, 3, 40])))
+
+    def length(self):
+        return int(min(self.longest, 50_000) ** self.random.uniform(0.4, 1))
+
+    def abort(self):
+        self.engine.abort(self.random.choice(self.jobs[-4:]))
+
+    def preempt(self):
+        """As vLLM does between two steps. A small cache causes further preemptions."""
+        scheduler = self.engine.core.scheduler
+        if scheduler.running:
+            scheduler._preempt_request(scheduler.running.pop(), self.rig.clock.now(), drop_stale_output=True)
+
+    def trouble(self):
+        if self.state == "slow":
+            self.rig.machine.set_speed(Hardware(cpu_per_byte=(self.random.uniform(1, 5) / 1e9,) * 4))
+        elif self.state == "stalls":
+            self.rig.server.pause()
+        elif self.state == "dies":
+            self.random.choice([self.rig.server.kill, self.rig.server.lose_memory, self.rig.restart_server])()
+
+    def recover(self):
+        if self.state in ("stalls", "dies") and self.random.random() < 0.5:
+            # The requests must not need the server to come back.
+            self.engine.run_until(lambda: not self.engine.jobs)
+        if self.rig.server.process.poll() is not None:
+            self.rig.restart_server()
+        self.rig.server.resume()
+        if self.state in ("stalls", "dies"):
+            wait_for_saves(self.engine, self.rig.model.block_tokens)
+
+
+@pytest.mark.parametrize("seed", seeds(14))
+@forked
+def test_random_traffic_is_answered_from_right_bytes_and_saved_once(seed):
+    scenario = Scenario(seed)
+    rig, engine, is_healthy = scenario.rig, scenario.engine, scenario.state == "healthy"
+    before = surplus_bytes(rig, engine)
+    scenario.run()
+    print(dict(engine.counters))
+    if is_healthy:
+        expect(engine, "bytes saved again", max(0, surplus_bytes(rig, engine) - before), 0)
+    check_stored(rig, [job.prompt for job in scenario.jobs if job.answer], is_complete=is_healthy)

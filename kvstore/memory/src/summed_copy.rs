@@ -66,7 +66,7 @@ unsafe fn through_buffer(to: *mut u8, from: *const u8, len: usize, crc: u32) -> 
 /// A CRC is the remainder of a polynomial. Multiplying 128 bytes by a power of x moves them onto the next 128 without changing that
 /// remainder, so a whole range folds into 128 bytes with the same CRC.
 #[cfg(target_arch = "x86_64")]
-mod folding {
+pub(crate) mod folding {
     use std::arch::x86_64::{
         __m256i, _MM_HINT_T0, _mm_prefetch, _mm_sfence, _mm256_clmulepi64_epi128, _mm256_loadu_si256,
         _mm256_set_epi64x, _mm256_setzero_si256, _mm256_stream_si256, _mm256_xor_si256,
@@ -80,7 +80,7 @@ mod folding {
     const FACTORS: [i64; 2] = [power_of_x(STEP_BITS + 32), power_of_x(STEP_BITS - 32)];
 
     /// x^n modulo the polynomial of CRC-32, in the reversed order of bits that the multiplication needs.
-    const fn power_of_x(n: usize) -> i64 {
+    pub(crate) const fn power_of_x(n: usize) -> i64 {
         let (mut power, mut done) = (1_u32 << 31, 0);
         while done < n {
             power = (power >> 1) ^ if power & 1 == 1 { 0xedb8_8320 } else { 0 };

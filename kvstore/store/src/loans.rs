@@ -5,7 +5,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use kvkeep_core::TenantId;
+use kvkeep_core::{PartMeta, TenantId};
+use kvkeep_memory::cold_sums::cold_sums;
 use kvkeep_tiers::dram::Pinned;
 use parking_lot::Mutex;
 
@@ -15,6 +16,11 @@ use super::{BlockStore, Caller};
 /// The files of the arena whose slots can be lent to this tenant.
 pub fn files_of(store: &BlockStore, tenant: TenantId) -> Vec<u64> {
     store.storage.arena.files_of(tenant)
+}
+
+/// Verifies a part that no copy by the processor will verify.
+pub fn is_intact(part: &Pinned, meta: &PartMeta) -> bool {
+    cold_sums(part).finish() == meta.sums
 }
 
 /// The slots of one call. Dropping this value ends the loan. All loans together hold at most `limits.max_mapped_bytes`.

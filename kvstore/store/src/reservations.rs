@@ -17,6 +17,7 @@ use std::time::Duration;
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::ids::PartId;
 use kvkeep_core::{Error, ErrorKind, InstanceId, Instant, PartMeta, Priority, RequestId, Result, TenantId};
+use kvkeep_memory::cold_sums::cold_sums;
 use kvkeep_tiers::dram::Reserved;
 use kvkeep_tiers::io::IoBuf;
 use parking_lot::Mutex;
@@ -65,7 +66,7 @@ impl Reservation {
     pub(super) fn accept_lent(&mut self) {
         let Some(lent) = self.lent.take() else { return };
         if let Some(memory) = lent.lock().take() {
-            self.sums.add(&memory.as_slice()[..self.meta.len as usize]);
+            self.sums = cold_sums(&memory.as_slice()[..self.meta.len as usize]);
             self.written = self.meta.len;
         }
     }

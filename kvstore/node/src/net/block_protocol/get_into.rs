@@ -13,8 +13,8 @@ use kvkeep_core::{Error, ErrorKind, MissReason, PartMeta, Result, Tier};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_store::config::VerifyDram;
-use kvkeep_store::failpoint;
 use kvkeep_store::get::{Compare, Fetched, PartRead};
+use kvkeep_store::{failpoint, loans};
 use kvkeep_tiers::client_memory::CancelFlag;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -180,7 +180,7 @@ impl GetInto {
         let lent = self.loan.lock().as_mut().and_then(|loan| loan.slots.lend_part(&part));
         if let Some((file, offset)) = lent {
             // A part from another tier was verified in this slot when it arrived.
-            if verify && tier == Tier::Dram && !meta.sums.matches(&part) {
+            if verify && tier == Tier::Dram && !loans::is_intact(&part, &meta) {
                 return Ok(None);
             }
             if let Some(loan) = &mut *self.loan.lock() {

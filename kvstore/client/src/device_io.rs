@@ -12,13 +12,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
-use kvkeep_core::ids::{GroupId, LeaseId, RankId, Version};
+use kvkeep_core::ids::{GroupId, LeaseId, RankId};
 use kvkeep_core::{MissReason, Tier};
 use kvkeep_proto::v1;
 use tokio::time::Instant;
 
 use crate::call::Call;
-use crate::error::{Error, ErrorKind, Result};
+use crate::device_call::DeviceCall;
+use crate::device_save::save_chunk;
+use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
 use crate::namespace::Namespace;
 use crate::pinning::pin_new_files;
@@ -27,7 +29,7 @@ use crate::region::MemorySlice;
 use crate::region::chunks::divide;
 use crate::region::device::{CopyEnd, Direction};
 use crate::region::gpu_tier::{GpuTierClient, Reservation, Slot};
-use crate::region::staging::{DeviceOrder, FencedAtEnd, MAX_CHUNKS, StagedDevice, StagedPart, runs};
+use crate::region::staging::{FencedAtEnd, MAX_CHUNKS, StagedDevice, StagedPart, runs};
 
 /// A part that a get reads into the memory of a GPU.
 #[derive(Clone, Copy)]
@@ -37,38 +39,6 @@ struct DeviceItem<'a> {
     item: &'a GetItem,
     buffer: &'a MemorySlice,
     slot: Slot,
-}
-
-/// The common arguments of all steps of a call.
-struct DeviceCall<'a> {
-    staged: &'a Arc<StagedDevice>,
-    order: &'a DeviceOrder,
-    /// Slots in the tier `gpu`. `None`: the call does not use the tier.
-    tier: Option<Arc<Reservation>>,
-    until: Instant,
-    call: &'a Call,
-}
-
-impl DeviceCall<'_> {
-    fn slot(&self, part: usize) -> Slot {
-        self.tier.as_ref().map_or(Slot::None, |tier| tier.slots[part])
-    }
-
-    /// Records that the server and the reserved slot have a part.
-    fn stored(&self, part: usize, bytes: u64, version: Version) {
-        self.tier.iter().for_each(|tier| tier.stored(part, bytes, version));
-    }
-
-    /// Returns the options for a call of the server with the remaining time.
-    fn rest(&self) -> Call {
-        self.call.clone().within(self.until.saturating_duration_since(Instant::now()))
-    }
-}
-
-impl Slot {
-    fn reserved(self) -> Option<u64> {
-        if let Self::Reserved { address } = self { Some(address) } else { None }
-    }
 }
 
 impl Namespace {
@@ -212,6 +182,10 @@ impl Namespace {
             let until = Instant::now() + self.client.shared.within(call);
             let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
             let chunks = chunks(put.blocks.iter().map(PutBlock::byte_count), staged)?;
+            // Until then, its copies would hold memory and delay those of older saves.
+            tokio::time::timeout_at(until, fenced.0.due_or_fenced())
+                .await
+                .map_err(|_| Error::late("put_from_device"))?;
             let of_block = |block| {
                 let PutBlock { key, parts, .. }: &PutBlock<MemorySlice> = block;
                 parts.iter().map(|part| tier_part(key, part.group, part.rank, &part.data))
@@ -221,15 +195,8 @@ impl Namespace {
                 None => None,
             };
             let state = DeviceCall { staged, order: &fenced.0, tier, until, call };
-            let saves: Vec<_> = chunks.iter().map(|chunk| self.save_chunk(&state, put, chunk.clone())).collect();
-            let mut saved: Vec<Result<Vec<PartOutcome>>> = stream::iter(saves).buffered(MAX_CHUNKS).collect().await;
-            // Several chunks at once can need more reservations than the server allows. The refused ones follow one after the other.
-            for (chunk, saved) in chunks.iter().zip(&mut saved).filter(|(_, saved)| is_throttled(saved)) {
-                *saved = self.save_chunk(&state, put, chunk.clone()).await;
-                if is_throttled(saved) {
-                    break;
-                }
-            }
+            let saves: Vec<_> = chunks.iter().map(|chunk| save_chunk(self, &state, put, chunk.clone())).collect();
+            let saved: Vec<Result<Vec<PartOutcome>>> = stream::iter(saves).buffered(MAX_CHUNKS).collect().await;
             if saved.iter().all(Result::is_err) {
                 return saved.into_iter().collect::<Result<Vec<_>>>().map(|_| Vec::new());
             }
@@ -239,65 +206,6 @@ impl Namespace {
             });
             Ok(outcomes.collect())
         })
-    }
-
-    async fn save_chunk(
-        &self,
-        state: &DeviceCall<'_>,
-        put: &Put<MemorySlice>,
-        blocks: Range<usize>,
-    ) -> Result<Vec<PartOutcome>> {
-        let taking = state.staged.take(Direction::Save, &self.client.shared.cancel_flags);
-        let late = |_| Error::late("put_from_device");
-        let chunk = Arc::new(tokio::time::timeout_at(state.until, taking).await.map_err(late)??);
-        let parts: Vec<_> = put.blocks[blocks.clone()].iter().flat_map(|block| &block.parts).collect();
-        let first_part: usize = put.blocks[..blocks.start].iter().map(|block| block.parts.len()).sum();
-        let places = chunk.slices(parts.iter().map(|part| part.data.len()));
-        let copied: Vec<_> = (first_part..)
-            .zip(parts.iter().zip(&places))
-            .map(|(n, (part, place))| StagedPart {
-                on_device: &part.data,
-                here: place.address(),
-                lent: None,
-                bytes: part.data.len(),
-                slot: state.slot(n).reserved(),
-            })
-            .collect();
-        match state
-            .staged
-            .copy_chunk(
-                (&chunk, &Arc::default()),
-                Direction::Save,
-                &copied,
-                state.order,
-                state.tier.as_ref(),
-                state.until,
-            )
-            .await
-        {
-            Ok(CopyEnd::Copied) => {}
-            Ok(CopyEnd::Refused) => {
-                return Err(Error::new(
-                    ErrorKind::Cancelled,
-                    "the put was cancelled before the GPU had copied its blocks",
-                ));
-            }
-            Err(error) => {
-                return Err(
-                    Error::new(ErrorKind::Refused(error.kind()), "the GPU could not copy the blocks").caused_by(error)
-                );
-            }
-        }
-        let sizes: Vec<_> = parts.iter().map(|part| part.data.len()).collect();
-        let put = put.staged(blocks, places);
-        let outcomes = chunk.lend(self.store(&put, &state.rest())).await?;
-        for (n, (outcome, bytes)) in (first_part..).zip(outcomes.iter().zip(sizes)) {
-            // If the server had the part already, its bytes can differ in their last bits.
-            if let PartOutcome::Stored { version, .. } = outcome {
-                state.stored(n, bytes, *version);
-            }
-        }
-        Ok(outcomes)
     }
 }
 
@@ -330,11 +238,6 @@ fn miss_reason(ended: &kvkeep_core::Result<CopyEnd>) -> Option<MissReason> {
         Ok(CopyEnd::Refused) => Some(MissReason::Cancelled),
         Err(_) => Some(MissReason::Io),
     }
-}
-
-fn is_throttled(saved: &Result<Vec<PartOutcome>>) -> bool {
-    let is_refused = |part: &PartOutcome| matches!(part, PartOutcome::Refused(error) if error.is_throttled());
-    saved.as_ref().is_ok_and(|parts| parts.iter().any(is_refused))
 }
 
 /// Returns the GPU of these slices. `None`: there are no slices.

@@ -231,12 +231,12 @@ impl PartOutcome {
 }
 
 /// A part that must be committed.
-struct ReservedPart<'a, D> {
+pub(crate) struct ReservedPart<'a, D> {
     /// Index of the part in the results of this step.
-    outcome: usize,
-    reservation_id: u64,
+    pub(crate) outcome: usize,
+    pub(crate) reservation_id: u64,
     /// The bytes to write. `None` if only the durability is raised.
-    data: Option<&'a D>,
+    pub(crate) data: Option<&'a D>,
 }
 
 /// A put in progress.
@@ -444,7 +444,7 @@ impl Namespace {
     }
 
     /// Returns the reserve request for some blocks of a put.
-    fn reserve_request<D: PutData>(
+    pub(crate) fn reserve_request<D: PutData>(
         &self,
         put: &Put<D>,
         asked: &Range<usize>,
@@ -522,7 +522,7 @@ impl Namespace {
 }
 
 /// Returns how many of these blocks fit into one call, at least one. The server counts parts and runs, not blocks.
-fn blocks_of_call<D: PutData>(blocks: &[PutBlock<D>], hello: &Greeting) -> usize {
+pub(crate) fn blocks_of_call<D: PutData>(blocks: &[PutBlock<D>], hello: &Greeting) -> usize {
     /// Upper bound for a part or a run in a request, and for a block without its key.
     const ENTRY_BYTES: usize = 48;
     /// Upper bound for a token id.
@@ -544,7 +544,11 @@ fn frame(call: u64, end: bool, message: Message) -> v1::Envelope {
 }
 
 /// Reads the results of a commit.
-fn read_commit<D>(slots: &[ReservedPart<'_, D>], reply: v1::CommitReply, outcomes: &mut [PartOutcome]) -> Result<()> {
+pub(crate) fn read_commit<D>(
+    slots: &[ReservedPart<'_, D>],
+    reply: v1::CommitReply,
+    outcomes: &mut [PartOutcome],
+) -> Result<()> {
     if reply.results.len() != slots.len()
         || reply.results.iter().zip(slots).any(|(r, s)| r.reservation_id != s.reservation_id)
     {
@@ -575,7 +579,7 @@ fn refuse_unwritten<D: PutData>(slots: &[ReservedPart<'_, D>], reply: v1::WriteR
 
 /// Reads the answer to a reserve. Returns the number of granted blocks, one result per part, and the parts that must be
 /// committed.
-fn read_reserve<D>(
+pub(crate) fn read_reserve<D>(
     asked: &[PutBlock<D>],
     reply: v1::ReserveReply,
 ) -> Result<(usize, Vec<PartOutcome>, Vec<ReservedPart<'_, D>>)> {

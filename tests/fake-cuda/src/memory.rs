@@ -116,10 +116,9 @@ fn populate(at: usize, bytes: usize, is_writable: bool) -> CudaResult {
 /// For tests: treats host memory as device memory, so that an engine on the CPU can test the path for GPUs.
 #[unsafe(no_mangle)]
 pub extern "C" fn fake_cuda_adopt(at: usize, bytes: usize) {
-    let device = &mut ADDRESSES.lock().device;
-    // The engine has freed memory that had the same addresses before.
-    device.retain(|start, old| old.kind != Kind::Adopted || start + old.bytes <= at || at + bytes <= *start);
-    device.insert(at, DeviceMemory { bytes, readable: at, kind: Kind::Adopted });
+    let mut addresses = ADDRESSES.lock();
+    addresses.forget_adopted(at, bytes);
+    addresses.device.insert(at, DeviceMemory { bytes, readable: at, kind: Kind::Adopted });
 }
 
 unsafe fn map(at: usize, bytes: usize, protection: c_int, file: c_int) -> CudaResult<usize> {
@@ -143,6 +142,11 @@ unsafe fn reserve(bytes: usize) -> CudaResult<usize> {
 }
 
 impl Addresses {
+    /// A new use of these addresses shows that the engine has freed the memory that it had there.
+    fn forget_adopted(&mut self, at: usize, bytes: usize) {
+        self.device.retain(|start, old| old.kind != Kind::Adopted || start + old.bytes <= at || at + bytes <= *start);
+    }
+
     fn check_free(&self, bytes: usize) -> CudaResult {
         let allocated = self.device.values().filter(|memory| memory.kind == Kind::Allocated).map(|memory| memory.bytes);
         let used: usize = allocated.chain(self.shareable.values().map(|memory| memory.bytes)).sum();
@@ -152,6 +156,7 @@ impl Addresses {
     unsafe fn add(&mut self, at: usize, bytes: usize, file: c_int, kind: Kind) -> CudaResult {
         let at = unsafe { map(at, bytes, libc::PROT_NONE, file)? };
         let readable = unsafe { map(0, bytes, libc::PROT_READ | libc::PROT_WRITE, file)? };
+        self.forget_adopted(at, bytes);
         self.device.insert(at, DeviceMemory { bytes, readable, kind });
         Ok(())
     }
@@ -216,6 +221,7 @@ api! {
         if addresses.host.range(..at + bytes).next_back().is_some_and(|(start, (len, _))| start + len > at) {
             return Err(ALREADY_REGISTERED);
         }
+        addresses.forget_adopted(at, bytes);
         addresses.host.insert(at, (bytes, is_writable));
         Ok(())
     }

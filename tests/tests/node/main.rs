@@ -42,6 +42,7 @@ mod grpc;
 mod kill_loop;
 mod leases;
 mod load_estimates;
+mod loans;
 mod long_prompts;
 mod mapped_clients;
 mod namespaces;

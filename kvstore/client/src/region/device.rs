@@ -248,6 +248,10 @@ impl Gate {
         Ok(Some(end))
     }
 
+    pub(crate) fn is_closed(&self) -> bool {
+        self.0.lock().is_closed
+    }
+
     /// Closes the gate, or leaves it closed. All copies that have passed it end before the returned events.
     pub fn close(&self) -> Vec<DeviceEvent> {
         let mut state = self.0.lock();

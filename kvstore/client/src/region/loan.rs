@@ -13,7 +13,6 @@ use super::pinned_files::{FilesByNonce, PinnedFile, WriteMark};
 use crate::error::{Error, Result};
 
 /// The slots for the parts of one chunk. Dropping this value returns them, so each copy keeps it until it has ended.
-#[derive(Default)]
 pub(crate) struct BorrowedSlots {
     files: FilesByNonce,
     /// The address of the slot for each index of a part.

@@ -11,10 +11,11 @@ use std::path::Path;
 use std::ptr::NonNull;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use kvkeep_core::{Error as CoreError, ErrorKind as CoreKind};
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
+use tokio::sync::{RwLock, Semaphore};
 use tokio::time::Instant;
 
 use super::cancel_flags::CancelFlags;
@@ -33,6 +34,8 @@ pub const STAGING_BYTES: usize = 256 << 20;
 pub const CHUNK_BYTES: usize = 16 << 20;
 /// Maximum number of chunks of one call that are in use at the same time.
 pub(crate) const MAX_CHUNKS: usize = 8;
+/// Time between two checks whether the GPU has reached a call.
+const DUE_POLL: Duration = Duration::from_millis(1);
 
 /// Returns the default limit of the server's memory that is pinned for a GPU: three quarters of the host's memory. All GPUs of a host
 /// pin the same pages.
@@ -58,6 +61,8 @@ pub struct StagedDevice {
     /// Limits the chunks that the server fills at the same time. More of them than processors would delay the first full chunk, and the
     /// GPU would wait for it.
     pub(crate) fills: Semaphore,
+    /// Shared by the saves that hold reservations. One that the server has throttled takes it alone.
+    pub(crate) reserving: RwLock<()>,
 }
 
 /// The place of a call in the work of a GPU. Each call needs its own.
@@ -112,6 +117,13 @@ impl DeviceOrder {
         match (&self.engine, &self.after) {
             (Some((device, _)), Some(after)) => device.has_reached(after).unwrap_or(true),
             _ => true,
+        }
+    }
+
+    /// Waits until the copies of the call can start, or never will.
+    pub(crate) async fn due_or_fenced(&self) {
+        while !self.is_due() && !self.gate.is_closed() {
+            tokio::time::sleep(DUE_POLL).await;
         }
     }
 
@@ -177,6 +189,7 @@ impl StagedDevice {
             tiers: Mutex::default(),
             pinned: pinned.and_then(Result::ok),
             direct_bytes: AtomicU64::new(0),
+            reserving: RwLock::new(()),
             fills: Semaphore::new(process::processors().min(MAX_CHUNKS)),
         }))
     }

@@ -71,6 +71,8 @@ TABLES = {
         "Deployments of vLLM",
         "A restarted engine must load as many tokens as its own cache held before, and generate the same ones from them.",
     ),
+    "traffic": ("Traffic in vLLM", "Requests per second (mean / p90 time to the first token in ms), for the workloads of `make bench-pace`."),
+    "hits": ("Hits in vLLM", "The p95 of the time to the first token. Target: the default is within one step of the faster of the others."),
     "killed": ("The node is killed during a load", ""),
 }
 
@@ -546,6 +548,14 @@ def vllm() -> None:
         sys.exit(f"these deployments failed: {', '.join(failed)}")
 
 
+def pace() -> None:
+    import paced
+
+    for table in (paced.traffic, paced.hits):
+        for values in table():
+            row(table.__name__, **values)
+
+
 def page(log: str) -> None:
     """Prints the page."""
     rows = defaultdict(list)
@@ -566,4 +576,4 @@ if __name__ == "__main__":
     # At the time limit of a step, its node ends, too.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("the time limit of this step is over"))
     step, *arguments = sys.argv[1:]
-    {f.__name__: f for f in (machine, selftest, blocks, tier, calls, ttft, decode, killed, vllm, page)}[step](*arguments)
+    {f.__name__: f for f in (machine, selftest, blocks, tier, calls, ttft, decode, killed, vllm, pace, page)}[step](*arguments)

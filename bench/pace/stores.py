@@ -53,7 +53,7 @@ def wait_for_saves(engine: Engine, block_tokens: int) -> None:
     engine.drain()
     deadline, saved = time.perf_counter() + _CONNECT_SECONDS, engine.counters["save_blocks"]
     while engine.counters["save_blocks"] == saved:
-        if time.perf_counter() > deadline:
-            raise TimeoutError(f"the engine has saved nothing in {_CONNECT_SECONDS} s: {engine.counters}")
+        if time.perf_counter() > deadline or engine.counters["errors"]:
+            raise RuntimeError(f"the engine saves nothing, with the counters {engine.counters}")
         time.sleep(0.05)
         engine.answer(text(_RANDOM, block_tokens + 1))

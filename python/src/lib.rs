@@ -10,11 +10,13 @@
 //! 5. `client`, `namespace` (calls that wait), `submit` (calls that do not wait), `sessions`, `items` (arguments of
 //!    gets and puts)
 //! 6. `results`, `mapped`, `events`, `session_info`, `describe`
+//! 7. `routers`: KV events for the connectors of vLLM
 //!
 //! Rules:
 //!
 //! - Every method releases the GIL before it waits.
-//! - Only threads with the GIL take locks of this crate. So no other thread has one when Python forks.
+//! - Only threads with the GIL take locks of this crate. So no other thread has one when Python forks. Those of
+//!   `routers` are the exception: a forked child has none of the threads that use them.
 //! - The thread of the SDK never uses Python objects.
 
 #![expect(clippy::too_many_arguments, reason = "keywords of Python")]
@@ -35,6 +37,7 @@ mod mapped;
 mod namespace;
 mod region;
 mod results;
+mod routers;
 mod session_info;
 mod sessions;
 mod submit;
@@ -62,6 +65,7 @@ mod _native {
         namespace::{_close_all, Namespace},
         region::Region,
         results::{CachedPrefix, Completion, GetResult, Lease, PutResult},
+        routers::RouterFeed,
         session_info::{Restored, Saved, SessionInfo, Tokens},
         sessions::Sessions,
         text::{_duration, _printable},

@@ -61,6 +61,11 @@ def test_vllms_tests_of_a_tier(server, tmp_path, version):
     run_with_vllm(version, test, "vllm_tier", tmp_path, server)
 
 
+@pytest.mark.parametrize("version", versions.TESTED["vllm"])
+def test_vllms_decoder_reads_the_events_for_routers(server, tmp_path, version):
+    run_with_vllm(version, HERE / "suites/router_events.py", "announcing", tmp_path, server)
+
+
 @pytest.mark.parametrize("is_private", [False, True], ids=["running server", "private server"])
 def test_lmcaches_bench_stores_and_loads_everything(server, tmp_path, is_private):
     """Uses only an endpoint, like a new user."""

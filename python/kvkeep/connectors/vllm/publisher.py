@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Sequence
 from typing import Any
 
+import msgspec
 import zmq
-from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored, KVEventBatch
-from vllm.v1.core.kv_cache_utils import maybe_convert_block_hash
-
-from .segments import Segment, Spacing
+from vllm.distributed.kv_events import AllBlocksCleared, BlockRemoved, BlockStored, KVEventBatch, ZmqEventPublisher
 
 _SETTLE = 0.5
 """Seconds within which a new subscriber has sent its subscription."""
-_BATCH_TOKENS = 8192
-"""Routers refuse large batches, and vLLM keeps the last 10,000 of them for replays."""
+_EVENTS = {"BlockStored": BlockStored, "BlockRemoved": BlockRemoved}
 
 
 def residence_of(locality: str | None) -> dict[str, str | None]:
@@ -28,50 +24,28 @@ def residence_of(locality: str | None) -> dict[str, str | None]:
 
 
 class Publisher:
-    """Collects events, and notices when the routers have lost what it sent."""
+    """Hands batches over, and notices when the routers have lost them."""
 
-    def __init__(self, theirs: Any, spacing: Spacing, residence: dict[str, str | None]):
+    def __init__(self, theirs: Any):
         """`theirs`: vLLM's `EventPublisher`."""
-        self._spacing, self._common = spacing, {"medium": "STORAGE", "group_idx": spacing.group} | residence
-        self._events: list[Any] = []
-        self._tokens = 0
+        # A plug-in's publisher may inspect the events.
+        self._takes_bytes: bool | None = None if type(theirs) is ZmqEventPublisher else False
         self._lost_at: float | None = None
         self._publish, theirs.publish = theirs.publish, self._publish_for_vllm
         socket = getattr(theirs, "_pub", None)
         # Never closed, because ZeroMQ's thread would then block on the next subscriber.
         self._joins = None if socket is None else socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED)
 
-    def stored(self, segment: Segment, first: int, end: int) -> None:
-        """Announces the blocks from `first` to `end - 1`, counted within the segment."""
-        hashes, tokens = self._spacing.hashes_per_block, self._spacing.block_tokens
-        parent = segment.hashes[first * hashes - 1] if first else segment.parent_hash
-        event = BlockStored(
-            block_hashes=list(map(maybe_convert_block_hash, segment.hashes[first * hashes : end * hashes])),
-            parent_block_hash=None if parent is None else maybe_convert_block_hash(parent),
-            token_ids=segment.token_ids[first * tokens : end * tokens],
-            block_size=self._spacing.event_tokens,
-            lora_id=segment.adapter_id,
-            lora_name=segment.adapter_name,
-            **self._common,
-        )
-        self._add(event, end - first)
-
-    def removed(self, blocks: Sequence[bytes]) -> None:
-        """`blocks`: for each one, its hashes one after the other."""
-        step = max(1, _BATCH_TOKENS // self._spacing.block_tokens)
-        for first in range(0, len(blocks), step):
-            some, size = blocks[first : first + step], len(blocks[first]) // self._spacing.hashes_per_block
-            hashes = [
-                maybe_convert_block_hash(each[at : at + size]) for each in some for at in range(0, len(each), size)
-            ]
-            self._add(BlockRemoved(block_hashes=hashes, **self._common), len(some))
-
-    def flush(self) -> None:
-        events, self._events, self._tokens = self._events, [], 0
+    def publish(self, batch: bytes) -> None:
+        """`batch`: a MessagePack array of events."""
+        if self._takes_bytes is None:
+            # An untested release may encode its events differently.
+            theirs = msgspec.msgpack.encode(_events_of(batch))
+            self._takes_bytes = msgspec.msgpack.decode(theirs) == msgspec.msgpack.decode(batch)
+        events = msgspec.Raw(batch) if self._takes_bytes else _events_of(batch)
         # vLLM closes its publisher before its connector.
         with contextlib.suppress(RuntimeError):
-            if events:
-                self._publish(KVEventBatch(ts=time.time(), events=events))
+            self._publish(KVEventBatch(ts=time.time(), events=events))
 
     def must_repeat(self) -> bool:
         """Returns True once after a router has connected, or vLLM has told them all to forget this engine's blocks."""
@@ -83,13 +57,12 @@ class Publisher:
         self._lost_at = None
         return True
 
-    def _add(self, event: Any, blocks: int) -> None:
-        self._events.append(event)
-        self._tokens += blocks * self._spacing.block_tokens
-        if self._tokens >= _BATCH_TOKENS:
-            self.flush()
-
     def _publish_for_vllm(self, batch: Any) -> None:
         self._publish(batch)
-        if AllBlocksCleared in map(type, batch.events):
+        # With a connector and a tier in one engine, the batches of the other announcer pass here too.
+        if not isinstance(batch.events, msgspec.Raw) and AllBlocksCleared in map(type, batch.events):
             self._lost_at = time.monotonic()
+
+
+def _events_of(batch: bytes) -> list[Any]:
+    return [_EVENTS[fields.pop("type")](**fields) for fields in msgspec.msgpack.decode(batch)]

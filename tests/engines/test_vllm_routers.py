@@ -1,5 +1,6 @@
 """What routers learn about the blocks in KVKeep, from vLLM's KV events."""
 
+import gc
 import json
 import re
 import time
@@ -138,6 +139,21 @@ def test_routers_follow_removals_restarts_and_resets(folder):
             router.wait_for()
     finally:
         server.close()
+
+
+def live_requests(llm):
+    from vllm.v1.request import Request
+
+    gc.collect()
+    return sum(type(each) is Request for each in gc.get_objects())
+
+
+def test_the_tier_keeps_no_request_whose_answer_is_not_offloaded(folder, server):
+    with start(folder, tier(server.endpoint, namespace="answers"), f"ipc://{folder}/answers") as engine:
+        for seed in range(1, 6):
+            store(engine, seed, 3 * BLOCK - 1)
+        # vLLM itself holds the last request of `settle` until its next step.
+        assert engine.call(live_requests) == 1
 
 
 def stored_tokens(llm, seed):

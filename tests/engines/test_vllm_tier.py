@@ -1,7 +1,13 @@
 """KVKeep below vLLM's host tier, and the connector next to it."""
 
+from unittest import mock
+
+import pytest
+from changes.in_vllm import ask, settle
+from changes.ways_of_vllm import tier as tier_at
 from conftest import NEW_TOKENS, PROMPTS
 from harness import BLOCK, Engine, connector, prompt
+from quick_engine import QuickEngine
 
 LENGTH = PROMPTS[14]
 
@@ -118,3 +124,20 @@ def test_prompts_that_end_with_a_block_are_continued_as_from_the_host_tier(serve
             assert found["tokens"] == expected
     finally:
         engine.close()
+
+
+def limits_of_transfers(llm):
+    import kvkeep
+
+    settle(llm)
+    with mock.patch.object(kvkeep, "Call", wraps=kvkeep.Call) as spy:
+        ask(llm, 1)
+        settle(llm)
+    transfers = [call.kwargs for call in spy.call_args_list if "label" in call.kwargs]
+    return {(each["deadline"], each.get("sliding_deadline", False)) for each in transfers}
+
+
+@pytest.mark.parametrize("options", [{}, {"max_transfer_seconds": 10.0}], ids=["default", "set"])
+def test_only_the_default_time_limit_follows_progress(server, folder, options):
+    with QuickEngine(folder / "limits.log", tier_at(server.endpoint, namespace=f"limits {len(options)}", **options)) as engine:
+        assert engine.call(limits_of_transfers) == {(10.0, not options)}

@@ -18,6 +18,7 @@ import functools
 import hashlib
 import json
 import logging
+import math
 import os
 import queue
 import threading
@@ -35,7 +36,7 @@ from .hints import HintReader, SessionHints, in_envelope
 from .identity import Identity, Named, Unknown, digest_of
 from .leases import look_up
 from .memory import Chunks
-from .option_values import microseconds, seconds, switch
+from .option_values import Default, microseconds, seconds, switch, time_limit
 from .speed import Speed
 
 _import_error = None
@@ -127,18 +128,27 @@ def _fail(tier: KVKeepTier, job_metadata: TransferJob, *_: object, **__: object)
     tier._over.append(JobResult(job_metadata.job_id, False))
 
 
+def _marks_default_limit(constructor: Callable) -> Callable:
+    """Lets the constructor tell the default of `max_transfer_seconds` from the same number as an option."""
+    defaults = constructor.__kwdefaults__
+    defaults["max_transfer_seconds"] = Default(defaults["max_transfer_seconds"])
+    return constructor
+
+
 class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
     """Stores the chunks of vLLM's host tier in KVKeep.
 
     `endpoint`, `namespace`, `weights_id`, `update_weights`, `tolerance`, `lease_seconds`, `prefill_us_per_token` and `any_version` are the options
-    of the connector (`kvkeep.connectors.vllm.options`). `max_transfer_seconds`: a load or save fails after this time. `adapters`: weights ids
-    of LoRA adapters, by name; the others are computed from their files. `locality` and `access_mode`: as for vLLM's own tiers (docs/engines/vllm.md).
+    of the connector (`kvkeep.connectors.vllm.options`). `max_transfer_seconds`: a load or save fails after this time. Unless it is set, only
+    the time without progress counts. `adapters`: weights ids of LoRA adapters, by name; the others are computed from their files.
+    `locality` and `access_mode`: as for vLLM's own tiers (docs/engines/vllm.md).
     """
 
     _way = guard.VLLM_TIER
     medium = getattr(Medium, "STORAGE", None)
 
     @_deprecated.accepts_options
+    @_marks_default_limit
     def __init__(
         self,
         offloading_spec,
@@ -170,7 +180,8 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         self.locality = Locality(locality) if locality is not None else None
         config = offloading_spec.config
         self._lease_seconds = seconds("lease_seconds", lease_seconds)
-        self._deadline = seconds("max_transfer_seconds", max_transfer_seconds)
+        is_default = isinstance(max_transfer_seconds, Default)
+        self._deadline = max_transfer_seconds if is_default else seconds("max_transfer_seconds", max_transfer_seconds)
         self._prefill_us_per_token, self._speed = microseconds("prefill_us_per_token", prefill_us_per_token), Speed()
         update_weights = switch("update_weights", update_weights)
         self._tokens_per_chunk = [group.tokens_per_block * config.cache.blocks_per_chunk for group in config.groups]
@@ -301,6 +312,8 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
             self._namespace.release(requests=[request_name(state.req_id)])
         if self._announcer is not None and suffix is not None and state.request:
             self._announcer.add(state.request, self._announced_group + suffix)
+        # The thread of lookups keeps the state of its last one.
+        state.request = None
         # The server does not see which blocks vLLM had in its own memory.
         if suffix is not None and self._touches.qsize() < _MAX_TOUCHES_WAITING:
             self._touches.put((state.req_id, [key + suffix for key in keys_of(req_context)], state.hints))
@@ -370,7 +383,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         hints = self._state(job.req_context).hints
         return kvkeep.Call(
             request_name(job.req_context.req_id),
-            deadline=self._deadline,
+            **time_limit(self._deadline),
             info=hints.info(),
             label=hints.session,
             compute_us_per_token=self._speed.for_call(self._prefill_us_per_token),
@@ -433,7 +446,8 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         return bool(self._jobs or self._over)
 
     def drain_jobs(self) -> None:
-        until = time.monotonic() + self._deadline + 1
+        # vLLM reuses the memory next, and the SDK ends a transfer that makes no progress.
+        until = math.inf if isinstance(self._deadline, Default) else time.monotonic() + self._deadline + 1
         while self._jobs and time.monotonic() < until:
             for each in (LOADS, STORES):
                 self._collect(self._namespace.wait(each, 512, 0.01))

@@ -227,6 +227,8 @@ class Call:
     `order`: when a GPU copies the memory of the call, see `Gpu.order`. Use it for one call only.
 
     `policy_clock`: time of a replayed trace in seconds, for a server with `--policy-clock=request`.
+
+    `sliding_deadline`: the deadline of a get or put begins again whenever the transfer, or the queue before it, makes progress.
     """
 
     def __new__(
@@ -241,6 +243,7 @@ class Call:
         traceparent: str = "",
         order: GpuOrder | None = None,
         policy_clock: float | None = None,
+        sliding_deadline: bool = False,
     ) -> Self: ...
     @property
     def request_id(self) -> bytes: ...
@@ -289,11 +292,29 @@ class Gpu:
 
     `number`: as in PyTorch (`cuda:0`). It depends on `CUDA_VISIBLE_DEVICES`. `staging_bytes`: size of the host memory. It is divided into
     chunks of `chunk_bytes`, and no block can be larger than a chunk.
+
+    `direct_copies`: the GPU copies straight from and to the memory of a server on this host, of which at most `max_pinned_bytes` are pinned
+    (None: three quarters of the host's memory).
     """
 
     def __new__(
-        cls, number: int = 0, *, staging_bytes: int | str = 268435456, chunk_bytes: int | str = 16777216
+        cls,
+        number: int = 0,
+        *,
+        staging_bytes: int | str = 268435456,
+        chunk_bytes: int | str = 16777216,
+        direct_copies: bool = True,
+        max_pinned_bytes: int | str | None = None,
     ) -> Self: ...
+    @property
+    def direct_copies(self) -> bool:
+        """Whether direct copies are on, and the driver has passed their trial."""
+    @property
+    def pinned_bytes(self) -> int:
+        """How much of the server's memory is pinned for this GPU."""
+    @property
+    def direct_bytes(self) -> int:
+        """The bytes that the GPU has copied straight from and to the server's memory."""
     def region(self, address: int, bytes: int) -> Region:
         """Memory on this GPU, for example a tensor (`tensor.data_ptr()`, `tensor.nbytes`). Keep it allocated as long as the region and its
         slices. The region has no buffer protocol, because the CPU cannot access the memory."""
@@ -305,6 +326,10 @@ class Gpu:
 class GpuOrder:
     """The place of one call in the work of a GPU: `Call(order=gpu.order(stream))`."""
 
+    def at_once(self) -> GpuOrder:
+        """Returns an order whose copies do not wait for the work in the stream, which must not use the memory of the call."""
+    def is_due(self) -> bool:
+        """Whether the GPU has finished the work that precedes the call. It does not wait."""
     def fence(self) -> None:
         """Prevents further copies of the call, and lets the stream wait on the GPU for those that have started. Work that is submitted to the
         stream from now on can use the memory. The call still ends later: blocks that were not copied are misses, or are not stored."""
@@ -645,6 +670,35 @@ class Events:
     def __exit__(self, *args: object) -> None: ...
 
 @final
+class _RouterFeed:
+    """Builds vLLM's KV events on a thread without the GIL. Internal to `connectors.vllm.announcer`, whose thread is its only user."""
+
+    def __new__(
+        cls,
+        blocks: Namespace,
+        segments: Namespace,
+        *,
+        stored_group: int,
+        event_tokens: int,
+        hashes_per_block: int,
+        segment_blocks: int,
+        event_group: int,
+        int_hashes: bool,
+        locality: str | None,
+        ownership: str | None,
+    ) -> _RouterFeed: ...
+    def add(self, hashes: bytes, token_ids: bytes, tail: bytes, adapter_id: int | None, adapter_name: str | None) -> None:
+        """Takes the whole blocks of a finished request: the joined hashes of vLLM's blocks, and native 32-bit token ids."""
+    def set_can_load(self, can_load: bool) -> None:
+        """While this is False, as it is at first, all blocks are withdrawn."""
+    def repeat(self) -> None:
+        """Announces all stored blocks again."""
+    def take(self, timeout: float) -> tuple[list[bytes], list[str]] | None:
+        """Waits for batches, each a MessagePack array of events, and for warnings. None: the thread has ended."""
+    def close(self) -> None:
+        """Lets the thread withdraw all blocks and end. Does not wait."""
+
+@final
 class Client:
     """The endpoint of a server, credentials and timeouts. Each namespace has its own connections.
 
@@ -744,6 +798,8 @@ class Namespace:
         """Takes a lease on blocks, or extends the lease of the same request id. Returns it with a status code per key."""
     def renew(self, lease: int, *, ttl: Time | None = None, call: Call | None = None) -> Lease | None:
         """Extends a lease. None: it has ended, or the server is unreachable."""
+    def keep_renewed(self, lease: Lease) -> None:
+        """Renews a lease in the background, until it is released or reaches the server's `limits.max_lease_life_ms`."""
     def release(self, leases: int | Sequence[int] = (), *, requests: Sequence[bytes | str] = ()) -> None:
         """Ends leases, by lease id or by request id. Returns at once and does not fail if the server is unreachable."""
     def touch(self, keys: Keys, *, key_len: int | None = None, call: Call | None = None) -> int:

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use kvkeep_client as sdk;
+use kvkeep_client::engine::DeadlineKind;
 use kvkeep_core::ids::{GroupId, LeaseId, RankId};
 use kvkeep_core::{Hint, Instant, RequestId, RequestKind, Tier};
 use pyo3::buffer::PyUntypedBuffer;
@@ -173,12 +174,12 @@ impl RequestInfo {
 
 /// Options of a call.
 #[pyclass(frozen, module = "kvkeep")]
-pub(crate) struct Call(sdk::Call);
+pub(crate) struct Call(sdk::Call, DeadlineKind);
 
 #[pymethods]
 impl Call {
     #[new]
-    #[pyo3(signature = (request_id = None, *, deadline = None, info = None, label = String::new(), compute_us_per_token = 0, late_lookups = 0, traceparent = String::new(), order = None, policy_clock = None))]
+    #[pyo3(signature = (request_id = None, *, deadline = None, info = None, label = String::new(), compute_us_per_token = 0, late_lookups = 0, traceparent = String::new(), order = None, policy_clock = None, sliding_deadline = false))]
     fn new(
         request_id: Option<&Bound<'_, PyAny>>,
         #[pyo3(from_py_with = opt_time)] deadline: Option<f64>,
@@ -189,9 +190,10 @@ impl Call {
         traceparent: String,
         order: Option<&GpuOrder>,
         policy_clock: Option<f64>,
+        sliding_deadline: bool,
     ) -> PyResult<Self> {
         let policy_clock = opt_seconds(policy_clock)?.map(|time| Instant(time.as_millis() as u64));
-        Ok(Self(sdk::Call {
+        let call = sdk::Call {
             request_id: request_id.map(self::request_id).transpose()?.unwrap_or_default(),
             deadline: opt_seconds(deadline)?,
             info: info.map(|i| i.0).unwrap_or_default(),
@@ -201,7 +203,8 @@ impl Call {
             late_lookups,
             traceparent,
             order: order.map(|order| order.0.clone()),
-        }))
+        };
+        Ok(Self(call, if sliding_deadline { DeadlineKind::Sliding } else { DeadlineKind::Fixed }))
     }
 
     #[getter]
@@ -215,7 +218,7 @@ impl Call {
     }
 
     fn uncounted(&self) -> Self {
-        Self(self.0.clone().uncounted())
+        Self(self.0.clone().uncounted(), self.1)
     }
 
     fn __repr__(&self) -> String {
@@ -226,6 +229,10 @@ impl Call {
 /// Returns the options for the SDK.
 pub(crate) fn call(value: Option<&Call>) -> sdk::Call {
     value.map(|call| call.0.clone()).unwrap_or_default()
+}
+
+pub(crate) fn deadline_kind(value: Option<&Call>) -> DeadlineKind {
+    value.map_or(DeadlineKind::Fixed, |call| call.1)
 }
 
 /// One prefix to look up.

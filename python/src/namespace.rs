@@ -210,8 +210,8 @@ impl Namespace {
         call: Option<&Call>,
     ) -> PyResult<GetResult> {
         let (items, buffers) = get_items(keys, key_len, parts, buffers, blocks)?;
-        let call = args::call(call);
-        Ok(GetResult(self.call(|engine| engine.get(items, buffers, lease.map(LeaseId), &call))?))
+        let (call, deadline) = (args::call(call), args::deadline_kind(call));
+        Ok(GetResult(self.call(|engine| engine.transfers(deadline).get(items, buffers, lease.map(LeaseId), &call))?))
     }
 
     #[pyo3(signature = (
@@ -237,8 +237,8 @@ impl Namespace {
     ) -> PyResult<PutResult> {
         let options = PutOptions { parent, first_block, durability, keep, unordered, ttl, priority, token_ids };
         let put = put_blocks(keys, key_len, parts, buffers, blocks, options)?;
-        let call = args::call(call);
-        Ok(PutResult(self.call(|engine| engine.put(put, &call))?))
+        let (call, deadline) = (args::call(call), args::deadline_kind(call));
+        Ok(PutResult(self.call(|engine| engine.transfers(deadline).put(put, &call))?))
     }
 
     #[pyo3(signature = (region, *, timeout = 10.0))]

@@ -1,10 +1,13 @@
 //! Results of calls. They have codes and numbers instead of one object per part.
 
+use std::time::Duration;
+
 use kvkeep_client as sdk;
 use kvkeep_client::PartOutcome;
 use kvkeep_client::engine::{self, Outcome};
 use kvkeep_client::proto::load_estimate::Verdict;
 use kvkeep_core::Tier;
+use kvkeep_core::ids::LeaseId;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
@@ -40,6 +43,12 @@ pub(crate) struct Lease {
 impl From<sdk::Lease> for Lease {
     fn from(lease: sdk::Lease) -> Self {
         Self { id: lease.id.0, ttl: lease.ttl.as_secs_f64(), blocks: lease.blocks }
+    }
+}
+
+impl From<&Lease> for sdk::Lease {
+    fn from(lease: &Lease) -> Self {
+        Self { id: LeaseId(lease.id), ttl: Duration::from_secs_f64(lease.ttl), blocks: lease.blocks }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::held::release_unused;
 use crate::items::{PutOptions, get_items, put_blocks};
 use crate::logging::forward_warnings;
 use crate::namespace::Namespace;
-use crate::results::Completion;
+use crate::results::{Completion, Lease};
 use crate::text::{opt_time, time};
 
 fn to_bits(ticket: kvkeep_client::Result<Option<Ticket>>) -> PyResult<Option<u64>> {
@@ -21,6 +21,10 @@ fn to_bits(ticket: kvkeep_client::Result<Option<Ticket>>) -> PyResult<Option<u64
 
 #[pymethods]
 impl Namespace {
+    fn keep_renewed(&self, lease: &Lease) -> PyResult<()> {
+        self.engine()?.keep_renewed(lease.into()).map_err(|e| raise(&e))
+    }
+
     #[pyo3(signature = (leases = None, *, requests = Vec::new()))]
     fn release(&self, leases: Option<&Bound<'_, PyAny>>, requests: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
         let leases: Vec<u64> = match leases {
@@ -48,7 +52,8 @@ impl Namespace {
     ) -> PyResult<Option<u64>> {
         let engine = self.engine()?;
         let (items, buffers) = get_items(keys, key_len, parts, buffers, blocks)?;
-        let submitted = engine.submit_get(queue, items, buffers, lease.map(LeaseId), args::call(call));
+        let transfers = engine.transfers(args::deadline_kind(call));
+        let submitted = transfers.submit_get(queue, items, buffers, lease.map(LeaseId), args::call(call));
         release_unused(py); // the buffers of a call that a full queue rejected
         to_bits(submitted)
     }
@@ -79,7 +84,8 @@ impl Namespace {
         let engine = self.engine()?;
         let options = PutOptions { parent, first_block, durability, keep, unordered, ttl, priority, token_ids };
         let put = put_blocks(keys, key_len, parts, buffers, blocks, options)?;
-        let submitted = engine.submit_put(queue, put, args::call(call));
+        let transfers = engine.transfers(args::deadline_kind(call));
+        let submitted = transfers.submit_put(queue, put, args::call(call));
         release_unused(py);
         to_bits(submitted)
     }

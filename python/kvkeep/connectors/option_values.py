@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 from .. import _native
 
 _MAX_MICROSECONDS = 2**32 - 1
+
+
+class Default(float):
+    """A time limit that the user has not set. A transfer may exceed it as long as it makes progress."""
+
+
+def time_limit(limit: float) -> dict[str, Any]:
+    """Returns the arguments of `kvkeep.Call` for the time limit of a transfer."""
+    return {"deadline": limit, "sliding_deadline": isinstance(limit, Default)}
 
 
 def seconds(name: str, value: object, bare: float = 1.0) -> float:

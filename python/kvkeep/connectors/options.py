@@ -7,7 +7,7 @@ from dataclasses import Field, dataclass, field, fields
 from typing import Any, Self
 
 from .. import _deprecated
-from .option_values import microseconds, seconds, switch
+from .option_values import Default, microseconds, seconds, switch
 
 
 @dataclass(frozen=True)
@@ -28,20 +28,22 @@ class ConnectorOptions:
     max_lookup_seconds: float = 1.0
     """A lookup finds nothing after this time. vLLM's connector waits less for prompts that are quick to compute; see `lookups.answer_within`."""
     max_load_seconds: float = 10.0
-    """A load fails after this time."""
+    """A load fails after this time. Unless the option is set, only the time without progress counts."""
     max_save_seconds: float = 10.0
-    """A save fails after this time."""
+    """The same for a save."""
     durability: str = "cached"
     """Durability of saved blocks: "cached" or "durable"."""
     share_memory: bool = True
     """The server reads and writes the engine's memory itself, if possible. False: bytes go through the socket."""
     prefill_us_per_token: int = 0
     """Microseconds that the engine needs to compute a token of a prompt; 0: unknown. `kvkeepctl status` estimates with it how much time the
-    cache saves, until the connector has measured it. vLLM's connector also uses it for the server's verdict "load or recompute"."""
+    cache saves, until the connector has measured it. vLLM's connector also decides with it whether to load or to compute."""
     any_version: bool = False
     """Accept releases of the engine with other interfaces than those that the connector uses."""
     tolerance: float | None = field(default=None, kw_only=True)
     """The relative difference from a stored KV cache above which the engine neither loads nor saves. None: that of its data type."""
+    direct_copies: bool = field(default=True, kw_only=True)
+    """A GPU copies straight from and to the server's memory, if possible. False: blocks pass through a buffer."""
 
     @classmethod
     def of(cls, given: Mapping[str, Any]) -> Self:
@@ -50,7 +52,8 @@ class ConnectorOptions:
         given = _deprecated.options(given, known)
         if unknown := sorted(set(given) - known):
             raise ValueError(f"kvkeep has no option {', '.join(unknown)}; the options are {', '.join(sorted(known))}")
-        return cls(**{f.name: _value(f, given[f.name]) for f in fields(cls) if f.name in given})
+        limits = {"max_load_seconds": Default(cls.max_load_seconds), "max_save_seconds": Default(cls.max_save_seconds)}
+        return cls(**limits | {f.name: _value(f, given[f.name]) for f in fields(cls) if f.name in given})
 
 
 def _value(option: Field, given: Any) -> Any:

@@ -14,6 +14,7 @@ import kvkeep
 from .binding import Binding
 from .identity import Identity
 from .leases import Leases
+from .option_values import time_limit
 from .options import StoreOptions
 from .speed import Speed
 from .spot_checks import SpotChecks, Values
@@ -131,7 +132,7 @@ class Calls:
         process = int.from_bytes(self._random, "little") ^ os.getpid()
         return kvkeep.Call(
             process.to_bytes(8, "little") + next(self._numbers).to_bytes(8, "little"),
-            deadline=deadline,
+            **time_limit(deadline),
             compute_us_per_token=us_per_token or self._speed.for_call(self._prefill_us_per_token),
             **more,
         )

@@ -10,8 +10,9 @@ use kvkeep_core::MissReason;
 use super::fallback::Miss;
 use super::io::Io;
 use super::queue::{Outcome, PendingCall, Queue, Request};
+use super::transfer_call::TransferCall;
 use crate::call::Call;
-use crate::error::ErrorKind;
+use crate::error::{ErrorKind, Result};
 use crate::process::lock;
 use crate::put::PartOutcome;
 
@@ -38,7 +39,7 @@ impl ActiveCall {
 
     pub(super) async fn run(mut self, call: Call, until: Instant) {
         if let Some((request, _)) = &self.request {
-            let outcome = self.io.answer(request, &call, until, &self.pending).await;
+            let outcome = answer(&self.io, request, &call, until, &self.pending).await;
             self.end(|_| outcome.unwrap_or_else(Outcome::Invalid));
         }
     }
@@ -69,6 +70,29 @@ impl Drop for ActiveCall {
             lock(&io.counts).lost += 1;
             request.miss(Miss::of(MissReason::Unreachable), in_doubt)
         });
+    }
+}
+
+/// Returns the result of a call, with misses if the server is unreachable.
+///
+/// # Errors
+/// The call is invalid.
+pub(super) async fn answer(
+    io: &Io,
+    request: &Request,
+    call: &Call,
+    until: Instant,
+    pending: &PendingCall,
+) -> Result<Outcome> {
+    let transfer = || TransferCall::new(io, call, until, request.is_sliding(), pending);
+    match request {
+        Request::Get { items, buffers, lease, .. } => transfer().get(items, buffers, *lease).await.map(Outcome::Get),
+        Request::Put(put, _) => transfer().put(put).await.map(Outcome::Put),
+        Request::Lookup(queries) => tokio::select! {
+            biased;
+            found = io.lookup_many(queries, call, until) => found.map(Outcome::Lookup),
+            () = pending.cancel.notified() => Ok(request.miss(Miss::of(MissReason::Cancelled), false)),
+        },
     }
 }
 

@@ -10,11 +10,10 @@ use kvkeep_core::{MissReason, PartStatus, RequestId};
 
 use super::fallback::Miss;
 use super::io::{GRACE, Io, Release};
-use super::queue::{Outcome, Request};
+use super::queue::DeadlineKind;
 use super::{Engine, MAX_WAIT};
 use crate::call::Call;
 use crate::error::{ErrorKind, Result};
-use crate::get::check_buffer_count;
 use crate::get::item::{GetItem, GetResult};
 use crate::lookup::{CachedPrefix, LookupQuery};
 use crate::namespace::{Lease, Namespace};
@@ -86,6 +85,15 @@ impl Engine {
         Ok(self.run(call, async move |ns, call| ns.renew(lease, ttl, &call).await)?.unwrap_or_default())
     }
 
+    /// Renews a lease in the background, until it is released or reaches the server's limit for the life of a lease.
+    ///
+    /// # Errors
+    /// `config` if no engine can run in this process.
+    pub fn keep_renewed(&self, lease: Lease) -> Result<()> {
+        self.state()?.post(Box::new(move |io| io.renewals.start(lease, &io.health)));
+        Ok(())
+    }
+
     /// Counts as an access to each block. Returns the number of cached blocks.
     ///
     /// # Errors
@@ -120,14 +128,7 @@ impl Engine {
         lease: Option<LeaseId>,
         call: &Call,
     ) -> Result<Vec<GetResult>> {
-        check_buffer_count(items.len(), buffers.len())?;
-        let missed = items.len();
-        match self.wait_for(Request::Get { items, buffers, lease }, call, Duration::ZERO)? {
-            Some(Outcome::Get(got)) => Ok(got),
-            Some(Outcome::Invalid(e)) => Err(e),
-            // The I/O thread did not process the call yet, so the memory stays in doubt.
-            _ => Ok(vec![late().get_result(true); missed]),
-        }
+        self.transfers(DeadlineKind::Fixed).get(items, buffers, lease, call)
     }
 
     /// Stores blocks from regions and waits for the result, see [`Self::submit_put`].
@@ -138,13 +139,7 @@ impl Engine {
     /// # Errors
     /// The call is invalid.
     pub fn put(&self, put: Put<MemorySlice>, call: &Call) -> Result<Vec<PartOutcome>> {
-        let missed = put.parts().count();
-        match self.wait_for(Request::Put(put), call, MAX_WAIT)? {
-            Some(Outcome::Put(outcomes)) => Ok(outcomes),
-            Some(Outcome::Invalid(e)) => Err(e),
-            // The I/O thread does not run.
-            _ => Ok(vec![PartOutcome::Refused(late().error()); missed]),
-        }
+        self.transfers(DeadlineKind::Fixed).put(put, call)
     }
 
     /// Waits until no memory of cancelled or failed calls is in doubt, or until the time is over. Returns whether none
@@ -215,7 +210,7 @@ impl Engine {
         let (state, until, owned) = (self.state()?, self.until(call), call.clone());
         state.ask(self.liveness_timeout(call), move |io| work(io, owned, until)).unwrap_or_else(|| {
             lock(&state.io.counts).lost += 1;
-            Ok(Err(late()))
+            Ok(Err(Miss::of(MissReason::Late)))
         })
     }
 
@@ -223,8 +218,4 @@ impl Engine {
     pub(super) fn liveness_timeout(&self, call: &Call) -> Duration {
         self.within(call) + GRACE * 3 + MAX_STALL
     }
-}
-
-fn late() -> Miss {
-    Miss::of(MissReason::Late)
 }

@@ -1,7 +1,10 @@
 //! Configuration of an engine.
 
+use std::time::Duration;
+
 use kvkeep_core::KvLayout;
 
+use crate::call::Call;
 use crate::config::ClientConfig;
 use crate::error::{Error, Result};
 
@@ -39,6 +42,10 @@ impl EngineConfig {
             queues: 1,
             max_in_flight: 64,
         }
+    }
+
+    pub(super) fn deadline_of(&self, call: &Call) -> Duration {
+        call.deadline.unwrap_or(self.client.deadline).min(super::MAX_DEADLINE)
     }
 
     pub(super) fn validate(&self) -> Result<()> {

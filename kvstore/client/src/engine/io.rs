@@ -4,32 +4,30 @@
 //! Only tasks of the I/O thread use this module.
 
 use std::future::Future;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use kvkeep_core::ids::LeaseId;
 use kvkeep_core::{MissReason, PartStatus, RequestId};
 use serde::Serialize;
-use tokio::sync::Semaphore;
 
 use super::config::EngineConfig;
 use super::fallback::Miss;
-use super::queue::{Outcome, PendingCall, Request};
+use super::renewals::LeaseRenewals;
+use super::schedule::TransferSchedule;
 use super::server_health::ServerHealth;
+use super::transfers::TransferScheduler;
 use crate::call::Call;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::lookup::{CachedPrefix, LookupQuery};
 use crate::namespace::Namespace;
-use crate::process::lock;
-use crate::put::PartOutcome;
+use crate::process::{lock, processors};
 use crate::region_io::MappedPrefix;
 
 /// Additional time after the deadline before a call is dropped.
 pub(super) const GRACE: Duration = Duration::from_millis(20);
-/// After a call was dropped, a running copy gets this time to end. After that, its memory is in doubt.
-const COPY_END_WAIT: Duration = Duration::from_millis(10);
 
 /// State that the tasks of the I/O thread share.
 pub(super) struct Io {
@@ -37,7 +35,8 @@ pub(super) struct Io {
     pub(super) config: Arc<EngineConfig>,
     pub(super) health: Arc<ServerHealth>,
     /// Limits the calls that transfer blocks, so that some connections remain free for lookups.
-    transfers: Semaphore,
+    pub(super) transfers: TransferScheduler,
+    pub(super) renewals: LeaseRenewals,
     /// The server was overloaded and has refused a lookup. No lookup is sent before this time.
     next_lookup: Mutex<Option<Instant>>,
     /// Number of running calls that name memory.
@@ -79,11 +78,14 @@ impl Io {
     pub(super) fn new(client: Client, config: Arc<EngineConfig>) -> Self {
         let connections = config.client.block_connections;
         let for_lookups = (connections / 4).max(1);
+        // A server with the same processors admits twice as many transfers, so saves alone do not make it refuse lookups.
+        let schedule = TransferSchedule::new(connections.saturating_sub(for_lookups).max(1), 2 * processors());
         Self {
             health: Arc::new(ServerHealth::new(client.clone(), Arc::clone(&config))),
             client,
             config,
-            transfers: Semaphore::new(connections.saturating_sub(for_lookups).max(1)),
+            transfers: TransferScheduler::new(schedule),
+            renewals: LeaseRenewals::default(),
             next_lookup: Mutex::default(),
             in_flight: AtomicUsize::new(0),
             counts: Mutex::default(),
@@ -152,55 +154,9 @@ impl Io {
     }
 
     /// Checks the server if an answer contains misses because of a failure.
-    fn check_after(&self, reason: Option<MissReason>) {
+    pub(super) fn check_after(&self, reason: Option<MissReason>) {
         if matches!(reason, Some(MissReason::Late | MissReason::Unreachable)) {
             self.health.start_check();
-        }
-    }
-
-    /// Returns the result of a call, with misses if the server is unreachable.
-    ///
-    /// # Errors
-    /// The call is invalid.
-    pub(super) async fn answer(
-        &self,
-        request: &Request,
-        call: &Call,
-        until: Instant,
-        pending: &PendingCall,
-    ) -> Result<Outcome> {
-        match request {
-            Request::Get { items, buffers, lease } => {
-                let get = async |ns: Namespace, call: Call| {
-                    pending.named_memory.store(true, Ordering::Release);
-                    ns.get_into_region(items, buffers, *lease, &call).await
-                };
-                let (answer, in_doubt) = self.run_cancellable(pending, until, self.run(call, until, get)).await;
-                let got = answer?.unwrap_or_else(|miss| vec![miss.get_result(in_doubt); items.len()]);
-                self.check_after(got.last().and_then(|g| g.reason));
-                lock(&self.counts).in_doubt += got.iter().filter(|g| g.in_doubt).count() as u64;
-                Ok(Outcome::Get(got))
-            }
-            Request::Put(put) => {
-                let store = async |ns: Namespace, call: Call| {
-                    pending.named_memory.store(true, Ordering::Release);
-                    ns.put_from(put, &call).await
-                };
-                // The server only reads this memory, so it is never in doubt.
-                match self.run_cancellable(pending, until, self.run(call, until, store)).await.0? {
-                    Err(miss) => Ok(request.miss(miss, false)),
-                    Ok(outcomes) => {
-                        let lost = outcomes.iter().any(|o| matches!(o, PartOutcome::Refused(e) if e.is_unreachable()));
-                        self.check_after(lost.then_some(MissReason::Unreachable));
-                        Ok(Outcome::Put(outcomes))
-                    }
-                }
-            }
-            Request::Lookup(queries) => tokio::select! {
-                biased;
-                found = self.lookup_many(queries, call, until) => found.map(Outcome::Lookup),
-                () = pending.cancel.notified() => Ok(request.miss(Miss::of(MissReason::Cancelled), false)),
-            },
         }
     }
 
@@ -272,40 +228,9 @@ impl Io {
                 Release::Request(id) => requests.push(id),
             }
         }
+        leases.iter().for_each(|lease| self.renewals.stop(*lease));
         let until = Instant::now() + self.config.client.liveness_timeout * 2;
         let method = async |ns: Namespace, call: Call| ns.release(&leases, &requests, &call).await;
         let _ = self.run(&Call::default(), until, method).await; // no caller waits for the result
-    }
-
-    /// Runs a call that names memory until it ends, is cancelled, or exceeds its deadline. If the call is dropped, its
-    /// cancel flag revokes the memory. Also returns whether memory is in doubt after that. The client cannot
-    /// distinguish calls here, so another call can be the reason.
-    async fn run_cancellable<T>(
-        &self,
-        pending: &PendingCall,
-        until: Instant,
-        call: impl Future<Output = Result<Result<T, Miss>>>,
-    ) -> (Result<Result<T, Miss>>, bool) {
-        let call = async {
-            // The semaphore is never closed.
-            let _moving = self.transfers.acquire().await;
-            call.await
-        };
-        let miss = tokio::select! {
-            biased;
-            answer = call => match answer {
-                Ok(Err(miss)) => miss,
-                // Each part has its own result.
-                answered => return (answered, false),
-            },
-            () = pending.cancel.notified() => Miss::of(MissReason::Cancelled),
-            () = tokio::time::sleep_until((until + GRACE * 2).into()) => {
-                lock(&self.counts).lost += 1;
-                self.health.start_check();
-                Miss::of(MissReason::Late)
-            }
-        };
-        let in_doubt = pending.named_memory.load(Ordering::Acquire) && !self.client.settle(COPY_END_WAIT).await;
-        (Ok(Err(miss)), in_doubt)
     }
 }

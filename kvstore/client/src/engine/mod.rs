@@ -50,10 +50,10 @@
 //! 2. `lifecycle`: state of a process: I/O thread, client and queues
 //! 3. `server_health`: whether the server is reachable
 //! 4. `io`: calls on the thread
-//! 5. `active_call`: a running call and its result
-//! 6. `submit`, `calls`: the methods for engines
+//! 5. `active_call`: a running call and its result. A get or put is a `transfer_call`, whose pieces `transfers` moves by the `schedule`
+//! 6. `submit`, `calls`, `transfer_methods`: the methods for engines
 //! 7. `queue`, `fallback` (errors become misses), `control_calls` (sessions, lists, removals), `events`, `describe`,
-//!    `listing`, `naming`
+//!    `listing`, `naming`, `renewals`
 
 mod active_call;
 mod calls;
@@ -67,12 +67,17 @@ mod lifecycle;
 mod listing;
 mod naming;
 mod queue;
+mod renewals;
+mod schedule;
 mod server_health;
 mod submit;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod timing_tests;
+mod transfer_call;
+mod transfer_methods;
+mod transfers;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -82,7 +87,8 @@ pub use describe::{Description, RegionState};
 pub use events::{Events, NextEvents};
 pub use io::EngineCounters;
 pub use listing::namespaces;
-pub use queue::{Completion, Outcome, QueueLengths, Ticket};
+pub use queue::{Completion, DeadlineKind, Outcome, QueueLengths, Ticket};
+pub use transfer_methods::EngineTransfers;
 
 use crate::block_protocol::faults::Fault;
 use crate::call::Call;
@@ -141,7 +147,7 @@ impl Engine {
     }
 
     fn within(&self, call: &Call) -> Duration {
-        call.deadline.unwrap_or(self.config.client.deadline).min(MAX_DEADLINE)
+        self.config.deadline_of(call)
     }
 }
 

@@ -66,22 +66,36 @@ pub struct Completion {
     pub outcome: Outcome,
 }
 
+/// What the deadline of a get or put limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DeadlineKind {
+    /// The whole call.
+    Fixed,
+    /// The time in which neither the transfer nor the queue before it makes progress. The call can take an hour longer.
+    Sliding,
+}
+
 /// A call that can be submitted.
 pub(super) enum Request {
     /// Reads parts into regions.
-    Get { items: Vec<GetItem>, buffers: Vec<MemorySlice>, lease: Option<LeaseId> },
+    Get { items: Vec<GetItem>, buffers: Vec<MemorySlice>, lease: Option<LeaseId>, deadline: DeadlineKind },
     /// Stores blocks out of regions.
-    Put(Put<MemorySlice>),
+    Put(Put<MemorySlice>, DeadlineKind),
     /// Looks prefixes up.
     Lookup(Vec<LookupQuery>),
 }
 
 impl Request {
+    pub(super) fn is_sliding(&self) -> bool {
+        matches!(self, Self::Get { deadline: DeadlineKind::Sliding, .. } | Self::Put(_, DeadlineKind::Sliding))
+    }
+
     /// Returns the regions of the call.
     pub(super) fn regions(&self) -> impl Iterator<Item = &Region> {
         let (buffers, put) = match self {
             Self::Get { buffers, .. } => (buffers.as_slice(), None),
-            Self::Put(put) => (&[][..], Some(put)),
+            Self::Put(put, _) => (&[][..], Some(put)),
             Self::Lookup(_) => (&[][..], None),
         };
         let stored = put.into_iter().flat_map(Put::parts).map(|part| &part.data);
@@ -92,7 +106,7 @@ impl Request {
     pub(super) fn miss(&self, miss: Miss, in_doubt: bool) -> Outcome {
         match self {
             Self::Get { items, .. } => Outcome::Get(vec![miss.get_result(in_doubt); items.len()]),
-            Self::Put(put) => Outcome::Put(vec![PartOutcome::Refused(miss.error()); put.parts().count()]),
+            Self::Put(put, _) => Outcome::Put(vec![PartOutcome::Refused(miss.error()); put.parts().count()]),
             Self::Lookup(queries) => {
                 Outcome::Lookup(queries.iter().map(|query| Ok(miss.cached_prefix(query.status_count()))).collect())
             }

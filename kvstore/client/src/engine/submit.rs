@@ -11,10 +11,9 @@ use kvkeep_core::ids::LeaseId;
 use super::Engine;
 use super::active_call::{ActiveCall, Recipient};
 use super::lifecycle::Lifecycle;
-use super::queue::{Completion, Outcome, PendingCall, Queue, Request, Ticket};
+use super::queue::{Completion, DeadlineKind, Outcome, PendingCall, Queue, Request, Ticket};
 use crate::call::Call;
 use crate::error::{Error, Result};
-use crate::get::check_buffer_count;
 use crate::get::item::GetItem;
 use crate::lookup::LookupQuery;
 use crate::process::lock;
@@ -35,8 +34,7 @@ impl Engine {
         lease: Option<LeaseId>,
         call: Call,
     ) -> Result<Option<Ticket>> {
-        check_buffer_count(items.len(), buffers.len())?;
-        self.submit(queue, Request::Get { items, buffers, lease }, call)
+        self.transfers(DeadlineKind::Fixed).submit_get(queue, items, buffers, lease, call)
     }
 
     /// Stores blocks from regions, see [`Namespace::put_from`](crate::Namespace::put_from). Returns at once. Do not
@@ -45,7 +43,7 @@ impl Engine {
     /// # Errors
     /// `invalid_argument` if there is no such queue.
     pub fn submit_put(&self, queue: usize, put: Put<MemorySlice>, call: Call) -> Result<Option<Ticket>> {
-        self.submit(queue, Request::Put(put), call)
+        self.transfers(DeadlineKind::Fixed).submit_put(queue, put, call)
     }
 
     /// Looks up prefixes, for schedulers that must not wait. Submit in one step and poll in the next.
@@ -56,7 +54,7 @@ impl Engine {
         self.submit(queue, Request::Lookup(queries), call)
     }
 
-    fn submit(&self, queue: usize, request: Request, call: Call) -> Result<Option<Ticket>> {
+    pub(super) fn submit(&self, queue: usize, request: Request, call: Call) -> Result<Option<Ticket>> {
         let state = self.state()?;
         let queue = self.queue_of(state, queue)?;
         let Some(pending) = queue.admit(call.request_id.clone()) else {
@@ -73,10 +71,11 @@ impl Engine {
     /// `None` if it has not ended.
     pub(super) fn wait_for(&self, request: Request, call: &Call, then: Duration) -> Result<Option<Outcome>> {
         let state = self.state()?;
+        let extension = if request.is_sliding() { super::MAX_WAIT } else { Duration::ZERO };
         let (sender, answer) = sync_channel(1);
         let pending = PendingCall::new(Ticket::from_bits(0), call.request_id.clone());
         self.begin(state, Arc::clone(&pending), request, Recipient::Thread(sender), call.clone());
-        Ok(answer.recv_timeout(self.liveness_timeout(call)).ok().or_else(|| {
+        Ok(answer.recv_timeout(self.liveness_timeout(call) + extension).ok().or_else(|| {
             lock(&state.io.counts).lost += 1;
             cancel_calls(state, vec![pending]);
             answer.recv_timeout(then).ok()

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 use futures_util::future::join_all;
 use kvkeep_core::{Handle, NamespaceId, RequestId, WeightsVersion};
 
+use super::active_call::answer;
 use super::io::{GRACE, Io};
-use super::queue::{Outcome, PendingCall, Request, Ticket};
+use super::queue::{DeadlineKind, Outcome, PendingCall, Request, Ticket};
 use super::tests::{BYTES, buffers, config, items, keys, put};
 use crate::fake_server::simulation::Simulation;
 use crate::fake_server::support::content;
@@ -116,20 +117,22 @@ impl Case {
     async fn call(&self, deadline: Duration, pending: &PendingCall) -> Outcome {
         let request = match self.method {
             Method::Lookup => Request::Lookup(vec![LookupQuery::of(keys(1))]),
-            Method::Get => Request::Get { items: items(1), buffers: buffers(1), lease: None },
-            Method::Put => Request::Put(put(1)),
+            Method::Get => {
+                Request::Get { items: items(1), buffers: buffers(1), lease: None, deadline: DeadlineKind::Fixed }
+            }
+            Method::Put => Request::Put(put(1), DeadlineKind::Fixed),
         };
         let call = Call::default().within(deadline);
         if self.caller == Caller::Engine {
-            return self.io.answer(&request, &call, Instant::now() + deadline, pending).await.unwrap();
+            return answer(&self.io, &request, &call, Instant::now() + deadline, pending).await.unwrap();
         }
         let ns = self.io.client.attach(Handle { namespace: NamespaceId(1), weights_version: WeightsVersion(1) });
         match request {
             Request::Lookup(queries) => Outcome::Lookup(ns.lookup_many(&queries, &call).await.unwrap()),
-            Request::Get { items, buffers, lease } => {
+            Request::Get { items, buffers, lease, .. } => {
                 Outcome::Get(ns.get_into_region(&items, &buffers, lease, &call).await.unwrap())
             }
-            Request::Put(put) => Outcome::Put(ns.put_from(&put, &call).await.unwrap()),
+            Request::Put(put, _) => Outcome::Put(ns.put_from(&put, &call).await.unwrap()),
         }
     }
 

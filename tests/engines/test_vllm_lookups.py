@@ -14,7 +14,7 @@ class Namespace:
     """A namespace with scripted results."""
 
     def __init__(self):
-        self.calls, self.done, self.waited, self.released = [], [], [], []
+        self.calls, self.done, self.waited, self.released, self.renewed = [], [], [], [], []
 
     def submit_lookup(self, query, *, queue, call):
         self.calls.append(call)
@@ -28,11 +28,14 @@ class Namespace:
         self.waited.append(seconds)
         return self.poll(queue, n)
 
+    def keep_renewed(self, lease):
+        self.renewed.append(lease)
+
     def release(self, lease_id):
         self.released.append(lease_id)
 
     def answer(self, reason=None, error=None, blocks=0, lease_id=None):
-        prefix = SimpleNamespace(prefix_blocks=blocks, reason=reason, error=error, lease_id=lease_id)
+        prefix = SimpleNamespace(prefix_blocks=blocks, reason=reason, error=error, lease_id=lease_id, lease=lease_id)
         self.done.append(SimpleNamespace(ticket=len(self.calls), lookup_results=[prefix]))
 
 
@@ -124,5 +127,21 @@ def test_a_short_lookup_waits_for_its_idle_session_and_keeps_one_lease(monkeypat
         lookups.answer("r", wait=False)
     if len(namespace.calls) == 2:
         namespace.answer(blocks=4, lease_id="second")
+    assert lookups.answer("r", wait=False).prefix.prefix_blocks == blocks
+    assert (namespace.released, stats.data["lookups"]) == (released, 1)
+
+
+@pytest.mark.parametrize(("reason", "lease", "blocks", "released"), [(None, 1, 4, []), (None, 2, 4, [1]), ("late", None, 1, [])])
+def test_a_waiting_request_keeps_its_result_while_its_lookup_is_repeated(monkeypatch, reason, lease, blocks, released):
+    now, namespace, stats = [100.0], Namespace(), Stats()
+    monkeypatch.setattr(module.time, "monotonic", lambda: now[0])
+    lookups = Lookups(bound(namespace), stats, 30.0)
+    assert lookups.ask("r", b"k" * 128, 32, None, 0.25)
+    namespace.answer(blocks=1, lease_id=1)
+    now[0] += module.REFRESH + 1
+    for _ in range(3):
+        lookups.after_step(idle=False)
+    assert (len(namespace.calls), namespace.renewed, lookups.answer("r", wait=False).prefix.prefix_blocks) == (2, [1], 1)
+    namespace.answer(reason, blocks=0 if reason else 4, lease_id=lease)
     assert lookups.answer("r", wait=False).prefix.prefix_blocks == blocks
     assert (namespace.released, stats.data["lookups"]) == (released, 1)

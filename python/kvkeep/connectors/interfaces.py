@@ -59,12 +59,14 @@ _VLLM_BLOCKS = {
     "vllm.distributed.kv_events.ZmqEventPublisher": "publish _pub",
     "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1": "_kv_cache_config",
     "vllm.v1.kv_cache_interface.KVCacheTensor": "size",
+    "vllm.v1.request.Request": "_all_token_ids",
     "vllm.v1.core.sched.scheduler.Scheduler": "kv_cache_config kv_event_publisher",
     "vllm.v1.kv_cache_interface.KVCacheConfig": "kv_cache_tensors prefix_cacheable_group_ids",
 }
 """For describing the stored blocks, and announcing them to routers."""
 _VLLM_STEPS = {
     "vllm.v1.core.sched.scheduler.Scheduler": "schedule update_from_output",
+    "vllm.v1.core.sched.output.SchedulerOutput": "num_scheduled_tokens",
 }
 """For `Engine.time_steps`."""
 
@@ -84,7 +86,11 @@ WAYS = {
             "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector.MultiConnector": "_connectors",
             "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector.MultiKVConnectorMetadata": "metadata",
             "vllm.v1.core.block_pool.BlockPool": "blocks touch free_blocks",
-            "vllm.v1.core.kv_cache_manager.KVCacheBlocks": "get_block_ids",
+            "vllm.v1.core.kv_cache_manager.KVCacheBlocks": "get_block_ids blocks",
+            "vllm.v1.core.kv_cache_manager.KVCacheManager": "get_blocks",
+            "vllm.v1.core.kv_cache_utils.KVCacheBlock": "block_id block_hash",
+            "vllm.v1.core.sched.scheduler.Scheduler": "kv_cache_manager",
+            "vllm.v1.metrics.stats.PrefillStats": "set",
             "vllm.v1.core.sched.output.CachedRequestData": "req_ids new_block_ids",
             "vllm.v1.core.sched.output.KVConnectorBlockState": "resolve_block_ids boundary_state_offloads",
             "vllm.v1.outputs.KVConnectorOutput": "finished_recving failed_recving kv_connector_worker_meta",
@@ -95,9 +101,10 @@ WAYS = {
             "vllm.v1.kv_cache_interface.KVCacheConfig": "num_blocks kv_cache_layout needs_kv_cache_zeroing",
             "vllm.v1.kv_cache_interface.KVCacheTensor": "layers block_stride",
             "vllm.v1.worker.worker_base.WorkerBase": "model_runner",
-            "vllm.v1.request.Request": "kv_transfer_params session_id trace_headers kv_hints skip_reading_external_kv|skip_reading_prefix_cache",
+            "vllm.v1.request.Request": "kv_transfer_params session_id trace_headers kv_hints prefill_stats num_preemptions "
+            "skip_reading_external_kv|skip_reading_prefix_cache",
         },
-        shared_reads=(_VLLM_ENGINE, _VLLM_BLOCKS),
+        shared_reads=(_VLLM_ENGINE, _VLLM_BLOCKS, _VLLM_STEPS),
     ),
     "vllm tier": EngineUse(
         engines=("vllm",),

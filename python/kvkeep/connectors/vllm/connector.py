@@ -75,6 +75,8 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
 
     _way = guard.VLLM_CONNECTOR
     _cache_hit_source = CacheHitSource.HOST
+    supports_transfer_polling = True
+    """Since 0.35, vLLM then notices the end of a load a step sooner."""
 
     def __init__(self, vllm_config, role: KVConnectorRole, kv_cache_config):
         super().__init__(vllm_config, role, kv_cache_config)
@@ -208,7 +210,9 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
     def _register(self) -> None:
         config = (self._vllm_config, self._kv_cache_config, self._kv_caches)
         try:
-            placed = placement.placement_of(*config, self._shape, self._options.share_memory)
+            placed = placement.placement_of(
+                *config, self._shape, self._options.share_memory, self._options.direct_copies
+            )
         except (ValueError, kvkeep.Error) as e:
             self._problem = str(e)
             self._side.close()
@@ -216,7 +220,9 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
             return
         self._side.register(placed, functools.partial(values.pages, *config))
         geometries = [each for each in placed.geometries if each is not None]
-        if placed.memory is not None:
+        if placed.memory is not None and placed.memory.direct_copies:
+            path = "that trusts this user lends its own memory, from and to which the GPU copies it"
+        elif placed.memory is not None:
             path = "reads and writes host memory, from and to which the GPU copies it"
         elif placed.regions and all(each.is_shared for each in geometries):
             path = "reads and writes it directly"
@@ -267,6 +273,10 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
     def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
         loaded, failed = self._side.results(self._connector_metadata, finished_req_ids)
         return KVConnectorTransferResults(finished_recving=loaded, failed_recving=failed)
+
+    @_safely(set)
+    def get_block_ids_with_load_errors(self) -> set[int]:
+        return self._side.missing_blocks()
 
     # These methods run on both sides.
 

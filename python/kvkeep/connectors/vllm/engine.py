@@ -32,6 +32,21 @@ log = logging.getLogger("vllm.kvkeep")
 
 _NEW_WEIGHTS = ("reload_weights", "reset_weights", "update_weights", "finish_weight_update", "load_model")
 """The methods of a worker that replace weights. After any other call, a sample shows whether they have changed."""
+_DECODE_TOKENS = 8
+"""A request that decodes has at most about this many tokens in a step, with speculation."""
+
+
+class BlockTable:
+    """The block ids of a request in one group. vLLM's own list would be a copy of all of them."""
+
+    def __init__(self, blocks: list[Any]):
+        self._blocks = blocks
+
+    def __len__(self) -> int:
+        return len(self._blocks)
+
+    def __getitem__(self, index: int) -> Any:
+        return self._blocks[index].block_id
 
 
 class Listener(Protocol):
@@ -184,13 +199,13 @@ class Engine:
         _wrap(self._core, "remove_lora", remove_adapter)
 
     def time_steps(self, speed: Speed) -> None:
-        """For a tier and for LMCache, whose workers do not report the end of a step."""
+        """Times each step from its schedule to its result."""
         # By the id of the step. An attribute would be sent to the workers.
         numbers: dict[int, int | None] = {}
 
         def schedule(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
             step = call(*args, **kwargs)
-            numbers[id(step)] = speed.begin(step.total_num_scheduled_tokens)
+            numbers[id(step)] = speed.begin(step.total_num_scheduled_tokens, self._position_in(step))
             return step
 
         def update(call: Callable[..., Any], scheduler_output: Any, *args: Any, **kwargs: Any) -> Any:
@@ -199,6 +214,22 @@ class Engine:
 
         _wrap(self._scheduler, "schedule", schedule)
         _wrap(self._scheduler, "update_from_output", update)
+
+    def _position_in(self, step: Any) -> int | None:
+        """Returns the middle of the longest piece of a prompt in a step that was just scheduled. None: it mostly decodes."""
+        tokens = step.num_scheduled_tokens
+        if step.total_num_scheduled_tokens <= _DECODE_TOKENS * len(tokens):
+            return None
+        longest = max(tokens, key=tokens.get)
+        return max(0, int(self._scheduler.requests[longest].num_computed_tokens - tokens[longest] // 2))
+
+    def block_tables(self, request_id: str) -> list[BlockTable]:
+        return [BlockTable(blocks) for blocks in self._scheduler.kv_cache_manager.get_blocks(request_id).blocks]
+
+    @property
+    def frees_after_steps(self) -> bool:
+        """Whether the blocks of a request are reused only after its last step has run."""
+        return bool(getattr(self._scheduler, "defer_block_free", False))
 
     def _check_weights(self, listener: Listener, is_certain: bool = False) -> None:
         # An update can consist of hundreds of calls, and the first one has ended the sharing.

@@ -12,6 +12,7 @@ If all workers of a stage have the same bytes (MLA), only the first one stores t
 
 from __future__ import annotations
 
+import functools
 import math
 import os
 from collections.abc import Sequence
@@ -92,8 +93,10 @@ class Shape:
     """Loaded prefixes end at a multiple of this number of tokens."""
     stages: int = 1
     workers_per_stage: int = 1
+    is_plain: bool = False
+    """vLLM has a single group, with full attention. Only then can it use the beginning of a failed load."""
 
-    @property
+    @functools.cached_property
     def lanes(self) -> list[tuple[int, int]]:
         """The index in `groups` and the piece, for each list of ids in `messages.Blocks`."""
         return [(index, piece) for index, group in enumerate(self.groups) for piece in range(group.pieces)]
@@ -115,10 +118,11 @@ class Shape:
         for index, piece in self.lanes:
             group, row = self.groups[index], []
             table = tables[group.number]
+            length = len(table)
             for tokens in range((first + 1) * self.tokens_per_block, (end + 1) * self.tokens_per_block, self.tokens_per_block):
                 at = tokens // group.block_tokens - group.pieces + piece
-                is_there = tokens % group.block_tokens == 0 and firsts[index] <= at < len(table) and table[at] != NULL_BLOCK
-                row.append(table[at] if is_there else -1)
+                is_there = tokens % group.block_tokens == 0 and firsts[index] <= at < length
+                row.append(block if is_there and (block := table[at]) != NULL_BLOCK else -1)
             out.append(row)
         return tuple(out)
 
@@ -185,7 +189,8 @@ def shape_of(vllm_config, kv_cache_config, stages: Sequence[Stage], name: str, p
         )
     except (kvkeep.Error, ValueError) as e:
         raise Unsupported(str(e)) from e
-    return Shape(layout, tokens_per_block, tokens_per_block // hash_tokens, tuple(groups), aligned_to, len(stages), tp * pcp)
+    is_plain = len(kv_cache_config.kv_cache_groups) == 1 and (groups[0].rule, groups[0].block_tokens) == ("all", tokens_per_block)
+    return Shape(layout, tokens_per_block, tokens_per_block // hash_tokens, tuple(groups), aligned_to, len(stages), tp * pcp, is_plain)
 
 
 def _check(vllm_config, kv_cache_config, stages: Sequence[Stage]) -> None:

@@ -26,9 +26,11 @@ ANSWER_KEPT = 10.0
 ANSWER_SHARE = 0.05
 """A prompt waits at most for this share of the time to compute it. Only long prompts may wait longer than MIN_ANSWER."""
 FIRST_WAIT = 0.0005
-"""Seconds that the first question for a result waits: less than a step of any engine."""
+"""Seconds that the first questions for results wait in one step, together: less than a step of any engine."""
 IDLE_WAIT = 0.002
 """Seconds that a step without computation waits for results. Otherwise the engine would use the processor that the server needs."""
+REFRESH = 15.0
+"""Seconds after which the lookup of a waiting request is repeated, because more of its prompt may have been stored."""
 _QUEUE = 0
 _LOST = ("unreachable", "restart")
 """Miss reasons of an unreachable server."""
@@ -86,6 +88,7 @@ class Pending:
     """None: the request has no session."""
     first: Found | None = None
     """The result before the recall began. It counts if no better one arrives in time."""
+    is_counted: bool = True
 
 
 class Lookups:
@@ -100,6 +103,14 @@ class Lookups:
         """Results that came too late, and that the server does not know of yet."""
         self._reported_us = 0
         self._recalls = Recalls()
+        self._repeats: dict[str, tuple[float, Callable[[], int | None]]] = {}
+        """When each request was last looked up, the oldest first, and how to ask again."""
+        self._may_wait = FIRST_WAIT
+
+    @property
+    def requests(self) -> int:
+        """How many requests have a running lookup or a result."""
+        return len(self._repeats)
 
     @property
     def _namespace(self) -> kvkeep.Namespace:
@@ -108,7 +119,7 @@ class Lookups:
 
     def ask(
         self, request_id: str, keys: bytes, key_len: int, info: kvkeep.RequestInfo, within: float, traceparent: str = "",
-        session: str = "", recall_seconds: float = 0.0,
+        session: str = "", recall_seconds: float = 0.0, is_counted: bool = True,
     ) -> bool:
         """Starts a lookup. Returns False if too many are running. `within`: seconds after which it counts as a miss. `recall_seconds`: how
         long the whole prompt may wait for the blocks of its idle `session`."""
@@ -116,10 +127,10 @@ class Lookups:
         call = kvkeep.Call(
             request_name(request_id), deadline=ANSWER_KEPT, info=info, late_lookups=self._late, traceparent=traceparent
         )
-        query = kvkeep.Query(keys, key_len=key_len, lease=self._lease, promote=True)
-        ticket = self._namespace.submit_lookup(query, queue=_QUEUE, call=call)
+        query = kvkeep.Query(keys, key_len=key_len, lease=self._lease, promote=True, statuses=True)
+        ticket = self._namespace.submit_lookup(query, queue=_QUEUE, call=call if is_counted else call.uncounted())
         if ticket is None:
-            self._stats.count("lookup_busy")
+            self._stats.count("lookup_busy", int(is_counted))
             return False
         self._late = 0
         self._asked[ticket] = (request_id, time.monotonic())
@@ -130,8 +141,22 @@ class Lookups:
             return namespace.submit_lookup(query, queue=_QUEUE, call=again)
 
         recall = Recall(session, len(keys) // key_len, recall_seconds, ask_again) if session and keys else None
-        self._pending[request_id] = Pending(ticket, within, recall=recall)
+        self._pending[request_id] = Pending(ticket, within, recall=recall, is_counted=is_counted)
+        self._repeats[request_id] = (time.monotonic(), ask_again)
         return True
+
+    def after_step(self, idle: bool) -> None:
+        """Collects results, and repeats at most one old lookup. Its request keeps the former result meanwhile."""
+        self._may_wait = FIRST_WAIT
+        self.poll(idle)
+        if not self._repeats:
+            return
+        (request_id, (asked_at, ask_again)), now = next(iter(self._repeats.items())), time.monotonic()
+        if now - asked_at > REFRESH:
+            del self._repeats[request_id]
+            self._repeats[request_id] = (now, ask_again)
+            if request_id in self._found and self._binding.usable is not None and (ticket := ask_again()) is not None:
+                self._asked[ticket] = (request_id, now)
 
     def report_speed(self, us_per_token: int) -> None:
         """Tells the server the time per token with an empty lookup, if it has changed by a tenth. The server needs it for the loads
@@ -148,11 +173,14 @@ class Lookups:
     def answer(self, request_id: str, wait: bool) -> Found | None:
         """Returns the result. None: it is not there yet, or there is no lookup. `wait`: wait at most FIRST_WAIT for it. The time limit of the lookup
         begins with the first call, not while the engine computes other prompts."""
+        if request_id not in self._repeats:
+            return None
         self.poll(idle=False)
         if wait and request_id in self._pending:
-            until = time.monotonic() + FIRST_WAIT
+            until = time.monotonic() + self._may_wait
             while request_id in self._pending and (left := until - time.monotonic()) > 0:
                 self._collect(self._namespace.wait(_QUEUE, 512, left))
+            self._may_wait = until - time.monotonic()
         if pending := self._pending.get(request_id):
             now = time.monotonic()
             if pending.wanted_at is None:
@@ -162,9 +190,10 @@ class Lookups:
             elif now - pending.wanted_at >= pending.within:
                 # The lease of a later result is released.
                 del self._pending[request_id]
-                self._stats.count("lookups")
-                self._count_late()
-                self._found[request_id] = Found(_NOTHING, now)
+                if pending.is_counted:
+                    self._stats.count("lookups")
+                    self._count_late()
+                self._found[request_id] = Found(_NOTHING, self._repeats[request_id][0])
         return self._found.get(request_id)
 
     def _begin_recall(self, pending: Pending, found: Found) -> bool:
@@ -191,6 +220,7 @@ class Lookups:
 
     def forget(self, request_id: str) -> None:
         """Ends the lookup and releases its lease."""
+        self._repeats.pop(request_id, None)
         if (pending := self._pending.pop(request_id, None)) and pending.first is not None:
             self._release(pending.first.prefix)
         if found := self._found.pop(request_id, None):
@@ -207,14 +237,19 @@ class Lookups:
         for done in completions:
             request_id, asked_at = self._asked.pop(done.ticket, (None, 0.0))
             prefix = done.lookup_results[0] if done.lookup_results else None
+            if prefix is not None and prefix.lease is not None:
+                self._namespace.keep_renewed(prefix.lease)
             pending = self._pending.get(request_id)
             if pending is None or pending.ticket != done.ticket:
                 if prefix is not None:
-                    self._release(prefix)
+                    self._take_later(request_id, Found(prefix, asked_at))
                 continue
             del self._pending[request_id]
             if pending.first is not None:
                 self._found[request_id] = self._better(pending.first, prefix, asked_at)
+                continue
+            if not pending.is_counted:
+                self._found[request_id] = Found(prefix or _NOTHING, asked_at)
                 continue
             self._stats.count("lookups")
             self._stats.observe("lookup_seconds", time.monotonic() - asked_at)
@@ -233,6 +268,16 @@ class Lookups:
                 self._pending[request_id] = pending
                 continue
             self._found[request_id] = Found(prefix if prefix is not None else _NOTHING, asked_at)
+
+    def _take_later(self, request_id: str, later: Found) -> None:
+        """Takes a result for which no request waits. That of a repeated lookup replaces the former one."""
+        kept, dropped = self._found.get(request_id), later
+        is_answer = later.prefix.error is None and later.prefix.reason not in ("late", "throttled")
+        if kept is not None and is_answer and later.asked_at - kept.asked_at > REFRESH:
+            kept, dropped = later, kept
+            self._found[request_id] = kept
+        if kept is None or dropped.prefix.lease_id != kept.prefix.lease_id:
+            self._release(dropped.prefix)
 
     def _better(self, first: Found, second: kvkeep.CachedPrefix | None, asked_at: float) -> Found:
         """Returns the longer one of two results, and releases the other."""

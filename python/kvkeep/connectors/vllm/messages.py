@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
 
@@ -25,6 +25,9 @@ class Blocks:
 
     def __len__(self) -> int:
         return len(self.keys) // self.key_len
+
+    def key(self, index: int) -> bytes:
+        return self.keys[index * self.key_len : (index + 1) * self.key_len]
 
 
 @dataclass(slots=True)
@@ -55,6 +58,12 @@ class Save:
     is_state: bool = False
     """These are the recurrent states at the end of one block, whose other parts are in another save."""
 
+    def cut(self, first: int, end: int) -> Save:
+        """Returns the save of some of these blocks."""
+        blocks, size = self.blocks, self.blocks.key_len
+        some = Blocks(blocks.keys[first * size : end * size], size, tuple(ids[first:end] for ids in blocks.ids))
+        return replace(self, blocks=some, parent=blocks.key(first - 1) if first else self.parent, first=self.first + first)
+
 
 @dataclass(slots=True)
 class Step(KVConnectorMetadata):
@@ -66,8 +75,10 @@ class Step(KVConnectorMetadata):
     """Save jobs whose blocks are reused in this step. They must end before the step begins."""
     idle: bool = False
     """Nothing is computed in this step, so a worker can wait for running transfers."""
-    timed: int | None = None
-    """A number that the workers report with the result of this step. None: the step is not timed."""
+    cuts: list[str] = field(default_factory=list)
+    """Requests whose loads end with what has arrived."""
+    loads_at_once: bool = False
+    """No running step uses the blocks of the loads."""
     probe: dict[int, int] | None = None
     """By vLLM's number of each group with attention, the id of the last block of the probe, which this step completes."""
     fail_loads: bool = False
@@ -94,9 +105,10 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """Blocks to which the server can still write, because a load was cancelled during a copy; with the number of workers."""
     settled: Counter[int] = field(default_factory=Counter)
     """Blocks that were doubtful and are safe again; with the number of workers."""
-    timed: int | None = None
-    """`Step.timed` of the step with this result."""
-    probe: Sketch | None = None
+    loaded: list[tuple[str, float]] = field(default_factory=list)
+    """For each load that has ended, its request and the seconds for which it has occupied the worker."""
+    probes: list[Sketch | None] = field(default_factory=list)
+    """One for each worker that has read the probe. None: other workers store its values."""
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> KVConnectorWorkerMetadata:
         assert isinstance(other, WorkerReport)
@@ -104,10 +116,9 @@ class WorkerReport(KVConnectorWorkerMetadata):
             self.saved.setdefault(job, []).extend(ends)
         self.doubtful += other.doubtful
         self.settled += other.settled
-        self.timed = self.timed or other.timed
-        if other.probe is not None:
-            self.probe = other.probe if self.probe is None else self.probe + other.probe
+        self.loaded += other.loaded
+        self.probes += other.probes
         return self
 
     def __bool__(self) -> bool:
-        return bool(self.saved or self.doubtful or self.settled or self.timed or self.probe)
+        return bool(self.saved or self.doubtful or self.settled or self.loaded or self.probes)

@@ -26,6 +26,8 @@ class Options(ConnectorOptions):
     """How long a decode engine waits for the blocks of a prefill engine, and how long that one protects them from eviction."""
     locality: str | None = None
     """LOCAL or REMOTE: what the events for routers say about the server."""
+    always_load: bool = False
+    """Load every hit, even if computing it would be faster."""
 
     def __post_init__(self) -> None:
         residence_of(self.locality)

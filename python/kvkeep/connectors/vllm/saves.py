@@ -4,9 +4,23 @@ the blocks of a handover are held instead, because a decode engine waits for the
 
 from __future__ import annotations
 
+import math
+import time
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Any
 
+from .holes import Contents, Holes
 from .messages import Save, WorkerReport
+
+_MIN_REMEMBERED = 1 << 16
+
+
+@dataclass(slots=True)
+class _Claim:
+    """Stands for a job among the remembered keys, without keeping its request."""
+
+    ended: float = math.inf
 
 
 @dataclass(slots=True)
@@ -17,6 +31,10 @@ class _Job:
     """Number of workers that have not reported yet."""
     stored: int
     """Number of blocks from the first one on that all workers have stored so far."""
+    reads: set[int]
+    contents: Contents
+    attempts: int
+    claim: _Claim = field(default_factory=_Claim)
     abandoned: bool = False
     held: list = field(default_factory=list)
     """Blocks of vLLM's pool that are not reused before the job has ended."""
@@ -28,7 +46,7 @@ class Ended:
 
     save: Save
     request: object
-    """The scheduler's state of the request, which may have finished in the meantime."""
+    """The scheduler's state of the request, which may have finished in the meantime. None: the save filled a hole."""
     stored: int
     abandoned: bool
 
@@ -39,34 +57,60 @@ class Saves:
     def __init__(self, workers: int):
         self._workers = workers
         self._jobs: dict[int, _Job] = {}
-        self._job_of: dict[int, set[int]] = {}
         self._next = 0
         self.pool = None
+        self._holes: Holes | None = None
+        self._claims: dict[bytes, _Claim] = {}
+        self._older_claims: dict[bytes, _Claim] = {}
+        self._max_claims = _MIN_REMEMBERED
+
+    def bind(self, pool: Any) -> None:
+        self.pool, self._holes = pool, Holes(pool.blocks)
+        self._max_claims = max(_MIN_REMEMBERED, len(pool.blocks))
 
     def __bool__(self) -> bool:
-        return bool(self._jobs)
+        return bool(self._jobs) or (self._holes is not None and self._holes.is_due_soon(time.monotonic()))
 
     def number(self) -> int:
         """Returns the number of the next job."""
         self._next += 1
         return self._next
 
-    def begin(self, save: Save, request, hold: bool = False) -> None:
-        job = self._jobs[save.job] = _Job(save, request, self._workers, len(save.blocks))
+    def begin(self, save: Save, request, hold: bool = False, attempts: int = 0) -> None:
+        reads, count = set().union(*save.blocks.ids), len(save.blocks)
+        contents = self._holes.contents_of(save) if self._holes else []
+        job = self._jobs[save.job] = _Job(save, request, self._workers, count, reads, contents, attempts)
         if hold and self.pool is not None:
             job.held = [self.pool.blocks[block] for block in self._blocks(save)]
             self.pool.touch(job.held)
-        for block in self._blocks(save):
-            self._job_of.setdefault(block, set()).add(save.job)
+        if len(self._claims) >= self._max_claims:
+            self._older_claims, self._claims = self._claims, {}
+        if not save.is_state:
+            self._claims.update(dict.fromkeys(map(save.blocks.key, range(count)), job.claim))
 
-    def that_read(self, blocks) -> set[int]:
+    def saved_since(self, keys: Iterable[bytes], since: float) -> int:
+        """Returns how many of the first keys are being saved, or were saved after this time, so that a lookup has missed them."""
+        count = 0
+        for key in keys:
+            claim = self._claims.get(key) or self._older_claims.get(key)
+            if claim is None or claim.ended < since:
+                break
+            count += 1
+        return count
+
+    def fill_holes(self, may_save: bool) -> list[Save]:
+        """Begins the further attempts that are due, or drops them."""
+        due = list(self._holes.take_due(time.monotonic())) if self._holes else []
+        if not may_save:
+            return []
+        for save, attempts in due:
+            save.job = self.number()
+            self.begin(save, None, attempts=attempts)
+        return [save for save, _ in due]
+
+    def that_read(self, blocks: set[int]) -> list[int]:
         """Returns the running jobs that read one of these blocks."""
-        if not self._job_of:
-            return set()
-        jobs: set[int] = set()
-        for block in blocks:
-            jobs |= self._job_of.get(block, jobs)
-        return jobs
+        return [number for number, job in self._jobs.items() if not job.reads.isdisjoint(blocks)] if blocks else []
 
     def end(self, report: WorkerReport) -> list[Ended]:
         """Returns the jobs that have ended with this report."""
@@ -84,14 +128,18 @@ class Saves:
                 if job.held:
                     # vLLM evicts the blocks in the order in which they are freed.
                     self.pool.free_blocks(job.held[::-1])
-                for block in self._blocks(job.save):
-                    readers = self._job_of.get(block)
-                    if readers is not None:
-                        readers.discard(number)
-                        if not readers:
-                            del self._job_of[block]
+                job.claim.ended = time.monotonic()
+                if job.stored < len(job.save.blocks):
+                    self._leave_hole(job)
                 over.append(Ended(job.save, job.request, job.stored, job.abandoned))
         return over
+
+    def _leave_hole(self, job: _Job) -> None:
+        for key in map(job.save.blocks.key, range(job.stored, len(job.save.blocks))):
+            self._claims.pop(key, None)
+            self._older_claims.pop(key, None)
+        if self._holes is not None:
+            self._holes.add(job.save, job.contents, job.stored, job.attempts, job.claim.ended)
 
     @staticmethod
     def _blocks(save: Save):

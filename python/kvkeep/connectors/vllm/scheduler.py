@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import logging
+import operator
 import time
 from dataclasses import dataclass, field
 
@@ -10,8 +12,11 @@ import kvkeep
 
 from .. import weights
 from ..binding import Binding
+from ..comparison import Sketch
 from ..conversations import Conversations
 from ..hints import HintReader, SessionHints, in_envelope
+from ..loads import Loads
+from ..option_values import Default
 from ..speed import Speed
 from .adapters import Adapters
 from .announcer import Announcer
@@ -34,6 +39,10 @@ log = logging.getLogger("vllm.kvkeep")
 
 QUEUES = 2
 """One for lookups, and one for handovers."""
+_AHEAD = 256
+"""So many waiting requests are looked up before vLLM asks for them. The others follow as the queue advances."""
+_ASKING_SECONDS = 0.002
+"""No further lookup begins ahead in a step once lookups have taken this much of the scheduler's time."""
 
 
 @dataclass(slots=True)
@@ -54,7 +63,15 @@ class _Request:
     """Tokens in the engine's own cache, as of its last question."""
     load_from: int | None = None
     """First block of the load that was promised to vLLM. None: there is none."""
-    load_to: int = 0
+    load_tiers: bytes = b""
+    """The tier of each block of that load."""
+    hit_tokens: int = 0
+    is_advised_to_compute: bool = False
+    is_looked_up: bool = False
+    is_counted: bool = False
+    """vLLM has given it blocks before. It asks again after a load and after a preemption."""
+    known_at: float = field(default_factory=lambda: time.monotonic())
+    """Its lookup has seen the saves that had ended by this time."""
     saved: int = 0
     """Number of blocks that are stored or being saved."""
     with_state: int = 0
@@ -85,9 +102,16 @@ class SchedulerSide:
         self._requests: dict[str, _Request] = {}
         self._hints = HintReader(log)
         self._step = Step()
-        self._fences: set[int] = set()
+        self._reused: set[int] = set()
+        self._unasked: dict[str, _Request] = {}
+        self._asking = 0.0
+        self._probes: list[Sketch | None] = []
+        self._engine = engine
         self._doubts: dict[int, int] = {}
         self._speed = Speed()
+        self._loads = Loads(shape.tokens_per_block, self._compute_seconds, all(group.rule == "all" for group in shape.groups))
+        # Windows and states free their blocks while a step can still use them.
+        self._is_freed_whole = shape.is_plain and engine is not None
         durability = "durable" if options.durable_sessions else options.durability
         self._conversations = Conversations(
             lambda: binding.usable, self.stats.count, log, durability=durability, max_save_seconds=options.max_save_seconds
@@ -103,6 +127,7 @@ class SchedulerSide:
         self._sharing = Sharing(adapters, self._probe, options.max_lookup_seconds, self.stats.count, self._forget_loads)
         if engine is not None:
             engine.watch(self._sharing)
+            engine.time_steps(self._speed)
         self._announcer = self._start_announcer(engine) if engine and engine.publishes_events and options.load else None
 
     def _start_announcer(self, engine: Engine) -> Announcer | None:
@@ -127,7 +152,8 @@ class SchedulerSide:
         if self._options.load and may_load(request):
             state.promise = self._handovers.expect(request.request_id, params, lambda tokens: self._promised(state, tokens))
             if state.promise is None and self._binding.usable is not None:
-                self._ask(state)
+                self._unasked[request.request_id] = state
+                self._ask_ahead()
 
     def matched_tokens(self, request, local_tokens: int) -> tuple[int | None, bool]:
         state = self._requests.get(request.request_id)
@@ -146,9 +172,6 @@ class SchedulerSide:
             return None, False
         found = self._lookups.answer(request.request_id, wait=not state.asked_before)
         state.asked_before = True
-        if found is not None and time.monotonic() - found.asked_at > self._options.lease_seconds / 2:
-            # The request waited for a long time, and the lease could end before the load does.
-            found = None
         if found is None:
             if self._lookups.is_pending(request.request_id) or self._ask(state):
                 return None, False
@@ -163,12 +186,19 @@ class SchedulerSide:
         self._handovers.end(request.request_id)
         ids = blocks.get_block_ids()
         first_new = {group.number: state.local_tokens // group.block_tokens for group in self._shape.groups}
-        self._fence(block for number, table in enumerate(ids) for block in table[first_new.get(number, 0) :])
-        if external_tokens > 0 and state.load_from is not None:
-            first, end = (
-                state.load_from,
-                min(state.load_to, (state.local_tokens + external_tokens) // self._shape.tokens_per_block),
-            )
+        self._reused.update(*(table[first_new.get(number, 0) :] for number, table in enumerate(ids)))
+        self._unasked.pop(request.request_id, None)
+        is_loaded = external_tokens > 0 and state.load_from is not None
+        if not state.is_counted:
+            state.is_counted = True
+            self.stats.count("lookup_hit_tokens", state.hit_tokens)
+            self.stats.count("recomputed_by_advice", int(state.is_advised_to_compute))
+            self.stats.count("loads", int(is_loaded))
+        if is_loaded:
+            first, allocated = state.load_from, (state.local_tokens + external_tokens) // self._shape.tokens_per_block
+            tiers = state.load_tiers[: allocated - first]
+            end, may_cut = first + len(tiers), isinstance(self._options.max_load_seconds, Default) and not self._must_load(state)
+            self._loads.begin(request.request_id, self._keys(state, first, first + 1), first, tiers, time.monotonic(), may_cut)
             self._step.loads.append(
                 Load(
                     request.request_id,
@@ -179,7 +209,6 @@ class SchedulerSide:
                     state.traceparent,
                 )
             )
-            self.stats.count("loads")
         else:
             self._lookups.forget(request.request_id)
         state.load_from = None
@@ -190,52 +219,57 @@ class SchedulerSide:
         resumed = getattr(cached, "resumed_req_ids", ())
         for request_id, new in zip(cached.req_ids, cached.new_block_ids):
             if new is not None and request_id not in resumed:
-                self._fence(block for group in new for block in group)
-        self._fence(copy.dst_block_id for copy in out.kv_cache_block_copies or ())
+                self._reused.update(*new)
+        self._reused.update(copy.dst_block_id for copy in out.kv_cache_block_copies or ())
+        self._step.fences, self._reused = self._saves.that_read(self._reused), set()
+        self._step.saves += self._saves.fill_holes(self._binding.usable is not None and not self._sharing.has_ended())
         if out.kv_connector_block_state is not None:
-            block_ids = out.kv_connector_block_state.resolve_block_ids
+            block_ids = self._engine.block_tables if self._engine else out.kv_connector_block_state.resolve_block_ids
+            requests, per_block = self._requests, self._shape.tokens_per_block
             for request_id, tokens in out.num_scheduled_tokens.items():
+                state = requests.get(request_id)
+                if state is None or state.request.num_computed_tokens + tokens < (state.saved + 1) * per_block:
+                    continue
                 if self._probe.is_request(request_id):
                     self._read_probe(request_id, tokens, block_ids)
                 elif self._options.save:
-                    self._save(request_id, tokens, block_ids)
+                    self._save(state, tokens, block_ids)
             for request_id, offers in out.kv_connector_block_state.boundary_state_offloads.items():
                 if self._options.save and not self._probe.is_request(request_id):
                     self._save_states(request_id, offers)
         step, self._step = self._step, Step()
-        step.fences, self._fences = sorted(self._fences), set()
         step.idle = out.total_num_scheduled_tokens == 0
-        step.timed = self._speed.begin(out.total_num_scheduled_tokens)
-        self._lookups.poll(step.idle)
+        step.cuts = self._loads.after_step(step.idle, time.monotonic())
+        step.loads_at_once = self._is_freed_whole and self._engine.frees_after_steps
+        self._ask_ahead()
+        self._asking = 0.0
+        self._lookups.after_step(step.idle)
         self._handovers.after_step(step.idle)
         self._probe.after_step(step.idle)
         return step
 
     def update(self, output) -> None:
-        for request_id in output.failed_recving or ():
-            if state := self._requests.get(request_id):
-                state.has_failed = True
-                state.saved = state.with_state = 0
-                self.stats.count("load_failures")
-        for request_id in output.finished_recving or ():
-            # The lease is not needed after the load.
-            self._lookups.forget(request_id)
         report = output.kv_connector_worker_meta
         if isinstance(report, WorkerReport):
-            if report.timed is not None:
-                self._speed.end(report.timed)
-                self._lookups.report_speed(self._speed.for_call())
-            if report.probe is not None:
-                self._probe.compare(report.probe)
+            for request_id, seconds in report.loaded:
+                self._loads.report(request_id, seconds)
+            self._compare_probes(report.probes)
             for ended in self._saves.end(report):
                 self._saved(ended)
             self._doubt(report)
+        for request_id in output.failed_recving or ():
+            if state := self._requests.get(request_id):
+                state.has_failed = True
+        for request_id in output.finished_recving or ():
+            self._loaded(request_id)
+        self._lookups.report_speed(self._speed.for_call())
 
     def finished(self, request) -> dict | None:
         """Returns the `kv_transfer_params` of the answer."""
         state = self._requests.pop(request.request_id, None)
         if state is None:
             return None
+        self._unasked.pop(request.request_id, None)
         self._lookups.forget(request.request_id)
         self._handovers.end(request.request_id)
         self._sharing.finish(state.share)
@@ -263,7 +297,7 @@ class SchedulerSide:
         return bool(self._saves)
 
     def bind_pool(self, pool) -> None:
-        self._saves.pool = pool
+        self._saves.bind(pool)
 
     def close(self) -> None:
         if self._announcer is not None:
@@ -280,10 +314,9 @@ class SchedulerSide:
         if suffix is None:
             return False
         have, every = len(state.keys) // state.key_len if state.key_len else 0, self._shape.hashes_per_block
-        for block_hash in state.request.block_hashes[(have + 1) * every - 1 :: every]:
-            state.keys += block_hash
-            state.keys += suffix
-            state.key_len = len(block_hash) + len(suffix)
+        if hashes := state.request.block_hashes[(have + 1) * every - 1 :: every]:
+            state.keys += suffix.join(hashes) + suffix
+            state.key_len = len(hashes[0]) + len(suffix)
         return True
 
     def _keys(self, state: _Request, first: int, end: int) -> bytes:
@@ -298,10 +331,16 @@ class SchedulerSide:
 
     # Loading.
 
+    def _ask_ahead(self) -> None:
+        while self._unasked and self._lookups.requests < _AHEAD and self._asking <= _ASKING_SECONDS:
+            self._ask(next(iter(self._unasked.values())))
+
     def _ask(self, state: _Request) -> bool:
+        began, request_id = time.thread_time(), state.request.request_id
+        self._unasked.pop(request_id, None)
         # The engine must compute at least one token.
         blocks = self._whole_blocks(state, state.request.num_tokens - 1)
-        if blocks <= 0 or not self._extend_keys(state):
+        if blocks <= 0 or self._binding.usable is None or not self._extend_keys(state):
             return False
         keys = self._keys(state, 0, blocks)
         tokens = blocks * self._shape.tokens_per_block
@@ -309,8 +348,10 @@ class SchedulerSide:
         within = answer_within(tokens, us_per_token, self._options.max_lookup_seconds)
         session = state.hints.session if state.hints.store else ""
         recall = worth_waiting(tokens, us_per_token, self._options.max_lookup_seconds)
-        request_id = state.request.request_id
-        return self._lookups.ask(request_id, keys, state.key_len, state.info, within, state.traceparent, session, recall)
+        is_first, state.is_looked_up = not state.is_looked_up, True
+        is_asked = self._lookups.ask(request_id, keys, state.key_len, state.info, within, state.traceparent, session, recall, is_first)
+        self._asking += time.thread_time() - began
+        return is_asked
 
     def _awaits_handover(self, state: _Request) -> bool:
         promise = state.promise
@@ -333,44 +374,70 @@ class SchedulerSide:
                 self.stats.count("unshared_requests")
         state.asked_before = True
 
-    def _promise(self, state: _Request, found: Found) -> tuple[int, bool]:
+    def _promise(self, state: _Request, found: Found) -> tuple[int | None, bool]:
         prefix, per_block = found.prefix, self._shape.tokens_per_block
         end = prefix.prefix_tokens
         if state.max_load_tokens is not None:
             end = min(end, state.local_tokens + state.max_load_tokens)
         end -= end % self._shape.aligned_to
         tokens = max(0, end - state.local_tokens)
-        state.saved = max(state.saved, prefix.prefix_blocks)
-        self.stats.count("lookup_hit_tokens", tokens)
+        state.saved, state.known_at = max(state.saved if state.is_counted else 0, prefix.prefix_blocks), found.asked_at
+        state.hit_tokens, state.is_advised_to_compute = tokens, False
         state.with_state = max(state.with_state, prefix.prefix_blocks)
         # A shorter prefix than the one that was found has no recurrent state.
         if tokens < max(self._options.min_load_tokens, 1) or (self._shape.has_states and end < prefix.prefix_tokens):
             return 0, False
-        # A decode engine must not compute prompts, even if it could do that faster.
-        if state.promise is None and (prefix.verdict == "recompute" or (prefix.verdict is None and self._is_slower(prefix, tokens))):
-            self.stats.count("recomputed_by_advice")
+        first, last = state.local_tokens // per_block, end // per_block
+        if self._loads.is_loading(self._keys(state, first, first + 1)):
+            # vLLM's own cache is about to have these blocks.
+            return None, False
+        tiers = prefix.tiers[first:last].ljust(last - first, b"\0")
+        if not self._must_load(state):
+            end = (first + self._loads.choose(first, tiers, time.monotonic())) * per_block
+            tokens = end - end % self._shape.aligned_to - state.local_tokens
+        if tokens < max(self._options.min_load_tokens, 1):
+            state.is_advised_to_compute = True
             return 0, False
-        state.load_from, state.load_to = state.local_tokens // per_block, end // per_block
+        state.load_from, state.load_tiers = first, tiers
         return tokens, True
 
-    def _is_slower(self, prefix, tokens: int) -> bool:
-        """Returns whether loading takes longer than computing, as measured so far."""
-        if prefix.load_seconds is None or self._speed.us_per_token is None:
-            return False
-        # The server's estimate covers the whole prefix, of which vLLM needs only these tokens.
-        return prefix.load_seconds * tokens / prefix.prefix_tokens > tokens * self._speed.us_per_token / 1e6
+    def _must_load(self, state: _Request) -> bool:
+        # A decode engine must not compute prompts, even if it could do that faster.
+        return self._options.always_load or state.promise is not None
+
+    def _compute_seconds(self, first: int, end: int) -> float | None:
+        declared = self._options.prefill_us_per_token
+        return (end - first) * declared / 1e6 if declared else self._speed.seconds_between(first, end)
+
+    def _loaded(self, request_id: str) -> None:
+        # The lease is not needed after the load.
+        self._lookups.forget(request_id)
+        # vLLM has reduced the tokens of the request to those that have arrived on all workers.
+        state = self._requests.get(request_id)
+        tokens = state.request.num_computed_tokens if state else 0
+        valid = tokens // self._shape.tokens_per_block
+        if self._loads.end(request_id, valid, time.monotonic()) and state:
+            request, state.has_failed = state.request, True
+            state.saved, state.with_state, state.known_at = valid, 0, time.monotonic()
+            self.stats.count("load_failures")
+            if tokens and request.prefill_stats and not request.num_preemptions:
+                # The answer's `cached_tokens` would include the tokens that did not arrive.
+                request.prefill_stats.set(request.num_prompt_tokens, state.local_tokens, tokens - state.local_tokens)
 
     # Saving.
 
-    def _save(self, request_id: str, tokens: int, block_ids) -> None:
-        state = self._requests.get(request_id)
-        if state is None:
-            return
+    def _save(self, state: _Request, tokens: int, block_ids) -> None:
         full = self._whole_blocks(state, state.request.num_computed_tokens + tokens)
         if full <= state.saved or not self._extend_keys(state):
             return
         first, state.saved = state.saved, full
-        self._begin_save(state, first, full, self._shape.ids_to_save(block_ids(request_id), first, full))
+        # The request that computed a block of vLLM's own cache has usually saved it. A handover waits for its own saves.
+        shared = min(full, state.local_tokens // self._shape.tokens_per_block)
+        if first < shared and not state.hands_over:
+            keys, size = self._keys(state, first, shared), state.key_len
+            first += self._saves.saved_since((keys[at : at + size] for at in range(0, len(keys), size)), state.known_at)
+        if first < full:
+            self._begin_save(state, first, full, self._shape.ids_to_save(block_ids(state.request.request_id), first, full))
 
     def _save_states(self, request_id: str, offers: list[tuple[int, int, int]]) -> None:
         """`offers`: the states that vLLM keeps in its own cache, each with group, block id and number of tokens."""
@@ -411,17 +478,24 @@ class SchedulerSide:
             tables, groups = block_ids(request_id), (group for group in self._shape.groups if group.rule != "state")
             self._step.probe = {group.number: tables[group.number][self._probe.tokens // group.block_tokens - 1] for group in groups}
 
-    def _fence(self, blocks) -> None:
-        self._fences |= self._saves.that_read(blocks)
+    def _compare_probes(self, sketches: list[Sketch | None]) -> None:
+        # The workers can report one step with the results of different ones.
+        self._probes += sketches
+        if len(self._probes) >= self._shape.stages * self._shape.workers_per_stage:
+            found, self._probes = [sketch for sketch in self._probes if sketch is not None], []
+            if found:
+                self._probe.compare(functools.reduce(operator.add, found))
 
     def _saved(self, ended: Ended) -> None:
-        save, state, n = ended.save, ended.request, len(ended.save.blocks)
-        state.saving -= 1
-        self._protect(state)
+        save, state = ended.save, ended.request
         self.stats.count("save_blocks", 0 if save.is_state else ended.stored)
         self.stats.count("save_bytes", self._shape.bytes_of(save.blocks.ids, ended.stored))
-        lost = n - ended.stored
-        self.stats.count("save_abandoned_blocks" if ended.abandoned else "save_refused_blocks", lost)
+        if state is None:
+            self.stats.count("save_repeated_blocks", ended.stored)
+            return
+        state.saving -= 1
+        self._protect(state)
+        self.stats.count("save_abandoned_blocks" if ended.abandoned else "save_refused_blocks", len(save.blocks) - ended.stored)
 
     def _doubt(self, report: WorkerReport) -> None:
         """Keeps blocks to which the server can still write out of vLLM's pool. Their request is computed in the meantime."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
@@ -15,6 +15,7 @@ import kvkeep
 from ..binding import Binding
 from ..comparison import Sketch
 from ..gpu import GpuMemory
+from ..option_values import time_limit
 from .layout import Shape
 from .lookups import request_name
 from .messages import Blocks, Load, Save, Saved, Step, WorkerReport
@@ -30,7 +31,7 @@ QUEUES = 2
 _IDLE_WAIT = 0.002
 """Seconds that a step without computation waits for running transfers."""
 _FENCED_WAIT = 0.1
-"""If a step reuses blocks of a save, it waits until the save is this many seconds old. Then the save is cancelled."""
+"""If a step reuses blocks of a save, it waits until the save has had this many seconds since its own step. Then the save is cancelled."""
 _TAKEN_BACK_WAIT = 1.0
 """Maximum time in seconds to wait for a cancelled transfer. It takes some tens of microseconds."""
 _LOST = ("unreachable", "restart")
@@ -47,6 +48,11 @@ class _Get:
     started: float
     is_stale: bool = False
     """The weights have changed since it started."""
+    order: kvkeep.GpuOrder | None = None
+    seen_at: float | None = None
+    """When it was last seen to be the oldest running load."""
+    seconds: float = 0.0
+    """For how long it has been that, without the steps before and after."""
 
 
 @dataclass(slots=True)
@@ -60,6 +66,8 @@ class _Put:
     order: kvkeep.GpuOrder | None
     is_fenced: bool = False
     """No further block is copied from the GPU."""
+    due_at: float | None = None
+    """When its step was first seen to have run."""
 
 
 class WorkerSide:
@@ -88,6 +96,11 @@ class WorkerSide:
         self._puts: dict[int, _Put] = {}
         self._loaded: set[str] = set()
         self._failed: set[str] = set()
+        self._missing: set[int] = set()
+        self._not_due: deque[_Put] = deque()
+        self._has_given_up = False
+        self._fenced: kvkeep.GpuOrder | None = None
+        """Due when the copies of all transfers that were given up have ended."""
         self._report = WorkerReport()
         self._doubtful: Counter[int] = Counter()
         self._looked = 0.0
@@ -125,24 +138,31 @@ class WorkerSide:
             return
         self._collect_puts(self._namespace.poll(SAVES, 512))
         wanted = set(step.fences)
-        begun = [put.started for put in self._puts.values() if put.save.job in wanted]
-        if not begun:
+        puts = {ticket: put for ticket, put in self._puts.items() if put.save.job in wanted and not put.is_fenced}
+        if not puts:
             return
-        if self._memory is not None:
-            # The GPU waits for the running copies, and this thread does not.
-            for put in self._puts.values():
-                if put.save.job in wanted and put.order is not None:
-                    put.order.fence()
-                    put.is_fenced = True
-            return
-        since = time.monotonic()
-        if not self._are_over(wanted, min(begun) + _FENCED_WAIT):
-            for ticket, put in list(self._puts.items()):
-                if put.save.job in wanted:
-                    self._namespace.cancel(ticket)
-            if not self._are_over(wanted, time.monotonic() + _TAKEN_BACK_WAIT):
-                log.error("kvkeep: a save could not be cancelled")
+        # Waiting for the steps of these saves costs the GPU nothing.
+        until = time.monotonic() + self._options.max_save_seconds
+        self._note_due()
+        while any(put.due_at is None for put in puts.values()) and time.monotonic() < until:
+            self._collect_puts(self._namespace.wait(SAVES, 512, _IDLE_WAIT))
+            self._note_due()
+        since, running = time.monotonic(), [put for ticket, put in puts.items() if ticket in self._puts]
+        self._are_over(wanted, min((put.due_at or put.started for put in running), default=since) + _FENCED_WAIT)
+        for ticket in puts.keys() & self._puts.keys():
+            if (put := puts[ticket]).order is not None:
+                # The GPU waits for the running copies, and this thread does not.
+                put.order.fence()
+                put.is_fenced = self._has_given_up = True
+            else:
+                self._namespace.cancel(ticket)
+        if self._memory is None and not self._are_over(wanted, time.monotonic() + _TAKEN_BACK_WAIT):
+            log.error("kvkeep: a save could not be cancelled")
         self.stats.observe("save_wait_seconds", time.monotonic() - since)
+
+    def _note_due(self) -> None:
+        while self._not_due and ((order := self._not_due[0].order) is None or order.is_due()):
+            self._not_due.popleft().due_at = time.monotonic()
 
     def _are_over(self, jobs: set[int], until: float) -> bool:
         """Waits until these saves have ended. Returns whether this is so."""
@@ -166,14 +186,22 @@ class WorkerSide:
 
     def prepare_loads(self, step: Step) -> None:
         """Runs after vLLM has submitted the last step, and before it submits this one. The copies of loads do not wait for this step."""
-        self._report.timed = step.timed
+        for request_id in step.cuts:
+            self._cancel_load(request_id)
         if step.fail_loads:
             for get in self._gets.values():
                 get.is_stale = True
-        if self._memory is not None:
-            self._load_orders = {load.request_id: self._memory.order() for load in step.loads}
+        if self._memory is not None and step.loads:
+            if self._has_given_up:
+                self._fenced, self._has_given_up = self._memory.order(), False
+            at_once = step.loads_at_once and (self._fenced is None or self._fenced.is_due())
+            orders = {load.request_id: self._memory.order() for load in step.loads}
+            self._load_orders = {name: order.at_once() if at_once else order for name, order in orders.items()}
 
     def start_loads(self, step: Step) -> None:
+        if step.idle:
+            # Some releases do not finish a step that computes nothing.
+            self.start_saves(step)
         for load in step.loads:
             if self._leading_empty(load.blocks, self._loaded_lanes) == len(load.blocks):
                 # The other stages of the pipeline have all layers that need these blocks.
@@ -200,7 +228,7 @@ class WorkerSide:
             return None
         call = kvkeep.Call(
             request_name(load.request_id),
-            deadline=self._options.max_load_seconds,
+            **time_limit(self._options.max_load_seconds),
             info=load.hints.info(load.input_tokens),
             label=load.hints.session,
             compute_us_per_token=load.us_per_token,
@@ -214,16 +242,22 @@ class WorkerSide:
             keys, *buffers, queue=LOADS, key_len=load.blocks.key_len, parts=parts, call=call
         )
         if ticket is not None:
-            self._gets[ticket] = _Get(load, blocks, time.monotonic())
+            self._gets[ticket] = _Get(load, blocks, time.monotonic(), order=order)
         return ticket
+
+    def _cancel_load(self, request_id: str) -> None:
+        for ticket, get in self._gets.items():
+            if get.load.request_id == request_id:
+                self._namespace.cancel(ticket)
 
     def finish_step(self, step: Step) -> None:
         """Runs after the step has written its KV cache."""
-        self.start_saves(step)
+        if not step.idle:
+            self.start_saves(step)
         if step.probe is not None and self._geometries:
             stored = {self._shape.groups[index].number for index, _ in self._saved_lanes.values()}
             pages = self._pages({group: block for group, block in step.probe.items() if group in stored})
-            self._report.probe = Sketch.of(pages, self._rank) if pages else None
+            self._report.probes.append(Sketch.of(pages, self._rank) if pages else None)
             # The first load follows, and needs the namespace in this process, too.
             if self._binding.is_starting:
                 self._binding.wait(self._options.max_lookup_seconds)
@@ -259,7 +293,7 @@ class WorkerSide:
             durability=self._options.durability,
             call=kvkeep.Call(
                 request_name(save.request_id),
-                deadline=self._options.max_save_seconds,
+                **time_limit(self._options.max_save_seconds),
                 info=save.hints.info(save.input_tokens),
                 traceparent=save.traceparent,
                 order=order,
@@ -271,16 +305,18 @@ class WorkerSide:
             return
         counts = [len(p) for p in parts] if isinstance(parts[0], list) else [1] * (len(save.blocks) - skipped)
         self._puts[ticket] = _Put(save, skipped, counts, time.monotonic(), order)
+        self._not_due.append(self._puts[ticket])
 
     def results(self, step: Step | None, finished: set[str]) -> tuple[set[str], set[str]]:
         """Returns the requests whose loads have ended, and those whose loads have failed."""
-        for get in self._gets.values():
-            if get.load.request_id in finished:
-                # The request has finished and does not need the load any more.
-                self._namespace.cancel_request(request_name(get.load.request_id))
+        for request_id in finished:
+            # The request has finished and does not need the load any more.
+            self._cancel_load(request_id)
+        self._note_due()
         idle = step is not None and step.idle
         if self._gets:
             self._collect_gets(self._wait(LOADS, idle and not self._loaded))
+            self._time_oldest_load()
         if self._puts:
             self._collect_puts(self._wait(SAVES, idle and not self._gets and not self._loaded))
         if self._doubtful and time.monotonic() - self._looked > _SETTLE_EVERY:
@@ -291,6 +327,20 @@ class WorkerSide:
         loaded, self._loaded = self._loaded, set()
         failed, self._failed = self._failed, set()
         return loaded, failed
+
+    def missing_blocks(self) -> set[int]:
+        """Returns the first missing block of each load whose beginning has arrived."""
+        missing, self._missing = self._missing, set()
+        return missing
+
+    def _time_oldest_load(self) -> None:
+        if (get := next(iter(self._gets.values()), None)) is None:
+            return
+        now = time.monotonic()
+        if get.seen_at is not None:
+            get.seconds, get.seen_at = get.seconds + now - get.seen_at, now
+        elif get.order is None or get.order.is_due():
+            get.seen_at = now
 
     def report(self) -> WorkerReport | None:
         if not self._report:
@@ -311,12 +361,21 @@ class WorkerSide:
             request_id, got = get.load.request_id, done.get_result
             self._loaded.add(request_id)
             seconds = time.monotonic() - get.started
-            if got is not None and got.all_hit and not get.is_stale:
+            self._report.loaded.append((request_id, get.seconds))
+            is_usable = got is not None and not get.is_stale
+            if is_usable and got.all_hit:
                 self.stats.observe("load_seconds", seconds)
                 self.stats.count("load_blocks", len(get.load.blocks))
                 self.stats.count("load_bytes", sum(got.lengths))
                 continue
-            self._failed.add(request_id)
+            self._has_given_up = True
+            # vLLM computes the rest into the same blocks, to which the server must not write any more.
+            if is_usable and self._shape.is_plain and got.hits and not got.in_doubt:
+                self._missing.add(get.block_ids[got.hits])
+                self.stats.count("load_blocks", got.hits)
+                self.stats.count("load_bytes", sum(got.lengths[: got.hits]))
+            else:
+                self._failed.add(request_id)
             if got is not None and got.reason in _LOST:
                 self._binding.check_again()
             why = done.error if got is None else got.reason or "the weights have changed"
@@ -332,7 +391,9 @@ class WorkerSide:
             if put is None:
                 continue
             self.stats.observe("save_seconds", time.monotonic() - put.started)
-            stored, kept = put.blocks, done.put_result.kept if done.put_result is not None else 0
+            # A part that another call is writing counts as stored.
+            outcomes = done.put_result.outcomes if done.put_result is not None else b""
+            stored, kept = put.blocks, outcomes.index(kvkeep.REFUSED) if kvkeep.REFUSED in outcomes else len(outcomes)
             for parts in put.parts:
                 kept -= parts
                 if kept < 0:

@@ -1,0 +1,65 @@
+"""Blocks that a save has not stored. They are saved again as long as vLLM's own cache still has them."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
+
+from .messages import Save
+
+PAUSES = (0.0, 0.2, 1.0, 4.0, 15.0, 60.0)
+"""Seconds before each further attempt."""
+_SOON = 0.25
+"""An engine without requests keeps running steps for an attempt within this many seconds."""
+_PER_STEP = 16
+
+Contents = list[list[bytes | None]]
+"""vLLM's hash of each block of a save, by lane. vLLM replaces it when it reuses the block or empties its cache."""
+
+
+@dataclass(order=True, slots=True)
+class _Hole:
+    due: float
+    save: Save = field(compare=False)
+    contents: Contents = field(compare=False)
+    attempts: int = field(compare=False)
+
+
+class Holes:
+    """Together they have at most twice as many blocks as the pool, which cannot hold more of them."""
+
+    def __init__(self, blocks: list[Any]):
+        """`blocks`: those of vLLM's pool."""
+        self._blocks, self._room = blocks, 2 * len(blocks)
+        self._waiting: list[_Hole] = []
+
+    def contents_of(self, save: Save) -> Contents:
+        return [[self._blocks[block].block_hash if block >= 0 else b"" for block in ids] for ids in save.blocks.ids]
+
+    def add(self, save: Save, contents: Contents, stored: int, attempts: int, now: float) -> None:
+        """`contents`: as the save began. `attempts`: how many preceded this one."""
+        if attempts < len(PAUSES) and len(save.blocks) - stored <= self._room:
+            rest = save.cut(stored, len(save.blocks))
+            self._room -= len(rest.blocks)
+            hole = _Hole(now + PAUSES[attempts], rest, [lane[stored:] for lane in contents], attempts + 1)
+            heapq.heappush(self._waiting, hole)
+
+    def is_due_soon(self, now: float) -> bool:
+        return bool(self._waiting) and self._waiting[0].due < now + _SOON
+
+    def take_due(self, now: float) -> Iterator[tuple[Save, int]]:
+        """Yields saves with the number of their former attempts. Each ends before its first block that vLLM has reused."""
+        for _ in range(_PER_STEP):
+            if not self._waiting or self._waiting[0].due > now:
+                return
+            hole = heapq.heappop(self._waiting)
+            self._room += len(hole.save.blocks)
+            if intact := min(map(_unchanged, hole.contents, self.contents_of(hole.save))):
+                yield hole.save.cut(0, intact), hole.attempts
+
+
+def _unchanged(before: list[bytes | None], now: list[bytes | None]) -> int:
+    # An equal hash is not enough: other weights could have computed the block again.
+    return next((n for n, each in enumerate(before) if each is None or each is not now[n]), len(before))

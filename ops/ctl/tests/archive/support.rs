@@ -170,6 +170,11 @@ pub fn token_ids(prefix: u64, blocks: Range<u64>) -> Vec<u32> {
     (blocks.start * tokens..blocks.end * tokens).map(|n| payload::mix(prefix << 32 | n) as u32).collect()
 }
 
+/// For calls that wait for many blocks to reach a disk, which other tests use too.
+fn patient() -> Call {
+    Call::default().within(Duration::from_secs(60))
+}
+
 /// Puts blocks of a prefix.
 pub async fn put(ns: &Namespace, prefix: u64, blocks: Range<u64>) -> kvkeep_client::Result<()> {
     let (parent, first_block) = (blocks.start.checked_sub(1).map(|n| payload::key(prefix, n)), blocks.start as u32);
@@ -179,7 +184,7 @@ pub async fn put(ns: &Namespace, prefix: u64, blocks: Range<u64>) -> kvkeep_clie
         retention: Retention::Keep,
         ..put_of(&keys(prefix, blocks), BLOCK_BYTES, Durability::Cached)
     };
-    ns.put(&put, &Call::default()).await.map(|_| ())
+    ns.put(&put, &patient()).await.map(|_| ())
 }
 
 /// Puts blocks of a prefix, and appends them to a session with their token ids.
@@ -193,7 +198,7 @@ pub async fn extend(ns: &Namespace, id: &str, prefix: u64, blocks: Range<u64>) -
         token_ids: token_ids(prefix, blocks),
         content: Vec::new(),
     };
-    ns.sessions().append(id, &append, &Call::default()).await.map(|_| ())
+    ns.sessions().append(id, &append, &patient()).await.map(|_| ())
 }
 
 /// Creates a durable session with the first blocks of a prefix.

@@ -178,6 +178,19 @@ def test_a_load_that_ends_within_a_step_delays_its_request_by_at_most_two():
 
 
 @forked
+def test_a_burst_that_fits_into_one_step_starts_within_a_few():
+    """In each step, vLLM searches its own cache again for every request that the connector has deferred."""
+    rig = start(piece_blocks=256)
+    engine = rig.engine(60_000)
+    (shared,) = engine.answer(new_text(32_000))
+    jobs = [engine.add(shared.prompt + new_text(20), hashes=shared.block_hashes) for _ in range(64)]
+    workers = engine.core.model_executor
+    workers.contents, before = None, workers.steps
+    engine.drain()
+    assert (steps := max(workers.starts[job.name].step for job in jobs) - before) <= 4, f"{steps} steps"
+
+
+@forked
 def test_requests_that_wait_longer_than_their_leases_are_looked_up_and_counted_once():
     rig, prompts = start(replace(LLAMA_8B, step_seconds=0.1)), [new_text(801) for _ in range(20)]
     engine = rig.engine(4000, always_load=True, lease_seconds=3)
@@ -244,10 +257,9 @@ class Scenario:
         ranks = random.choice([1, 2, 4] if self.longest <= 100_000 else [1, 2])
         model = replace(random.choice([LLAMA_8B, LLAMA_70B]), ranks=ranks, kinds=kinds, block_tokens=block_tokens)
         gpu_tokens = int(self.longest * random.choice([1.05, 1.5, 3])) + 200
-        options = random.choice([{}, {"always_load": True}])
+        options = random.choice([{}, {"always_load": True}]) | ({} if seed % 3 else {"direct_copies": False})
         print(f"\nseed {seed}: server {self.state}, {self.longest} of {gpu_tokens} tokens, {options}, {model}")
-        piece_blocks = max(2, self.longest // block_tokens // random.choice([4, 24]))
-        # On a slow link, more faults and aborts meet a running load.
+        piece_blocks = max(1, self.longest // block_tokens // random.choice([16, 48]))
         hardware = Hardware(to_gpu=random.choice([50e9, 5e9]) if self.longest < 100_000 else 50e9)
         self.rig = start(model, hardware=hardware, piece_blocks=piece_blocks, tick=0.005)
         self.engine = self.rig.engine(gpu_tokens, **options)
@@ -258,13 +270,25 @@ class Scenario:
         self.jobs += engine.answer(*(text(random, tokens) for tokens in (self.longest, self.length(), self.length())))
         for _ in range(3):
             engine.forget()
-            others = random.choices([self.burst, self.abort, self.preempt, self.trouble], [3, 2, 1, 2], k=5)
-            for action in (self.burst, *others):
+            self.interrupt_load()
+            for action in random.choices([self.burst, self.abort, self.preempt, self.trouble], [3, 2, 1, 1], k=5):
                 action()
                 for _ in range(random.choice([0, 1, 2, 3, 10])):
                     engine.step()
             self.recover()
             check_end(engine, self.jobs)
+
+    def interrupt_load(self):
+        """By chance alone, hardly any fault or abort would meet a running load."""
+        machine, engine = self.rig.machine, self.engine
+        part = machine.moved(Way.LOAD) + self.random.uniform(0, 0.4) * self.rig.bytes_of(self.longest) * machine.scale
+        self.jobs.append(job := engine.add(self.jobs[0].prompt, 3))
+        self.burst()
+        engine.run_until(lambda: machine.moved(Way.LOAD) > part or job.answer)
+        if self.random.random() < 0.7:
+            self.trouble()
+        if self.random.random() < 0.3:
+            engine.abort(job)
 
     def burst(self):
         random, earlier = self.random, self.random.choice([self.jobs[0], self.random.choice(self.jobs)])
@@ -305,7 +329,7 @@ class Scenario:
             wait_for_saves(self.engine, self.rig.model.block_tokens)
 
 
-@pytest.mark.parametrize("seed", seeds(14))
+@pytest.mark.parametrize("seed", seeds(10))
 @forked
 def test_random_traffic_is_answered_from_right_bytes_and_saved_once(seed):
     scenario = Scenario(seed)

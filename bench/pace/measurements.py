@@ -109,7 +109,9 @@ def cpu_per_byte(model: Model, has_disk: bool, direct_copies: bool = True) -> tu
             rig.server.lose_memory()
             rig.restart_server()
             wait_for_saves(engine, model.block_tokens)
-        loads = [cost(prompt, Way.LOAD) for prompt in (prompts[:rounds] if has_disk else prompts[-1:] * rounds)]
+            loads = [cost(prompt, Way.READ) for prompt in prompts][-rounds:]
+        else:
+            loads = [cost(prompts[-1], Way.LOAD) for _ in range(rounds)]
         rig.server.kill()
     return statistics.median(loads), statistics.median(saves)
 

@@ -62,26 +62,31 @@ class Targets:
         )
         return Hardware(cpu_per_byte=(load, save, max(0, from_disk - load), max(0, to_disk - save)))
 
-    def _serve(self, trace: Trace, working_set: float, *stores: Store) -> list[Served]:
+    def _start(self, trace: Trace, working_set: float, *stores: Store) -> list[Future[Served]]:
         ours, effort = self.hardware, self._effort
         for store in stores:
             if (trace, working_set, store) not in self.served:
                 setup = (self.model, ours if store is Store.KVKEEP else Hardware(), store, effort.capacity)
                 started = self._cases.start(measurements.traffic, *setup, trace, working_set, effort.requests)
                 self.served[trace, working_set, store] = started
-        return [self.served[trace, working_set, store].result() for store in stores]
+        return [self.served[trace, working_set, store] for store in stores]
+
+    def _serve(self, sizes: Sequence[float], *stores: Store) -> Iterator[tuple[Trace, float, list[Served]]]:
+        """Starts all cases before it waits for the first, so that they can run side by side."""
+        started = {key: self._start(*key, *stores) for key in itertools.product(self._effort.traces, sizes)}
+        for (trace, size), runs in started.items():
+            yield trace, size, [run.result() for run in runs]
 
     def benefit(self) -> Iterator[Row]:
-        for trace, size in itertools.product(self._effort.traces, WORKING_SETS):
-            ours, none = (each.points[MIDDLE] for each in self._serve(trace, size, Store.KVKEEP, Store.NONE))
+        for trace, size, served in self._serve(WORKING_SETS, Store.KVKEEP, Store.NONE):
+            ours, none = (each.points[MIDDLE] for each in served)
             latency, throughput = ours.mean / none.mean - 1, ours.throughput / none.throughput - 1
             what = f"{trace.name}, {size} x DRAM, {CLIENTS[MIDDLE]} clients, against no store"
             result = f"mean first token {latency:+.0%}, throughput {throughput:+.0%}"
             yield Row(what, result, "-50%, +30%", latency <= -0.5 and throughput >= 0.3)
 
     def peers(self) -> Iterator[Row]:
-        for trace, size in itertools.product(self._effort.traces, (IN_DRAM, ON_DISK)):
-            served = self._serve(trace, size, *PEERS, Store.KVKEEP, Store.FREE)
+        for trace, size, served in self._serve((IN_DRAM, ON_DISK), *PEERS, Store.KVKEEP, Store.FREE):
             p90 = min(each.points[MIDDLE].p90 for each in served[: len(PEERS)])
             *theirs, ours, free = (throughput_within(each.points, p90) for each in served)
             best, peer = max(zip(theirs, PEERS, strict=True))
@@ -93,7 +98,7 @@ class Targets:
                 yield Row(what, result, "1.2, or 0.95", ours >= min(1.2 * best, 0.95 * free))
 
     def no_reuse(self) -> Iterator[Row]:
-        ours, none = self._serve(NO_REUSE, 0, Store.KVKEEP, Store.NONE)
+        ours, none = (run.result() for run in self._start(NO_REUSE, 0, Store.KVKEEP, Store.NONE))
         ratio = min(a.throughput / b.throughput for a, b in zip(ours.points, none.points, strict=True))
         yield Row("no reuse: throughput against no store, at the worst load", f"{ratio:.3f}", "0.99", ratio >= 0.99)
 
@@ -112,7 +117,7 @@ class Targets:
             yield Row(what, result, f"{limit * 1e3:.0f} ms", seconds <= limit)
 
     def copied(self) -> Iterator[Row]:
-        ratio = max(self._serve(trace, ON_DISK, Store.KVKEEP)[0].moved[Way.SAVE] for trace in self._effort.traces)
+        ratio = max(ours.moved[Way.SAVE] for _, _, (ours,) in self._serve([ON_DISK], Store.KVKEEP))
         yield Row(f"bytes from the GPU for each distinct one, {ON_DISK} x DRAM", f"{ratio:.3f}", "1.05", ratio <= 1.05)
 
     def cpu(self) -> Iterator[Row]:

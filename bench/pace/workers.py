@@ -196,6 +196,13 @@ class Workers(Executor):
             clock.at(end - 1e-6, partial(self.contents.end_step, writes))
         return end, sampled
 
+    def _poll(self) -> None:
+        """Several ranks have their own processes, which poll their transfers during a step."""
+        for worker in self.workers if len(self.workers) > 1 else ():
+            if (due := worker.hooks.next_poll_time()) is not None and due <= self._rig.clock.now():
+                worker.enter()
+                worker.hooks.poll()
+
     def _collect(self, end: float, pending: list[tuple[Any, Any]]) -> Any:
         def take(worker: Worker) -> Any:
             output, add_transfers = pending[worker.rank]
@@ -204,7 +211,7 @@ class Workers(Executor):
             return output
 
         if end:
-            self._rig.clock.wait_until(end)
+            self._rig.clock.wait_until(end, self._poll)
         outputs = self.collective_rpc(take)
         is_merged = len(outputs) > 1 and self.kv_output_aggregator
         return self.kv_output_aggregator.aggregate(outputs) if is_merged else outputs[0]

@@ -129,17 +129,11 @@ impl TransferSchedule {
         Some(piece)
     }
 
-    /// Ends a piece. With `again`, it waits once more, and its transfer continues with one piece at a time.
-    pub(super) fn end(&mut self, direction: Direction, id: u64, piece: Piece, again: bool) {
+    pub(super) fn end(&mut self, direction: Direction, id: u64, piece: &Piece) {
         let lane = &mut self.lanes[direction as usize];
         let Some(transfer) = lane.transfers.iter_mut().find(|transfer| transfer.id == id) else { return };
         (transfer.moving, transfer.moving_bytes) = (transfer.moving - 1, transfer.moving_bytes - piece.bytes);
         (lane.moving, lane.moving_bytes) = (lane.moving - 1, lane.moving_bytes - piece.bytes);
-        if again {
-            let pieces = &mut transfer.pieces;
-            (pieces.is_serial, pieces.bytes) = (true, pieces.bytes + piece.bytes);
-            pieces.waiting.insert(pieces.waiting.partition_point(|other| other.range.start < piece.range.start), piece);
-        }
     }
 
     /// Drops the pieces of a transfer that have not started.

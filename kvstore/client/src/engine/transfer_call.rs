@@ -15,7 +15,7 @@ use super::fallback::Miss;
 use super::io::{GRACE, Io};
 use super::queue::PendingCall;
 use super::schedule::Pieces;
-use super::transfers::{MovePiece, PieceEnd, TimeLimit};
+use super::transfers::{MovePiece, TimeLimit};
 use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
@@ -24,12 +24,10 @@ use crate::process::{lock, processors};
 use crate::put::{PartOutcome, Put, PutBlock};
 use crate::region::MemorySlice;
 use crate::region::device::Direction;
-use crate::region::staging::FencedAtEnd;
+use crate::region::staging::{FencedAtEnd, MAX_CHUNKS};
 
 /// Size of a piece in host memory. On a GPU, a piece is a chunk.
 const HOST_PIECE_BYTES: u64 = 64 << 20;
-/// Pieces that keep the server, the disk and a GPU busy at the same time.
-const MAX_WIDTH: usize = 8;
 /// After a call was dropped, a running copy gets this time to end. After that, its memory is in doubt.
 const COPY_END_WAIT: Duration = Duration::from_millis(10);
 
@@ -76,12 +74,10 @@ impl<'a> TransferCall<'a> {
                     lock(states)[range.clone()].fill(ItemState::Named);
                     ns.get_into_region(&items[range.clone()], &buffers[range.clone()], lease, &call).await
                 };
-                let answer = self.io.run(&self.call, until, get).await;
-                self.end_piece(answer, |got| {
-                    let lost = got.last().and_then(|last| last.reason).map(Miss::of).filter(is_loss);
-                    lock(states).splice(range, got.into_iter().map(ItemState::Answered));
-                    lost.map_or(PieceEnd::Answered, PieceEnd::Lost)
-                })
+                let got = self.valid(self.io.run(&self.call, until, get).await)?;
+                let lost = got.last().and_then(|last| last.reason).map(Miss::of).filter(is_loss);
+                lock(states).splice(range, got.into_iter().map(ItemState::Answered));
+                lost.map_or(Ok(()), Err)
             }
             .boxed()
         };
@@ -115,20 +111,15 @@ impl<'a> TransferCall<'a> {
                     self.pending.named_memory.store(true, Ordering::Release);
                     ns.put_from(&piece, &call).await
                 };
-                let answer = match self.io.run(&self.call, until, store).await {
-                    Ok(Err(miss)) if miss.reason == Some(MissReason::Throttled) => {
-                        Ok(Ok(vec![PartOutcome::Refused(miss.error()); piece.parts().count()]))
-                    }
-                    answer => answer,
-                };
-                self.end_piece(answer, |outcomes| {
-                    let end = end_of(&outcomes);
-                    for (known, outcome) in lock(of_blocks)[range].iter_mut().flatten().zip(outcomes) {
-                        // A second attempt finds the parts that the first one has stored.
-                        *known = known.take().filter(PartOutcome::is_kept).or(Some(outcome));
-                    }
-                    end
-                })
+                let outcomes = self.valid(self.io.run(&self.call, until, store).await)?;
+                let lost = outcomes.iter().rev().find_map(|outcome| match outcome {
+                    PartOutcome::Refused(error) => Miss::from_error(error.clone()).ok().filter(is_loss),
+                    _ => None,
+                });
+                for (known, outcome) in lock(of_blocks)[range].iter_mut().flatten().zip(outcomes) {
+                    *known = Some(outcome);
+                }
+                lost.map_or(Ok(()), Err)
             }
             .boxed()
         };
@@ -171,35 +162,23 @@ impl<'a> TransferCall<'a> {
         miss
     }
 
-    fn end_piece<T>(&self, answer: Result<Result<T, Miss>>, keep: impl FnOnce(T) -> PieceEnd) -> PieceEnd {
-        match answer {
-            Ok(Ok(results)) => keep(results),
-            Ok(Err(miss)) => PieceEnd::Lost(miss),
-            Err(error) => {
-                self.invalid.get_or_init(|| error);
-                PieceEnd::Lost(Miss::of(MissReason::Refused))
-            }
-        }
+    /// Keeps the error of an invalid piece for the end of the call.
+    fn valid<T>(&self, answer: Result<Result<T, Miss>>) -> Result<T, Miss> {
+        answer.unwrap_or_else(|error| {
+            self.invalid.get_or_init(|| error);
+            Err(Miss::of(MissReason::Refused))
+        })
     }
 }
 
 /// Cuts a transfer as suits the memory of its first part.
 fn cut(sizes: impl Iterator<Item = u64>, first: Option<&MemorySlice>) -> Pieces {
     match first.and_then(|slice| slice.regions().next()?.device()) {
-        Some(staged) => Pieces::cut(sizes, staged.max_part_bytes() as u64, MAX_WIDTH),
-        None => Pieces::cut(sizes, HOST_PIECE_BYTES, processors().clamp(2, MAX_WIDTH)),
+        Some(staged) => Pieces::cut(sizes, staged.max_part_bytes() as u64, MAX_CHUNKS),
+        None => Pieces::cut(sizes, HOST_PIECE_BYTES, processors().clamp(2, MAX_CHUNKS)),
     }
 }
 
 fn is_loss(miss: &Miss) -> bool {
     matches!(miss.reason, Some(MissReason::Late | MissReason::Unreachable | MissReason::Cancelled))
-}
-
-fn end_of(outcomes: &[PartOutcome]) -> PieceEnd {
-    let end = |outcome: &PartOutcome| match outcome {
-        PartOutcome::Refused(error) if error.is_throttled() => Some(PieceEnd::Throttled),
-        PartOutcome::Refused(error) => Miss::from_error(error.clone()).ok().filter(is_loss).map(PieceEnd::Lost),
-        _ => None,
-    };
-    outcomes.iter().rev().find_map(end).unwrap_or(PieceEnd::Answered)
 }

@@ -23,21 +23,8 @@ use crate::process::lock;
 use crate::region::device::Direction;
 use crate::region::staging::DeviceOrder;
 
-/// Time between two questions to a GPU whether a step has run.
-const DUE_POLL: Duration = Duration::from_millis(1);
-
-/// How a piece has ended.
-pub(super) enum PieceEnd {
-    /// The server has answered for all its parts.
-    Answered,
-    /// The server has refused parts, perhaps because too many pieces needed its memory at once.
-    Throttled,
-    /// Further pieces would fail too.
-    Lost(Miss),
-}
-
-/// Moves a piece, and ends by the given time.
-pub(super) type MovePiece<'a> = dyn Fn(Range<usize>, Instant) -> BoxFuture<'a, PieceEnd> + Sync + 'a;
+/// Moves a piece, and ends by the given time. An error means that further pieces would fail too.
+pub(super) type MovePiece<'a> = dyn Fn(Range<usize>, Instant) -> BoxFuture<'a, Result<(), Miss>> + Sync + 'a;
 
 /// When a transfer fails.
 #[derive(Clone, Copy)]
@@ -96,9 +83,7 @@ impl TransferScheduler {
             return;
         }
         let _oldest = self.asking[direction as usize].lock().await;
-        while !order.is_due() {
-            tokio::time::sleep(DUE_POLL).await;
-        }
+        order.due_or_fenced().await;
     }
 
     /// Moves all pieces of a transfer. The error is the reason why some of them have not started.
@@ -109,8 +94,7 @@ impl TransferScheduler {
         limit: TimeLimit,
         move_piece: &MovePiece<'_>,
     ) -> Result<(), Miss> {
-        let (mut left, mut is_alone) = (pieces.count(), pieces.is_serial || pieces.count() == 1);
-        let (turn, began) = (Arc::new(Notify::new()), Instant::now());
+        let (mut left, turn, began) = (pieces.count(), Arc::new(Notify::new()), Instant::now());
         let id = self.change(|state| {
             state.last_id += 1;
             state.turns.insert(state.last_id, Arc::clone(&turn));
@@ -122,24 +106,23 @@ impl TransferScheduler {
         while left > 0 {
             while let Some(piece) = self.change(|state| state.schedule.start(direction, id)) {
                 let ending = move_piece(piece.range.clone(), limit.after(Instant::now()));
-                moving.push(ending.map(move |end| (piece, end, is_alone)));
+                moving.push(ending.map(move |end| (piece, end)));
             }
             let stalls_at = limit.after(began.max(lock(&self.state).progress[direction as usize]));
             if moving.is_empty() && Instant::now() >= stalls_at {
                 return Err(Miss::of(MissReason::Late));
             }
             let is_waiting = moving.is_empty();
-            let (piece, end, was_alone) = tokio::select! {
+            let (piece, end) = tokio::select! {
                 biased;
                 Some(ended) = moving.next() => ended,
                 () = turn.notified() => continue,
                 () = tokio::time::sleep_until(stalls_at.into()), if is_waiting => continue,
             };
-            let again = matches!(end, PieceEnd::Throttled) && !was_alone && result.is_ok();
-            (left, is_alone) = (left - usize::from(!again), is_alone || again);
+            left -= 1;
             self.change(|state| {
-                state.schedule.end(direction, id, piece, again);
-                if let PieceEnd::Lost(miss) = end {
+                state.schedule.end(direction, id, &piece);
+                if let Err(miss) = end {
                     state.schedule.give_up(direction, id);
                     (left, result) = (moving.len(), result.and(Err(miss)));
                 } else {

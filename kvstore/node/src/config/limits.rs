@@ -80,7 +80,7 @@ pub struct LimitsSection {
     /// Maximum number of pieces of registered memory in one call. More fail with `too_large`.
     pub max_runs: u32,
     /// Maximum memory of the server that one engine instance can read in place, at most half of `dram.bytes`. More fails
-    /// with `throttled`. 0: 1/4 of `dram.bytes`.
+    /// with `throttled`. It also limits the running copies of all GPUs. 0: 1/4 of `dram.bytes`.
     pub max_mapped_bytes: ByteSize,
     /// Maximum number of concurrent calls on one connection of the block protocol. More fail with `throttled`.
     pub max_calls_per_connection: u32,

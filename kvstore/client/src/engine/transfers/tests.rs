@@ -51,11 +51,9 @@ impl TimedLink {
                     let has_stalled = lock(arrived).len() >= *stalls_after;
                     sleep(if has_stalled { STALL * 1000 } else { PIECE }).await;
                     lock(arrived).push((n, range.start));
-                    PieceEnd::Answered
+                    Ok(())
                 };
-                timeout_at(until.into(), moving)
-                    .map(|end| end.unwrap_or(PieceEnd::Lost(Miss::of(MissReason::Late))))
-                    .boxed()
+                timeout_at(until.into(), moving).map(|end| end.unwrap_or(Err(Miss::of(MissReason::Late)))).boxed()
             };
             self.scheduler.run(direction, of_one_byte(pieces), self.limit, &move_piece).await.is_ok()
         };
@@ -116,15 +114,12 @@ fn a_fixed_deadline_ends_transfers_that_make_progress() {
 }
 
 #[test]
-fn refused_pieces_are_tried_once_more_one_at_a_time() {
-    let (link, started) = (TimedLink::new(12), Mutex::new(Vec::new()));
-    let refuse = |range: Range<usize>, _| {
-        lock(&started).push(range.start);
-        sleep(PIECE).map(|()| PieceEnd::Throttled).boxed()
-    };
-    let (result, took) = link.simulation.run(link.scheduler.run(Save, of_one_byte(6), link.limit, &refuse));
-    assert!(result.is_ok() && took >= PIECE * 7);
-    assert_eq!(*lock(&started), [0, 1, 2, 3, 0, 1, 2, 3, 4, 5]);
+fn a_serial_transfer_moves_one_piece_at_a_time() {
+    let (link, mut pieces) = (TimedLink::new(12), of_one_byte(6));
+    pieces.is_serial = true;
+    let move_piece = |_, _| sleep(PIECE).map(Ok).boxed();
+    let (result, took) = link.simulation.run(link.scheduler.run(Save, pieces, link.limit, &move_piece));
+    assert!(result.is_ok() && took >= PIECE * 6);
 }
 
 #[test]
@@ -132,7 +127,7 @@ fn random_transfers_move_each_piece_once_and_are_overtaken_by_at_most_a_quarter(
     for seed in 0..12 {
         let mut random = StdRng::seed_from_u64(seed);
         let link = TimedLink::new(random.random_range(1..=12));
-        let mut draw = |n| ([Load, Load, Save][random.random_range(0..3)], 1 << random.random_range(0..7), n * 7);
+        let mut draw = |n: u64| ([Load, Load, Save][random.random_range(0..3)], 1 << random.random_range(0..7), n * 7);
         let transfers: Vec<PlannedTransfer> = (0..25).map(&mut draw).collect();
         assert_eq!(link.run(&transfers).0, [true; 25], "seed {seed}");
         for (n, &(direction, pieces, _)) in transfers.iter().enumerate() {

@@ -32,7 +32,7 @@ class Engine:
 
     def serve(self, tiers):
         for began in (self.now - self.step, self.now):
-            self.loads.after_step(False, began)
+            self.loads.after_step(1, began)
         if loaded := self.loads.choose(0, tiers, self.now):
             self.load(tiers[:loaded])
         return loaded
@@ -73,6 +73,8 @@ def test_a_hit_is_computed_if_the_loads_before_it_take_longer():
     engine = Engine(COMPUTE / 2, COMPUTE).warm()
     engine.loads.begin("long", b"", 0, DRAM * 3000, 0.0, True)
     assert [engine.loads.choose(0, DRAM * 1000, now) for now in (0.0, 1.2)] == [0, 1000]
+    engine.loads.after_step(7, 0.0)
+    assert engine.loads.choose(0, DRAM * 1000, 0.0) == 1000, "computing would delay seven requests"
 
 
 def test_a_short_hit_does_not_count_a_load_that_it_overtakes():
@@ -85,7 +87,7 @@ def test_a_load_is_cut_once_when_it_has_taken_twice_the_time_of_computing():
     loads = Engine(0, 0).loads
     for name, may_cut in (("first", True), ("second", True), ("forced", False)):
         loads.begin(name, b"", 0, NVME * 10_000, 0.0, may_cut)
-    assert [loads.after_step(True, now) for now in (19, 21, 39, 41, 1e6)] == [[], ["first"], [], ["second"], []]
+    assert [loads.after_step(0, now) for now in (19, 21, 39, 41, 1e6)] == [[], ["first"], [], ["second"], []]
     assert loads.end("first", 500, 21.0)
 
 

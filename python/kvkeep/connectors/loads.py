@@ -70,6 +70,7 @@ class Loads:
         self._speeds = [_TierSpeed() for _ in _TIERS]
         self._running: dict[str, _Running] = {}
         self._step, self._step_began, self._progress = _IDLE_STEP, math.inf, 0.0
+        self._requests = 0
 
     def choose(self, first: int, tiers: bytes, now: float) -> int:
         """Returns how many of the stored blocks from `first` on to load. `tiers` has the tier of each."""
@@ -78,6 +79,8 @@ class Loads:
             return count
         ahead = dropwhile(lambda load: len(load.tiers) > _OVERTAKEN * count, reversed(self._running.values()))
         queue = max(0.0, sum(load.expected for load in ahead) - (now - self._progress))
+        # Waiting delays only this request, whereas computing delays all running ones.
+        queue /= 1 + self._requests
         ends = {count, *(tiers.find(tier) for tier in _TIERS if self._may_split)}
         best = 0
         for end in sorted(ends - {-1, 0}):
@@ -106,10 +109,10 @@ class Loads:
         cut_at = now + patience if may_cut else math.inf
         self._running[request_id] = _Running(first_key, first, tiers, self._loading(tiers), worth, cut_at)
 
-    def after_step(self, is_idle: bool, now: float) -> list[str]:
-        """Returns the requests whose loads should end here, because they take far longer than computing would."""
-        self._step = _IDLE_STEP if is_idle else max(_IDLE_STEP, now - self._step_began)
-        self._step_began = math.inf if is_idle else now
+    def after_step(self, requests: int, now: float) -> list[str]:
+        """`requests`: those in the step. Returns the loads that should end here, because computing is far faster."""
+        self._step = max(_IDLE_STEP, now - self._step_began) if requests else _IDLE_STEP
+        self._requests, self._step_began = requests, now if requests else math.inf
         late = {name: load for name, load in self._running.items() if now > load.cut_at and not load.is_cut}
         for load in late.values():
             load.is_cut = True

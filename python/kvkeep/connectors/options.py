@@ -42,8 +42,6 @@ class ConnectorOptions:
     """Accept releases of the engine with other interfaces than those that the connector uses."""
     tolerance: float | None = field(default=None, kw_only=True)
     """The relative difference from a stored KV cache above which the engine neither loads nor saves. None: that of its data type."""
-    direct_copies: bool = field(default=True, kw_only=True)
-    """A GPU copies straight from and to the server's memory, if possible. False: blocks pass through a buffer."""
 
     @classmethod
     def of(cls, given: Mapping[str, Any]) -> Self:

@@ -82,6 +82,7 @@ class PrefixStore(metaclass=guard.Guarded):
         tolerance: float | None = None,
         prefill_us_per_token: int | str = 0,
         durable_sessions: bool = False,
+        direct_copies: bool = True,
     ):
         """Times are seconds, or texts such as "500ms". `endpoint` None: `KVKEEP_ENDPOINT`, else a server on this host. `weights_id`: digest of the weights. None: computed
         at first use from the parameters in memory, and again when they change. `dtype` None: the model's. `salt`: caches that
@@ -89,6 +90,7 @@ class PrefixStore(metaclass=guard.Guarded):
         unreachable. `tolerance`: by how much the KV cache may differ from the stored one. None: by the rounding of its type.
         `prefill_us_per_token`: the time to compute a token, for `kvkeepctl status`, until the store has measured it.
         `durable_sessions`: sessions and their blocks are durable. Unlike with `durability`, other blocks can be evicted.
+        `direct_copies`: a GPU copies straight from and to the server's memory, which it pins.
 
         Raises Unsupported if the cache of the model does not have keys and values of every token, and ValueError for a configuration without
         `weights_id` and `dtype`.
@@ -108,7 +110,7 @@ class PrefixStore(metaclass=guard.Guarded):
         self._layers, self._heads, self._dim = _shape(self._config)
         self._block_bytes = self._layers * 2 * self._heads * block_tokens * self._dim * dtype.itemsize
         self._seed = hashlib.sha256(b"kvkeep-transformers" + salt.encode()).digest()
-        self._lease_seconds, self._deadline = lease_seconds, deadline
+        self._lease_seconds, self._deadline, self._direct_copies = lease_seconds, deadline, direct_copies
         name = (self._config.name_or_path or self._config.model_type).strip("/")[-120:]
         fmt = kvkeep.KvLayout(
             name,
@@ -388,7 +390,7 @@ class PrefixStore(metaclass=guard.Guarded):
         """Returns memory for transfers from and to a device, for this number of blocks if possible."""
         if gpu.number_of(device) is not None:
             # PyTorch uses the memory for other tensors after the transfer.
-            return _Staging(self._block_bytes, min(blocks, GPU_STAGING_BYTES // self._block_bytes), device)
+            return _Staging(self._block_bytes, min(blocks, GPU_STAGING_BYTES // self._block_bytes), device, self._direct_copies)
         if self._staging is None:
             self._staging = _Staging(self._block_bytes, STAGING_BYTES // self._block_bytes)
         return self._staging
@@ -429,7 +431,7 @@ os.register_at_fork(after_in_child=_after_fork)
 class _Staging:
     """Memory for transfers, divided into blocks: shared memory, or memory of a GPU."""
 
-    def __init__(self, block_bytes: int, blocks: int, device: torch.device | None = None):
+    def __init__(self, block_bytes: int, blocks: int, device: torch.device | None = None, direct_copies: bool = True):
         self.blocks, self._block_bytes, self._memory = max(1, blocks), block_bytes, None
         size = self.blocks * block_bytes
         if device is None:
@@ -437,7 +439,7 @@ class _Staging:
             self._bytes = torch.frombuffer(memoryview(region), dtype=torch.uint8)
         else:
             self._bytes = torch.empty(size, dtype=torch.uint8, device=device)
-            self._memory = gpu.GpuMemory(gpu.number_of(device), [(self._bytes.data_ptr(), size)], block_bytes)
+            self._memory = gpu.GpuMemory(gpu.number_of(device), [(self._bytes.data_ptr(), size)], block_bytes, direct_copies)
             (region,) = self._memory.regions
         self.geometry = kvkeep.Geometry([(region.slice(0, block_bytes), block_bytes)], self.blocks)
 

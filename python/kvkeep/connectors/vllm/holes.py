@@ -9,8 +9,8 @@ from typing import Any
 
 from .messages import Save
 
-PAUSES = (0.0, 0.2, 1.0, 4.0, 15.0, 60.0)
-"""Seconds before each further attempt."""
+PAUSES = (0.0, 0.0, 0.2, 1.0, 4.0, 15.0, 60.0)
+"""Seconds before each attempt."""
 _SOON = 0.25
 """An engine without requests keeps running steps for an attempt within this many seconds."""
 _PER_STEP = 16
@@ -39,11 +39,11 @@ class Holes:
         return [[self._blocks[block].block_hash if block >= 0 else b"" for block in ids] for ids in save.blocks.ids]
 
     def add(self, save: Save, contents: Contents, stored: int, attempts: int, now: float) -> None:
-        """`contents`: as the save began. `attempts`: how many preceded this one."""
+        """`contents`: as the save began. `attempts`: how many have failed."""
         if attempts < len(PAUSES) and len(save.blocks) - stored <= self._room:
             rest = save.cut(stored, len(save.blocks))
             self._room -= len(rest.blocks)
-            hole = _Hole(now + PAUSES[attempts], rest, [lane[stored:] for lane in contents], attempts + 1)
+            hole = _Hole(now + PAUSES[attempts], rest, [lane[stored:] for lane in contents], attempts)
             heapq.heappush(self._waiting, hole)
 
     def is_due_soon(self, now: float) -> bool:

@@ -127,7 +127,8 @@ class Lookups:
         call = kvkeep.Call(
             request_name(request_id), deadline=ANSWER_KEPT, info=info, late_lookups=self._late, traceparent=traceparent
         )
-        query = kvkeep.Query(keys, key_len=key_len, lease=self._lease, promote=True, statuses=True)
+        # A prefetch would compete with the load for the disk, and evict other hits from DRAM.
+        query = kvkeep.Query(keys, key_len=key_len, lease=self._lease, statuses=True)
         ticket = self._namespace.submit_lookup(query, queue=_QUEUE, call=call if is_counted else call.uncounted())
         if ticket is None:
             self._stats.count("lookup_busy", int(is_counted))

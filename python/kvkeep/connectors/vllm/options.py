@@ -28,6 +28,8 @@ class Options(ConnectorOptions):
     """LOCAL or REMOTE: what the events for routers say about the server."""
     always_load: bool = False
     """Load every hit, even if computing it would be faster."""
+    direct_copies: bool = True
+    """A GPU copies straight from and to the server's memory, if possible. False: blocks pass through a buffer."""
 
     def __post_init__(self) -> None:
         residence_of(self.locality)

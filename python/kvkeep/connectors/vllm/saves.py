@@ -49,6 +49,7 @@ class Ended:
     """The scheduler's state of the request, which may have finished in the meantime. None: the save filled a hole."""
     stored: int
     abandoned: bool
+    is_repeated: bool
 
 
 class Saves:
@@ -87,6 +88,10 @@ class Saves:
             self._older_claims, self._claims = self._claims, {}
         if not save.is_state:
             self._claims.update(dict.fromkeys(map(save.blocks.key, range(count)), job.claim))
+
+    def begin_later(self, save: Save) -> None:
+        """For the blocks of a request that has ended. The next step saves those that it does not reuse."""
+        self._holes.add(save, self._holes.contents_of(save), 0, 0, time.monotonic())
 
     def saved_since(self, keys: Iterable[bytes], since: float) -> int:
         """Returns how many of the first keys are being saved, or were saved after this time, so that a lookup has missed them."""
@@ -131,7 +136,7 @@ class Saves:
                 job.claim.ended = time.monotonic()
                 if job.stored < len(job.save.blocks):
                     self._leave_hole(job)
-                over.append(Ended(job.save, job.request, job.stored, job.abandoned))
+                over.append(Ended(job.save, job.request, job.stored, job.abandoned, job.attempts > 0))
         return over
 
     def _leave_hole(self, job: _Job) -> None:
@@ -139,7 +144,7 @@ class Saves:
             self._claims.pop(key, None)
             self._older_claims.pop(key, None)
         if self._holes is not None:
-            self._holes.add(job.save, job.contents, job.stored, job.attempts, job.claim.ended)
+            self._holes.add(job.save, job.contents, job.stored, job.attempts + 1, job.claim.ended)
 
     @staticmethod
     def _blocks(save: Save):

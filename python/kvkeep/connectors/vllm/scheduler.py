@@ -43,6 +43,8 @@ _AHEAD = 256
 """So many waiting requests are looked up before vLLM asks for them. The others follow as the queue advances."""
 _ASKING_SECONDS = 0.002
 """No further lookup begins ahead in a step once lookups have taken this much of the scheduler's time."""
+_CROWD, _GATHERED = 32, 8
+"""With so many requests in a step, the blocks of an answer are saved this many at a time, because each save takes the engine's thread."""
 
 
 @dataclass(slots=True)
@@ -76,6 +78,8 @@ class _Request:
     """Number of blocks that are stored or being saved."""
     with_state: int = 0
     """Number of blocks up to the last one whose recurrent state is stored or being saved."""
+    filled: int = 0
+    """Number of blocks up to the last one that waits to be saved with later ones."""
     saving: int = 0
     """Number of running saves."""
     hands_over: bool = False
@@ -226,9 +230,11 @@ class SchedulerSide:
         if out.kv_connector_block_state is not None:
             block_ids = self._engine.block_tables if self._engine else out.kv_connector_block_state.resolve_block_ids
             requests, per_block = self._requests, self._shape.tokens_per_block
+            gathers = self._is_freed_whole and len(out.num_scheduled_tokens) >= _CROWD
             for request_id, tokens in out.num_scheduled_tokens.items():
                 state = requests.get(request_id)
-                if state is None or state.request.num_computed_tokens + tokens < (state.saved + 1) * per_block:
+                full = (state.request.num_computed_tokens + tokens) // per_block if state else 0
+                if not full or full <= state.saved or (gathers and (full == state.filled or self._gather(state, full))):
                     continue
                 if self._probe.is_request(request_id):
                     self._read_probe(request_id, tokens, block_ids)
@@ -239,7 +245,7 @@ class SchedulerSide:
                     self._save_states(request_id, offers)
         step, self._step = self._step, Step()
         step.idle = out.total_num_scheduled_tokens == 0
-        step.cuts = self._loads.after_step(step.idle, time.monotonic())
+        step.cuts = self._loads.after_step(len(out.num_scheduled_tokens), time.monotonic())
         step.loads_at_once = self._is_freed_whole and self._engine.frees_after_steps
         self._ask_ahead()
         self._asking = 0.0
@@ -272,6 +278,7 @@ class SchedulerSide:
         self._unasked.pop(request.request_id, None)
         self._lookups.forget(request.request_id)
         self._handovers.end(request.request_id)
+        self._save_gathered(state)
         self._sharing.finish(state.share)
         if self._announcer is not None and (suffix := self._sharing.suffix(state.share)) is not None:
             self._announcer.add(request, suffix)
@@ -439,6 +446,20 @@ class SchedulerSide:
         if first < full:
             self._begin_save(state, first, full, self._shape.ids_to_save(block_ids(state.request.request_id), first, full))
 
+    def _gather(self, state: _Request, full: int) -> bool:
+        """Returns whether the new blocks of an answer wait for further ones. Sessions and handovers need theirs at the end."""
+        request, per_block = state.request, self._shape.tokens_per_block
+        first, last = request.num_prompt_tokens // per_block, (request.num_prompt_tokens + request.max_tokens - 1) // per_block
+        if first <= state.saved and full < min(last, state.saved + _GATHERED) and not (state.hints.session or state.hands_over):
+            state.filled = full
+        return state.filled == full
+
+    def _save_gathered(self, state: _Request) -> None:
+        first, end = state.saved, min(state.filled, self._whole_blocks(state, state.request.num_computed_tokens))
+        if first < end and self._options.save and self._extend_keys(state):
+            ids = self._shape.ids_to_save(self._engine.block_tables(state.request.request_id), first, end)
+            self._saves.begin_later(self._new_save(state, first, end, ids))
+
     def _save_states(self, request_id: str, offers: list[tuple[int, int, int]]) -> None:
         """`offers`: the states that vLLM keeps in its own cache, each with group, block id and number of tokens."""
         state, shape = self._requests.get(request_id), self._shape
@@ -453,11 +474,14 @@ class SchedulerSide:
                 self._begin_save(state, end - 1, end, ids, is_state=True)
                 state.with_state = max(state.with_state, end)
 
-    def _begin_save(self, state: _Request, first: int, end: int, ids: tuple[list[int], ...], is_state: bool = False) -> None:
+    def _new_save(self, state: _Request, first: int, end: int, ids: tuple[list[int], ...], is_state: bool = False) -> Save:
         request, blocks = state.request, self._blocks(state, first, end, ids)
         parent = self._keys(state, first - 1, first) if first else None
         about = (request.num_prompt_tokens, state.hints, state.traceparent, is_state)
-        save = Save(self._saves.number(), request.request_id, blocks, parent, first, *about)
+        return Save(self._saves.number(), request.request_id, blocks, parent, first, *about)
+
+    def _begin_save(self, state: _Request, first: int, end: int, ids: tuple[list[int], ...], is_state: bool = False) -> None:
+        save = self._new_save(state, first, end, ids, is_state)
         self._saves.begin(save, state, hold=state.hands_over and self._binding.is_ready)
         self._step.saves.append(save)
         state.saving += 1
@@ -490,12 +514,13 @@ class SchedulerSide:
         save, state = ended.save, ended.request
         self.stats.count("save_blocks", 0 if save.is_state else ended.stored)
         self.stats.count("save_bytes", self._shape.bytes_of(save.blocks.ids, ended.stored))
-        if state is None:
+        if ended.is_repeated:
             self.stats.count("save_repeated_blocks", ended.stored)
-            return
-        state.saving -= 1
-        self._protect(state)
-        self.stats.count("save_abandoned_blocks" if ended.abandoned else "save_refused_blocks", len(save.blocks) - ended.stored)
+        else:
+            self.stats.count("save_abandoned_blocks" if ended.abandoned else "save_refused_blocks", len(save.blocks) - ended.stored)
+        if state is not None:
+            state.saving -= 1
+            self._protect(state)
 
     def _doubt(self, report: WorkerReport) -> None:
         """Keeps blocks to which the server can still write out of vLLM's pool. Their request is computed in the meantime."""

@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import torch
 
-ANSWER = 7
-"""The only token that the model generates."""
+from .specs import ANSWER
+
 _FINITE = np.uint64(0x3FFF_3FFF_3FFF_3FFF)
 """Keeps each bf16 below 2, because the connector's probe computes with the values."""
 

@@ -149,9 +149,9 @@ def decode_step(model: Model, store: Store) -> float:
     random = Random(0)
     (shared,) = engine.answer(text(random, 32_000))
     jobs = [engine.add(shared.prompt + text(random, 16 + n % 16), 1000, shared.block_hashes) for n in range(256)]
-    engine.run_until(lambda: all(len(job.answer) > 4 for job in jobs))
+    engine.run_until(lambda: all(len(job.answer) > 16 for job in jobs))
     meter = ConnectorTime(rig, engine)
-    return statistics.mean(meter.of_step() for _ in range(64))
+    return statistics.mean(meter.of_step() for _ in range(128))
 
 
 def queue_step(model: Model) -> float:

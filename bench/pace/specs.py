@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+ANSWER = 7
+"""The only token that a model generates."""
 PART_BYTES = 8192
 """The memory of a scaled block on one rank. It takes the link, the disk and the cores as long as a real one."""
 

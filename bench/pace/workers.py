@@ -23,8 +23,8 @@ from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector, KVConnector
 from vllm.v1.worker.utils import allocate_kv_cache
 
-from .contents import ANSWER, Contents
-from .specs import PART_BYTES
+from .contents import Contents
+from .specs import ANSWER, PART_BYTES
 
 if TYPE_CHECKING:
     from .rig import Rig

@@ -14,7 +14,7 @@ import bench_pace
 import pytest
 from pace.machine import Way
 from pace.rig import Rig
-from pace.specs import LLAMA_8B, LLAMA_70B, Hardware
+from pace.specs import ANSWER, LLAMA_8B, LLAMA_70B, Hardware
 from pace.stores import wait_for_saves
 from pace.workloads import text
 from testbed import seeds
@@ -57,7 +57,7 @@ def expect(engine, what, found, expected):
 
 def check_end(engine, jobs):
     engine.drain()
-    expect(engine, "failed requests", [job for job in jobs if job.finish_reason not in ("length", "abort")], [])
+    expect(engine, "failed requests", [job for job in jobs if job.finish_reason not in ("length", "stop", "abort")], [])
     expect(engine, "wrong bytes", engine.core.model_executor.contents.wrong, [])
     expect(engine, "blocks in use", engine.used_blocks, 0)
     expect(engine, "errors", engine.counters["errors"], 0)
@@ -159,6 +159,27 @@ def test_a_document_leaves_the_gpu_once_for_all_questions_about_it():
     check_end(engine, engine.answer(*prompts))
     expect(engine, "bytes saved again", surplus_bytes(rig, engine) - before, 0)
     check_stored(rig, prompts)
+
+
+@pytest.mark.parametrize("gpu_tokens", [40_000, 12_000], ids=["roomy", "full"])
+@forked
+def test_the_answers_of_a_large_batch_are_saved_once_however_they_end(gpu_tokens):
+    """Further prompts keep the batch large. In a full cache, they take the blocks of those that end."""
+    rig = start()
+    engine = rig.engine(gpu_tokens)
+    before = surplus_bytes(rig, engine)
+    jobs = [engine.add(new_text(20), 180 + n) for n in range(16)]
+    jobs += [engine.add(new_text(20), 500) for _ in range(32)]
+    engine.run_until(lambda: len(jobs[-1].answer) >= 175)
+    later = [engine.add(new_text(200), 30) for _ in range(40)]
+    for stopped, aborted in zip(jobs[16:32], jobs[32:], strict=True):
+        engine.core.scheduler.requests[stopped.name].sampling_params._eos_token_id = ANSWER
+        engine.step()
+        engine.abort(aborted)
+    check_end(engine, jobs + later)
+    expect(engine, "ends", [job.finish_reason for job in jobs[::16]], ["length", "stop", "abort"])
+    expect(engine, "bytes saved again", max(0, surplus_bytes(rig, engine) - before), 0)
+    check_stored(rig, [job.prompt + job.answer for job in jobs + later])
 
 
 @forked

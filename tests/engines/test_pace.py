@@ -266,6 +266,15 @@ def test_a_hole_is_filled_while_the_engine_still_has_its_blocks():
     check_stored(rig, [prompt])
 
 
+@forked
+def test_vllms_cache_can_be_emptied_right_after_an_answer_that_fills_its_last_block():
+    engine = start().engine(4000)
+    job = engine.add(new_text(150), 11)
+    engine.run_until(lambda: job.finish_reason)
+    assert engine.core.reset_prefix_cache()
+    check_end(engine, [job])
+
+
 class Scenario:
     """Random traffic. Consecutive seeds take the states of the server and the lengths in turn."""
 

@@ -89,7 +89,7 @@ WAYS = {
             "vllm.v1.core.kv_cache_manager.KVCacheBlocks": "get_block_ids blocks",
             "vllm.v1.core.kv_cache_manager.KVCacheManager": "get_blocks",
             "vllm.v1.core.kv_cache_utils.KVCacheBlock": "block_id block_hash",
-            "vllm.v1.core.sched.scheduler.Scheduler": "kv_cache_manager",
+            "vllm.v1.core.sched.scheduler.Scheduler": "kv_cache_manager reset_prefix_cache",
             "vllm.v1.metrics.stats.PrefillStats": "set",
             "vllm.v1.core.sched.output.CachedRequestData": "req_ids new_block_ids",
             "vllm.v1.core.sched.output.KVConnectorBlockState": "resolve_block_ids boundary_state_offloads",
@@ -101,7 +101,7 @@ WAYS = {
             "vllm.v1.kv_cache_interface.KVCacheConfig": "num_blocks kv_cache_layout needs_kv_cache_zeroing",
             "vllm.v1.kv_cache_interface.KVCacheTensor": "layers block_stride",
             "vllm.v1.worker.worker_base.WorkerBase": "model_runner",
-            "vllm.v1.request.Request": "kv_transfer_params session_id trace_headers kv_hints prefill_stats num_preemptions "
+            "vllm.v1.request.Request": "kv_transfer_params session_id trace_headers kv_hints prefill_stats num_preemptions status "
             "skip_reading_external_kv|skip_reading_prefix_cache",
         },
         shared_reads=(_VLLM_ENGINE, _VLLM_BLOCKS, _VLLM_STEPS),

@@ -17,7 +17,7 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 * `identity`, `settings`: the identity of the engine. `contact`: finds its namespace.
 * `sharing`: the keys of each request, after resets and with `adapters`. `engine`: notices new weights. `probe`, `values`: the comparison.
 * `scheduler`, `worker`: the two sides of the connector. `lookups`: running lookups and their results.
-* `saves`: the blocks that are being saved. `holes`: those that are saved again. `handover`: prefill and decode on different engines.
+* `request_state`: what the scheduler knows of a request. `saver`: which blocks to save. `saves`: the blocks that are being saved. `holes`: those that are saved again. `handover`: prefill and decode on different engines.
 * `announcer`: tells routers what is stored, through `publisher`, with the token ids in `segments`.
 * `metrics`: counters and histograms.
 

@@ -223,6 +223,15 @@ class Engine:
         longest = max(tokens, key=tokens.get)
         return max(0, int(self._scheduler.requests[longest].num_computed_tokens - tokens[longest] // 2))
 
+    def before_reset(self, release: Callable[[], None]) -> None:
+        """vLLM refuses to empty its cache while anyone holds a block."""
+
+        def reset(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+            release()
+            return call(*args, **kwargs)
+
+        _wrap(self._scheduler, "reset_prefix_cache", reset)
+
     def block_tables(self, request_id: str) -> list[BlockTable]:
         return [BlockTable(blocks) for blocks in self._scheduler.kv_cache_manager.get_blocks(request_id).blocks]
 

@@ -59,6 +59,7 @@ class Saves:
         self._workers = workers
         self._jobs: dict[int, _Job] = {}
         self._next = 0
+        self._ending: list = []
         self.pool = None
         self._holes: Holes | None = None
         self._claims: dict[bytes, _Claim] = {}
@@ -70,7 +71,7 @@ class Saves:
         self._max_claims = max(_MIN_REMEMBERED, len(pool.blocks))
 
     def __bool__(self) -> bool:
-        return bool(self._jobs) or (self._holes is not None and self._holes.is_due_soon(time.monotonic()))
+        return bool(self._jobs or self._ending) or (self._holes is not None and self._holes.is_due_soon(time.monotonic()))
 
     def number(self) -> int:
         """Returns the number of the next job."""
@@ -90,8 +91,16 @@ class Saves:
             self._claims.update(dict.fromkeys(map(save.blocks.key, range(count)), job.claim))
 
     def begin_later(self, save: Save) -> None:
-        """For the blocks of a request that has ended. The next step saves those that it does not reuse."""
+        """For the blocks of a request that has ended. They stay out of the pool until the next step has begun their save."""
+        held = [self.pool.blocks[block] for block in self._blocks(save)]
+        self.pool.touch(held)
+        self._ending += held
         self._holes.add(save, self._holes.contents_of(save), 0, 0, time.monotonic())
+
+    def release_ended(self) -> None:
+        if self._ending:
+            self.pool.free_blocks(self._ending[::-1])
+            self._ending = []
 
     def saved_since(self, keys: Iterable[bytes], since: float) -> int:
         """Returns how many of the first keys are being saved, or were saved after this time, so that a lookup has missed them."""
@@ -105,6 +114,7 @@ class Saves:
 
     def fill_holes(self, may_save: bool) -> list[Save]:
         """Begins the further attempts that are due, or drops them."""
+        self.release_ended()
         due = list(self._holes.take_due(time.monotonic())) if self._holes else []
         if not may_save:
             return []

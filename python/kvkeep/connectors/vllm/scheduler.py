@@ -6,34 +6,33 @@ import functools
 import logging
 import operator
 import time
-from dataclasses import dataclass, field
-
-import kvkeep
 
 from .. import weights
 from ..binding import Binding
 from ..comparison import Sketch
 from ..conversations import Conversations
-from ..hints import HintReader, SessionHints, in_envelope
+from ..hints import HintReader, in_envelope
 from ..loads import Loads
 from ..option_values import Default
 from ..speed import Speed
 from .adapters import Adapters
 from .announcer import Announcer
 from .engine import Engine
-from .handover import Handovers, Promise
+from .handover import Handovers
 from .layout import Shape
 from .lookups import Found, Lookups, answer_within, worth_waiting
-from .messages import Blocks, Load, Save, Step, WorkerReport
+from .messages import Load, Step, WorkerReport
 from .metrics import Stats
 from .options import Options
 from .probe import Probe
 from .publisher import residence_of
 from .releases import may_load
-from .saves import Ended, Saves
+from .request_state import RequestKeys, RequestState
+from .saver import CROWD, Saver
+from .saves import Saves
 from .segments import Spacing
 from .settings import adapter_settings_of
-from .sharing import Share, Sharing
+from .sharing import Sharing
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -43,52 +42,6 @@ _AHEAD = 256
 """So many waiting requests are looked up before vLLM asks for them. The others follow as the queue advances."""
 _ASKING_SECONDS = 0.002
 """No further lookup begins ahead in a step once lookups have taken this much of the scheduler's time."""
-_CROWD, _GATHERED = 32, 8
-"""With so many requests in a step, the blocks of an answer are saved this many at a time, because each save takes the engine's thread."""
-
-
-@dataclass(slots=True)
-class _Request:
-    """The state of a request."""
-
-    request: object
-    share: Share
-    hints: SessionHints
-    key_len: int
-    max_load_tokens: int | None = None
-    """Maximum number of tokens to load, as for vLLM's OffloadingConnector."""
-    traceparent: str = ""
-    """The trace of the request. Empty: the client has sent none, or vLLM has no `--otlp-traces-endpoint`."""
-    keys: bytearray = field(default_factory=bytearray)
-    info: kvkeep.RequestInfo | None = None
-    local_tokens: int = 0
-    """Tokens in the engine's own cache, as of its last question."""
-    load_from: int | None = None
-    """First block of the load that was promised to vLLM. None: there is none."""
-    load_tiers: bytes = b""
-    """The tier of each block of that load."""
-    hit_tokens: int = 0
-    is_advised_to_compute: bool = False
-    is_looked_up: bool = False
-    is_counted: bool = False
-    """vLLM has given it blocks before. It asks again after a load and after a preemption."""
-    known_at: float = field(default_factory=lambda: time.monotonic())
-    """Its lookup has seen the saves that had ended by this time."""
-    saved: int = 0
-    """Number of blocks that are stored or being saved."""
-    with_state: int = 0
-    """Number of blocks up to the last one whose recurrent state is stored or being saved."""
-    filled: int = 0
-    """Number of blocks up to the last one that waits to be saved with later ones."""
-    saving: int = 0
-    """Number of running saves."""
-    hands_over: bool = False
-    """A decode engine continues this request."""
-    promise: Promise | None = None
-    """A prefill engine has computed this prompt."""
-    asked_before: bool = False
-    has_failed: bool = False
-    """A load has failed, so the request is computed. vLLM still reserves that load's blocks, and a second one might never fit beside them."""
 
 
 class SchedulerSide:
@@ -103,11 +56,11 @@ class SchedulerSide:
         # Among several connectors, another one usually hands over.
         is_alone = engine is None or engine.config.kv_transfer_config is vllm_config.kv_transfer_config
         self._may_hand_over = options.save and (is_alone or vllm_config.kv_transfer_config.kv_role == "kv_producer")
-        self._requests: dict[str, _Request] = {}
+        self._requests: dict[str, RequestState] = {}
         self._hints = HintReader(log)
         self._step = Step()
         self._reused: set[int] = set()
-        self._unasked: dict[str, _Request] = {}
+        self._unasked: dict[str, RequestState] = {}
         self._asking = 0.0
         self._probes: list[Sketch | None] = []
         self._engine = engine
@@ -129,7 +82,10 @@ class SchedulerSide:
         adapters = Adapters(binding, adapter_settings_of(vllm_config), named, "adapter_weights_ids", former_suffix)
         self._probe = Probe(engine, binding, shape.aligned_to, options.tolerance, options.max_lookup_seconds, self.stats.count)
         self._sharing = Sharing(adapters, self._probe, options.max_lookup_seconds, self.stats.count, self._forget_loads)
+        self._keys = RequestKeys(shape, self._sharing)
+        self._saver = Saver(shape, self._keys, self._saves, self._handovers, binding, self.stats)
         if engine is not None:
+            engine.before_reset(self._saves.release_ended)
             engine.watch(self._sharing)
             engine.time_steps(self._speed)
         self._announcer = self._start_announcer(engine) if engine and engine.publishes_events and options.load else None
@@ -149,7 +105,7 @@ class SchedulerSide:
         limit = params.get("max_load_tokens")
         limit = limit if isinstance(limit, int) and limit >= 0 else None
         traceparent = (request.trace_headers or {}).get("traceparent", "")
-        state = _Request(request, self._sharing.admit(request), hints, 0, limit, traceparent)
+        state = RequestState(request, self._sharing.admit(request), hints, 0, limit, traceparent)
         self._requests[request.request_id] = state
         state.info = hints.info(request.num_tokens)
         state.hands_over = self._may_hand_over and params.get("do_remote_decode") is True
@@ -202,11 +158,11 @@ class SchedulerSide:
             first, allocated = state.load_from, (state.local_tokens + external_tokens) // self._shape.tokens_per_block
             tiers = state.load_tiers[: allocated - first]
             end, may_cut = first + len(tiers), isinstance(self._options.max_load_seconds, Default) and not self._must_load(state)
-            self._loads.begin(request.request_id, self._keys(state, first, first + 1), first, tiers, time.monotonic(), may_cut)
+            self._loads.begin(request.request_id, self._keys.between(state, first, first + 1), first, tiers, time.monotonic(), may_cut)
             self._step.loads.append(
                 Load(
                     request.request_id,
-                    self._blocks(state, first, end, self._shape.ids_to_load(ids, first, end)),
+                    self._keys.blocks(state, first, end, self._shape.ids_to_load(ids, first, end)),
                     state.request.num_prompt_tokens,
                     state.hints,
                     self._speed.for_call(self._options.prefill_us_per_token),
@@ -230,20 +186,21 @@ class SchedulerSide:
         if out.kv_connector_block_state is not None:
             block_ids = self._engine.block_tables if self._engine else out.kv_connector_block_state.resolve_block_ids
             requests, per_block = self._requests, self._shape.tokens_per_block
-            gathers = self._is_freed_whole and len(out.num_scheduled_tokens) >= _CROWD
+            gathers = self._is_freed_whole and len(out.num_scheduled_tokens) >= CROWD
             for request_id, tokens in out.num_scheduled_tokens.items():
                 state = requests.get(request_id)
                 full = (state.request.num_computed_tokens + tokens) // per_block if state else 0
-                if not full or full <= state.saved or (gathers and (full == state.filled or self._gather(state, full))):
+                if not full or full <= state.saved or (gathers and (full == state.filled or self._saver.gather(state, full))):
                     continue
                 if self._probe.is_request(request_id):
                     self._read_probe(request_id, tokens, block_ids)
                 elif self._options.save:
-                    self._save(state, tokens, block_ids)
+                    self._saver.save(state, tokens, block_ids)
             for request_id, offers in out.kv_connector_block_state.boundary_state_offloads.items():
-                if self._options.save and not self._probe.is_request(request_id):
-                    self._save_states(request_id, offers)
+                if self._options.save and request_id in requests and not self._probe.is_request(request_id):
+                    self._saver.save_states(requests[request_id], offers)
         step, self._step = self._step, Step()
+        step.saves += self._saver.take_begun()
         step.idle = out.total_num_scheduled_tokens == 0
         step.cuts = self._loads.after_step(len(out.num_scheduled_tokens), time.monotonic())
         step.loads_at_once = self._is_freed_whole and self._engine.frees_after_steps
@@ -261,7 +218,7 @@ class SchedulerSide:
                 self._loads.report(request_id, seconds)
             self._compare_probes(report.probes)
             for ended in self._saves.end(report):
-                self._saved(ended)
+                self._saver.end(ended)
             self._doubt(report)
         for request_id in output.failed_recving or ():
             if state := self._requests.get(request_id):
@@ -278,17 +235,18 @@ class SchedulerSide:
         self._unasked.pop(request.request_id, None)
         self._lookups.forget(request.request_id)
         self._handovers.end(request.request_id)
-        self._save_gathered(state)
+        if self._options.save and self._is_freed_whole:
+            self._saver.save_rest(state, self._engine.block_tables)
         self._sharing.finish(state.share)
         if self._announcer is not None and (suffix := self._sharing.suffix(state.share)) is not None:
             self._announcer.add(request, suffix)
-        blocks = self._usable_blocks(state) if self._sharing.is_public(state.share) else 0
+        blocks = self._saver.usable_blocks(state) if self._sharing.is_public(state.share) else 0
         if state.hints.session and (self._options.save or state.saved):
             # If no other engine can find the blocks, the session still gets the token ids.
-            self._conversations.append(state.hints, request.all_token_ids, self._keys(state, 0, blocks), state.key_len)
+            self._conversations.append(state.hints, request.all_token_ids, self._keys.between(state, 0, blocks), state.key_len)
         if not state.hands_over:
             return None
-        self._protect(state)
+        self._saver.protect(state)
         return self._handovers.promise(blocks * self._shape.tokens_per_block)
 
     def reset(self) -> None:
@@ -313,43 +271,20 @@ class SchedulerSide:
         self._conversations.close()
         self._binding.stop()
 
-    # Keys.
-
-    def _extend_keys(self, state: _Request) -> bool:
-        """Returns False if the blocks of this request cannot be shared at the moment."""
-        suffix = self._sharing.suffix(state.share)
-        if suffix is None:
-            return False
-        have, every = len(state.keys) // state.key_len if state.key_len else 0, self._shape.hashes_per_block
-        if hashes := state.request.block_hashes[(have + 1) * every - 1 :: every]:
-            state.keys += suffix.join(hashes) + suffix
-            state.key_len = len(hashes[0]) + len(suffix)
-        return True
-
-    def _keys(self, state: _Request, first: int, end: int) -> bytes:
-        return bytes(state.keys[first * state.key_len : end * state.key_len])
-
-    def _blocks(self, state: _Request, first: int, end: int, ids: tuple[list[int], ...]) -> Blocks:
-        return Blocks(self._keys(state, first, end), state.key_len, ids)
-
-    def _whole_blocks(self, state: _Request, tokens: int) -> int:
-        """Returns how many blocks within these tokens have a key."""
-        return min(tokens // self._shape.tokens_per_block, len(state.request.block_hashes) // self._shape.hashes_per_block)
-
     # Loading.
 
     def _ask_ahead(self) -> None:
         while self._unasked and self._lookups.requests < _AHEAD and self._asking <= _ASKING_SECONDS:
             self._ask(next(iter(self._unasked.values())))
 
-    def _ask(self, state: _Request) -> bool:
+    def _ask(self, state: RequestState) -> bool:
         began, request_id = time.thread_time(), state.request.request_id
         self._unasked.pop(request_id, None)
         # The engine must compute at least one token.
-        blocks = self._whole_blocks(state, state.request.num_tokens - 1)
-        if blocks <= 0 or self._binding.usable is None or not self._extend_keys(state):
+        blocks = self._keys.whole_blocks(state, state.request.num_tokens - 1)
+        if blocks <= 0 or self._binding.usable is None or not self._keys.extend(state):
             return False
-        keys = self._keys(state, 0, blocks)
+        keys = self._keys.between(state, 0, blocks)
         tokens = blocks * self._shape.tokens_per_block
         us_per_token = None if state.promise else self._speed.us_per_token
         within = answer_within(tokens, us_per_token, self._options.max_lookup_seconds)
@@ -360,18 +295,18 @@ class SchedulerSide:
         self._asking += time.thread_time() - began
         return is_asked
 
-    def _awaits_handover(self, state: _Request) -> bool:
+    def _awaits_handover(self, state: RequestState) -> bool:
         promise = state.promise
         is_needed = promise is not None and min(promise.tokens, state.request.num_tokens - 1) > state.local_tokens
         return is_needed and self._handovers.must_wait(promise)
 
-    def _promised(self, state: _Request, tokens: int) -> tuple[bytes, int, int] | None:
-        blocks = self._whole_blocks(state, tokens)
-        if blocks <= 0 or not self._extend_keys(state):
+    def _promised(self, state: RequestState, tokens: int) -> tuple[bytes, int, int] | None:
+        blocks = self._keys.whole_blocks(state, tokens)
+        if blocks <= 0 or not self._keys.extend(state):
             return None
-        return self._keys(state, 0, blocks), state.key_len, blocks * self._shape.tokens_per_block
+        return self._keys.between(state, 0, blocks), state.key_len, blocks * self._shape.tokens_per_block
 
-    def _count_unshared(self, state: _Request) -> None:
+    def _count_unshared(self, state: RequestState) -> None:
         # Requests that were refused when they arrived are counted already.
         if not state.asked_before and state.share.salt is not None and state.request.num_tokens > self._shape.tokens_per_block:
             if self._binding.usable is None:
@@ -381,7 +316,7 @@ class SchedulerSide:
                 self.stats.count("unshared_requests")
         state.asked_before = True
 
-    def _promise(self, state: _Request, found: Found) -> tuple[int | None, bool]:
+    def _promise(self, state: RequestState, found: Found) -> tuple[int | None, bool]:
         prefix, per_block = found.prefix, self._shape.tokens_per_block
         end = prefix.prefix_tokens
         if state.max_load_tokens is not None:
@@ -395,7 +330,7 @@ class SchedulerSide:
         if tokens < max(self._options.min_load_tokens, 1) or (self._shape.has_states and end < prefix.prefix_tokens):
             return 0, False
         first, last = state.local_tokens // per_block, end // per_block
-        if self._loads.is_loading(self._keys(state, first, first + 1)):
+        if self._loads.is_loading(self._keys.between(state, first, first + 1)):
             # vLLM's own cache is about to have these blocks.
             return None, False
         tiers = prefix.tiers[first:last].ljust(last - first, b"\0")
@@ -408,7 +343,7 @@ class SchedulerSide:
         state.load_from, state.load_tiers = first, tiers
         return tokens, True
 
-    def _must_load(self, state: _Request) -> bool:
+    def _must_load(self, state: RequestState) -> bool:
         # A decode engine must not compute prompts, even if it could do that faster.
         return self._options.always_load or state.promise is not None
 
@@ -431,70 +366,7 @@ class SchedulerSide:
                 # The answer's `cached_tokens` would include the tokens that did not arrive.
                 request.prefill_stats.set(request.num_prompt_tokens, state.local_tokens, tokens - state.local_tokens)
 
-    # Saving.
-
-    def _save(self, state: _Request, tokens: int, block_ids) -> None:
-        full = self._whole_blocks(state, state.request.num_computed_tokens + tokens)
-        if full <= state.saved or not self._extend_keys(state):
-            return
-        first, state.saved = state.saved, full
-        # The request that computed a block of vLLM's own cache has usually saved it. A handover waits for its own saves.
-        shared = min(full, state.local_tokens // self._shape.tokens_per_block)
-        if first < shared and not state.hands_over:
-            keys, size = self._keys(state, first, shared), state.key_len
-            first += self._saves.saved_since((keys[at : at + size] for at in range(0, len(keys), size)), state.known_at)
-        if first < full:
-            self._begin_save(state, first, full, self._shape.ids_to_save(block_ids(state.request.request_id), first, full))
-
-    def _gather(self, state: _Request, full: int) -> bool:
-        """Returns whether the new blocks of an answer wait for further ones. Sessions and handovers need theirs at the end."""
-        request, per_block = state.request, self._shape.tokens_per_block
-        first, last = request.num_prompt_tokens // per_block, (request.num_prompt_tokens + request.max_tokens - 1) // per_block
-        if first <= state.saved and full < min(last, state.saved + _GATHERED) and not (state.hints.session or state.hands_over):
-            state.filled = full
-        return state.filled == full
-
-    def _save_gathered(self, state: _Request) -> None:
-        first, end = state.saved, min(state.filled, self._whole_blocks(state, state.request.num_computed_tokens))
-        if first < end and self._options.save and self._extend_keys(state):
-            ids = self._shape.ids_to_save(self._engine.block_tables(state.request.request_id), first, end)
-            self._saves.begin_later(self._new_save(state, first, end, ids))
-
-    def _save_states(self, request_id: str, offers: list[tuple[int, int, int]]) -> None:
-        """`offers`: the states that vLLM keeps in its own cache, each with group, block id and number of tokens."""
-        state, shape = self._requests.get(request_id), self._shape
-        if state is None or not self._extend_keys(state):
-            return
-        for tokens in sorted({tokens for _, _, tokens in offers}):
-            end = self._whole_blocks(state, tokens)
-            # vLLM also offers the state that was just loaded.
-            if end * shape.tokens_per_block == tokens and end != state.with_state:
-                blocks = {group: block for group, block, at in offers if at == tokens}
-                ids = tuple([blocks.get(shape.groups[index].number, -1)] for index, _ in shape.lanes)
-                self._begin_save(state, end - 1, end, ids, is_state=True)
-                state.with_state = max(state.with_state, end)
-
-    def _new_save(self, state: _Request, first: int, end: int, ids: tuple[list[int], ...], is_state: bool = False) -> Save:
-        request, blocks = state.request, self._blocks(state, first, end, ids)
-        parent = self._keys(state, first - 1, first) if first else None
-        about = (request.num_prompt_tokens, state.hints, state.traceparent, is_state)
-        return Save(self._saves.number(), request.request_id, blocks, parent, first, *about)
-
-    def _begin_save(self, state: _Request, first: int, end: int, ids: tuple[list[int], ...], is_state: bool = False) -> None:
-        save = self._new_save(state, first, end, ids, is_state)
-        self._saves.begin(save, state, hold=state.hands_over and self._binding.is_ready)
-        self._step.saves.append(save)
-        state.saving += 1
-
-    def _usable_blocks(self, state: _Request) -> int:
-        """Returns the length of the longest prefix that another engine can load when the saves have ended."""
-        blocks = min(state.saved, state.with_state) if self._shape.has_states else state.saved
-        return blocks - blocks % (self._shape.aligned_to // self._shape.tokens_per_block)
-
-    def _protect(self, state: _Request) -> None:
-        """Protects the blocks of a handover as soon as the request and its saves have ended."""
-        if state.hands_over and not state.saving and state.request.is_finished() and (blocks := self._usable_blocks(state)):
-            self._handovers.protect(self._keys(state, 0, blocks), state.key_len)
+    # The probe, and memory in doubt.
 
     def _read_probe(self, request_id: str, tokens: int, block_ids) -> None:
         done = self._requests[request_id].request.num_computed_tokens
@@ -509,18 +381,6 @@ class SchedulerSide:
             found, self._probes = [sketch for sketch in self._probes if sketch is not None], []
             if found:
                 self._probe.compare(functools.reduce(operator.add, found))
-
-    def _saved(self, ended: Ended) -> None:
-        save, state = ended.save, ended.request
-        self.stats.count("save_blocks", 0 if save.is_state else ended.stored)
-        self.stats.count("save_bytes", self._shape.bytes_of(save.blocks.ids, ended.stored))
-        if ended.is_repeated:
-            self.stats.count("save_repeated_blocks", ended.stored)
-        else:
-            self.stats.count("save_abandoned_blocks" if ended.abandoned else "save_refused_blocks", len(save.blocks) - ended.stored)
-        if state is not None:
-            state.saving -= 1
-            self._protect(state)
 
     def _doubt(self, report: WorkerReport) -> None:
         """Keeps blocks to which the server can still write out of vLLM's pool. Their request is computed in the meantime."""

@@ -41,6 +41,7 @@ class Promise:
     asked_at: float = 0.0
     has_arrived: bool = False
     is_over: bool = False
+    lease: kvkeep.Lease | None = None
 
 
 class Handovers:
@@ -51,6 +52,8 @@ class Handovers:
         engine then protects them with leases of `lease_seconds`, however long the request is queued."""
         self._binding, self._seconds, self._lease_seconds, self._count = binding, seconds, lease_seconds, count
         self._expected: dict[str, Promise] = {}
+        self._protected: dict[str, Promise] = {}
+        """Their blocks have arrived, and the SDK renews their leases."""
         self._asked: dict[int, Promise | None] = {}
         self._lost, self._warned_at, self._is_waiting = 0, -_WARN_EVERY, False
 
@@ -90,17 +93,20 @@ class Handovers:
 
     def end(self, request_id: str) -> None:
         """Stops protecting the blocks of a request."""
-        if (promise := self._expected.pop(request_id, None)) is not None:
+        if (promise := self._expected.pop(request_id, None) or self._protected.pop(request_id, None)) is not None:
             promise.is_over = True
             if (namespace := self._binding.namespace) is not None:
-                namespace.release(requests=[promise.name])
+                namespace.release([promise.lease.id] if promise.lease else [], requests=[promise.name])
 
     def after_step(self, is_idle: bool) -> None:
         # Otherwise an engine without other work would use the processor that the saves need.
         self._collect(_PAUSE if is_idle and self._is_waiting else 0.0)
         self._is_waiting = False
-        for promise in self._expected.values():
+        for request_id, promise in list(self._expected.items()):
             self._advance(promise)
+            if promise.is_over and promise.has_arrived and promise.lease and (namespace := self._binding.namespace):
+                namespace.keep_renewed(promise.lease)
+                self._protected[request_id] = self._expected.pop(request_id)
 
     def _advance(self, promise: Promise) -> None:
         now = time.monotonic()
@@ -139,7 +145,7 @@ class Handovers:
                 continue
             promise.ticket = None
             for prefix in done.lookup_results or ():
-                promise.has_arrived = prefix.prefix_tokens >= promise.tokens
+                promise.has_arrived, promise.lease = prefix.prefix_tokens >= promise.tokens, prefix.lease
                 if prefix.reason in ("unreachable", "restart"):
                     self._binding.check_again()
 

@@ -83,6 +83,7 @@ __all__ = [
     "SessionInfo",
     "Sessions",
     "Tokens",
+    "_RouterFeed",
     "__version__",
 ]
 

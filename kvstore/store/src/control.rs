@@ -73,14 +73,7 @@ impl BlockStore {
     /// Takes over the quotas of all tenants, and evicts the blocks that exceed them. Only one call may run at a time.
     pub async fn set_quotas(&self, quotas: &[TenantQuota]) {
         self.quotas.set(quotas, self.stopping()).await;
-        for quota in quotas {
-            while self.dram_evictor.evict_own_dram(quota.tenant, 0) == Some(true) {
-                tokio::task::yield_now().await;
-            }
-            if let Err(error) = self.nvme_evictor.keep_nvme_quota(quota.tenant, 0).await {
-                tracing::info!(tenant = %quota.tenant, %error, "a tenant still exceeds its new quota on NVMe");
-            }
-        }
+        self.quota_enforcer.enforce().await;
     }
 
     /// All tenants with a quota.

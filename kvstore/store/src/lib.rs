@@ -15,6 +15,7 @@
 //! | `Prefetcher`, `WarmSet` | load parts into DRAM before a get asks for them |
 //! | `Scrubber`, `IndexChecker` | verify the copies in both tiers, and the NVMe index; `drives` notices a lost drive |
 //! | `Maintenance` | ends expired leases and reservations, and folds cold blocks |
+//! | `QuotaEnforcer` | brings tenants back within their quotas |
 //! | `PolicyLearner` | fits the eviction policy, and saves what it has learned |
 //! | `NvmeWriter`, `Promoter` | copy one part from DRAM to NVMe, and back |
 //! | `Promises`, `Leases` | keep blocks from being evicted |
@@ -63,6 +64,7 @@ mod prefetch;
 mod promises;
 mod promotion;
 pub mod put;
+mod quota_enforcement;
 mod quotas;
 mod rates;
 pub mod read_coalescing;
@@ -138,6 +140,7 @@ pub struct BlockStore {
     compression: Arc<compression::Compression>,
     dram_evictor: Arc<dram_eviction::DramEvictor>,
     nvme_evictor: Arc<nvme_eviction::NvmeEvictor>,
+    quota_enforcer: Arc<quota_enforcement::QuotaEnforcer>,
     nvme_writer: Arc<nvme_writer::NvmeWriter>,
     write_behind: Arc<write_behind::WriteBehind>,
     promises: Arc<promises::Promises>,

@@ -22,6 +22,7 @@ use super::policy_state::PolicyLearner;
 use super::prefetch::Prefetcher;
 use super::promises::Promises;
 use super::promotion::Promoter;
+use super::quota_enforcement::QuotaEnforcer;
 use super::quotas::QuotaAccounts;
 use super::recovery::{Background, KnownNamespaces, Recovered, Recovery};
 use super::removal::Remover;
@@ -60,6 +61,7 @@ impl BlockStore {
         let compression = Compression::new(&views, &rates, config.nvme.codec);
         let dram_evictor = DramEvictor::new(&storage, &clock, &quotas, &write_queue, &config.dram);
         let nvme_evictor = NvmeEvictor::new(&storage, &clock, &quotas, &remover, nvme_bytes.0);
+        let quota_enforcer = QuotaEnforcer::new(&quotas, &dram_evictor, &nvme_evictor);
         let nvme_writer = NvmeWriter::new(&storage, &views, &claims, &quotas, &nvme_evictor, &compression, nvme_bytes);
         let depth = config.nvme.write_behind_depth.saturating_mul(config.nvme.drives());
         let write_behind = WriteBehind::new(&storage, &write_queue, &claims, &nvme_writer, &dram_evictor, depth);
@@ -95,6 +97,7 @@ impl BlockStore {
             compression,
             dram_evictor,
             nvme_evictor,
+            quota_enforcer,
             nvme_writer,
             write_behind,
             promises,
@@ -115,6 +118,7 @@ impl BlockStore {
         self.write_behind.start(tasks, jobs, self.report.adopted_slots > 0);
         tasks.spawn(async move { storage.free_places(&refused).await });
         self.dram_evictor.start(tasks);
+        self.quota_enforcer.start(tasks);
         Maintenance::new(&self.storage, &self.clock, &self.leases, &self.reservations, &self.mapped).start(tasks);
         self.leases.start(tasks);
         self.remover.start(tasks);
@@ -128,6 +132,7 @@ impl BlockStore {
     /// the last client has disconnected.
     pub async fn close(&self, write_until: std::time::Instant) {
         self.write_queue.drain(write_until).await;
+        self.quota_enforcer.enforce().await;
         let (warm_set, learner) = (Arc::clone(&self.warm_set), Arc::clone(&self.learner));
         let saved = tokio::task::spawn_blocking(move || {
             warm_set.save();

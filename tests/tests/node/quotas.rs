@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use kvkeep_client::convert::Retention;
-use kvkeep_client::{Call, Client, Namespace, Put};
+use kvkeep_client::{Call, Client, LookupQuery, Namespace, Put};
 use kvkeep_core::{Durability, ErrorKind};
 use kvkeep_proto::v1;
 use kvkeep_tests::{Node, Options, layouts, payload};
@@ -12,8 +12,6 @@ const MIB: u64 = 1 << 20;
 const ACME: &str = "acme-0123456789abcdef";
 const ZENO: &str = "zeno-0123456789abcdef";
 const ROOT: &str = "root-0123456789abcdef";
-/// Blocks that can exceed a quota, because they are written at the same time: `nvme.write_behind_depth`.
-const WRITERS: u64 = 16;
 /// Time limit for a change of quotas to have its effect.
 const MAX_WAIT: Duration = Duration::from_secs(30);
 
@@ -70,10 +68,8 @@ async fn a_tenant_that_writes_ten_times_its_quota_evicts_only_its_own_blocks() {
     for prefix in 0..8 {
         assert_eq!(super::found(&acme, &payload::prefix(prefix, 8), MIB as usize).await, 8, "prefix {prefix}");
     }
-    eventually(&operator, "zeno", |zeno| {
-        zeno.dram_bytes <= 24 * MIB && (1..=(48 + WRITERS) * MIB).contains(&zeno.nvme_bytes)
-    })
-    .await;
+    eventually(&operator, "zeno", |zeno| zeno.dram_bytes <= 24 * MIB && (1..=48 * MIB).contains(&zeno.nvme_bytes))
+        .await;
     let acme = tenant(&operator, "acme").await;
     assert_eq!((acme.blocks, acme.dram_quota_bytes, acme.nvme_quota_bytes), (64, 100 * MIB, 128 * MIB));
 }
@@ -96,11 +92,26 @@ async fn a_quota_applies_at_once_and_after_a_restart_until_it_is_removed() {
     assert_eq!((zeno.dram_quota_bytes, zeno.nvme_quota_bytes), (16 * MIB, 32 * MIB));
     assert!(is_within(&zeno) && zeno.blocks > 0, "{zeno:?}");
     write(&open(&node, ZENO).await, 100..108).await;
-    eventually(&operator, "zeno", |zeno| zeno.dram_bytes <= 16 * MIB && zeno.nvme_bytes <= (32 + WRITERS) * MIB).await;
+    eventually(&operator, "zeno", is_within).await;
 
     operator.admin().set_quota("zeno", Some(0), Some(0), &call).await.unwrap();
     write(&open(&node, ZENO).await, 200..208).await;
     eventually(&operator, "zeno", |zeno| zeno.dram_bytes >= 64 * MIB && zeno.dram_quota_bytes == 0).await;
+}
+
+#[tokio::test]
+async fn blocks_that_are_in_use_when_a_quota_is_lowered_are_evicted_afterwards() {
+    let node = Node::start(options());
+    let (zeno, operator, call) = (open(&node, ZENO).await, client(&node, ROOT).await, Call::default());
+    write(&zeno, 0..1).await;
+    eventually(&operator, "zeno", |zeno| zeno.nvme_bytes == 8 * MIB).await;
+    let query = LookupQuery::of(payload::prefix(0, 8)).leased(Duration::from_secs(60));
+    let lease = zeno.lookup(&query, &call).await.unwrap().lease_id().unwrap();
+    operator.admin().set_quota("zeno", Some(2 * MIB), Some(4 * MIB), &call).await.unwrap();
+    eventually(&operator, "zeno", |zeno| zeno.nvme_quota_bytes == 4 * MIB).await;
+    assert_eq!(super::found(&zeno, &query.keys, MIB as usize).await, 8);
+    zeno.release(&[lease], &[], &call).await.unwrap();
+    eventually(&operator, "zeno", |zeno| zeno.dram_bytes <= 2 * MIB && zeno.nvme_bytes <= 4 * MIB).await;
 }
 
 /// Durable blocks are never evicted. So a quota that is full of them refuses more, and says so.

@@ -11,7 +11,7 @@
 //! calls them after an error.
 
 use std::any::Any;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::os::fd::OwnedFd;
 use std::ptr::NonNull;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,21 +20,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kvkeep_client::region::device::{
-    CopyEnd, CopyRun, Device, DeviceCopy, DeviceEvent, Direction, Gate, MappedMemory, StridedRun,
+    CopyEnd, Device, DeviceCopy, DeviceEvent, Direction, Gate, MappedMemory, StridedRun,
 };
 use kvkeep_core::{Error, ErrorKind, Result};
 use tokio::sync::oneshot;
 
-use crate::cuda::{
-    self, CudaEvent, CudaStream, Entered, HostRegistration, PrimaryContext, SharedGpuMemory, StreamHandle,
-};
+use crate::cuda::{self, CudaEvent, Entered, HostRegistration, PrimaryContext, SharedGpuMemory, StreamHandle};
+use crate::lane::Lane;
 
 /// Time between two queries of the events of running copies.
 const QUERY_EVERY: Duration = Duration::from_micros(50);
-/// Smaller runs are several times slower per byte on a GPU.
-const SMALL_RUN_BYTES: usize = 32 << 10;
-/// Fewer rows join a batch, instead of costing a call of their own.
-const MIN_STRIDED_ROWS: usize = 4;
 
 /// The memory of one GPU. When it is dropped, submitted copies still end.
 #[derive(Debug)]
@@ -205,7 +200,7 @@ struct RunningCopy {
 struct Copier {
     entered: Entered,
     /// For loads and for saves.
-    streams: [CudaStream; 2],
+    lanes: [Lane; 2],
     running: [VecDeque<RunningCopy>; 2],
     shared: Arc<Shared>,
 }
@@ -213,8 +208,8 @@ struct Copier {
 impl Copier {
     fn new(context: &Arc<PrimaryContext>, shared: Arc<Shared>) -> Result<Self> {
         let entered = context.enter()?;
-        let streams = [CudaStream::new(&entered)?, CudaStream::new(&entered)?];
-        Ok(Self { entered, streams, running: Default::default(), shared })
+        let lanes = [Lane::new(&entered, Direction::Load)?, Lane::new(&entered, Direction::Save)?];
+        Ok(Self { entered, lanes, running: Default::default(), shared })
     }
 
     fn run(mut self, jobs: &Receiver<Job>) {
@@ -241,7 +236,8 @@ impl Copier {
             let _ = done.send(Err(failure.clone()));
             return;
         }
-        let (entered, stream) = (&self.entered, &self.streams[direction as usize]);
+        let lane = &self.lanes[direction as usize];
+        let (entered, stream) = (&self.entered, &lane.stream);
         let (mut result, mut is_submitted) = (Ok(CopyEnd::Copied), false);
         let passed = gate.pass_in_order(direction, || {
             let end = CudaEvent::new(entered)?;
@@ -250,7 +246,10 @@ impl Copier {
             }
             is_submitted = true;
             // SAFETY: the caller of `Device::copy` promises it, and `owner` is kept until the event.
-            result = unsafe { self.submit_runs(direction, &strided, runs) }.map(|()| CopyEnd::Copied);
+            result = unsafe { lane.submit(entered, &strided, runs) }.map(|small| {
+                self.count_small(small);
+                CopyEnd::Copied
+            });
             // Without an event, this thread waits for the end.
             end.record(stream.handle()).or_else(|_| stream.synchronize(entered))?;
             Ok(DeviceEvent(Arc::new(end)))
@@ -270,23 +269,6 @@ impl Copier {
                 let _ = done.send(Err(error));
             }
         }
-    }
-
-    /// # Safety
-    /// See [`Device::copy_strided`].
-    unsafe fn submit_runs(&self, direction: Direction, strided: &[StridedRun], runs: Vec<CopyRun>) -> Result<()> {
-        let (stream, mut contiguous) = (&self.streams[direction as usize], Vec::new());
-        for run in strided {
-            // SAFETY: the caller promises it.
-            if run.rows < MIN_STRIDED_ROWS || !unsafe { stream.copy_strided(&self.entered, direction, run) }? {
-                contiguous.extend(run.each_row(direction));
-            }
-        }
-        contiguous.extend(runs);
-        let runs = joined(contiguous);
-        self.count_small(&runs);
-        // SAFETY: the caller promises it, and the runs of a batch do not overlap.
-        batches(&runs).iter().try_for_each(|batch| unsafe { stream.copy_batch(&self.entered, batch) })
     }
 
     /// Reports the copies that have ended.
@@ -326,66 +308,11 @@ impl Copier {
         }
     }
 
-    fn count_small(&self, runs: &[CopyRun]) {
-        let small = runs.iter().filter(|run| run.bytes < SMALL_RUN_BYTES).count() as u64;
+    fn count_small(&self, small: u64) {
         if small > 0 && self.shared.small_runs.fetch_add(small, Ordering::Relaxed) == 0 {
             tracing::warn!(
                 "blocks are copied in pieces below 32 KiB, which is slow: use a layout in which each block is contiguous (vLLM: BLHNC)"
             );
         }
-    }
-}
-
-/// Joins runs that continue each other on both sides.
-fn joined(runs: Vec<CopyRun>) -> Vec<CopyRun> {
-    let mut joined: Vec<CopyRun> = Vec::with_capacity(runs.len());
-    for run in runs {
-        match joined.last_mut() {
-            Some(last) if last.to + last.bytes as u64 == run.to && last.from + last.bytes as u64 == run.from => {
-                last.bytes += run.bytes;
-            }
-            _ => joined.push(run),
-        }
-    }
-    joined
-}
-
-/// Cuts the runs into batches in which no two of them use the same memory, because the driver copies a batch in any order. For
-/// example, a get copies a block to the engine, and from there to the tier `gpu`.
-fn batches(runs: &[CopyRun]) -> Vec<&[CopyRun]> {
-    // The start and the end of each range that the current batch uses.
-    let mut used = BTreeMap::<u64, u64>::new();
-    let (mut batches, mut first) = (Vec::new(), 0);
-    for (n, run) in runs.iter().enumerate() {
-        let ranges = [run.to, run.from].map(|start| (start, start + run.bytes as u64));
-        let is_used = |(start, end): (u64, u64)| used.range(..end).next_back().is_some_and(|(_, last)| *last > start);
-        if ranges.into_iter().any(is_used) {
-            batches.push(&runs[first..n]);
-            first = n;
-            used.clear();
-        }
-        used.extend(ranges);
-    }
-    batches.push(&runs[first..]);
-    batches
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_run_that_uses_the_memory_of_an_earlier_one_begins_a_new_batch() {
-        let run = |to, from, bytes| CopyRun { to, from, bytes };
-        let runs =
-            [run(0, 100, 10), run(20, 110, 10), run(10, 120, 10), run(200, 29, 5), run(210, 0, 10), run(195, 300, 6)];
-        assert_eq!(batches(&runs), [&runs[..3], &runs[3..5], &runs[5..]]);
-    }
-
-    #[test]
-    fn runs_that_continue_each_other_are_one_copy() {
-        let run = |to, from, bytes| CopyRun { to, from, bytes };
-        let joined = joined(vec![run(0, 100, 10), run(10, 110, 5), run(15, 200, 5), run(25, 205, 5)]);
-        assert_eq!(joined, [run(0, 100, 15), run(15, 200, 5), run(25, 205, 5)]);
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! device.rs     the trait `Device` of kvkeep-client: a queue, and the thread `kvkeep-gpu` that submits copies
+//!  ├ lane.rs    turns runs into few calls of the driver. regroup.rs does so for separate layers
 //!  ├ trial.rs   checks at the start whether the driver supports direct copies
 //!  └ cuda.rs    the functions of the CUDA driver, with all `unsafe` code. cuda/driver.rs declares them
 //! tier/         the tier `gpu`: which parts are in the memory of a GPU
@@ -14,7 +15,9 @@
 
 pub mod cuda;
 pub mod device;
+mod lane;
 pub mod probe;
+mod regroup;
 pub mod selftest;
 pub mod serve;
 pub mod tier;

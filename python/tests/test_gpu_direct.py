@@ -147,6 +147,21 @@ def test_layers_beyond_the_largest_pitch_are_copied_singly(
     assert (engine.gpu.direct_bytes, strided_copies()) == (2 * BYTES, before)
 
 
+@pytest.mark.parametrize(("refused", "copies"), [(None, 2), (b"cuMemcpyBatchAsync_v2", 2), (b"cuMemAlloc_v2", 1)])
+def test_distant_layers_cross_the_bus_in_one_copy_for_each_block(
+    store: Store, monkeypatch: pytest.MonkeyPatch, refused: bytes | None, copies: int
+) -> None:
+    monkeypatch.setenv("FAKE_CUDA_MAX_PITCH", str(BLOCKS * ROW - 1))
+    engine, before = Engine(store.endpoint).pinned(), strided_copies()
+    (keys, parts), slices = engine.put_random(3), engine.slices[:3][::-1]
+    if refused:
+        driver().fake_cuda_fail(refused, ctypes.c_uint64(1), 2)
+    assert engine.ns.get_into(keys, slices).all_hit
+    assert engine.parts()[:3] == parts[::-1]
+    assert engine.ns.put_from(keys := prefix(3), slices).all_kept
+    assert (engine.stored(keys), strided_copies() - before) == (parts, 3 * copies)
+
+
 def test_pinned_memory_is_bounded_and_ends_with_its_files(store: Store, caplog: pytest.LogCaptureFixture) -> None:
     file_bytes = next(store.memory.rglob("arena-0000.slots")).stat().st_size
     engine = Engine(store.endpoint, max_pinned_bytes=file_bytes).pinned()

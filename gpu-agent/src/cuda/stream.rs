@@ -1,0 +1,271 @@
+//! Streams, their copies, and events. The parent module says why the `unsafe` blocks are sound.
+
+use std::ffi::c_void;
+use std::ptr::null_mut;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use kvkeep_client::region::device::{CopyRun, Direction, StridedRun};
+use kvkeep_core::Result;
+
+use super::driver::{self as sys, CudaCode};
+use super::{Counted, Entered, GpuMemory, PrimaryContext, check, version};
+
+/// A stream that does not wait for the default stream.
+const NON_BLOCKING: u32 = 1;
+/// An event without timing, which is faster.
+const WITHOUT_TIMING: u32 = 2;
+
+/// The number of a stream of the engine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct StreamHandle(pub u64);
+
+impl StreamHandle {
+    fn raw(self) -> sys::CUstream {
+        self.0 as sys::CUstream
+    }
+
+    /// Whether the stream is being captured into a graph.
+    ///
+    /// # Errors
+    /// `Io` if this is not a stream, or if it is the default stream during a capture.
+    pub fn is_capturing(self) -> Result<bool> {
+        let mut status = sys::CAPTURE_STATUS_NONE;
+        // SAFETY: see the module. The driver refuses unknown handles.
+        check("cuStreamIsCapturing", unsafe { sys::cuStreamIsCapturing(self.raw(), &mut status) })?;
+        Ok(status != sys::CAPTURE_STATUS_NONE)
+    }
+
+    /// Lets everything that is submitted from now on run after the event.
+    ///
+    /// # Errors
+    /// `Io` if this is not a stream; `Unavailable` if the GPU has failed.
+    pub fn wait_for(self, event: &CudaEvent) -> Result<()> {
+        // SAFETY: see the module.
+        check("cuStreamWaitEvent", unsafe { sys::cuStreamWaitEvent(self.raw(), event.event, 0) })
+    }
+}
+
+/// A queue of the GPU.
+#[derive(Debug)]
+pub struct CudaStream {
+    handle: StreamHandle,
+    driver_version: (u32, u32),
+    /// Whether the driver can submit several copies with one call.
+    has_batches: AtomicBool,
+    /// The largest distance between the rows of a strided copy.
+    max_pitch: usize,
+    _context: Arc<PrimaryContext>,
+    _counted: Counted,
+}
+
+impl CudaStream {
+    /// Creates a stream that does not wait for the default stream.
+    ///
+    /// # Errors
+    /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
+    pub fn new(entered: &Entered) -> Result<Self> {
+        let (mut stream, driver_version) = (null_mut(), version()?);
+        // SAFETY: see the module.
+        check("cuStreamCreate", unsafe { sys::cuStreamCreate(&mut stream, NON_BLOCKING) })?;
+        Ok(Self {
+            handle: StreamHandle(stream as u64),
+            driver_version,
+            // In a batch, the GPU may access registered memory by its address on the host, which some platforms do not support.
+            has_batches: AtomicBool::new(
+                driver_version >= (12, 8) && entered.context.attribute(sys::ATTRIBUTE_CAN_USE_HOST_POINTER) != Some(0),
+            ),
+            max_pitch: entered.context.attribute(sys::ATTRIBUTE_MAX_PITCH).unwrap_or(0),
+            _context: Arc::clone(&entered.context),
+            _counted: Counted::new(),
+        })
+    }
+
+    /// Returns the number of the stream.
+    pub fn handle(&self) -> StreamHandle {
+        self.handle
+    }
+
+    /// Submits a copy.
+    ///
+    /// # Safety
+    /// See [`kvkeep_client::region::device::Device::copy`].
+    ///
+    /// # Errors
+    /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
+    pub unsafe fn copy(&self, _entered: &Entered, run: &CopyRun) -> Result<()> {
+        // SAFETY: the caller promises it.
+        check("cuMemcpyAsync", unsafe { sys::cuMemcpyAsync(run.to, run.from, run.bytes, self.handle.raw()) })
+    }
+
+    /// Submits all rows as one copy. `false`: nothing was submitted, because the driver does not support their distance or their memory.
+    ///
+    /// # Safety
+    /// As for [`Self::copy`].
+    ///
+    /// # Errors
+    /// `Io` if the driver refuses for another reason; `Unavailable` if the GPU has failed.
+    pub unsafe fn copy_strided(&self, _entered: &Entered, direction: Direction, run: &StridedRun) -> Result<bool> {
+        if run.stride > self.max_pitch {
+            return Ok(false);
+        }
+        let host = (sys::CUmemorytype::CU_MEMORYTYPE_HOST, run.host as *mut c_void, 0, run.row_bytes);
+        let device = (sys::CUmemorytype::CU_MEMORYTYPE_DEVICE, null_mut(), run.device, run.stride);
+        let (to, from) = if direction == Direction::Load { (device, host) } else { (host, device) };
+        let copy = sys::CUDA_MEMCPY2D {
+            srcXInBytes: 0,
+            srcY: 0,
+            srcMemoryType: from.0,
+            srcHost: from.1,
+            srcDevice: from.2,
+            srcArray: null_mut(),
+            srcPitch: from.3,
+            dstXInBytes: 0,
+            dstY: 0,
+            dstMemoryType: to.0,
+            dstHost: to.1,
+            dstDevice: to.2,
+            dstArray: null_mut(),
+            dstPitch: to.3,
+            WidthInBytes: run.row_bytes,
+            Height: run.rows,
+        };
+        // SAFETY: the driver reads the description before it returns. The caller promises the rest.
+        match unsafe { sys::cuMemcpy2DAsync_v2(&copy, self.handle.raw()) } {
+            code if code == sys::INVALID_VALUE || sys::UNSUPPORTED.contains(&code) => Ok(false),
+            code => check("cuMemcpy2DAsync_v2", code).map(|()| true),
+        }
+    }
+
+    /// Submits copies that can run in any order: with one call if the driver supports that, else with one call each.
+    ///
+    /// # Safety
+    /// As for [`Self::copy`]. No run writes to memory that another one reads or writes.
+    ///
+    /// # Errors
+    /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
+    pub unsafe fn copy_batch(&self, entered: &Entered, runs: &[CopyRun]) -> Result<()> {
+        if runs.len() > 1 && self.has_batches.load(Ordering::Relaxed) {
+            // SAFETY: the caller promises it.
+            match unsafe { self.submit_batch(runs) } {
+                code if sys::UNSUPPORTED.contains(&code) => self.has_batches.store(false, Ordering::Relaxed),
+                code => return check("cuMemcpyBatchAsync", code),
+            }
+        }
+        // SAFETY: the caller promises it.
+        runs.iter().try_for_each(|run| unsafe { self.copy(entered, run) })
+    }
+
+    /// # Safety
+    /// See [`Self::copy_batch`].
+    unsafe fn submit_batch(&self, runs: &[CopyRun]) -> CudaCode {
+        let (mut to, mut from, mut bytes): (Vec<_>, Vec<_>, Vec<_>) =
+            runs.iter().map(|run| (run.to, run.from, run.bytes)).collect();
+        let (to, from, bytes, count) = (to.as_mut_ptr(), from.as_mut_ptr(), bytes.as_mut_ptr(), runs.len());
+        // SAFETY: all fields are numbers, and 0 is valid for each of them.
+        let mut attributes: sys::CUmemcpyAttributes = unsafe { std::mem::zeroed() };
+        attributes.srcAccessOrder = sys::CUmemcpySrcAccessOrder::CU_MEMCPY_SRC_ACCESS_ORDER_STREAM;
+        let (mut first_copy, mut failed_copy, stream) = (0, 0, self.handle.raw());
+        // SAFETY: the three lists have `count` entries, and the driver reads them before it returns. The caller promises the rest.
+        unsafe {
+            if self.driver_version >= (13, 0) {
+                sys::cuMemcpyBatchAsync_v2(to, from, bytes, count, &mut attributes, &mut first_copy, 1, stream)
+            } else {
+                sys::cuMemcpyBatchAsync(
+                    to,
+                    from,
+                    bytes,
+                    count,
+                    &mut attributes,
+                    &mut first_copy,
+                    1,
+                    &mut failed_copy,
+                    stream,
+                )
+            }
+        }
+    }
+
+    /// Fills memory on the GPU with a value.
+    ///
+    /// # Errors
+    /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
+    ///
+    /// # Panics
+    /// If the memory has fewer bytes.
+    pub fn fill(&self, _entered: &Entered, memory: &GpuMemory, value: u8, bytes: usize) -> Result<()> {
+        assert!(bytes <= memory.bytes, "{bytes} bytes do not fit into {}", memory.bytes);
+        // SAFETY: the range belongs to `memory`, and the driver waits for the stream before it frees the memory.
+        check("cuMemsetD8Async", unsafe { sys::cuMemsetD8Async(memory.address, value, bytes, self.handle.raw()) })
+    }
+
+    /// Blocks this thread until the stream is empty.
+    ///
+    /// # Errors
+    /// `Unavailable` if the GPU has failed.
+    pub fn synchronize(&self, _entered: &Entered) -> Result<()> {
+        // SAFETY: see the module.
+        check("cuStreamSynchronize", unsafe { sys::cuStreamSynchronize(self.handle.raw()) })
+    }
+}
+
+impl Drop for CudaStream {
+    fn drop(&mut self) {
+        // SAFETY: this is the only owner. Submitted copies still run.
+        let _ = unsafe { sys::cuStreamDestroy_v2(self.handle.raw()) };
+    }
+}
+
+/// A point in a stream.
+#[derive(Debug)]
+pub struct CudaEvent {
+    event: sys::CUevent,
+    _context: Arc<PrimaryContext>,
+    _counted: Counted,
+}
+
+// SAFETY: the driver allows the use of an event on several threads.
+unsafe impl Send for CudaEvent {}
+// SAFETY: as above.
+unsafe impl Sync for CudaEvent {}
+
+impl CudaEvent {
+    /// Creates an event.
+    ///
+    /// # Errors
+    /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
+    pub fn new(entered: &Entered) -> Result<Self> {
+        let mut event = null_mut();
+        // SAFETY: see the module.
+        check("cuEventCreate", unsafe { sys::cuEventCreate(&mut event, WITHOUT_TIMING) })?;
+        Ok(Self { event, _context: Arc::clone(&entered.context), _counted: Counted::new() })
+    }
+
+    /// Puts the event after everything that was submitted to the stream.
+    ///
+    /// # Errors
+    /// `Io` if this is not a stream; `Unavailable` if the GPU has failed.
+    pub fn record(&self, stream: StreamHandle) -> Result<()> {
+        // SAFETY: see the module.
+        check("cuEventRecord", unsafe { sys::cuEventRecord(self.event, stream.raw()) })
+    }
+
+    /// Whether the stream has reached the event.
+    ///
+    /// # Errors
+    /// `Unavailable` if the GPU has failed.
+    pub fn is_reached(&self) -> Result<bool> {
+        // SAFETY: see the module.
+        match unsafe { sys::cuEventQuery(self.event) } {
+            sys::NOT_READY => Ok(false),
+            code => check("cuEventQuery", code).map(|()| true),
+        }
+    }
+}
+
+impl Drop for CudaEvent {
+    fn drop(&mut self) {
+        // SAFETY: this is the only owner. The driver frees the event when no stream waits for it.
+        let _ = unsafe { sys::cuEventDestroy_v2(self.event) };
+    }
+}

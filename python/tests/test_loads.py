@@ -77,6 +77,14 @@ def test_a_hit_is_computed_if_the_loads_before_it_take_longer():
     assert engine.loads.choose(0, DRAM * 1000, 0.0) == 1000, "computing would delay seven requests"
 
 
+@pytest.mark.parametrize(("ahead", "loaded"), [(4, 1000), (20, 0)])
+def test_computing_would_also_delay_the_requests_whose_loads_end_meanwhile(ahead, loaded):
+    engine = Engine(COMPUTE * 0.3, COMPUTE).warm()
+    for number in range(ahead):
+        engine.loads.begin(str(number), b"", 0, DRAM * 1000, 0.0, True)
+    assert engine.loads.choose(0, DRAM * 1000, 0.0) == loaded
+
+
 def test_a_short_hit_does_not_count_a_load_that_it_overtakes():
     engine = Engine(COMPUTE / 2, COMPUTE).warm()
     engine.loads.begin("long", b"", 0, DRAM * 30_000, 0.0, True)

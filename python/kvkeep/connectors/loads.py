@@ -6,7 +6,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import dropwhile
+from itertools import accumulate, dropwhile
 
 _TIERS = range(6)
 """The codes in `CachedPrefix.tiers`, from the fastest tier on."""
@@ -79,8 +79,9 @@ class Loads:
             return count
         ahead = dropwhile(lambda load: len(load.tiers) > _OVERTAKEN * count, reversed(self._running.values()))
         queue = max(0.0, sum(load.expected for load in ahead) - (now - self._progress))
-        # Waiting delays only this request, whereas computing delays all running ones.
-        queue /= 1 + self._requests
+        # Waiting delays only this request, whereas computing delays the running ones and those whose loads end meanwhile.
+        ending = sum(end < fastest for end in accumulate(load.expected for load in self._running.values()))
+        queue /= 1 + self._requests + ending
         ends = {count, *(tiers.find(tier) for tier in _TIERS if self._may_split)}
         best = 0
         for end in sorted(ends - {-1, 0}):

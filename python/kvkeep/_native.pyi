@@ -34,7 +34,7 @@ Rules for all calls:
 """
 
 import builtins
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from os import PathLike
 from typing import Any, Literal, Self, TypeAlias, final
 
@@ -103,6 +103,34 @@ def _after_fork() -> None: ...
 def _close_all() -> None: ...
 def _duration(text: str, bare: float) -> float: ...
 def _printable(text: str) -> str: ...
+
+# For `kvkeep.connectors`. The module `identity` of the Rust SDK documents them.
+def _choose_namespace(
+    client: Client,
+    name: str,
+    layout: KvLayout,
+    configuration: str,
+    weights: str,
+    suffix: str,
+    former_id: Callable[[], str | None],
+    is_named: bool,
+    update_weights: bool,
+    timeout: float,
+) -> dict[str, Any]: ...
+def _compare_probe(
+    namespace: Namespace,
+    note: str,
+    sketch: str,
+    late: Sequence[tuple[int, str]],
+    tolerance: float,
+    late_tolerance: float,
+    call: Call,
+) -> list[tuple[int | None, float, float]]: ...
+def _late_lengths(context: int) -> list[int]: ...
+def _merge_sketches(one: str, other: str) -> str: ...
+def _sha256(path: PathLike[str], stamp: tuple[int, int, int, int], entry: str) -> str: ...
+def _sketch(bands: Sequence[Buffer], signs: bytes) -> str: ...
+def _sketch_distance(one: str, other: str) -> float: ...
 
 # Codes in `CachedPrefix.statuses` and `GetResult.statuses`.
 HIT: int

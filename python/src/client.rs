@@ -16,7 +16,7 @@ use crate::text::time;
 
 /// Configuration of a client. Each namespace has its own connections.
 #[pyclass(frozen, subclass, module = "kvkeep")]
-pub(crate) struct Client(sdk::ClientConfig);
+pub(crate) struct Client(pub(crate) sdk::ClientConfig);
 
 #[pymethods]
 impl Client {

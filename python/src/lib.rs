@@ -10,7 +10,7 @@
 //! 5. `client`, `namespace` (calls that wait), `submit` (calls that do not wait), `sessions`, `items` (arguments of
 //!    gets and puts)
 //! 6. `results`, `mapped`, `events`, `session_info`, `describe`
-//! 7. `routers`: KV events for the connectors of vLLM
+//! 7. `routers`: KV events for the connectors of vLLM, `identity`: namespaces, probes and digests for all connectors
 //!
 //! Rules:
 //!
@@ -29,6 +29,7 @@ mod error;
 mod events;
 mod gpu;
 mod held;
+mod identity;
 mod items;
 mod layout;
 mod locks;
@@ -60,6 +61,9 @@ mod _native {
         error::Error,
         events::{Event, EventBatch, Events},
         gpu::{Gpu, GpuOrder},
+        identity::{
+            _choose_namespace, _compare_probe, _late_lengths, _merge_sketches, _sha256, _sketch, _sketch_distance,
+        },
         layout::{Group, KvLayout},
         mapped::{_after_fork, MappedBytes, MappedPart, MappedPrefix},
         namespace::{_close_all, Namespace},

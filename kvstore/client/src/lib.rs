@@ -17,7 +17,7 @@
 //!
 //! Read the modules in this order. No module imports one that comes before it in this list.
 //!
-//! 1. [`engine`]: the synchronous API for inference engines.
+//! 1. [`engine`]: the synchronous API for inference engines. [`identity`]: which of them share blocks.
 //! 2. [`client`]: the async API. [`namespace`], [`lookup`], [`get`], [`put`] and `region_io` have the calls on blocks,
 //!    [`sessions`], [`events`] and [`admin`] the others.
 //! 3. `transport`: hello, deadline and retries (limited by [`budget`]) of every call.
@@ -55,6 +55,7 @@ pub mod events;
 #[cfg(test)]
 mod fake_server;
 pub mod get;
+pub mod identity;
 pub mod lookup;
 pub mod namespace;
 mod pinning;

@@ -73,6 +73,11 @@ impl Engine {
         })
     }
 
+    /// Whether the last reply came from llama-server.
+    pub fn is_llama_server(&self) -> bool {
+        self.is_llama_server.load(Ordering::Relaxed)
+    }
+
     pub fn address(&self) -> &str {
         &self.address
     }
@@ -113,7 +118,7 @@ impl Engine {
 
     async fn send(&self, mut request: RequestBuilder) -> Result<Response> {
         // llama-server has only a few threads, and an idle connection keeps one of them from the next request for seconds.
-        if self.is_llama_server.load(Ordering::Relaxed) {
+        if self.is_llama_server() {
             request = request.header(CONNECTION, "close");
         }
         let again = request.try_clone();
@@ -138,7 +143,7 @@ impl Engine {
         }
     }
 
-    async fn bytes(&self, mut reply: Response) -> Result<Vec<u8>> {
+    pub async fn bytes(&self, mut reply: Response) -> Result<Vec<u8>> {
         let mut bytes = Vec::new();
         while let Some(chunk) = next_chunk(&mut reply).await? {
             if bytes.len() + chunk.len() > self.max_reply_bytes {

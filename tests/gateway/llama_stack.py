@@ -6,7 +6,7 @@ import string
 from typing import NamedTuple
 
 import pytest
-from programs import LLAMA_BUILD, Gateway, LlamaServer, Server, eventually, http
+from programs import DIRECT, LLAMA_BUILD, Gateway, LlamaServer, Server, eventually, http
 
 ONE_SLOT = ("--parallel", "1", "--ctx-size", "2048")
 ANSWER_TOKENS = 12
@@ -55,6 +55,12 @@ def ask(program, messages, key="none", **fields):
     choice = reply["choices"][0]
     logprobs = [token["logprob"] for token in choice["logprobs"]["content"]]
     return Answer(choice["message"]["content"], reply["usage"]["prompt_tokens"], reply["timings"]["cache_n"], logprobs)
+
+
+def computed_by(engine):
+    """Counts the prompt tokens that an engine with `--metrics` has computed since its start."""
+    with DIRECT.open(f"{engine.url}/metrics") as reply:
+        return next(int(line.split()[1]) for line in reply if line.startswith(b"llamacpp:prompt_tokens_total"))
 
 
 class Stack(contextlib.ExitStack):

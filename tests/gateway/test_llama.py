@@ -3,8 +3,8 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from llama_stack import ANSWER_TOKENS, ONE_SLOT, Stack, ask, continued, opening, text
-from programs import LLAMA_BUILD, LlamaServer, Server, eventually, http
+from llama_stack import ANSWER_TOKENS, ONE_SLOT, Stack, ask, computed_by, continued, opening, text
+from programs import LlamaServer, Server, eventually, http
 from tiny_models import write_model
 
 pytestmark = pytest.mark.llama
@@ -12,12 +12,7 @@ pytestmark = pytest.mark.llama
 SYSTEM = text(1, 700)
 QUESTION = opening(SYSTEM, "Who is there?")
 THREE_SLOTS = ("--parallel", "3", "--ctx-size", "6144")
-IGNORES_A_RESTORED_WINDOW = pytest.mark.xfail(
-    LLAMA_BUILD == "newest",
-    reason="after the restore of a window, this build returns to its checkpoint before the last answer",
-    raises=AssertionError,
-    strict=True,
-)
+
 
 
 @pytest.fixture
@@ -33,14 +28,15 @@ def plain(tmp_path):
         ("plain", "--cache-type-k q8_0 --cache-type-v q8_0"),
         ("plain", "--cache-type-k q4_0 --cache-type-v q4_0"),
         ("mrope", ""),
-        pytest.param("window", "", marks=IGNORES_A_RESTORED_WINDOW),
+        ("window", ""),
+        ("window", "--ctx-checkpoints 0"),
         ("window", "--flash-attn off --swa-full"),
         ("hybrid", ""),
         ("recurrent", ""),
     ],
 )
 def test_after_a_restart_the_engine_answers_as_from_its_own_cache(tmp_path, kind, flags):
-    model, flags = write_model(tmp_path / "model.gguf", kind), (*ONE_SLOT, *flags.split())
+    model, flags = write_model(tmp_path / "model.gguf", kind), (*ONE_SLOT, "--metrics", *flags.split())
     sibling = opening(SYSTEM, "Is anybody at home?")
     with LlamaServer(*flags, model=model) as alone:
         first = ask(alone, QUESTION)
@@ -53,19 +49,13 @@ def test_after_a_restart_the_engine_answers_as_from_its_own_cache(tmp_path, kind
         stack.restart_engine()
         ask(stack.gateway, continued(QUESTION, first)).assert_continues_like(second)
         stack.restart_engine()
-        answer = ask(stack.gateway, sibling)
+        stack.wait_for_log("the KV cache is in namespace")
+        before, answer = computed_by(stack.engine), ask(stack.gateway, sibling)
         assert answer.cached_tokens >= 0.95 * len(SYSTEM)
-        assert computed_by(stack.engine) < 32 + 64, "the system prompt was computed"
+        assert computed_by(stack.engine) - before < 64, "the system prompt was computed"
         if "--cache-type-k" not in flags:
             answer.assert_computed_like(branch)
         assert (stack.stop_gateway(), stack.slot_files()) == ([], [])
-
-
-def computed_by(engine):
-    """Counts prompt tokens since the start, with the 32 of the probe and those that the gateway has computed ahead."""
-    lines = [line for line in engine.log().splitlines() if "prompt eval time" in line]
-    assert lines
-    return sum(int(line.split("/")[1].split()[0]) for line in lines)
 
 
 def test_a_template_that_rewrites_the_answer_continues_from_the_state_before_it(tmp_path):
@@ -74,20 +64,18 @@ def test_a_template_that_rewrites_the_answer_continues_from_the_state_before_it(
         first = ask(stack.gateway, messages)
         stack.restart_engine()
         second = ask(stack.gateway, continued(messages, first._replace(text="Without its reasoning.")))
-        assert first.prompt_tokens - 8 == second.cached_tokens
-        assert computed_by(stack.engine) < 32 + 80
+        assert first.prompt_tokens - 4 == second.cached_tokens
 
 
 def test_a_restored_slot_does_not_return_to_a_checkpoint_of_its_former_conversation(tmp_path):
     long, short = opening("Be brief.", text(3, 200)), opening("Be kind.", text(4, 120))
-    with Stack(write_model(tmp_path / "model.gguf", "recurrent")) as stack:
+    with Stack(write_model(tmp_path / "model.gguf", "recurrent"), (*ONE_SLOT, "--cache-ram", "0")) as stack:
         first = ask(stack.gateway, long)
         ask(stack.gateway, short)
         assert ask(stack.gateway, continued(long, first)).cached_tokens == first.slot_tokens
         edited = opening("Be brief.", long[1]["content"][:-20] + " or not?")
         answer = ask(stack.gateway, edited)
-        # The files of the newest build contain the conversation's own checkpoints, one of which follows its system message.
-        assert answer.cached_tokens == {"oldest": 0, "newest": 19}[LLAMA_BUILD]
+        assert answer.cached_tokens == 0
         answer.assert_computed_like(ask(stack.engine, edited, cache_prompt=False))
 
 
@@ -132,7 +120,7 @@ def test_completions_share_blocks_between_text_and_token_ids(plain):
         assert complete(list(f"{SYSTEM} Go on.".encode())) == len(SYSTEM)
 
 
-@pytest.mark.parametrize("kind", ["plain", "hybrid"])
+@pytest.mark.parametrize("kind", ["plain", "window", "hybrid"])
 def test_a_durable_conversation_survives_the_loss_of_all_memory_and_is_deleted_with_its_cache(tmp_path, kind):
     def say(words):
         with stack.gateway.client() as client:

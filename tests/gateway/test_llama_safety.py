@@ -1,11 +1,13 @@
 """The cache of llama-server gives no wrong KV cache, keeps tenants apart, and costs only hits when something fails."""
 
+import contextlib
 import http.server
 import json
 import os
 import signal
 import subprocess
 import threading
+from http.client import HTTPConnection
 
 import programs
 import pytest
@@ -25,7 +27,7 @@ def plain(tmp_path):
 
 
 class Relay(http.server.ThreadingHTTPServer):
-    """Stands between the gateway and the engine, and calls `before` and `after` around each action on a slot."""
+    """Stands between the gateway and the engine, and calls `before` and `after` with the action on a slot, or the path."""
 
     def __init__(self, engine):
         relay = self
@@ -36,15 +38,20 @@ class Relay(http.server.ThreadingHTTPServer):
                 body = self.rfile.read(int(self.headers.get("Content-Length", 0))) or None
                 action = self.path.partition("?action=")[2]
                 name = action and json.loads(body).get("filename")
-                relay.before(action, name)
+                if name and not name.endswith(".slot"):
+                    action = "length"
+                relay.before(action or self.path, name)
                 try:
-                    status, reply = programs.http(engine.url + self.path, body)
+                    with contextlib.closing(HTTPConnection(engine.host, 8000)) as connection:
+                        connection.request(self.command, self.path, body)
+                        reply = connection.getresponse()
+                        content = reply.read()
                 except OSError:
                     return
                 relay.after(action, name)
-                self.send_response(status)
+                self.send_response(reply.status)
                 self.end_headers()
-                self.wfile.write(json.dumps(reply).encode())
+                self.wfile.write(content)
 
             do_POST = do_GET
 
@@ -110,22 +117,34 @@ def test_a_restart_with_other_weights_just_before_an_action_mixes_nothing(plain,
 
 
 def test_a_request_does_not_displace_a_slow_probe(plain):
-    probes, answered = [], threading.Event()
+    calls = []
 
     def delay(action, name):
-        if action == "save" and "probe" in name:
-            probes.append(name)
-            stack.wait_for_log("not known yet")
-            answered.wait(1)
+        calls.append("probe" if "probe" in (name or "") else action)
+        if "probe" in (name or ""):
+            eventually(lambda: "/tokenize" in calls)
 
-    with Stack(plain) as stack:
+    with Stack(plain, ("--parallel", "2", "--ctx-size", "2048")) as stack:
         Relay.insert(stack).before = delay
         stack.gateway.start()
-        eventually(lambda: probes)
+        eventually(lambda: "probe" in calls)
         ask(stack.gateway, QUESTION)
-        answered.set()
         stack.wait_for_log(CONNECTED)
-        assert len(probes) == 1
+        assert "probe" not in calls[calls.index("/v1/chat/completions") :]
+
+
+def test_a_reply_with_far_fewer_hits_than_expected_is_counted(plain):
+    def erase(action, _):
+        if action == "/v1/chat/completions":
+            programs.http(f"{stack.engine.url}/slots/0?action=erase", {})
+
+    with Stack(plain) as stack:
+        Relay.insert(stack).before = erase
+        stack.gateway.start()
+        first = ask(stack.gateway, QUESTION)
+        ask(stack.gateway, continued(QUESTION, first))
+        [warning] = stack.stop_gateway()
+        assert f"the engine has reused 0 of {first.slot_tokens} tokens (case 1 " in warning
 
 
 def test_weights_that_change_under_a_running_engine_end_its_cache(plain, tmp_path):
@@ -193,7 +212,7 @@ def test_a_prompt_beyond_the_context_is_refused_without_a_restore(plain):
         first = ask(stack.gateway, QUESTION)
         stack.restart_engine()
         actions = []
-        Relay.insert(stack).before = lambda action, _: actions.append(action)
+        Relay.insert(stack).before = lambda action, name: "probe" in (name or "") or actions.append(action)
         stack.gateway.start()
         body = {"model": "m", "messages": continued(QUESTION, first, text(2, 2048))}
         status, reply = programs.http(f"{stack.gateway.url}/chat/completions", body)

@@ -85,6 +85,18 @@ def test_tool_calls_and_their_results_reach_the_engine_as_one_step(client, engin
         assert engine.requests[-1]["messages"] == stateful
 
 
+@pytest.mark.parametrize("is_obeyed", [True, False])
+def test_allowed_tools_leave_the_prompt_whole_unless_the_model_calls_another(client, engine, is_obeyed):
+    if not is_obeyed:
+        engine.say(call(0, "c1", "time", "{}"), call(1, "c2", "weather", "{}"))
+    engine.say(call(0, "c3", "time", "{"), arguments(0, "}"))
+    choice = {"type": "allowed_tools", "mode": "auto", "tools": [{"type": "function", "name": "time"}]}
+    output = ask(client, "?", tools=TOOLS, tool_choice=choice).output
+    assert [(item.call_id, item.arguments) for item in output] == [("c3", "{}")]
+    offered = [[tool["function"]["name"] for tool in sent["tools"]] for sent in engine.requests]
+    assert offered == [["weather", "time"], *([] if is_obeyed else [["time"]])]
+
+
 def test_an_engine_that_ignores_a_forced_call_gives_an_error(client):
     with pytest.raises(openai.BadRequestError, match="chat template"):
         ask(client, "hi", tools=TOOLS, tool_choice="required")

@@ -64,9 +64,16 @@ def test_a_second_choice_leaves_no_hit_in_the_slot_of_another_tenant(start, keys
         assert ask(stack.gateway, SECRET, bob).cached_tokens < len(system) + TEMPLATE_TOKENS
 
 
-def test_without_a_slot_folder_tenants_do_not_share_the_cache_of_the_engine(start, keys, tmp_path):
+def test_without_a_slot_folder_tenants_reuse_only_their_own_slots(start, keys, tmp_path):
     with start() as stack:
         stack.gateway.kill()
         with Gateway(stack.engine.url, stack.server.endpoint, "--tokens-file", tmp_path / "tokens") as gateway:
             assert [ask(gateway, SECRET, key).cached_tokens for key in keys] == [0, 0]
-            assert "Set --slot-dir" in gateway.log()
+            ada, bob = keys
+            secret, other = (opening(text(3, 100), text(seed, 500)) for seed in (4, 5))
+            first = ask(gateway, secret, ada)
+            assert ask(gateway, continued(secret, first), ada).cached_tokens == first.slot_tokens
+            assert ask(gateway, other, bob).cached_tokens == 0
+            assert 100 < ask(gateway, secret, bob).cached_tokens < 100 + TEMPLATE_TOKENS
+            ask(stack.engine, SECRET)
+            assert ask(gateway, SECRET, bob).cached_tokens == 0

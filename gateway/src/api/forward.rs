@@ -1,4 +1,4 @@
-//! The stateless routes, whose replies pass through unchanged. They work while KVKeep is down.
+//! The stateless routes, whose replies pass through, at most with corrected counts. They work while KVKeep is down.
 
 use std::sync::Arc;
 
@@ -6,6 +6,7 @@ use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderMap, HeaderName, Uri};
 use axum::response::{IntoResponse as _, Response};
+use bytes::Bytes;
 use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value};
 
@@ -34,9 +35,10 @@ pub async fn generation(
     let key = body.get("prompt_cache_key").and_then(Value::as_str).filter(|_| !headers.contains_key(SESSION));
     let session = key.and_then(|key| caller.session_of_key(key));
     let turn = Turn { tenant: Arc::clone(&caller.tenant), session, kind: kind_of(&body) };
-    let running = gateway.cache.begin(&turn, uri.path(), &mut body).await;
+    let mut running = gateway.cache.begin(&turn, uri.path(), &mut body).await;
     let reply = gateway.engine.post_with(uri.path(), &body, headers).await?;
     let watch = reply.status().is_success().then(|| EndWatch {
+        rewrites: running.corrects_counts(),
         running: Some(running),
         lines: Lines::new(gateway.limits.max_body_bytes),
         ending: Ending::Answer,
@@ -47,6 +49,7 @@ pub async fn generation(
 pub async fn embeddings(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> Result<Response> {
     let mut body = std::mem::take(&mut caller.body);
     caller.isolate(&mut body);
+    gateway.cache.make_way().await;
     Ok(relay(gateway.engine.post("/v1/embeddings", &body).await?, caller, None))
 }
 
@@ -81,12 +84,13 @@ fn relay(mut reply: reqwest::Response, caller: Caller, mut watch: Option<EndWatc
     let body = streams::body(|client| async move {
         let _memory = caller;
         loop {
-            match next_chunk(&mut reply).await {
-                Ok(Some(chunk)) => {
-                    watch.iter_mut().for_each(|watch| watch.read(&chunk));
-                    client.write(chunk).await;
-                }
-                Ok(None) => return watch.into_iter().for_each(EndWatch::finish),
+            let next = match (next_chunk(&mut reply).await, &mut watch) {
+                (Ok(Some(chunk)), Some(watch)) => watch.read(chunk).map(Some),
+                (next, _) => next,
+            };
+            match next {
+                Ok(Some(chunk)) => client.write(chunk).await,
+                Ok(None) => return client.write(watch.map(EndWatch::finish).unwrap_or_default()).await,
                 Err(error) => {
                     tracing::warn!(code = error.code, "a reply was cut off: {error}");
                     return client.abort().await;
@@ -102,31 +106,43 @@ struct EndWatch {
     running: Option<RunningTurn>,
     lines: Lines,
     ending: Ending,
+    /// The client gets whole lines, with corrected counts.
+    rewrites: bool,
 }
 
 impl EndWatch {
-    fn read(&mut self, chunk: &[u8]) {
-        for line in self.lines.push(chunk).unwrap_or_default() {
-            match streams::data(&line) {
+    /// Returns what the client gets for this chunk.
+    fn read(&mut self, chunk: Bytes) -> Result<Bytes> {
+        let lines = self.lines.push(&chunk);
+        let mut lines = if self.rewrites { lines? } else { lines.unwrap_or_default() };
+        for line in &mut lines {
+            match streams::data(line) {
                 // Clients disconnect at this event, without waiting for the end of the body.
                 Some(DONE) => self.end(),
-                data => self.inspect(data.unwrap_or(&line)),
+                _ => self.inspect(line),
             }
         }
+        Ok(if self.rewrites { lines.concat().into() } else { chunk })
     }
 
-    fn finish(mut self) {
-        let rest = self.lines.rest().to_vec();
-        self.inspect(&rest);
+    /// Returns what the client has yet to get.
+    fn finish(mut self) -> Vec<u8> {
+        let mut rest = self.lines.rest().to_vec();
+        self.inspect(&mut rest);
         self.end();
+        if self.rewrites { rest } else { Vec::new() }
     }
 
-    fn inspect(&mut self, json: &[u8]) {
-        let matters = |json: &&str| json.contains("tool_calls") || json.contains("predicted_n");
-        let Some(json) = str::from_utf8(json).ok().filter(matters) else { return };
-        let reply: Value = serde_json::from_str(json).unwrap_or_default();
+    fn inspect(&mut self, line: &mut Vec<u8>) {
+        let matters = |json: &&str| ["tool_calls", "\"cache"].iter().any(|word| json.contains(word));
+        let (is_event, json) = streams::data(line).map_or((false, &line[..]), |data| (true, data));
+        let reply = str::from_utf8(json).ok().filter(matters).and_then(|json| serde_json::from_str::<Value>(json).ok());
+        let Some(mut reply) = reply else { return };
         if let Some(running) = &mut self.running {
-            running.observe(&reply);
+            running.observe(&mut reply);
+        }
+        if self.rewrites {
+            *line = if is_event { format!("data: {reply}\n") } else { reply.to_string() }.into();
         }
         if ["delta", "message"].iter().any(|field| reply["choices"][0][field]["tool_calls"][0].is_object()) {
             self.ending = Ending::ToolCall;

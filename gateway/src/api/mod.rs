@@ -14,6 +14,7 @@ mod paging;
 mod prompt;
 mod request;
 pub mod responses;
+mod restriction;
 mod streams;
 mod truncation;
 

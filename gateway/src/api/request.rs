@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::fields::Fields;
 use super::input::{self, InputItem};
+use super::restriction::Restriction;
 use crate::error::{ApiError, Result, quoted};
 
 /// Parameters of the engines that OpenAI's Responses lack. They are passed on unchecked.
@@ -55,6 +56,7 @@ pub struct ResponseRequest {
     pub settings: Map<String, Value>,
     /// The chat completion, without its model and messages.
     pub chat: Map<String, Value>,
+    pub restriction: Option<Restriction>,
 }
 
 #[derive(Deserialize)]
@@ -104,8 +106,8 @@ impl ResponseRequest {
             "reasoning_effort": reasoning.as_ref().and_then(|reasoning| reasoning.get("effort")),
             "response_format": response_format(text_format.clone())?,
         }));
-        let mut functions = input::each("tools", tools.clone(), function)?;
-        let choice = choose_tools(&tool_choice, &mut functions, engine_takes_named_tool)?;
+        let functions = input::each("tools", tools.clone(), function)?;
+        let (choice, restriction) = choose_tools(&tool_choice, &functions, engine_takes_named_tool)?;
         if !functions.is_empty() {
             let tools = json!({"tools": functions, "tool_choice": choice, "parallel_tool_calls": parallel_tool_calls});
             chat.extend(object(tools));
@@ -140,6 +142,7 @@ impl ResponseRequest {
             may_truncate,
             settings,
             chat,
+            restriction,
         };
         body.finish().map(|()| request)
     }
@@ -191,11 +194,15 @@ fn function(mut tool: Fields) -> Result<Value> {
     Ok(json!({"type": "function", "function": function}))
 }
 
-/// Returns the `tool_choice` for the engine. What it cannot express is achieved by removing functions.
-fn choose_tools(choice: &Value, functions: &mut Vec<Value>, engine_takes_named_tool: bool) -> Result<Value> {
+/// Returns the `tool_choice` for the engine, and what that cannot express.
+fn choose_tools(
+    choice: &Value,
+    functions: &[Value],
+    engine_takes_named_tool: bool,
+) -> Result<(Value, Option<Restriction>)> {
     let (allowed, mode) = match (choice.as_str(), choice["type"].as_str(), choice["tools"].as_array()) {
-        (Some("auto" | "none"), ..) => return Ok(choice.clone()),
-        (Some("required"), ..) if !functions.is_empty() => return Ok(choice.clone()),
+        (Some("auto" | "none"), ..) => return Ok((choice.clone(), None)),
+        (Some("required"), ..) if !functions.is_empty() => return Ok((choice.clone(), None)),
         (Some("required"), ..) => return Err(ApiError::invalid("tool_choice", "'tool_choice' needs 'tools'.")),
         (_, Some("function"), _) => (std::slice::from_ref(choice), "required"),
         (_, Some("allowed_tools"), Some(tools)) => (&tools[..], choice["mode"].as_str().unwrap_or("auto")),
@@ -206,11 +213,15 @@ fn choose_tools(choice: &Value, functions: &mut Vec<Value>, engine_takes_named_t
         let name = quoted(unknown["name"].as_str().unwrap_or_default());
         return Err(ApiError::invalid("tool_choice", format!("'tool_choice' names {name}, which is not in 'tools'.")));
     }
-    if choice["type"] == "function" && engine_takes_named_tool {
-        return Ok(json!({"type": "function", "function": {"name": choice["name"]}}));
-    }
-    functions.retain(|function| allowed.iter().any(|tool| names(tool, function)));
-    Ok(mode.into())
+    let kept: Vec<_> =
+        functions.iter().filter(|function| allowed.iter().any(|tool| names(tool, function))).cloned().collect();
+    Ok(match allowed {
+        [] => ("none".into(), None),
+        [only] if mode == "required" && engine_takes_named_tool => {
+            (json!({"type": "function", "function": {"name": only["name"]}}), None)
+        }
+        _ => (mode.into(), (kept.len() < functions.len()).then(|| Restriction::new(kept))),
+    })
 }
 
 /// Returns the fields of an object literal.

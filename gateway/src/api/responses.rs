@@ -110,7 +110,14 @@ impl Draft {
         chat.insert("model".to_owned(), model.as_str().into());
         caller.isolate(&mut chat);
         let (instructions, former_cut) = (instructions.as_deref(), lineage.former_cut());
-        let prompt = Prompt { chat, instructions, items, may_truncate: request.may_truncate, former_cut };
+        let prompt = Prompt {
+            chat,
+            instructions,
+            items,
+            may_truncate: request.may_truncate,
+            former_cut,
+            restriction: request.restriction,
+        };
         let (generation, logs) = tokio::try_join!(Generation::start(gateway, &turn, prompt), lineage.logs(&caller))?;
 
         let id = lineage.id.new_member("resp");
@@ -139,7 +146,7 @@ impl Draft {
     async fn complete(self, generation: Generation, output: &mut Output, client: Option<&BodyWriter>) -> Result<Value> {
         let Self { gateway, caller, lineage, logs, id, mut fields, settings, input } = self;
         let cut = generation.cut.clone();
-        generation.read(output, client).await?;
+        generation.read(&gateway, output, client).await?;
         fields.extend(output.finish());
         fields.insert("completed_at".to_owned(), unix_seconds().into());
         let response = whole(&fields, &settings, output.items.iter().collect());

@@ -24,7 +24,8 @@ pub struct Cache {
     pace: Arc<Pace>,
     connector: Arc<Connector>,
     /// For llama-server, which has no connector.
-    slots: Option<Arc<Slots>>,
+    slots: Arc<Slots>,
+    engine: Engine,
     salt: SaltCheck,
 }
 
@@ -34,74 +35,75 @@ pub struct RunningTurn {
     pace: Arc<Pace>,
     connector: Option<Arc<Connector>>,
     slot: Option<SlotTurn>,
-    generated: Option<usize>,
 }
 
 impl Cache {
     pub fn new(args: &Args, engine: &Engine, tenants: &Tenants) -> anyhow::Result<Self> {
         let slots = Slots::new(&args.llama, engine, tenants);
-        if slots.is_none() {
+        if !slots.has_folder() {
             tokio::spawn(warm_up::warm_up(engine.clone()));
         }
         Ok(Self {
             pace: Arc::default(),
             connector: Connector::new(tenants.own()),
             slots,
+            engine: engine.clone(),
             salt: SaltCheck::new(engine.clone()),
         })
     }
 
     /// Whether the engine can be told which of its tools to call.
     pub fn engine_takes_named_tool(&self) -> bool {
-        self.slots.is_none()
+        !self.slots.has_folder() && !self.engine.is_llama_server()
     }
 
     /// Starts to load the KV cache of a stored conversation whose request has just arrived.
     pub fn preload(&self, turn: &Turn) {
-        match &self.slots {
-            Some(slots) => slots.preload(turn),
-            None => self.connector.preload(turn),
-        }
+        if self.slots.has_folder() { self.slots.preload(turn) } else { self.connector.preload(turn) }
+    }
+
+    /// Prepares the engine for a request that generates nothing.
+    pub async fn make_way(&self) {
+        self.slots.make_way().await;
     }
 
     /// Prepares the engine and the body of a request to `route`, which is for Chat Completions or Completions.
     pub async fn begin(&self, turn: &Turn, route: &str, body: &mut Map<String, Value>) -> RunningTurn {
         self.pace.arrived(turn);
-        let (connector, slot) = match &self.slots {
-            Some(slots) => (None, slots.begin(turn, route, body).await),
-            None => {
-                if turn.tenant.name.is_some() && self.salt.may_be_ignored().await {
-                    body.insert("cache_prompt".to_owned(), false.into());
-                }
-                self.connector.add_hints(turn, body);
-                (Some(Arc::clone(&self.connector)), None)
-            }
-        };
-        RunningTurn { turn: turn.clone(), pace: Arc::clone(&self.pace), connector, slot, generated: None }
+        let needs_slot = self.slots.has_folder() || (turn.tenant.name.is_some() && self.salt.may_be_ignored().await);
+        let slot = if needs_slot { self.slots.begin(turn, route, body).await } else { None };
+        let connector = (!self.slots.has_folder()).then(|| Arc::clone(&self.connector));
+        if let Some(connector) = &connector {
+            connector.add_hints(turn, body);
+        }
+        RunningTurn { turn: turn.clone(), pace: Arc::clone(&self.pace), connector, slot }
     }
 
     /// Deletes the sessions with the KV cache of a conversation that the tenant has deleted.
     pub async fn forget(&self, tenant: &Arc<Tenant>, session: &str) {
-        if let Some(slots) = &self.slots {
-            // A save that is still running would create the session again.
-            slots.settle().await;
-        }
+        // A save that is still running would create the session again.
+        self.slots.settle().await;
         self.connector.forget(tenant, session).await;
     }
 
     /// Waits for the work in the background.
     pub async fn close(&self) {
-        if let Some(slots) = &self.slots {
-            slots.settle().await;
-        }
+        self.slots.settle().await;
         self.connector.close().await;
     }
 }
 
 impl RunningTurn {
-    /// Notes the length of the answer, if this reply or chunk of llama-server states it.
-    pub fn observe(&mut self, reply: &Value) {
-        self.generated = self.generated.max(reply["timings"]["predicted_n"].as_u64().map(|count| count as usize));
+    /// Notes the counts in a reply or chunk of llama-server, and corrects them.
+    pub fn observe(&mut self, reply: &mut Value) {
+        if let Some(usage) = self.slot.as_mut().and_then(SlotTurn::usage) {
+            usage.observe(reply);
+        }
+    }
+
+    /// Whether [`Self::observe`] changes anything.
+    pub fn corrects_counts(&mut self) -> bool {
+        self.slot.as_mut().and_then(SlotTurn::usage).is_some_and(|usage| usage.needs_correction())
     }
 
     /// The engine has sent its last token.
@@ -111,7 +113,7 @@ impl RunningTurn {
             connector.ended(&self.turn, hint);
         }
         if let Some(slot) = self.slot {
-            slot.end(hint, self.generated);
+            slot.end(hint);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! llama-server ignores `cache_salt`, so without `--slot-dir` nothing keeps the tenants apart in its cache.
+//! llama-server ignores `cache_salt`, so the gateway must keep tenants apart in its slots, even without `--slot-dir`.
 
 use std::sync::OnceLock;
 
@@ -25,14 +25,6 @@ impl SaltCheck {
             return *self.is_ignored.get_or_init(|| false);
         }
         let Ok(models) = self.engine.json(reply).await else { return true };
-        *self.is_ignored.get_or_init(|| {
-            let is_llama = models["data"][0]["owned_by"] == "llamacpp";
-            if is_llama {
-                tracing::warn!(
-                    "requests run without a cache, because tenants would share that of llama-server. Set --slot-dir"
-                );
-            }
-            is_llama
-        })
+        *self.is_ignored.get_or_init(|| self.engine.is_llama_server() || models["data"][0]["owned_by"] == "llamacpp")
     }
 }

@@ -7,6 +7,10 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result};
 
+use super::content::Content;
+use super::format::to_bytes;
+use super::weights::digest_of;
+
 /// Who has used a slot last. It is the content of the slot's lock file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record {
@@ -14,11 +18,24 @@ pub struct Record {
     pub owner: Option<u128>,
     /// Differs for each use, so that a gateway notices those of the others.
     pub nonce: u128,
+    /// Of the token ids.
+    digest: u128,
+    pub spoiled_from: Option<usize>,
+}
+
+/// Returns a digest as a number.
+pub fn number_of(fields: &[&[u8]]) -> u128 {
+    u128::from_str_radix(&digest_of(fields), 16).unwrap_or_default()
 }
 
 impl Record {
-    pub fn new(owner: Option<u128>) -> Self {
-        Self { owner, nonce: rand::random() }
+    pub fn new(owner: Option<u128>, content: &Content) -> Self {
+        let digest = number_of(&[&to_bytes(&content.tokens)]);
+        Self { owner, nonce: rand::random(), digest, spoiled_from: content.spoiled_from }
+    }
+
+    pub fn describes(&self, tokens: &[u32]) -> bool {
+        self.digest == number_of(&[&to_bytes(tokens)])
     }
 }
 
@@ -37,14 +54,16 @@ impl LockFile {
 
     /// `None`: no gateway has used the slot.
     pub fn read(&self) -> Option<Record> {
-        let mut fields = [[0; 16]; 2];
+        let mut fields = [[0; 16]; 4];
         self.0.read_exact_at(fields.as_flattened_mut(), 0).ok()?;
-        let [owner, nonce] = fields.map(u128::from_le_bytes);
-        Some(Record { owner: (owner != 0).then_some(owner), nonce })
+        let [owner, nonce, digest, spoiled_from] = fields.map(u128::from_le_bytes);
+        Some(Record { owner: (owner != 0).then_some(owner), nonce, digest, spoiled_from: spoiled_from.try_into().ok() })
     }
 
     pub fn write(&self, record: Record) -> io::Result<()> {
-        self.0.write_all_at([record.owner.unwrap_or(0), record.nonce].map(u128::to_le_bytes).as_flattened(), 0)
+        let spoiled_from = record.spoiled_from.map_or(u128::MAX, |token| token as u128);
+        let fields = [record.owner.unwrap_or(0), record.nonce, record.digest, spoiled_from];
+        self.0.write_all_at(fields.map(u128::to_le_bytes).as_flattened(), 0)
     }
 }
 
@@ -79,11 +98,41 @@ impl Drop for FileName {
 }
 
 #[derive(Clone)]
-pub struct Folder(pub PathBuf);
+pub struct Folder {
+    path: Option<PathBuf>,
+    /// Precedes the number of a slot in names, because the models of a router share the folder.
+    scope: String,
+}
 
 impl Folder {
+    pub fn new(path: Option<PathBuf>) -> Self {
+        Self { path, scope: String::new() }
+    }
+
+    pub fn of_model(&self, model: &str) -> Self {
+        Self { path: self.path.clone(), scope: format!("{}_", &digest_of(&[model.as_bytes()])[..12]) }
+    }
+
+    pub fn exists(&self) -> bool {
+        self.path.is_some()
+    }
+
+    fn path(&self) -> io::Result<&PathBuf> {
+        self.path.as_ref().ok_or_else(|| io::Error::other("the gateway has none"))
+    }
+
+    /// Returns a name under which the engine cannot write. The engine's log shows it.
+    pub fn unwritable_name(&self) -> io::Result<&'static str> {
+        const NAME: &str = ".kvkeep-only-asks-for-the-length";
+        fs::create_dir_all(self.path()?.join(NAME)).map(|()| NAME)
+    }
+
     pub fn lock_file(&self, slot: usize) -> io::Result<LockFile> {
-        let path = self.0.join(format!(".kvkeep-{slot}.lock"));
+        self.lock_file_of(&format!("{}{slot}", self.scope))
+    }
+
+    fn lock_file_of(&self, slot: &str) -> io::Result<LockFile> {
+        let path = self.path()?.join(format!(".kvkeep-{slot}.lock"));
         File::options().read(true).write(true).create(true).truncate(false).open(path).map(LockFile)
     }
 
@@ -98,16 +147,19 @@ impl Folder {
     }
 
     fn name(&self, slot: usize, suffix: &str) -> FileName {
-        let name = format!("kvkeep-{slot}-{suffix}.slot");
-        FileName { path: self.0.join(&name), name }
+        let name = format!("kvkeep-{}{slot}-{suffix}.slot", self.scope);
+        FileName { path: self.path().map(|path| path.join(&name)).unwrap_or_default(), name }
     }
 
     /// Removes the files that killed gateways have left: those of slots that nobody has locked.
     pub fn sweep(&self) -> io::Result<()> {
-        let slot_of = |name: &str| name.strip_prefix("kvkeep-")?.strip_suffix(".slot")?.split_once('-')?.0.parse().ok();
-        for entry in fs::read_dir(&self.0)?.flatten() {
+        let slot_of = |name: &str| {
+            let slot = name.strip_prefix("kvkeep-")?.strip_suffix(".slot")?.split_once('-')?.0;
+            slot.rsplit('_').next()?.parse::<usize>().ok().map(|_| slot.to_owned())
+        };
+        for entry in fs::read_dir(self.path()?)?.flatten() {
             if let Some(slot) = entry.file_name().to_str().and_then(slot_of) {
-                let lock = self.lock_file(slot)?;
+                let lock = self.lock_file_of(&slot)?;
                 if lock.try_lock()? && entry.path().exists() {
                     fs::remove_file(entry.path())?;
                 }
@@ -124,7 +176,7 @@ mod tests {
     #[test]
     fn a_sweep_spares_the_files_of_locked_slots_and_of_other_programs() {
         let root = tempfile::tempdir().unwrap();
-        let folder = Folder(root.path().to_owned());
+        let folder = Folder::new(Some(root.path().to_owned())).of_model("m");
         let (stale, used, foreign) = (folder.new_name(0), folder.new_name(1), root.path().join("kvkeep-notes.slot"));
         stale.create().unwrap();
         used.create().unwrap();

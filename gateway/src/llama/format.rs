@@ -9,9 +9,11 @@
 //! plane     = type | bytes per cell (8 bytes) | the bytes of each cell                        keys of each layer, then values
 //!           | type | bytes per element | rows | for each row: the element of each cell        transposed values
 //! ```
-//! Only the attention layers can be cut at any token. Whatever follows them is the *state*, which is kept as it is: sliding windows,
-//! recurrent layers, checkpoints, or the cache of a draft model.
+//! Only the attention layers can be cut at any token. Whatever follows them is the [`state`]: sliding windows, recurrent layers and
+//! checkpoints.
 
+pub mod spread;
+pub mod state;
 #[cfg(test)]
 mod tests;
 
@@ -68,6 +70,12 @@ impl Plane {
     }
 }
 
+impl Attention {
+    fn token_bytes(&self) -> usize {
+        self.planes.iter().map(Plane::token_bytes).sum::<usize>() + self.extension
+    }
+}
+
 impl Geometry {
     pub fn planes(&self) -> &[Plane] {
         self.attention.as_ref().map_or(&[], |attention| &attention.planes)
@@ -75,7 +83,7 @@ impl Geometry {
 
     /// Bytes of one token in a block, which consists of the planes and then the extensions of the cells.
     pub fn token_bytes(&self) -> usize {
-        self.planes().iter().map(Plane::token_bytes).sum::<usize>() + self.attention.as_ref().map_or(0, |a| a.extension)
+        self.attention.as_ref().map_or(0, Attention::token_bytes)
     }
 
     /// Whether all slots take their cells from one pool. `None`: the file does not say.
@@ -122,7 +130,8 @@ impl SlotFile {
         let mut variants = EXTENSIONS.into_iter().flat_map(|extension| [(extension, true), (extension, false)]);
         let attention = variants.find_map(|(extension, has_values)| {
             let mut attempt = reader;
-            let (attention, ..) = attempt.attention(version, tokens.len(), extension, has_values).ok()?;
+            let (attention, positions, _) = attempt.attention(version, tokens.len(), extension, has_values).ok()?;
+            invert(&positions).ok().filter(|cells| cells.len() == tokens.len())?;
             reader = attempt;
             Some(attention)
         });
@@ -140,10 +149,12 @@ impl SlotFile {
         ensure!((version, wraps_tokens) == (geometry.version, geometry.wraps_tokens), OTHER);
         let (mut cells, mut strips) = ((0..tokens.len() as u32).collect(), Vec::new());
         if let Some(expected) = &geometry.attention {
-            let found;
-            (found, cells, strips) =
+            let (found, positions);
+            (found, positions, strips) =
                 reader.attention(version, tokens.len(), expected.extension, expected.has_values)?;
             ensure!(found == *expected, OTHER);
+            cells = invert(&positions)?;
+            ensure!(cells.len() == tokens.len(), "the slot file has {} cells for {} tokens", cells.len(), tokens.len());
         }
         let state = reader.at..reader.length;
         ensure!(state.is_empty() != geometry.has_state, OTHER);
@@ -160,32 +171,13 @@ impl SlotFile {
     ) -> Result<Self> {
         let count = tokens.len() as u32;
         ensure!(cells.len() == tokens.len(), "{} cells cannot hold {count} tokens", cells.len());
-        let list = match geometry.wraps_tokens {
-            true => [&WRAPPED_LIST[..], &[count], &tokens, &[0]].concat(),
-            false => tokens.clone(),
+        let mut writer = Writer { file: &file, at: 0 };
+        writer.preamble(geometry, &tokens)?;
+        let strips = match &geometry.attention {
+            Some(attention) => writer.attention(attention, &invert(&cells)?)?,
+            None => Vec::new(),
         };
-        let mut at = 0;
-        let mut append = |bytes: &[u8], gap: usize| {
-            file.write_all_at(bytes, at)?;
-            at += (bytes.len() + gap) as u64;
-            anyhow::Ok(at - gap as u64)
-        };
-        let mut end = append(&to_bytes(&[&[MAGIC, geometry.version, list.len() as u32], &list[..]].concat()), 0)?;
-        let mut strips = Vec::new();
-        if let Some(attention) = &geometry.attention {
-            // The engine moves the cells to the stream and the sequence of the slot that it restores.
-            let first_cell = append(&to_bytes(&[attention.streams, count]), 0)?;
-            let padding = attention.extension / 4 + 1;
-            let cell = |position| [position, 1].into_iter().chain(std::iter::repeat_n(0, padding));
-            append(&to_bytes(&invert(&cells)?.into_iter().flat_map(cell).collect::<Vec<_>>()), 0)?;
-            append(&attention.head, 0)?;
-            for plane in &attention.planes {
-                let offset = append(&plane.header, plane.token_bytes() * tokens.len())?;
-                strips.extend(strips_of(plane, offset, tokens.len()));
-            }
-            strips.extend(strip_of_extensions(attention.extension, first_cell));
-            end = append(&vec![0; 4 * (attention.streams as usize - 1)], 0)?;
-        }
+        let end = writer.at;
         Ok(Self { file, tokens, cells, strips, state: end..end + state_bytes })
     }
 
@@ -195,45 +187,25 @@ impl SlotFile {
 
     /// Returns the attention layers of these tokens in blocks of `block_tokens`, of which the last one can be shorter.
     pub fn read_blocks(&self, tokens: Range<usize>, block_tokens: usize) -> Result<Vec<Vec<u8>>> {
-        let block_bytes = block_tokens * self.strips.iter().map(|strip| strip.width).sum::<usize>();
-        let mut blocks: Vec<_> =
-            tokens.clone().step_by(block_tokens).map(|_| Vec::with_capacity(block_bytes)).collect();
-        let (cells, mut row) = (&self.cells[tokens], Vec::new());
-        let runs = runs_of(cells);
-        for strip in &self.strips {
-            row.resize(cells.len() * strip.width, 0);
-            for (offset, bytes) in strip.places(&runs) {
-                self.file.read_exact_at(&mut row[bytes], offset)?;
-            }
-            for (block, piece) in blocks.iter_mut().zip(row.chunks(block_tokens * strip.width)) {
-                block.extend_from_slice(piece);
-            }
-        }
-        Ok(blocks)
+        read_cells(&self.file, &self.strips, &self.cells[tokens], block_tokens)
     }
 
     /// The reverse of [`Self::read_blocks`], for consecutive blocks that begin at this token.
     pub fn write_blocks(&self, first_token: usize, blocks: &[Bytes]) -> Result<()> {
+        write_cells(&self.file, &self.strips, self.cells.get(first_token..).unwrap_or_default(), blocks)
+    }
+
+    /// Returns the first `tokens` of a block as a block.
+    pub fn shorten(&self, block: &[u8], tokens: usize) -> Result<Bytes> {
         let token_bytes: usize = self.strips.iter().map(|strip| strip.width).sum();
-        if token_bytes == 0 {
-            return Ok(());
-        }
-        ensure!(blocks.iter().all(|block| block.len() % token_bytes == 0), "a block ends within a token");
-        let counts: Vec<_> = blocks.iter().map(|block| block.len() / token_bytes).collect();
-        let cells = self.cells.get(first_token..first_token + counts.iter().sum::<usize>());
-        let runs = runs_of(cells.context("the blocks have more tokens than the slot file")?);
-        let (mut row, mut before) = (Vec::new(), 0);
+        let count = block.len().checked_div(token_bytes).unwrap_or(tokens);
+        ensure!(count >= tokens && count * token_bytes == block.len(), "a stored end has the wrong size");
+        let (mut short, mut before) = (Vec::new(), 0);
         for strip in &self.strips {
-            row.clear();
-            for (block, count) in blocks.iter().zip(&counts) {
-                row.extend_from_slice(&block[before * count..][..strip.width * count]);
-            }
-            for (offset, bytes) in strip.places(&runs) {
-                self.file.write_all_at(&row[bytes], offset)?;
-            }
+            short.extend_from_slice(&block[before * count..][..strip.width * tokens]);
             before += strip.width;
         }
-        Ok(())
+        Ok(short.into())
     }
 
     /// Returns at most `max_bytes` of the state.
@@ -246,6 +218,46 @@ impl SlotFile {
     pub fn write_state(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         Ok(self.file.write_all_at(bytes, self.state.start + offset)?)
     }
+}
+
+fn read_cells(file: &File, strips: &[Strip], cells: &[u32], block_tokens: usize) -> Result<Vec<Vec<u8>>> {
+    let block_bytes = block_tokens * strips.iter().map(|strip| strip.width).sum::<usize>();
+    let mut blocks: Vec<_> = cells.chunks(block_tokens).map(|_| Vec::with_capacity(block_bytes)).collect();
+    let mut row = Vec::new();
+    let runs = runs_of(cells);
+    for strip in strips {
+        row.resize(cells.len() * strip.width, 0);
+        for (offset, bytes) in strip.places(&runs) {
+            file.read_exact_at(&mut row[bytes], offset)?;
+        }
+        for (block, piece) in blocks.iter_mut().zip(row.chunks(block_tokens * strip.width)) {
+            block.extend_from_slice(piece);
+        }
+    }
+    Ok(blocks)
+}
+
+fn write_cells(file: &File, strips: &[Strip], cells: &[u32], blocks: &[Bytes]) -> Result<()> {
+    let token_bytes: usize = strips.iter().map(|strip| strip.width).sum();
+    if token_bytes == 0 {
+        return Ok(());
+    }
+    ensure!(blocks.iter().all(|block| block.len() % token_bytes == 0), "a block ends within a token");
+    let counts: Vec<_> = blocks.iter().map(|block| block.len() / token_bytes).collect();
+    let cells = cells.get(..counts.iter().sum::<usize>());
+    let runs = runs_of(cells.context("the blocks have more tokens than the slot file")?);
+    let (mut row, mut before) = (Vec::new(), 0);
+    for strip in strips {
+        row.clear();
+        for (block, count) in blocks.iter().zip(&counts) {
+            row.extend_from_slice(&block[before * count..][..strip.width * count]);
+        }
+        for (offset, bytes) in strip.places(&runs) {
+            file.write_all_at(&row[bytes], offset)?;
+        }
+        before += strip.width;
+    }
+    Ok(())
 }
 
 impl Strip {
@@ -291,6 +303,45 @@ pub fn to_bytes(numbers: &[u32]) -> Vec<u8> {
 
 pub fn to_numbers(bytes: &[u8]) -> Vec<u32> {
     bytes.as_chunks().0.iter().copied().map(u32::from_le_bytes).collect()
+}
+
+struct Writer<'a> {
+    file: &'a File,
+    at: u64,
+}
+
+impl Writer<'_> {
+    fn append(&mut self, bytes: &[u8]) -> Result<()> {
+        self.file.write_all_at(bytes, self.at)?;
+        self.at += bytes.len() as u64;
+        Ok(())
+    }
+
+    fn preamble(&mut self, geometry: &Geometry, tokens: &[u32]) -> Result<()> {
+        let list = match geometry.wraps_tokens {
+            true => [&WRAPPED_LIST[..], &[tokens.len() as u32], tokens, &[0]].concat(),
+            false => tokens.to_vec(),
+        };
+        self.append(&to_bytes(&[&[MAGIC, geometry.version, list.len() as u32], &list[..]].concat()))
+    }
+
+    /// Writes attention layers with gaps for the bytes of their cells, and returns where those are.
+    fn attention(&mut self, attention: &Attention, positions: &[u32]) -> Result<Vec<Strip>> {
+        // The engine moves the cells to the stream and the sequence of the slot that it restores.
+        self.append(&to_bytes(&[attention.streams, positions.len() as u32]))?;
+        let (first_cell, padding, mut strips) = (self.at, attention.extension / 4 + 1, Vec::new());
+        let cell = |position: &u32| [*position, 1].into_iter().chain(std::iter::repeat_n(0, padding));
+        self.append(&to_bytes(&positions.iter().flat_map(cell).collect::<Vec<_>>()))?;
+        self.append(&attention.head)?;
+        for plane in &attention.planes {
+            self.append(&plane.header)?;
+            strips.extend(strips_of(plane, self.at, positions.len()));
+            self.at += (plane.token_bytes() * positions.len()) as u64;
+        }
+        strips.extend(strip_of_extensions(attention.extension, first_cell));
+        self.append(&vec![0; 4 * (attention.streams as usize - 1)])?;
+        Ok(strips)
+    }
 }
 
 /// Reads the fields of a file, and never beyond its end.
@@ -345,7 +396,7 @@ impl<'a> Reader<'a> {
         Ok((version, is_wrapped, tokens.to_vec()))
     }
 
-    /// Reads attention layers with one cell for each token. Also returns the cell of each token, and where their bytes are.
+    /// Reads attention layers with at most one cell for each token. Also returns the position of each cell, and where their bytes are.
     fn attention(
         &mut self,
         version: u32,
@@ -361,11 +412,11 @@ impl<'a> Reader<'a> {
             if count == 0 {
                 continue;
             }
-            ensure!(count == tokens && found.is_none(), "the slot file has {count} cells for {tokens} tokens");
+            ensure!(count <= tokens && found.is_none(), "the slot file has {count} cells for {tokens} tokens");
             let (first_cell, fields) = (self.at, 3 + extension / 4);
             let table = self.numbers(count * fields)?;
             ensure!(table.chunks(fields).all(|cell| cell[1] == 1), "a cell of the slot file has not one sequence");
-            let cells = invert(&table.into_iter().step_by(fields).collect::<Vec<_>>())?;
+            let positions = table.into_iter().step_by(fields).collect();
             let head = self.numbers(if version >= 4 { 4 } else { 2 })?;
             let (transposed, layers) = (head[0], head[1]);
             ensure!(transposed <= 1 && layers <= MAX_LAYERS, "the head of the slot file's layers is not valid");
@@ -376,7 +427,8 @@ impl<'a> Reader<'a> {
                 planes.push(plane);
             }
             strips.extend(strip_of_extensions(extension, first_cell));
-            found = Some((Attention { streams, extension, has_values, head: to_bytes(&head), planes }, cells, strips));
+            found =
+                Some((Attention { streams, extension, has_values, head: to_bytes(&head), planes }, positions, strips));
         }
         found.context("the slot file has no cells")
     }

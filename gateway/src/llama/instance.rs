@@ -1,29 +1,40 @@
 //! One process of the engine, with everything that ends when it restarts.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Result, anyhow, bail};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::content::common_length;
+use super::folder::Folder;
 use super::identity::{Identity, Probe, check_engine};
+use super::ledger::Ledger;
 use super::namespaces::Binding;
-use super::server::Props;
-use super::table::{Table, Wish};
+use super::server::{Props, Server};
+use super::table::Table;
+use super::traits::Traits;
+use super::trial::Trial;
 use super::weights::Weights;
 use super::{Shared, owner_of};
 use crate::tenants::Tenant;
 
-/// Requests wait for the identity until this long after the engine was first seen, since a restore usually saves more.
+/// Requests wait for the identity until this long after trial and probe, since a restore usually saves more.
 const IDENTITY_PATIENCE: Duration = Duration::from_secs(5);
 /// Bounds of the pause after a failed attempt. It doubles, because an attempt can cost the content of a slot.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(60));
 /// Saved files that may wait for KVKeep, beyond one for each slot.
 const SPARE_FILES: usize = 2;
+/// The engine's default for `--ubatch-size`.
+const BATCH_TOKENS: usize = 512;
+/// A reply is counted if it lacks more of the expected hits.
+const SHORTFALL_TOKENS: usize = 128;
+/// Without slot files, tenants have no cache for this long after another client has used the engine.
+const STRANGER_PAUSE: Duration = Duration::from_secs(60);
 const NO_IDENTITY: &str = "the engine runs without a persistent cache";
 
 /// `None` during the first attempt.
@@ -34,22 +45,41 @@ pub struct Instance {
     pub table: Arc<Table>,
     pub files: Arc<Semaphore>,
     pub replaced: CancellationToken,
-    shared: Arc<Shared>,
-    seen_at: Instant,
+    pub shared: Arc<Shared>,
+    pub server: Server,
+    pub folder: Folder,
+    pub ledger: Ledger,
+    /// The engine's `--ubatch-size`, as far as its batches have shown it.
+    pub batch_tokens: AtomicUsize,
+    /// When the first attempt was done with the engine.
+    tried_at: watch::Sender<Option<Instant>>,
+    traits: Mutex<Option<Arc<Traits>>>,
+    requested: Notify,
+    shortfalls: AtomicU64,
+    stranger_at: Mutex<Option<Instant>>,
     identified: watch::Sender<Identified>,
     is_probing: AtomicBool,
     bindings: Mutex<Vec<Arc<Binding>>>,
 }
 
 impl Instance {
-    pub fn start(shared: &Arc<Shared>, props: Props) -> Arc<Self> {
+    pub fn start(shared: &Arc<Shared>, server: Server, props: Props) -> Arc<Self> {
+        let folder = if server.model.is_some() { shared.folder.of_model(&props.alias) } else { shared.folder.clone() };
         let instance = Arc::new(Self {
-            table: Table::new(shared.folder.clone(), props.slots),
+            table: Table::new(folder.clone(), props.slots),
             files: Arc::new(Semaphore::new(props.slots + SPARE_FILES)),
             props,
             replaced: CancellationToken::new(),
             shared: Arc::clone(shared),
-            seen_at: Instant::now(),
+            server,
+            folder,
+            ledger: Ledger::default(),
+            batch_tokens: BATCH_TOKENS.into(),
+            tried_at: watch::Sender::new(None),
+            traits: Mutex::default(),
+            requested: Notify::new(),
+            shortfalls: AtomicU64::new(0),
+            stranger_at: Mutex::default(),
             identified: watch::Sender::new(None),
             is_probing: AtomicBool::new(false),
             bindings: Mutex::default(),
@@ -63,20 +93,30 @@ impl Instance {
         let identity = loop {
             let attempt = self.attempt(&mut files).await;
             self.is_probing.store(false, Ordering::Relaxed);
+            self.end_trial();
             match attempt {
                 Ok(identity) => break Arc::new(identity),
+                // The engine's client has already warned that nothing is stored.
+                Err(_) if !self.folder.exists() && self.traits.lock().is_some() => return,
                 Err(error) => {
                     self.shared.warnings.warn(NO_IDENTITY, &error);
                     self.identified.send_replace(Some(Err(Arc::new(error))));
                 }
             }
             tokio::time::sleep(pause).await;
+            // An attempt would keep an idle engine from sleeping.
+            self.requested.notified().await;
             pause = PAUSES.1.min(2 * pause);
         };
         if identity.geometry.is_unified() == Some(true) && self.props.slots > 1 {
             tracing::warn!(
                 "the slots of the engine share one KV cache, so concurrent requests can empty each other's slots and lose hits. \
                  Start the engine with --parallel N"
+            );
+        }
+        if self.props.build.ends_with("unknown") {
+            tracing::info!(
+                "the engine does not know its build, so only slot files and probe tell it from other such builds"
             );
         }
         self.identified.send_replace(Some(Ok(identity)));
@@ -89,23 +129,93 @@ impl Instance {
 
     /// `files` keeps their first known state, which is the closest to what the engine has loaded.
     async fn attempt(&self, files: &mut Option<Weights>) -> Result<Identity> {
-        let Shared { args, server, folder, only_tenant, .. } = &*self.shared;
-        let files = match files {
-            Some(files) => files,
-            None if args.weights_id.is_some() => files.insert(Weights::default()),
-            None => files.insert(Weights::find(&self.props.model_path)?),
+        let (Self { server, folder, props, .. }, args) = (self, &self.shared.args);
+        let found = match files {
+            Some(files) => Ok(files),
+            None if args.weights_id.is_some() || !folder.exists() => Ok(files.insert(Weights::default())),
+            None => Weights::find(&props.model_path).map(|found| files.insert(found)),
         };
-        files.check()?;
-        check_engine(server, &self.props).await?;
-        let owner = only_tenant.as_deref().map_or(u128::MAX, owner_of);
         self.is_probing.store(true, Ordering::Relaxed);
-        let mut slot = self.table.reserve(&Wish { owner, prompt: &[], is_unified: false }).await;
+        // No request starts meanwhile. The slot is the one that the engine would give to a new prompt.
+        let (first, mut others) =
+            self.table.reserve(self.shared.only_tenant.as_deref().map_or(u128::MAX, owner_of)).await;
+        let statuses = server.slots().await;
+        others.sort_by_key(|slot| (statuses.get(slot.id).map(|status| status.task), std::cmp::Reverse(slot.id)));
+        let mut slot = others.swap_remove(0);
+        slot.known.used_at = Some(Instant::now().into_std());
+        let known = self.traits.lock().clone().filter(|traits| !traits.may_improve);
+        let traits = match known {
+            Some(traits) => traits,
+            None => {
+                slot.disown();
+                let traits = Arc::new(Trial { server, folder, props, slot: &slot }.run().await?);
+                let Traits { swaps, checkpoints, window, .. } = *traits;
+                tracing::info!(model = props.alias, ?swaps, ?checkpoints, ?window, "tried the engine's slots");
+                Arc::clone(self.traits.lock().insert(traits))
+            }
+        };
+        if let Some(obstacle) = &traits.obstacle {
+            bail!("{obstacle:#}");
+        }
+        let files = found?;
+        files.check()?;
+        check_engine(server, props).await?;
         // The probe comes first, while requests still wait: in a batch with theirs, it could round differently.
-        let probe = Probe::run(server, folder, &mut slot).await?;
-        drop(slot);
-        let identity = Identity::new(args, &self.props, files.clone(), probe).await?;
+        let mut probe = Probe::run(server, folder, &mut slot).await?;
+        probe.add_late(server, folder, &mut slot, self.props.context).await?;
+        slot.disown();
+        server.erase(slot.id).await?;
+        drop((slot, others, first));
+        self.end_trial();
+        let identity = Identity::new(args, props, files.clone(), probe, traits).await?;
         identity.confirm(server).await?;
         Ok(identity)
+    }
+
+    fn end_trial(&self) {
+        self.tried_at.send_modify(|at| _ = at.get_or_insert_with(Instant::now));
+    }
+
+    async fn tried_at(&self) -> Instant {
+        self.tried_at.subscribe().wait_for(Option::is_some).await.ok().and_then(|at| *at).unwrap_or_else(Instant::now)
+    }
+
+    /// Waits for the trial, which needs only the engine. `None`: it has failed, which is logged.
+    pub async fn traits(&self) -> Option<Arc<Traits>> {
+        self.requested.notify_waiters();
+        self.replaced.run_until_cancelled(self.tried_at()).await;
+        self.traits.lock().clone()
+    }
+
+    /// Whether the engine may have prompts of another tenant.
+    pub fn is_private(&self) -> bool {
+        self.shared.only_tenant.is_none() || self.table.has_several_owners()
+    }
+
+    /// Whether the engine's prompt cache may have something that this prompt must not reuse unseen.
+    pub fn fears_swaps(&self, traits: &Traits, prompt: &[u32]) -> bool {
+        self.is_private()
+            || traits.spoils_recalled_windows()
+            || self.ledger.any(|it| it.spoiled_from.is_some_and(|from| from < common_length(&it.tokens, prompt)))
+    }
+
+    pub fn note_stranger(&self) {
+        *self.stranger_at.lock() = Some(Instant::now());
+        let cause =
+            anyhow!("another client or gateway uses the engine's slots, which the gateway cannot read: see --slot-dir");
+        self.shared.warnings.warn("tenants have no cache for a minute", &cause);
+    }
+
+    pub fn has_stranger(&self) -> bool {
+        self.stranger_at.lock().is_some_and(|at| at.elapsed() < STRANGER_PAUSE)
+    }
+
+    pub fn check_hit(&self, expected: usize, cached: usize) {
+        if cached + SHORTFALL_TOKENS < expected {
+            let count = self.shortfalls.fetch_add(1, Ordering::Relaxed) + 1;
+            let cause = anyhow!("the engine has reused {cached} of {expected} tokens (case {count} since its start)");
+            self.shared.warnings.warn("a reply has far fewer hits than expected", &cause);
+        }
     }
 
     /// Whether requests must reserve their slots even without a cache. Otherwise steady traffic would displace every probe.
@@ -120,8 +230,12 @@ impl Instance {
 
     /// `None`: the engine has no identity, which is logged.
     pub async fn binding(&self, tenant: &Arc<Tenant>) -> Option<Arc<Binding>> {
-        let mut identified = self.identified.subscribe();
-        let _ = tokio::time::timeout_at(self.seen_at + IDENTITY_PATIENCE, identified.wait_for(Option::is_some)).await;
+        if !self.folder.exists() {
+            return None;
+        }
+        let (mut identified, tried_at) =
+            (self.identified.subscribe(), self.replaced.run_until_cancelled(self.tried_at()).await?);
+        let _ = tokio::time::timeout_at(tried_at + IDENTITY_PATIENCE, identified.wait_for(Option::is_some)).await;
         let identity = match identified.borrow().clone() {
             Some(Ok(identity)) => identity,
             Some(Err(error)) => {
@@ -129,7 +243,7 @@ impl Instance {
                 return None;
             }
             None => {
-                self.shared.warnings.warn(NO_IDENTITY, &anyhow::anyhow!("its weights and its probe are not known yet"));
+                self.shared.warnings.warn(NO_IDENTITY, &anyhow!("its weights and its probe are not known yet"));
                 return None;
             }
         };

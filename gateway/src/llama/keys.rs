@@ -33,9 +33,18 @@ impl<'a> Keys<'a> {
 
     /// Returns the key of the end of a slot that contained the first `length` tokens.
     pub fn end(&self, length: usize) -> Bytes {
+        self.after(length, b'e')
+    }
+
+    /// Returns the key of the slice of a window that ends after `length` tokens.
+    pub fn slice(&self, length: usize) -> Bytes {
+        self.after(length, b'w')
+    }
+
+    fn after(&self, length: usize, tag: u8) -> Bytes {
         let blocks = length / BLOCK_TOKENS;
         let parent = self.blocks[..blocks].last().unwrap_or(&self.root);
-        key_of(parent, b'e', &to_bytes(&self.tokens[blocks * BLOCK_TOKENS..length]))
+        key_of(parent, tag, &to_bytes(&self.tokens[blocks * BLOCK_TOKENS..length]))
     }
 }
 

@@ -1,25 +1,31 @@
 //! A persistent cache for an unmodified llama-server, through its slot files (docs/engines/llama-cpp.md).
 //!
 //! ```text
-//! begin   tokenize ──> reserve a slot ──> look up ──> write a slot file ──> the engine restores it
+//! begin   tokenize ──> choose a slot and see what it has ──> look up ──> restore what is better ──> stop for states
 //! end     the engine saves the slot ──> free the slot ──> put the new blocks ──> save the session
 //! ```
 
 mod args;
+mod content;
 mod folder;
 mod format;
 mod identity;
 mod instance;
 mod keys;
+mod ledger;
 mod namespaces;
 mod prompt;
 mod request;
 mod saver;
-mod separation;
+mod seating;
 mod server;
 mod sketch;
+mod stops;
 mod store;
 mod table;
+mod traits;
+mod trial;
+mod usage;
 mod warnings;
 mod weights;
 
@@ -32,14 +38,15 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
 pub use self::args::LlamaArgs;
-use self::folder::{Folder, Record};
+use self::content::Content;
+use self::folder::{Folder, Record, number_of};
 use self::instance::Instance;
-use self::request::{Occasion, Request};
+use self::request::{Occasion, Request, Visit};
 use self::saver::Queue;
-use self::server::Server;
-use self::table::{Content, Reservation, Wish};
+use self::seating::Seating;
+use self::server::{Props, Server};
+pub use self::usage::Usage;
 use self::warnings::Warnings;
-use self::weights::digest_of;
 use crate::engine::Engine;
 use crate::preload::load_from;
 use crate::tenants::{Tenant, Tenants};
@@ -71,29 +78,35 @@ fn owner_of(tenant: &Tenant) -> u128 {
         Some(name) => [Some(name), None, None],
         None => [None, config.token.as_ref(), config.tenant.as_ref()],
     };
-    let digest = digest_of(&fields.map(|field| field.map_or(&[][..], String::as_bytes)));
-    u128::from_str_radix(&digest, 16).unwrap_or_default()
+    number_of(&fields.map(|field| field.map_or(&[][..], String::as_bytes)))
 }
 
 pub struct Slots {
     shared: Arc<Shared>,
-    instance: Mutex<Option<Arc<Instance>>>,
+    /// The engine's process, or the last one of each model of a router.
+    instances: Mutex<Vec<Arc<Instance>>>,
 }
 
 impl Slots {
-    /// `None`: the gateway has no `--slot-dir`.
-    pub fn new(args: &LlamaArgs, engine: &Engine, tenants: &Tenants) -> Option<Arc<Self>> {
+    /// Without `--slot-dir`, this only keeps tenants apart.
+    pub fn new(args: &LlamaArgs, engine: &Engine, tenants: &Tenants) -> Arc<Self> {
         let shared = Arc::new(Shared {
-            folder: Folder(args.slot_dir.clone()?),
+            folder: Folder::new(args.slot_dir.clone()),
             args: args.clone(),
-            server: Server(engine.clone()),
+            server: Server { engine: engine.clone(), model: None },
             only_tenant: (!tenants.need_tokens()).then(|| Arc::clone(tenants.own())),
             warnings: Arc::default(),
             saves: Queue::default(),
         });
-        let slots = Arc::new(Self { shared, instance: Mutex::default() });
-        tokio::spawn(Self::watch(Arc::downgrade(&slots)));
-        Some(slots)
+        let slots = Arc::new(Self { shared, instances: Mutex::default() });
+        if slots.has_folder() {
+            tokio::spawn(Self::watch(Arc::downgrade(&slots)));
+        }
+        slots
+    }
+
+    pub fn has_folder(&self) -> bool {
+        self.shared.folder.exists()
     }
 
     async fn watch(slots: Weak<Self>) {
@@ -102,99 +115,111 @@ impl Slots {
             if look == 0 {
                 let shared = Arc::clone(&this.shared);
                 let sweep = move || {
-                    if let Err(error) = shared.folder.sweep().with_context(|| shared.folder.0.display().to_string()) {
-                        shared.warnings.warn("cannot clean --slot-dir", &error);
+                    if let Err(error) = shared.folder.sweep() {
+                        shared.warnings.warn("cannot clean --slot-dir", &error.into());
                     }
                 };
                 let _ = tokio::task::spawn_blocking(sweep).await;
             }
-            // An engine that is still starting is no reason for a warning.
-            if let Ok(instance) = this.instance().await {
-                instance.tend_bindings();
+            // An engine that is still starting is no reason for a warning. One that sleeps, and the models of a router, wait for a request.
+            if let Ok(about) = this.shared.server.describe().await
+                && about["is_sleeping"] != true
+                && let Ok(props) = Props::of(&about)
+            {
+                this.instance_of(this.shared.server.clone(), props);
             }
+            this.instances().iter().for_each(|instance| instance.tend_bindings());
             drop(this);
             tokio::time::sleep(WATCH_EVERY).await;
         }
     }
 
-    /// Asks the engine which process it is.
-    async fn instance(&self) -> anyhow::Result<Arc<Instance>> {
-        let props = self.shared.server.props().await?;
-        let mut current = self.instance.lock();
-        if let Some(former) = current.take_if(|instance| instance.props != props) {
-            former.replaced.cancel();
+    fn instances(&self) -> Vec<Arc<Instance>> {
+        self.instances.lock().clone()
+    }
+
+    /// Asks the engine which process serves a request.
+    async fn instance(&self, body: &Map<String, Value>) -> anyhow::Result<Arc<Instance>> {
+        let (about, mut server) = (self.shared.server.describe().await?, self.shared.server.clone());
+        if about["role"] != "router" {
+            return Ok(self.instance_of(server, Props::of(&about)?));
         }
-        Ok(Arc::clone(current.get_or_insert_with(|| Instance::start(&self.shared, props))))
+        server.model = Some(body.get("model").and_then(Value::as_str).context("it names no model")?.to_owned());
+        self.make_way().await;
+        let props = server.load().await?;
+        Ok(self.instance_of(server, props))
+    }
+
+    fn instance_of(&self, server: Server, props: Props) -> Arc<Instance> {
+        let mut instances = self.instances.lock();
+        if let Some(known) = instances.iter().find(|instance| instance.props == props) {
+            return Arc::clone(known);
+        }
+        let is_replaced = |former: &mut Arc<Instance>| {
+            server.model.is_none() || former.server.model.is_none() || former.props.alias == props.alias
+        };
+        instances.extract_if(.., is_replaced).for_each(|former| former.replaced.cancel());
+        let instance = Instance::start(&self.shared, server, props);
+        instances.push(Arc::clone(&instance));
+        instance
+    }
+
+    /// Waits until no slot is about to be saved. A request without a slot could overwrite it, or make a router unload its model.
+    pub async fn make_way(&self) {
+        for instance in self.instances() {
+            instance.table.saves_written().await;
+        }
     }
 
     /// Starts to load the blocks of a stored conversation into DRAM, also from other nodes and from the archive.
     pub fn preload(&self, turn: &Turn) {
-        let session = turn.session.clone().filter(|session| session.is_stored);
-        let Some((session, instance)) = session.zip(self.instance.lock().clone()) else { return };
-        let tenant = Arc::clone(&turn.tenant);
-        tokio::spawn(async move {
-            let store = instance.binding(&tenant).await?.store(false).await?;
-            let call = Call::default().within(PRELOAD_TIMEOUT);
-            // A new conversation has no session yet, and the lookup of the request reports any other problem.
-            load_from(&store.namespace.sessions(), &session.id, &call).await.ok()
-        });
+        let Some(session) = turn.session.as_ref().filter(|session| session.is_stored) else { return };
+        for instance in self.instances() {
+            let (tenant, session) = (Arc::clone(&turn.tenant), session.id.clone());
+            tokio::spawn(async move {
+                let store = instance.binding(&tenant).await?.store(false).await?;
+                let call = Call::default().within(PRELOAD_TIMEOUT);
+                // A new conversation has no session yet, and the lookup of the request reports any other problem.
+                load_from(&store.namespace().sessions(), &session, &call).await.ok()
+            });
+        }
     }
 
-    /// Reserves a slot for a request, fills it, and names it in the body.
+    /// Reserves a slot for a request, fills it, and names it in the body. `None`: the engine chooses the slot.
     pub async fn begin(&self, turn: &Turn, route: &str, body: &mut Map<String, Value>) -> Option<SlotTurn> {
-        let shared = &self.shared;
         // Chunks that the engine moves to other positions are not the KV cache of their token ids.
         body.insert("n_cache_reuse".to_owned(), 0.into());
         body.remove("id_slot");
-        let is_chat = route.ends_with("/chat/completions");
-        let (instance, prompt) = tokio::join!(self.instance(), prompt::tokens_of(&shared.server, body, is_chat));
-        let instance = instance.inspect_err(|error| self.pass_blindly(body, error)).ok()?;
-        let is_too_long = prompt.len() >= instance.props.context;
-        let mut binding = instance.binding(&turn.tenant).await;
+        let instance = self.instance(body).await.inspect_err(|error| self.pass_blindly(body, error)).ok()?;
+        let tokens = prompt::tokens_of(&instance.server, body, route.ends_with("/chat/completions"));
+        let (traits, mut prompt) = tokio::join!(instance.traits(), tokens);
+        let traits = traits.unwrap_or_default();
+        if prompt.len() >= instance.props.context {
+            // The engine refuses the request.
+            prompt.clear();
+        }
+        let mut binding = instance.binding(&turn.tenant).await.filter(|_| !prompt.is_empty());
         let is_stored = turn.session.as_ref().is_some_and(|session| session.is_stored);
         if let Some(bound) = &binding
             && bound.store(is_stored).await.is_none()
         {
             binding = None;
         }
-        if binding.is_none() && shared.only_tenant.is_some() && !instance.is_probing() {
-            // The engine uses its own cache in RAM only if it chooses the slot.
-            instance.table.forget();
+        let may_go_wrong = traits.cuts_blindly() || (traits.window.is_some() && !prompt.is_empty());
+        if binding.is_none() && !instance.is_private() && !may_go_wrong && !instance.is_probing() {
+            self.make_way().await;
             return None;
         }
-        let is_unified = instance.identity().is_some_and(|identity| identity.geometry.is_unified() != Some(false));
-        let mut slot =
-            instance.table.reserve(&Wish { owner: owner_of(&turn.tenant), prompt: &prompt, is_unified }).await;
+        let slot = Seating { instance: &instance, traits: &traits, owner: owner_of(&turn.tenant), prompt: &prompt }
+            .take()
+            .await;
         body.insert("id_slot".to_owned(), slot.id.into());
-        if is_too_long {
-            // The engine refuses the request, but may first fill the slot from its prompt cache.
-            if shared.only_tenant.is_none() {
-                slot.disown();
-            }
-            body.insert("cache_prompt".to_owned(), false.into());
-            return Some(SlotTurn { slot: Some(slot), request: None, occasion: Occasion::Unfinished });
-        }
-        if slot.is_new() && shared.only_tenant.is_some() {
-            slot.claim(Content::default());
-        }
-        let binding = binding.filter(|_| !prompt.is_empty());
-        let request =
-            Request { shared: Arc::clone(shared), instance, binding, turn: turn.clone(), prompt: prompt.into() };
-        let request = Arc::new(request);
-        if shared.only_tenant.is_none() {
-            request.avoid_prompt_cache(&mut slot).await;
-        }
-        if body.get("cache_prompt") != Some(&Value::Bool(false)) && request.fill(&mut slot, body).await {
-            body.insert("cache_prompt".to_owned(), true.into());
-        }
-        if slot.is_own() {
-            slot.claim(request.content());
-        } else {
-            // The slot becomes the tenant's only when the engine has answered, because a refused request leaves it as it is.
-            slot.disown();
-            body.insert("cache_prompt".to_owned(), false.into());
-        }
-        Some(SlotTurn { slot: Some(slot), request: Some(request), occasion: Occasion::Unfinished })
+        let sizes_shifts = body.contains_key("n_discard");
+        let request = Request { instance, traits, binding, turn: turn.clone(), prompt, sizes_shifts };
+        let mut running = SlotTurn(None);
+        let reuses = running.0.insert(Visit::new(request, slot)).prepare(body).await;
+        body.insert("cache_prompt".to_owned(), reuses.into());
+        Some(running)
     }
 
     /// Keeps the tenants apart while the engine does not say which slots it has.
@@ -202,7 +227,7 @@ impl Slots {
         self.shared.warnings.warn("a request goes to the engine without a cache", cause);
         if self.shared.only_tenant.is_none() {
             body.extend([("id_slot".to_owned(), 0.into()), ("cache_prompt".to_owned(), false.into())]);
-            let _ = self.shared.folder.lock_file(0).and_then(|file| file.write(Record::new(None)));
+            let _ = self.shared.folder.lock_file(0).and_then(|file| file.write(Record::new(None, &Content::default())));
         }
     }
 
@@ -215,30 +240,28 @@ impl Slots {
 }
 
 /// A request that has a slot. Dropping it saves what the engine has computed.
-pub struct SlotTurn {
-    slot: Option<Reservation>,
-    request: Option<Arc<Request>>,
-    occasion: Occasion,
-}
+pub struct SlotTurn(Option<Visit>);
 
 impl SlotTurn {
+    pub fn usage(&mut self) -> Option<&mut Usage> {
+        self.0.as_mut().map(|visit| &mut visit.usage)
+    }
+
     /// The engine has sent its last token.
-    pub fn end(mut self, hint: Option<SessionHint>, generated: Option<usize>) {
-        self.occasion = Occasion::Finished { hint, generated };
-        if let Some((slot, request)) = self.slot.as_mut().zip(self.request.as_ref()) {
-            slot.claim(request.content());
+    pub fn end(mut self, hint: Option<SessionHint>) {
+        let Some(visit) = &mut self.0 else { return };
+        visit.occasion = Occasion::Finished(hint);
+        if let Some(cached) = visit.usage.cached.filter(|_| visit.request.traits.files.is_some()) {
+            visit.request.instance.check_hit(visit.reuse.least, cached);
         }
     }
 }
 
 impl Drop for SlotTurn {
     fn drop(&mut self) {
-        let (Some(mut slot), Some(request)) = (self.slot.take(), self.request.take()) else { return };
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        if slot.is_own() && request.binding.is_some() {
-            slot.begin_saving();
-            let (occasion, ticket) = (self.occasion, request.shared.saves.enter());
-            runtime.spawn(async move { request.save(&mut slot, occasion, ticket).await });
-        }
+        let (Some(mut visit), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) else { return };
+        visit.slot.set_saving(true);
+        let ticket = visit.request.instance.shared.saves.enter();
+        runtime.spawn(async move { visit.save(ticket).await });
     }
 }

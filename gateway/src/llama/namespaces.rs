@@ -1,13 +1,12 @@
-//! Chooses a tenant's namespace for an identity, by the rules of the other connectors (docs/identity.md), and keeps it.
+//! Chooses a tenant's namespace for an identity (docs/identity.md), and keeps it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, bail};
-use kvkeep_client::ErrorKind::Refused;
-use kvkeep_client::{Call, Namespace};
-use kvkeep_core::{ErrorKind, KvLayout};
+use anyhow::{Context as _, Result, bail, ensure};
+use kvkeep_client::Call;
+use kvkeep_client::identity::{Claim, MAX_STEM_BYTES, ProbeDistance};
 use parking_lot::Mutex;
 
 use super::identity::Identity;
@@ -16,16 +15,10 @@ use super::warnings::Warnings;
 use super::weights::digest_of;
 use crate::tenants::Tenant;
 
-/// The weights id that `kvkeepctl namespace drop-blocks` leaves behind.
-const RETIRED: &str = "retired";
-/// The number changes with the probe's tokens and with the format of a sketch.
-const PROBE_NOTE: &str = "llama.cpp probe 1";
+/// Rounding moves the few tokens of a late probe up to twice as far as the short probe.
+const LATE_FACTOR: f64 = 3.0;
 /// Most namespaces for engines that differ only in their probes.
 const MAX_VARIANTS: u8 = 8;
-/// A choice needs two rounds, and one more for each gateway that takes the same name a moment earlier.
-const MAX_ROUNDS: usize = 8;
-/// A name has at most 256 bytes with its suffixes.
-const MAX_STEM_BYTES: usize = 230;
 /// Limit for all calls of one choice.
 const CHOICE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A request waits this long for a choice, which then continues in the background.
@@ -100,70 +93,35 @@ impl Binding {
 
     /// The engine does not report all its settings, so another probe means another configuration, and not a fault.
     async fn choose(&self) -> Result<Store> {
-        let Self { identity, tolerance, .. } = self;
-        let (layout, sketch) = (layout_of(identity), identity.probe.encode());
+        let Self { tenant, identity, tolerance, .. } = self;
+        let (layout, call) = (layout_of(identity), Call::default());
+        let stem = &identity.name[..identity.name.floor_char_boundary(MAX_STEM_BYTES)];
         for variant in 0..MAX_VARIANTS {
             let configuration = digest_of(&[identity.configuration.as_bytes(), &[variant]]);
-            let owner = format!("{configuration}:{}", identity.weights);
-            let (name, namespace) = self.namespace_of(&layout, &configuration, &owner).await?;
-            let stored = namespace.note(PROBE_NOTE, Some(&sketch), &Call::default()).await?;
-            let distance = stored.map_or(0.0, |stored| identity.probe.distance(&stored));
-            if distance <= *tolerance {
-                let tenant = self.tenant.name.as_deref();
-                tracing::info!(tenant, "the KV cache is in namespace {name}, whose probe differs by {distance:.4}");
-                return Ok(Store::new(namespace, Arc::clone(identity), &owner));
-            }
+            let suffix = digest_of(&[configuration.as_bytes(), &layout.fingerprint().0]);
+            let claim = Claim::new(stem, &layout, &configuration, &identity.weights, &suffix)?;
+            let chosen = claim.choose(&tenant.client, &call).await?;
+            let name = &chosen.name;
+            let namespace = tenant.register(name, &layout, &chosen.weights_id).await?;
+            ensure!(namespace.weights_current, "the blocks of namespace {name} have just been dropped");
+            let results = identity.probe.compare(&namespace, *tolerance, LATE_FACTOR * tolerance, &call).await?;
+            let Some(ProbeDistance { length, distance, tolerance, .. }) =
+                results.iter().find(|each| each.is_mismatch())
+            else {
+                let (early, late) =
+                    (results[0].distance, results[1..].iter().map(|each| each.distance).reduce(f64::max));
+                let late = late.map(|late| format!(", and by {late:.4} at late positions")).unwrap_or_default();
+                let tenant = tenant.name.as_deref();
+                tracing::info!(tenant, "the KV cache is in namespace {name}, whose probe differs by {early:.4}{late}");
+                return Ok(Store::new(namespace, Arc::clone(identity), &chosen.owner));
+            };
+            let near = length.map(|length| format!(" near position {length}")).unwrap_or_default();
             let cause = anyhow::anyhow!(
-                "its probe differs from that of namespace {name} by {distance:.3}, and the tolerance is {tolerance}. If its \
+                "its probe differs from that of namespace {name} by {distance:.3}{near}, and the tolerance is {tolerance:.3}. If its \
                  settings are the same and this is only rounding, raise --probe-tolerance"
             );
             self.warnings.warn("the engine gets a namespace of its own", &cause);
         }
         bail!("the probe matches none of {MAX_VARIANTS} namespaces: remove unused ones, or pass another --namespace")
-    }
-
-    async fn namespace_of(&self, layout: &KvLayout, configuration: &str, owner: &str) -> Result<(String, Namespace)> {
-        let Identity { name, weights, .. } = &*self.identity;
-        let fingerprint = layout.fingerprint().0;
-        let suffix = digest_of(&[configuration.as_bytes(), &fingerprint]);
-        let name = &name[..name.floor_char_boundary(MAX_STEM_BYTES)];
-        let stem = format!("{name}@{}", &suffix[..12]);
-        let names = [name.to_owned(), stem.clone(), format!("{stem}-{}", &weights[..12])];
-        let (client, call) = (&self.tenant.client, Call::default());
-        for _ in 0..MAX_ROUNDS {
-            let mut existing = client.admin().namespaces(&call).await?;
-            // An administrator sees those of all tenants.
-            existing.retain(|listed| listed.tenant == client.hello().tenant && names.contains(&listed.name));
-            let usable = || existing.iter().filter(|listed| listed.fingerprint[..] == fingerprint);
-            let attempt = async {
-                if let Some(own) = usable().find(|listed| listed.weights_id.split('+').next() == Some(owner)) {
-                    let namespace = self.tenant.register(&own.name, layout, &own.weights_id).await?;
-                    return Ok(namespace.weights_current.then(|| (own.name.clone(), namespace)));
-                }
-                for retired in usable().filter(|listed| listed.weights_id == RETIRED) {
-                    let namespace = self.tenant.register(&retired.name, layout, RETIRED).await?;
-                    if namespace.weights_current
-                        && namespace.note("owner", Some(owner), &call).await?.as_deref() == Some(owner)
-                    {
-                        // The version keeps an archive from returning the dropped blocks of the same identity.
-                        namespace.update_weights(&format!("{owner}+{}", retired.weights_version), &call).await?;
-                        return Ok(None);
-                    }
-                }
-                if let Some(free) = names.iter().find(|name| existing.iter().all(|listed| listed.name != **name)) {
-                    self.tenant.register(free, layout, owner).await?;
-                }
-                Ok::<_, kvkeep_client::Error>(None)
-            };
-            match attempt.await {
-                Ok(Some(chosen)) => return Ok(chosen),
-                Ok(None) => {}
-                Err(error) => match error.kind() {
-                    Refused(ErrorKind::StaleWeights | ErrorKind::LayoutMismatch | ErrorKind::Conflict) => {}
-                    _ => return Err(error.into()),
-                },
-            }
-        }
-        bail!("the namespaces {} belong to other engines: pass another --namespace", names.join(", "))
     }
 }

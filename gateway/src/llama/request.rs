@@ -1,6 +1,7 @@
 //! Fills the slot of a request before the engine gets it.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -8,49 +9,60 @@ use kvkeep_client::{Call, SessionHint};
 use kvkeep_core::RequestInfo;
 use serde_json::{Map, Value};
 
-use super::Shared;
+use super::content::{Content, OPENING_TOKENS, Reuse, common_length};
 use super::instance::Instance;
-use super::keys::Keys;
+use super::keys::BLOCK_TOKENS;
 use super::namespaces::Binding;
-use super::prompt::system_tokens;
+use super::prompt::question_starts;
+use super::server::Prefill;
+use super::stops::{Itinerary, Landmarks, STATE_EVERY};
 use super::store::{Found, Store};
-use super::table::{Content, Reservation, common_length};
+use super::table::Reservation;
+use super::traits::Traits;
+use super::usage::Usage;
 use crate::turn::Turn;
 
-/// Limit for all lookups of a request.
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 /// Loading may take this much longer than the probe suggests for computing, since later tokens are slower.
 const LOAD_GRACE: Duration = Duration::from_secs(2);
 /// A low estimate for a restore, which replaces the whole slot even if it adds only a few tokens.
 const RESTORE_BYTES_PER_SECOND: f64 = 500e6;
-/// A state within a prompt is saved if it is at least this many tokens after the former one.
-const STATE_EVERY: usize = 256;
-/// The last tokens of a prompt open the answer, and many templates write them differently in the next turn.
-const OPENING_TOKENS: usize = 8;
-/// The engine keeps a state of its own this many tokens before the end of a prompt.
-const CHECKPOINT_TOKENS: usize = 4;
-const NOT_RESTORED: &str = "a stored KV cache was not restored";
+/// A restore that is estimated to take less is always worth it.
+const NEGLIGIBLE: Duration = Duration::from_millis(10);
+/// Builds that hide their checkpoints leave out those within this many tokens of another, so a stored state that near is as good.
+const CHECKPOINT_SPACING: usize = 64;
 
-/// Why a slot is saved.
+/// What the parts of a request's handling share.
+pub struct Request {
+    pub instance: Arc<Instance>,
+    pub traits: Arc<Traits>,
+    /// `None`: nothing is loaded or saved.
+    pub binding: Option<Arc<Binding>>,
+    pub turn: Turn,
+    /// Empty if the request has no token ids.
+    pub prompt: Vec<u32>,
+    /// The client chooses how many tokens a context shift drops.
+    pub sizes_shifts: bool,
+}
+
+/// How a request has left its slot.
 #[derive(Clone, Copy)]
 pub enum Occasion {
-    Finished {
-        hint: Option<SessionHint>,
-        /// The length of the answer, if the reply has stated it.
-        generated: Option<usize>,
-    },
+    Finished(Option<SessionHint>),
     /// The client has left, or the prompt is computed only in part so far.
     Unfinished,
 }
 
-/// What the parts of a request's handling share.
-pub struct Request {
-    pub shared: Arc<Shared>,
-    pub instance: Arc<Instance>,
-    /// `None`: nothing is loaded or saved.
-    pub binding: Option<Arc<Binding>>,
-    pub turn: Turn,
-    pub prompt: Arc<[u32]>,
+/// The stay of a request in a slot.
+pub struct Visit {
+    pub request: Arc<Request>,
+    pub slot: Reservation,
+    pub usage: Usage,
+    pub occasion: Occasion,
+    /// What the engine takes from the slot at its next call.
+    pub reuse: Reuse,
+    /// The length of the last stored state, and those whose states are still to be stored.
+    pub stored: usize,
+    pub marks: Vec<usize>,
 }
 
 impl Request {
@@ -63,127 +75,203 @@ impl Request {
         Call { info, compute_us_per_token: token_time as u32, ..Call::default() }
     }
 
-    /// Returns what the slot contains at least, once the engine has answered.
-    pub fn content(&self) -> Content {
-        Content::at_least(Arc::clone(&self.prompt), self.prompt.len())
+    pub fn warn(&self, consequence: &'static str, cause: &anyhow::Error) {
+        self.instance.shared.warnings.warn(consequence, cause);
+    }
+}
+
+impl Visit {
+    pub fn new(request: Request, slot: Reservation) -> Self {
+        let (usage, reuse, stored, marks) = Default::default();
+        Self { request: Arc::new(request), slot, usage, occasion: Occasion::Unfinished, reuse, stored, marks }
     }
 
-    /// The engine must compute the last token, to get its logits.
-    fn reusable(&self) -> &[u32] {
-        &self.prompt[..self.prompt.len() - 1]
+    /// Gives the slot the most that the engine or KVKeep has of the prompt. Returns whether the engine may reuse the slot.
+    pub async fn prepare(&mut self, body: &Map<String, Value>) -> bool {
+        let request = Arc::clone(&self.request);
+        let Request { instance, traits, prompt, .. } = &*request;
+        let wants_cache = body.get("cache_prompt") != Some(&Value::Bool(false));
+        let content = &self.slot.known.content;
+        if prompt.is_empty() {
+            let is_safe = self.slot.is_own() && content.suits_any_prompt(traits);
+            if !is_safe {
+                self.slot.disown();
+            }
+            return is_safe && wants_cache;
+        }
+        let common = if self.slot.is_own() { common_length(&content.tokens, prompt) } else { 0 };
+        // The state after an answer is stored, or on its way.
+        self.stored = if common == content.length() { common } else { 0 };
+        let reuse = content.reuse(&prompt[..self.cut().unwrap_or(prompt.len())], traits);
+        let is_useful = |reuse: &Reuse| reuse.most > 0 || !instance.fears_swaps(traits, prompt);
+        match reuse.filter(|reuse| self.slot.is_own() && wants_cache && is_useful(reuse)) {
+            Some(reuse) => self.reuse = reuse,
+            None => self.empty().await,
+        }
+        if !wants_cache {
+            return false;
+        }
+        let mut plan = Itinerary::default();
+        if let Some(at) = self.fill(common).await.filter(|_| traits.has_state()) {
+            plan = self.plan(at, body).await;
+        }
+        if let Some(cut) = self.cut().filter(|cut| plan.stops.range(..=*cut).next().is_none()) {
+            plan.stops.insert(cut, false);
+        }
+        self.marks = plan.marks;
+        for (length, is_saved) in plan.stops {
+            if let Err(error) = self.compute(length, body).await {
+                request.warn("a prompt is computed from its start", &error);
+                self.empty().await;
+                break;
+            }
+            if is_saved {
+                self.save(instance.shared.saves.enter()).await;
+            }
+        }
+        self.slot.is_own() && (self.slot.known.content.length() > 0 || !instance.fears_swaps(traits, prompt))
     }
 
-    async fn find(&self, store: &Store, keys: &Keys<'_>) -> Result<Found> {
-        // The call's own deadline would look like a miss. A server waits for other nodes for at most 3/4 of it.
-        let call = self.call().within(LOOKUP_TIMEOUT * 6 / 5);
-        let found = tokio::time::timeout(LOOKUP_TIMEOUT, store.find(keys, &call)).await;
-        found.with_context(|| format!("KVKeep has not answered within {LOOKUP_TIMEOUT:?}"))?
+    /// Returns where the slot must be cut first, so that the engine does not replace it with something that must not be reused.
+    fn cut(&self) -> Option<usize> {
+        let (Request { instance, traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
+        (instance.fears_swaps(traits, prompt) && content.may_be_swapped(prompt, traits.swaps))
+            .then(|| common_length(&content.tokens, prompt))
     }
 
-    /// Returns the number of tokens that the engine probably does not compute with this content.
-    pub fn cached_in(&self, content: &Content, has_state: bool) -> usize {
-        let common = common_length(&content.tokens, self.reusable());
-        let checkpoint = content.prompt_tokens.saturating_sub(CHECKPOINT_TOKENS);
-        match has_state && common < content.tokens.len() {
-            true if common >= checkpoint => checkpoint,
-            true => 0,
-            false => common,
+    /// Afterwards, the slot is the tenant's if it is certainly empty.
+    async fn empty(&mut self) {
+        let Request { instance, traits, .. } = &*self.request;
+        let is_empty = self.slot.known.is_confirmed && self.slot.known.content.length() == 0;
+        self.reuse = Reuse::default();
+        self.slot.disown();
+        if traits.files.is_some() && (is_empty || instance.server.erase(self.slot.id).await.is_ok()) {
+            self.slot.claim(Content::default());
         }
     }
 
-    /// Restores what KVKeep has beyond the slot's content. Returns whether the engine must reuse the slot.
-    pub async fn fill(self: &Arc<Self>, slot: &mut Reservation, body: &Map<String, Value>) -> bool {
-        let Some(binding) = &self.binding else { return false };
-        let (mut is_filled, mut stored) = (false, None);
-        let began = Instant::now();
+    /// Restores what KVKeep has, if that is better than the slot's content. `None`: KVKeep is not available.
+    async fn fill(&mut self, common: usize) -> Option<Landmarks> {
+        let request = Arc::clone(&self.request);
+        let (binding, began) = (request.binding.as_ref()?, Instant::now());
+        // The engine must compute the last token, to get its logits.
+        let reusable = &request.prompt[..request.prompt.len() - 1];
+        let closest = request.instance.ledger.closest(self.slot.owner, reusable);
+        let branch = closest.as_ref().map_or(0, |(shared, _)| *shared).max(common);
+        let closest = closest.filter(|(shared, _)| *shared > self.reuse.least).map(|(_, closest)| closest);
         // After a restart of KVKeep or the loss of a block, a second lookup finds what is left.
-        for _ in 0..2 {
-            if began.elapsed() > LOAD_GRACE {
-                break;
+        for attempt in 0..2 {
+            let store = binding.store(false).await.filter(|_| attempt == 0 || began.elapsed() < LOAD_GRACE)?;
+            if let Some(closest) = &closest {
+                let patience = store.compute_time(branch - self.reuse.least) + LOAD_GRACE / 4;
+                let _ = tokio::time::timeout(patience, closest.storing.cancelled()).await;
             }
-            let Some(store) = binding.store(false).await else { return false };
-            let keys = store.keys(self.reusable());
-            let found = match self.find(&store, &keys).await {
+            let neighbour = closest.as_ref().map_or(&[][..], |closest| &closest.content.tokens);
+            let found = match store.find(reusable, neighbour, &request.call()).await {
                 _ if !store.is_current() => continue,
                 Ok(found) => found,
                 Err(error) => {
                     binding.fail(&error);
-                    return false;
+                    return None;
                 }
             };
-            let cached = self.cached_in(&slot.content, store.identity.geometry.has_state);
-            let bytes = found.tokens * store.identity.geometry.token_bytes();
-            let gain = store.compute_time(found.tokens.saturating_sub(cached));
-            if found.tokens > cached && (cached == 0 || gain.as_secs_f64() > bytes as f64 / RESTORE_BYTES_PER_SECOND) {
-                match self.restore(&store, &keys, found, slot, gain + LOAD_GRACE).await {
-                    Ok(()) => is_filled = true,
-                    Err(error) => {
-                        self.shared.warnings.warn(NOT_RESTORED, &error);
-                        continue;
-                    }
-                }
+            if let Some(cause) = &found.refusal {
+                request.warn("a stored KV cache is computed again", cause);
             }
-            stored = store.identity.geometry.has_state.then_some(found.tokens);
-            break;
-        }
-        if let Some(stored) = stored {
-            match self.save_states(slot, stored, body).await {
-                Ok(has_computed) => is_filled |= has_computed,
-                Err(error) => self.shared.warnings.warn("a state within a prompt was not saved", &error),
+            if self.is_worth(&store, found.tokens)
+                && let Err(error) = self.restore(&store, &found).await
+            {
+                request.warn("a stored KV cache was not restored", &error);
+                continue;
             }
+            self.stored = self.stored.max(found.tokens);
+            return Some(Landmarks { stored: self.stored, blocks: found.blocks, branch, ..Landmarks::default() });
         }
-        is_filled && slot.is_own()
+        None
     }
 
-    async fn restore(
-        &self,
-        store: &Store,
-        keys: &Keys<'_>,
-        found: Found,
-        slot: &mut Reservation,
-        limit: Duration,
-    ) -> Result<()> {
-        let Shared { server, folder, .. } = &*self.shared;
-        slot.check_exclusive()?;
-        let (name, call) = (folder.new_name(slot.id), self.call().within(limit));
-        let loaded = tokio::time::timeout(limit, store.load(keys, found, name.create()?, &call)).await;
+    fn is_worth(&self, store: &Store, stored: usize) -> bool {
+        let (Request { traits, prompt, .. }, Reuse { least, most }) = (&*self.request, self.reuse);
+        let doubt = if traits.hides_checkpoints() { CHECKPOINT_SPACING } else { 0 };
+        // A restore costs the checkpoints of the slot.
+        let margin = if traits.has_state() && least > 0 { BLOCK_TOKENS } else { 0 };
+        let seconds = (stored * store.identity.geometry.token_bytes()) as f64 / RESTORE_BYTES_PER_SECOND;
+        let is_faster = seconds < (store.compute_time(stored.saturating_sub(least)) + NEGLIGIBLE).as_secs_f64();
+        let is_other = least == 0 || (stored > least + 1 && !self.slot.known.content.is_similar(prompt));
+        stored > least + margin && stored + doubt >= most && (is_faster || is_other)
+    }
+
+    async fn restore(&mut self, store: &Store, found: &Found) -> Result<()> {
+        let request = Arc::clone(&self.request);
+        let (Request { instance, traits, prompt, .. }, id) = (&*request, self.slot.id);
+        let (server, tokens) = (&instance.server, &prompt[..found.tokens]);
+        let limit = store.compute_time(found.tokens - self.reuse.least) + LOAD_GRACE;
+        self.slot.check_exclusive()?;
+        let (name, call) = (instance.folder.new_name(id), request.call().within(limit));
+        let loaded = tokio::time::timeout(limit, store.load(tokens, found, name.create()?, &call)).await;
         loaded.with_context(|| format!("{} tokens were not loaded within {limit:?}", found.tokens))??;
         // If this request ends before the confirmation, the slot may have the KV cache of other weights.
-        slot.disown();
-        if store.identity.geometry.has_state {
-            // A restore leaves the engine's checkpoints of the former content in place, and it would go back to them.
-            server.compute(slot.id, &self.prompt[..1], false).await?;
+        self.slot.disown();
+        let restored = async {
+            if traits.hides_checkpoints() {
+                // A restore leaves the checkpoints of the former content in place, and the engine would go back to them.
+                server.compute(id, &prompt[..1], false).await?;
+            }
+            if let Err(error) = server.restore(id, &name.name, found.tokens).await {
+                // In a unified KV cache, a request would make room like this, but a restore does not.
+                if store.identity.geometry.is_unified() != Some(true) {
+                    return Err(error);
+                }
+                for idle in instance.table.try_reserve(self.slot.owner, false) {
+                    server.recall(Some(idle.id), &[], 1).await?;
+                    server.erase(idle.id).await?;
+                }
+                server.restore(id, &name.name, found.tokens).await?;
+            }
+            store.identity.confirm(server).await
+        };
+        if let Err(error) = restored.await {
+            self.empty().await;
+            return Err(error);
         }
-        server.restore(slot.id, &name.name, found.tokens).await?;
-        store.identity.confirm(server).await?;
-        slot.claim(Content::at_least(self.prompt[..found.tokens].into(), 0));
-        tracing::debug!(slot = slot.id, tokens = found.tokens, "restored a slot");
+        self.slot.claim(Content { tokens: tokens.into(), floor: found.tokens, ..Content::default() });
+        self.reuse = Reuse::exactly(found.tokens);
+        tracing::debug!(slot = id, tokens = found.tokens, "restored a slot");
         Ok(())
     }
 
-    /// A state cannot be cut, so this computes the prompt up to the places where others will branch off, and saves it there: after the
-    /// system messages, and before the answer. Returns whether it has computed anything.
-    async fn save_states(
-        self: &Arc<Self>,
-        slot: &mut Reservation,
-        mut stored: usize,
-        body: &Map<String, Value>,
-    ) -> Result<bool> {
-        let last = self.prompt.len().saturating_sub(OPENING_TOKENS);
-        if last < stored + STATE_EVERY {
-            return Ok(false);
+    async fn plan(&self, mut at: Landmarks, body: &Map<String, Value>) -> Itinerary {
+        let (Request { instance, traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
+        if prompt.len() >= at.stored + STATE_EVERY || at.blocks > at.stored || at.branch > at.stored + BLOCK_TOKENS {
+            at.questions = question_starts(&instance.server, body, prompt).await;
         }
-        slot.check_exclusive()?;
-        let system = common_length(&system_tokens(&self.shared.server, body).await, &self.prompt);
-        let (cached, mut has_computed) = (self.cached_in(&slot.content, true), false);
-        for length in [system.min(last), last] {
-            if length >= stored + STATE_EVERY && length > cached {
-                self.shared.server.compute(slot.id, &self.prompt[..length], slot.is_own()).await?;
-                slot.claim(Content::at_least(self.prompt[..length].into(), length));
-                self.save(slot, Occasion::Unfinished, self.shared.saves.enter()).await;
-                (stored, has_computed) = (length, true);
-            }
+        at.last_batch = prompt.len().saturating_sub(instance.batch_tokens.load(Ordering::Relaxed));
+        let mut plan = Itinerary::plan(prompt, at, content, self.reuse, traits);
+        let is_restored = content.floor > 0 && content.floor == content.length();
+        if traits.hides_checkpoints() && is_restored && content.floor + CHECKPOINT_SPACING < at.last_batch {
+            // A short batch turns the restored state into a checkpoint.
+            plan.stops.entry(content.floor + 1).or_insert(false);
         }
-        Ok(has_computed)
+        tracing::debug!(slot = self.slot.id, reuse = ?self.reuse, ?plan, "planned the states of a prompt");
+        plan
+    }
+
+    /// Has the engine compute the prompt up to `length`.
+    async fn compute(&mut self, length: usize, body: &Map<String, Value>) -> Result<()> {
+        let (Request { instance, traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
+        let reuses = self.slot.is_own() && !content.tokens.is_empty();
+        let options = Prefill { reuses, reports_batches: traits.has_state(), adapters: body.get("lora") };
+        let done = instance.server.prefill(self.slot.id, &prompt[..length], &options).await?;
+        instance.check_hit(self.reuse.least.min(length - 1), done.cached);
+        if let [_, .., start, last] = done.batches[..]
+            && last + OPENING_TOKENS == length
+        {
+            instance.batch_tokens.store(last - start, Ordering::Relaxed);
+        }
+        self.usage.add_ahead(length.saturating_sub(done.cached), done.time);
+        let places = done.batches.iter().map(|start| *start..=*start);
+        self.slot.claim(content.continued(&prompt[..length], done.cached, places));
+        self.reuse = Reuse::exactly(length);
+        Ok(())
     }
 }

@@ -12,14 +12,15 @@ use kvkeep_client::{Call, SessionHint};
 use kvkeep_core::types::Hint;
 use kvkeep_core::{Durability, ErrorKind};
 use tokio::sync::{OwnedSemaphorePermit, watch};
+use tokio_util::sync::DropGuard;
 
-use super::format::SlotFile;
-use super::identity::saved_file;
+use super::content::{Content, OPENING_TOKENS, common_length};
+use super::format::state::Dissection;
 use super::keys::BLOCK_TOKENS;
 use super::namespaces::Binding;
-use super::request::{Occasion, Request};
-use super::store::{SavedKeys, Store};
-use super::table::{Content, Reservation, common_length};
+use super::request::{Occasion, Request, Visit};
+use super::seating::read_slot;
+use super::store::{SavedKeys, Source, Store};
 use crate::turn::CacheSession;
 
 /// Limit for each call of a save to KVKeep.
@@ -64,73 +65,109 @@ impl Drop for Ticket {
     }
 }
 
-/// A file that the engine has written, of which the first `length` tokens may be stored.
+/// A file that the engine has written, and the lengths at which it is stored.
 struct Snapshot {
-    file: Arc<SlotFile>,
-    length: usize,
+    saved: Arc<Dissection>,
+    sources: Vec<Source>,
     _place: OwnedSemaphorePermit,
+    _storing: DropGuard,
+}
+
+impl Visit {
+    /// Returns when the engine has written the slot's file. Storing it continues in the background.
+    pub async fn save(&mut self, ticket: Ticket) {
+        let (request, occasion) = (Arc::clone(&self.request), self.occasion);
+        match self.snapshot().await {
+            Ok(Some((binding, store, snapshot))) => drop(tokio::spawn(async move {
+                if let Err(error) = request.store(&binding, store, snapshot, occasion, ticket).await {
+                    request.warn(NOT_SAVED, &error);
+                }
+            })),
+            Err(error) if !request.prompt.is_empty() => request.warn(NOT_SAVED, &error),
+            _ => {}
+        }
+    }
+
+    async fn snapshot(&mut self) -> Result<Option<(Arc<Binding>, Arc<Store>, Snapshot)>> {
+        let request = Arc::clone(&self.request);
+        let Request { instance, traits, binding, .. } = &*request;
+        let Some(saved) = self.look().await? else { return Ok(None) };
+        let storing = instance.ledger.add(self.slot.owner, self.slot.known.content.clone());
+        let Some((binding, identity)) = binding.clone().zip(instance.identity()) else { return Ok(None) };
+        identity.confirm(&instance.server).await?;
+        self.slot.set_saving(false);
+        let length = match self.slot.known.content.spoiled_from {
+            Some(spoiled) if spoiled == 0 || traits.has_state() => return Ok(None),
+            spoiled => spoiled.unwrap_or(saved.last.tokens),
+        };
+        let marks = self.marks.extract_if(.., |mark| *mark <= length);
+        let mut sources: Vec<_> = marks.filter_map(|mark| Source::near(mark, &saved, traits)).collect();
+        sources.retain(|source| source.tokens > self.stored);
+        sources.push(Source { tokens: length, checkpoint: None });
+        sources.sort_by_key(|source| source.tokens);
+        sources.dedup_by_key(|source| source.tokens);
+        let Some(store) = binding.store(false).await else { return Ok(None) };
+        let place = tokio::time::timeout(PLACE_PATIENCE, Arc::clone(&instance.files).acquire_owned()).await;
+        let place = place.ok().context("KVKeep stores the slot files more slowly than the engine saves them")??;
+        Ok(Some((binding, store, Snapshot { saved: Arc::new(saved), sources, _place: place, _storing: storing })))
+    }
+
+    /// Learns what the request has left in the slot. Returns the file, if that is the request's work.
+    async fn look(&mut self) -> Result<Option<Dissection>> {
+        let Request { instance, traits, prompt, .. } = &*self.request;
+        let is_finished = matches!(self.occasion, Occasion::Finished(_));
+        self.slot.known.is_confirmed = false;
+        // A refused request leaves the slot as it was.
+        if !is_finished && !self.slot.is_own() {
+            return Ok(None);
+        }
+        let status = instance.server.slots().await.into_iter().nth(self.slot.id);
+        let (task, generated) = status.map_or((None, None), |status| (status.task, status.generated));
+        // The engine may still be generating for a client that has left.
+        let (before, generated) =
+            (&self.slot.known.content, self.usage.generated.or(generated).filter(|_| is_finished));
+        let (content, saved) = if let Some(files) = &traits.files {
+            let Some(saved) = read_slot(instance, files, &self.slot).await? else {
+                ensure!(!is_finished, "the engine has emptied the slot first: start it with --parallel N");
+                return Ok(None);
+            };
+            let (tokens, common) = (&saved.file.tokens[..], common_length(&saved.file.tokens, prompt));
+            if !is_finished && *before.tokens == *tokens {
+                (before.clone().showing(&saved), (common == tokens.len()).then_some(saved))
+            } else {
+                let (least, most) = self.usage.cached.map_or((0, self.reuse.most), |cached| (cached, cached));
+                let end = if prompt.is_empty() { tokens.len() } else { common.saturating_sub(OPENING_TOKENS) };
+                let mut content = before.continued(tokens, most, [least..=end.max(least)].into_iter());
+                content.spoiled_from = match common < tokens.len().min(prompt.len()) {
+                    // The context was shifted, or a client of the engine has used the slot.
+                    true => Some(0),
+                    false => self.request.may_be_shifted(tokens.len(), generated).then_some(common),
+                };
+                (content.showing(&saved), Some(saved))
+            }
+        } else {
+            let seen = if is_finished { prompt.len() } else { common_length(&before.tokens, prompt) };
+            let (context, generated) = (instance.props.context, generated.filter(|_| seen > 0));
+            let unseen =
+                generated.filter(|count| seen + count < context).map_or(context, |count| count.saturating_sub(1));
+            (Content { tokens: prompt[..seen].into(), unseen, ..Content::default() }, None)
+        };
+        self.slot.claim(content);
+        (self.slot.known.task, self.slot.known.is_confirmed) = (task, true);
+        Ok(saved)
+    }
 }
 
 impl Request {
-    /// Returns when the engine has written the slot's file. Storing it continues in the background.
-    pub async fn save(self: &Arc<Self>, slot: &mut Reservation, occasion: Occasion, ticket: Ticket) {
-        let Some(binding) = self.binding.clone() else { return };
-        let Some(store) = binding.store(false).await else { return };
-        let snapshot = match self.snapshot(&store, slot, occasion).await {
-            Ok(Some(snapshot)) => snapshot,
-            Ok(None) => return,
-            Err(error) => return self.shared.warnings.warn(NOT_SAVED, &error),
-        };
-        let this = Arc::clone(self);
-        tokio::spawn(async move {
-            if let Err(error) = this.store(&binding, store, snapshot, occasion, ticket).await {
-                this.shared.warnings.warn(NOT_SAVED, &error);
-            }
-        });
-    }
-
-    async fn snapshot(&self, store: &Store, slot: &mut Reservation, occasion: Occasion) -> Result<Option<Snapshot>> {
-        let (server, prompt) = (&self.shared.server, &self.prompt);
-        let place = tokio::time::timeout(PLACE_PATIENCE, Arc::clone(&self.instance.files).acquire_owned()).await;
-        let place = place.ok().context("KVKeep stores the slot files more slowly than the engine saves them")??;
-        let file = saved_file(server, slot, self.shared.folder.new_name(slot.id)).await?;
-        let file = file.context("the engine has emptied the slot first: start it with --parallel N")?;
-        store.identity.confirm(server).await?;
-        let identity = Arc::clone(&store.identity);
-        let file = Arc::new(tokio::task::spawn_blocking(move || SlotFile::open(file, &identity.geometry)).await??);
-        let (saved, common) = (file.tokens.len(), common_length(&file.tokens, prompt));
-        if common < saved.min(prompt.len()) {
-            // The request was refused, or the context was shifted, or a client of the engine has used the slot.
-            tracing::debug!(slot = slot.id, saved, common, "the slot does not contain its request");
-            slot.disown();
-            return Ok(None);
-        }
-        if self.may_be_shifted(slot.id, saved, occasion).await {
-            slot.disown();
-            return Ok((!store.identity.geometry.has_state).then_some(Snapshot {
-                file,
-                length: common,
-                _place: place,
-            }));
-        }
-        let is_exact = matches!(occasion, Occasion::Finished { .. });
-        slot.claim(Content { tokens: file.tokens.as_slice().into(), prompt_tokens: common, is_exact });
-        Ok(Some(Snapshot { file, length: saved, _place: place }))
-    }
-
     /// With `--context-shift`, a full context loses half of the tokens after those that are kept. If the whole prompt is kept, the token
     /// ids look like an answer, although they were computed with the lost ones.
-    async fn may_be_shifted(&self, slot: usize, saved: usize, occasion: Occasion) -> bool {
+    fn may_be_shifted(&self, saved: usize, generated: Option<usize>) -> bool {
         let prompt = self.prompt.len();
-        if saved <= prompt || 2 * (saved + 2) < self.instance.props.context + prompt {
+        if saved <= prompt || (2 * (saved + 2) < self.instance.props.context + prompt && !self.sizes_shifts) {
             return false;
         }
-        let generated = match occasion {
-            Occasion::Finished { generated: Some(generated), .. } => Some(generated),
-            _ => self.shared.server.generated(slot).await,
-        };
-        // Only a count that explains the slot's length rules a shift out, because some builds report 0 for an idle slot.
-        generated.is_none_or(|generated| !(saved - prompt..=saved - prompt + 1).contains(&generated))
+        // Only a count that fits into the slot rules a shift out, because some builds report 0 for an idle slot.
+        generated.is_none_or(|generated| !(1..=saved - prompt + 1).contains(&generated))
     }
 
     async fn store(
@@ -142,27 +179,28 @@ impl Request {
         ticket: Ticket,
     ) -> Result<()> {
         let mut call = self.call().within(CALL_TIMEOUT);
-        call.info.output_tokens = snapshot.length.saturating_sub(self.prompt.len()) as u32;
-        let hint = if let Occasion::Finished { hint, .. } = occasion { hint } else { None };
+        let length = snapshot.sources.last().map_or(0, |source| source.tokens);
+        call.info.output_tokens = length.saturating_sub(self.prompt.len()) as u32;
+        let hint = if let Occasion::Finished(hint) = occasion { hint } else { None };
         call.info.hint = hint.and_then(forecast_of);
 
-        let putting = self.shared.saves.putting.lock().await;
-        let mut saved = store.save(&snapshot.file, snapshot.length, &call).await;
+        let putting = self.instance.shared.saves.putting.lock().await;
+        let mut saved = store.save(&snapshot.saved, &snapshot.sources, &call).await;
         if saved.is_err() {
             binding.doubt();
             if let Some(chosen) = binding.store(false).await {
                 store = chosen;
-                saved = store.save(&snapshot.file, snapshot.length, &call).await;
+                saved = store.save(&snapshot.saved, &snapshot.sources, &call).await;
             }
         }
         drop(putting);
-        let tokens = snapshot.file.tokens[..snapshot.length].to_vec();
+        let tokens = snapshot.saved.file.tokens[..length].to_vec();
         // Closing the file frees its pages, which takes a while.
         tokio::task::spawn_blocking(move || drop(snapshot));
         let keys = saved?;
 
         if let Some(session) = self.turn.session.as_ref().filter(|session| session.is_stored)
-            && matches!(occasion, Occasion::Finished { .. })
+            && matches!(occasion, Occasion::Finished(_))
         {
             ensure!(
                 ticket.open.borrow().len() <= MAX_OPEN_SAVES,
@@ -173,7 +211,7 @@ impl Request {
         }
         if call.info.hint.is_some() {
             // The put has reached only the new blocks.
-            store.namespace.touch(&[keys.blocks, keys.rest].concat(), &call.uncounted()).await?;
+            store.namespace().touch(&[keys.blocks, keys.rest].concat(), &call.uncounted()).await?;
         }
         Ok(())
     }
@@ -185,12 +223,12 @@ impl Request {
         tokens: Vec<u32>,
         keys: &SavedKeys,
     ) -> Result<()> {
-        let (sessions, call) = (store.namespace.sessions(), Call::default().within(CALL_TIMEOUT));
+        let (sessions, call) = (store.namespace().sessions(), Call::default().within(CALL_TIMEOUT));
         let conversation = Conversation::new(tokens, keys.blocks.clone(), BLOCK_TOKENS as u32);
         let mut options = SaveOptions::default();
         options.replace = true;
         options.open.ttl = session.ttl;
-        options.open.durability = self.shared.args.durable.then_some(Durability::Durable);
+        options.open.durability = self.instance.shared.args.durable.then_some(Durability::Durable);
         let saved = match sessions.save(&session.id, &conversation, &options, &call).await {
             // A gateway with other flags has created the session, whose options cannot change.
             Err(error) if error.kind() == Refused(ErrorKind::Conflict) => {

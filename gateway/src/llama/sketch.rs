@@ -1,17 +1,12 @@
-//! A few sums of the probe's KV cache with fixed random signs. Unlike digests, the sketches of similar values are similar: their distance
-//! estimates that of the values.
+//! Decodes the values of a slot file for the sketches of the probe.
 
 use anyhow::Result;
 use half::{bf16, f16};
+use kvkeep_client::identity::Sketch;
 
+use super::format::spread::{Caches, Excerpt};
 use super::format::{Geometry, SlotFile};
 
-/// Layers are compared in at most this many groups, so that a sketch fits into a note.
-const MAX_BANDS: usize = 12;
-const SUMS: usize = 16;
-const BAND_BYTES: usize = 4 + 2 * SUMS;
-/// Larger values count as this one, so that a norm fits into an `f32`.
-const LARGEST: f32 = 1e30;
 /// Bytes of a state that enter the sketch of a model without attention layers.
 const MAX_STATE_BYTES: usize = 16 << 20;
 
@@ -51,98 +46,28 @@ fn values_of(kind: u32, bytes: &[u8]) -> Result<Vec<f32>> {
     Ok(values)
 }
 
-#[derive(Clone, Copy, Default)]
-struct Band {
-    norm: f64,
-    sums: [f64; SUMS],
+fn planes_of((planes, tokens, block): Excerpt<'_>) -> Result<Vec<Vec<f32>>> {
+    let (mut values, mut rest) = (Vec::new(), &block[..]);
+    for plane in planes {
+        let bytes;
+        (bytes, rest) = rest.split_at(plane.token_bytes() * tokens);
+        values.push(values_of(plane.kind, bytes)?);
+    }
+    Ok(values)
 }
 
-impl Band {
-    fn of(values: impl Iterator<Item = f32>) -> Self {
-        let mut band = Self::default();
-        // The signs are part of the stored format, so they cannot come from a library's generator.
-        let mut random = 1u64;
-        for (index, value) in values.enumerate() {
-            let value = f64::from(if value.is_nan() { 0.0 } else { value.clamp(-LARGEST, LARGEST) });
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            band.sums[index % SUMS] += if random >> 63 == 0 { value } else { -value };
-            band.norm += value * value;
-        }
-        Self { norm: band.norm.sqrt().max(f64::from(f32::MIN_POSITIVE)), ..band }
-    }
+/// Sketches the tokens from this position on, including their window layers.
+pub fn sketch_from(caches: &Caches, position: usize) -> Result<Sketch> {
+    let planes = caches.read_from(position as u32)?.into_iter().map(planes_of).collect::<Result<Vec<_>>>()?;
+    Ok(Sketch::of(&planes.concat()))
 }
 
-pub struct Sketch(Vec<Band>);
-
-impl Sketch {
-    pub fn of(file: &SlotFile, geometry: &Geometry) -> Result<Self> {
-        let count = file.tokens.len();
-        let block = file.read_blocks(0..count, count)?.concat();
-        let (mut planes, mut rest) = (Vec::new(), &block[..]);
-        for plane in geometry.planes() {
-            let bytes;
-            (bytes, rest) = rest.split_at(plane.token_bytes() * count);
-            planes.push(values_of(plane.kind, bytes)?);
-        }
-        if planes.is_empty() {
-            // A recurrent state consists of `f32` values, and of small integers that are almost 0 if they are read as such.
-            planes.push(values_of(0, &file.read_state(0, MAX_STATE_BYTES)?)?);
-        }
-        Ok(Self::of_planes(&planes))
+pub fn sketch_of(file: &SlotFile, geometry: &Geometry) -> Result<Sketch> {
+    let count = file.tokens.len();
+    let mut planes = planes_of((geometry.planes(), count, file.read_blocks(0..count, count)?.concat()))?;
+    if planes.is_empty() {
+        // A recurrent state consists of `f32` values, and of small integers that are almost 0 if they are read as such.
+        planes.push(values_of(0, &file.read_state(0, MAX_STATE_BYTES)?)?);
     }
-
-    fn of_planes(planes: &[Vec<f32>]) -> Self {
-        let bands = planes.chunks(planes.len().div_ceil(MAX_BANDS));
-        Self(bands.map(|planes| Band::of(planes.iter().flatten().copied())).collect())
-    }
-
-    /// Returns the norm of each band as `f32` and its sums divided by the norm as `f16`, in hexadecimal digits.
-    pub fn encode(&self) -> String {
-        let mut bytes = Vec::new();
-        for band in &self.0 {
-            bytes.extend((band.norm as f32).to_le_bytes());
-            bytes.extend(band.sums.iter().flat_map(|sum| f16::from_f64(sum / band.norm).to_le_bytes()));
-        }
-        hex::encode(bytes)
-    }
-
-    /// Estimates the relative difference (L2) to an encoded sketch, in the band that differs most.
-    pub fn distance(&self, encoded: &str) -> f64 {
-        let bytes = hex::decode(encoded).unwrap_or_default();
-        if bytes.len() != self.0.len() * BAND_BYTES {
-            return f64::INFINITY;
-        }
-        let distance = |(band, stored): (&Band, &[u8; BAND_BYTES])| {
-            let norm = f64::from(f32::from_le_bytes([stored[0], stored[1], stored[2], stored[3]]));
-            let sums = stored[4..].as_chunks().0.iter().map(|sum| f16::from_le_bytes(*sum).to_f64() * norm);
-            let squares: f64 = band.sums.iter().zip(sums).map(|(own, other)| (own - other).powi(2)).sum();
-            if squares.is_finite() { squares.sqrt() / band.norm.max(norm) } else { f64::INFINITY }
-        };
-        self.0.iter().zip(bytes.as_chunks().0).map(distance).fold(0.0, f64::max)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
-
-    use super::*;
-
-    #[test]
-    fn the_distance_estimates_the_change_of_the_layers_that_differ_most() {
-        let mut rng = StdRng::seed_from_u64(1);
-        let mut noise = || (0..2048).map(|_| rng.random_range(-1.0..1.0)).collect::<Vec<f32>>();
-        let mut planes: Vec<_> = (0..120).map(|_| noise()).collect();
-        let stored = Sketch::of_planes(&planes).encode();
-        assert!(stored.len() <= 960, "a note has at most 960 bytes");
-        assert!(Sketch::of_planes(&planes).distance(&stored) < 0.001);
-        for plane in &mut planes[50..60] {
-            plane.iter_mut().zip(noise()).for_each(|(value, noise)| *value += 0.1 * noise);
-        }
-        let changed = Sketch::of_planes(&planes);
-        assert!((0.05..0.15).contains(&changed.distance(&stored)), "{}", changed.distance(&stored));
-        assert_eq!(changed.distance("no sketch"), f64::INFINITY);
-        assert_eq!(changed.distance(&"f".repeat(stored.len())), f64::INFINITY);
-    }
+    Ok(Sketch::of(&planes))
 }

@@ -4,34 +4,38 @@
 //! block 0 | block 1 | ... | end | piece 0 | piece 1 | ...
 //! ```
 //! A *block* has the attention layers of 32 tokens. The *end* has a header and the attention layers of the remaining tokens, so that a
-//! conversation continues exactly where it stopped. The *pieces* have the order of the cells and then the state, if the model has one.
-//! Such a model can continue only from an end.
+//! conversation continues exactly where it stopped. The *pieces* have the state, if the model has one. Such a model can continue only
+//! from an end. Windows overlap, so most of their cells are in *slices*, which the ends share.
+
+mod ends;
+mod parts;
 
 use std::fs::File;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use kvkeep_client::{CachedPrefix, Call, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock};
-use kvkeep_core::{Group, KvLayout, MissReason, Rule, SizeRule, Topology};
+use kvkeep_client::{Call, Namespace};
+use kvkeep_core::{Group, KvLayout, Rule, SizeRule, Topology};
 use tokio::task::spawn_blocking;
 
-use super::format::{Geometry, SlotFile, to_bytes, to_numbers};
+pub use self::ends::Source;
+use self::ends::{Ends, Header};
+use self::parts::{Parts, QUERIES_PER_LOOKUP, aside};
+use super::content::common_length;
+use super::format::Geometry;
+use super::format::state::Dissection;
 use super::identity::Identity;
-use super::keys::{BLOCK_TOKENS, Keys, piece_keys};
+use super::keys::{BLOCK_TOKENS, Keys};
 
-/// Bytes of one get or put. A load keeps `LOADS_IN_FLIGHT` of them in memory, and a save one.
-const BATCH_BYTES: usize = 8 << 20;
-const LOADS_IN_FLIGHT: usize = 3;
 /// The least size of a piece, and the least limit of any part, which leaves room for the header of an end.
 const PIECE_BYTES: usize = 1 << 20;
 const MIN_PART_BYTES: usize = 1024;
-const MAX_STATE_BYTES: u64 = 16 << 30;
-/// Positions at which one call looks for an end.
-const ENDS_PER_LOOKUP: usize = 256;
-const HEADER_BYTES: usize = 16;
+const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
+/// The search for a state begins no lookup after this time.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+const MAY_BE_SPOILED: &str = "KVKeep 0.3 has stored it, which could store wrong results of this build with --swa-full";
 
 fn part_bytes(geometry: &Geometry) -> usize {
     (BLOCK_TOKENS * geometry.token_bytes()).max(if geometry.has_state { PIECE_BYTES } else { MIN_PART_BYTES })
@@ -60,257 +64,180 @@ pub fn layout_of(identity: &Identity) -> KvLayout {
     }
 }
 
-/// The first bytes of an end.
-#[derive(Clone, Copy, Default)]
-struct Header {
-    nonce: u64,
-    state_bytes: u64,
-}
-
-impl Header {
-    fn split(end: &Bytes) -> Result<(Self, Bytes)> {
-        let [nonce, state_bytes, ..] = end.as_chunks().0 else { bail!("a stored end has only {} bytes", end.len()) };
-        let header = Self { nonce: u64::from_le_bytes(*nonce), state_bytes: u64::from_le_bytes(*state_bytes) };
-        ensure!(header.state_bytes <= MAX_STATE_BYTES, "a stored state exceeds {MAX_STATE_BYTES} bytes");
-        Ok((header, end.slice(HEADER_BYTES..)))
-    }
-
-    fn before(self, rest: &[u8]) -> Vec<u8> {
-        [&self.nonce.to_le_bytes(), &self.state_bytes.to_le_bytes(), rest].concat()
-    }
-}
-
 /// The longest stored beginning of a prompt.
-#[derive(Clone, Copy, Default)]
+#[derive(Default)]
 pub struct Found {
     pub tokens: usize,
-    has_end: bool,
+    /// The tokens in stored blocks, which a model with a state cannot use without one.
+    pub blocks: usize,
+    /// Why something longer is not used.
+    pub refusal: Option<anyhow::Error>,
+    tail: Option<Tail>,
+    is_doubtful: bool,
+}
+
+/// The key of the part that begins with the tokens after the whole blocks.
+enum Tail {
+    End(Bytes),
+    Block(Bytes),
 }
 
 /// The keys under which a file was saved.
 pub struct SavedKeys {
     pub blocks: Vec<Bytes>,
-    /// The end and its pieces.
+    /// The last end and its state.
     pub rest: Vec<Bytes>,
 }
 
 pub struct Store {
-    pub namespace: Namespace,
     pub identity: Arc<Identity>,
-    owner: String,
+    parts: Parts,
+    /// What the keys begin with.
+    root: String,
+    /// The root of KVKeep 0.3, if it let this build compute from cut windows. Nothing is added there.
+    doubtful_root: Option<String>,
     server_epoch: u64,
-    part_bytes: usize,
+}
+
+/// The call's own deadline would look like a miss.
+async fn in_time<T>(lookup: impl Future<Output = Result<T>>) -> Result<T> {
+    let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await;
+    found.with_context(|| format!("KVKeep has not answered within {LOOKUP_TIMEOUT:?}"))?
+}
+
+/// A server waits for other nodes for at most 3/4 of a call's time.
+fn for_lookup(call: &Call) -> Call {
+    call.clone().within(LOOKUP_TIMEOUT * 6 / 5)
 }
 
 impl Store {
     pub fn new(namespace: Namespace, identity: Arc<Identity>, owner: &str) -> Self {
-        let (server_epoch, part_bytes) = (namespace.client().server_epoch(), part_bytes(&identity.geometry));
-        Self { namespace, identity, owner: owner.to_owned(), server_epoch, part_bytes }
+        let (server_epoch, max_bytes) = (namespace.client().server_epoch(), part_bytes(&identity.geometry));
+        let (root, doubtful_root) = match identity.traits.window.is_some_and(|window| window.is_trimmed) {
+            true => (format!("{owner}/2"), Some(owner.to_owned())),
+            false => (owner.to_owned(), None),
+        };
+        Self { identity, parts: Parts { namespace, max_bytes }, root, doubtful_root, server_epoch }
+    }
+
+    pub fn namespace(&self) -> &Namespace {
+        &self.parts.namespace
     }
 
     /// A server that has restarted without its data can give the number of the namespace to another one.
     pub fn is_current(&self) -> bool {
-        self.namespace.client().server_epoch() == self.server_epoch
+        self.namespace().client().server_epoch() == self.server_epoch
     }
 
-    pub fn keys<'a>(&self, tokens: &'a [u32]) -> Keys<'a> {
-        Keys::new(&self.owner, tokens)
+    fn ends<'a>(&'a self, keys: &'a Keys<'a>, call: &'a Call) -> Result<Ends<'a>> {
+        let traits = &self.identity.traits;
+        let files = traits.files.as_ref().context("the engine has no slot files")?;
+        Ok(Ends { parts: &self.parts, traits, files, keys, call })
     }
 
-    fn batch(&self) -> usize {
-        (BATCH_BYTES / self.part_bytes).max(1)
-    }
-
-    /// Returns the keys of the pieces with the order of the cells, and of those with the state.
-    fn pieces(&self, end: &[u8], header: Header, tokens: usize) -> (Vec<Bytes>, Vec<Bytes>) {
-        let of_order = if header.state_bytes > 0 { (4 * tokens).div_ceil(self.part_bytes) } else { 0 };
-        let mut order =
-            piece_keys(end, header.nonce, of_order + (header.state_bytes as usize).div_ceil(self.part_bytes));
-        let state = order.split_off(of_order);
-        (order, state)
-    }
-
-    async fn count_stored(&self, keys: &[Bytes], call: &Call) -> Result<usize> {
-        if keys.is_empty() {
-            return Ok(0);
-        }
-        Ok(self.look_up(&[LookupQuery::of(keys.to_vec())], call).await?[0])
-    }
-
-    /// Returns the number of stored blocks of each query.
-    async fn look_up(&self, queries: &[LookupQuery], call: &Call) -> Result<Vec<usize>> {
-        let count = |found: kvkeep_client::Result<CachedPrefix>| {
-            let found = found?;
-            // The SDK reports a server that does not answer as a miss. `Late` can also mean another node.
-            ensure!(found.reason != Some(MissReason::Unreachable), "KVKeep is unreachable");
-            Ok(found.prefix_blocks as usize)
-        };
-        self.namespace.lookup_many(queries, call).await?.into_iter().map(count).collect()
-    }
-
-    pub async fn find(&self, keys: &Keys<'_>, call: &Call) -> Result<Found> {
-        let whole = self.count_stored(&keys.blocks, call).await? * BLOCK_TOKENS;
-        let usable = if self.identity.geometry.has_state { 0 } else { whole };
-        // Less than a block is not worth a restore.
-        let lengths: Vec<_> =
-            (BLOCK_TOKENS.max(usable + 1)..=keys.tokens.len().min(whole + BLOCK_TOKENS - 1)).rev().collect();
-        for lengths in lengths.chunks(ENDS_PER_LOOKUP) {
-            let queries: Vec<_> = lengths.iter().map(|length| LookupQuery::of(vec![keys.end(*length)])).collect();
-            if let Some(index) = self.look_up(&queries, &aside(call)).await?.iter().position(|stored| *stored > 0) {
-                return Ok(Found { tokens: lengths[index], has_end: true });
+    /// `neighbour` is a sequence that was saved, and may leave the prompt within a block.
+    pub async fn find(&self, tokens: &[u32], neighbour: &[u32], call: &Call) -> Result<Found> {
+        let mut found = self.find_under(&self.root, tokens, 0, call).await?;
+        if let Some(root) = &self.doubtful_root {
+            let former = self.find_under(root, tokens, found.tokens, &aside(call)).await?;
+            if former.tokens > found.tokens && self.identity.traits.spoils_recalled_windows() {
+                found.refusal = Some(anyhow!(MAY_BE_SPOILED));
+            } else if former.tokens > found.tokens {
+                found = Found { is_doubtful: true, ..former };
             }
         }
-        Ok(Found { tokens: usable, has_end: false })
-    }
-
-    async fn get(&self, keys: &[Bytes], call: &Call) -> Result<Vec<Bytes>> {
-        let items: Vec<_> = keys.iter().cloned().map(GetItem::of).collect();
-        let parts = self.namespace.get(&items, None, call).await?;
-        if let Some(miss) = parts.iter().find(|part| !part.is_hit()) {
-            bail!(
-                "KVKeep has not returned a block that it had found ({})",
-                miss.reason.map_or("miss", MissReason::word)
-            );
-        }
-        Ok(parts.into_iter().map(|part| part.data).collect())
-    }
-
-    /// Gets parts in batches, and passes each batch with the index of its first part to `write`, which may block.
-    async fn get_each<F>(&self, keys: &[Bytes], call: &Call, write: F) -> Result<()>
-    where
-        F: Fn(usize, Vec<Bytes>) -> Result<()> + Clone + Send + 'static,
-    {
-        let load = |first: usize| {
-            let write = write.clone();
-            async move {
-                let parts = self.get(&keys[first..keys.len().min(first + self.batch())], call).await?;
-                spawn_blocking(move || write(first, parts)).await?
+        let shared = common_length(neighbour, tokens);
+        if !self.identity.geometry.has_state && (found.tokens + 1..found.blocks + BLOCK_TOKENS).contains(&shared) {
+            let keys = Keys::new(&self.root, &neighbour[..neighbour.len().min(found.blocks + BLOCK_TOKENS)]);
+            let block = keys.blocks.get(shared / BLOCK_TOKENS).cloned();
+            let tail = block.map_or_else(|| Tail::End(keys.end(neighbour.len())), Tail::Block);
+            let (Tail::End(key) | Tail::Block(key)) = &tail;
+            if in_time(self.parts.count_stored(std::slice::from_ref(key), &for_lookup(&aside(call)))).await? > 0 {
+                (found.tokens, found.tail) = (shared, Some(tail));
             }
-        };
-        stream::iter((0..keys.len()).step_by(self.batch()))
-            .map(load)
-            .buffer_unordered(LOADS_IN_FLIGHT)
-            .try_collect()
-            .await
+        }
+        Ok(found)
     }
 
-    /// Writes the slot file for what [`Self::find`] has returned.
-    pub async fn load(&self, keys: &Keys<'_>, found: Found, file: File, call: &Call) -> Result<()> {
-        let (whole, end) = (found.tokens / BLOCK_TOKENS, keys.end(found.tokens));
+    async fn find_under(&self, root: &str, tokens: &[u32], beyond: usize, call: &Call) -> Result<Found> {
+        let (keys, began) = (Keys::new(root, tokens), Instant::now());
+        let blocks = in_time(self.parts.count_stored(&keys.blocks, &for_lookup(call))).await? * BLOCK_TOKENS;
+        let usable = if self.identity.geometry.has_state { 0 } else { blocks };
+        // Less than a block is not worth a lookup.
+        let shortest = BLOCK_TOKENS.max(usable.max(beyond) + 1);
+        let lengths: Vec<_> = (shortest..=tokens.len().min(blocks + BLOCK_TOKENS - 1)).rev().collect();
+        for lengths in lengths.chunks(QUERIES_PER_LOOKUP) {
+            if began.elapsed() > SEARCH_TIMEOUT {
+                break;
+            }
+            let mut ends: Vec<_> = lengths.iter().map(|length| keys.end(*length)).collect();
+            let stored = in_time(self.parts.which_stored(&ends, &for_lookup(&aside(call)))).await?;
+            if let Some(index) = stored.iter().position(|is_stored| *is_stored) {
+                let tail = Some(Tail::End(ends.swap_remove(index)));
+                return Ok(Found { tokens: lengths[index], blocks, tail, ..Found::default() });
+            }
+        }
+        Ok(Found { tokens: usable, blocks, ..Found::default() })
+    }
+
+    /// Writes the slot file for the tokens that [`Self::find`] has found.
+    pub async fn load(&self, tokens: &[u32], found: &Found, target: File, call: &Call) -> Result<()> {
+        let keys = Keys::new(self.doubtful_root.as_ref().filter(|_| found.is_doubtful).unwrap_or(&self.root), tokens);
         let (mut header, mut rest) = Default::default();
-        if found.has_end {
-            (header, rest) = Header::split(&self.get(std::slice::from_ref(&end), &aside(call)).await?[0])?;
+        if let Some(tail @ (Tail::End(key) | Tail::Block(key))) = &found.tail {
+            let part = self.parts.get(std::slice::from_ref(key), &aside(call)).await?.swap_remove(0);
+            (header, rest) = if matches!(tail, Tail::End(_)) { Header::split(&part)? } else { (header, part) };
         }
-        let (order, state) = self.pieces(&end, header, found.tokens);
-        let pieces = [&order[..], &state].concat();
-        if self.count_stored(&pieces, &aside(call)).await? < pieces.len() {
-            // Otherwise this end would hide earlier ones for as long as it is stored.
-            self.namespace.remove(&[end], call).await?;
-            bail!("a part of the state after {} tokens was evicted", found.tokens);
+        let ends = self.ends(&keys, call)?;
+        let file = ends.load(header, target.try_clone()?).await?;
+        // An engine with --swa-full makes no checkpoints.
+        if found.is_doubtful && ends.files.open(target)?.checkpoints.is_empty() {
+            self.namespace().remove(&[keys.end(tokens.len())], call).await?;
+            bail!(MAY_BE_SPOILED);
         }
-        let cells = match order.is_empty() {
-            true => (0..found.tokens as u32).collect(),
-            false => to_numbers(&self.get(&order, &aside(call)).await?.concat()),
-        };
-        let (identity, tokens) = (Arc::clone(&self.identity), keys.tokens[..found.tokens].to_vec());
-        let token_bytes = identity.geometry.token_bytes();
-        ensure!(rest.len() == found.tokens % BLOCK_TOKENS * token_bytes, "a stored end has the wrong size");
-        let create = move || {
-            let file = SlotFile::create(file, &identity.geometry, tokens, cells, header.state_bytes)?;
-            file.write_blocks(whole * BLOCK_TOKENS, &[rest])?;
-            anyhow::Ok(Arc::new(file))
-        };
-        let file = spawn_blocking(create).await??;
-        let (target, part_bytes) = (Arc::clone(&file), self.part_bytes);
+        let (target, whole) = (Arc::clone(&file), keys.blocks.len() * BLOCK_TOKENS);
+        spawn_blocking(move || target.write_blocks(whole, &[target.shorten(&rest, target.tokens.len() - whole)?]))
+            .await??;
+        let token_bytes = self.identity.geometry.token_bytes();
         let write_blocks = move |first: usize, blocks: Vec<Bytes>| {
             let is_whole = |block: &Bytes| token_bytes == 0 || block.len() == BLOCK_TOKENS * token_bytes;
             ensure!(blocks.iter().all(is_whole), "a stored block has the wrong size");
-            target.write_blocks(first * BLOCK_TOKENS, &blocks)
+            file.write_blocks(first * BLOCK_TOKENS, &blocks)
         };
-        self.get_each(&keys.blocks[..whole], call, write_blocks).await?;
-        let write_state = move |first: usize, pieces: Vec<Bytes>| {
-            (first..).zip(pieces).try_for_each(|(index, piece)| file.write_state((index * part_bytes) as u64, &piece))
-        };
-        self.get_each(&state, &aside(call), write_state).await?;
+        self.parts.get_each(&keys.blocks, call, write_blocks).await?;
         ensure!(self.is_current(), "KVKeep has restarted");
         Ok(())
     }
 
-    /// Puts the parts of `chain` from index `first` on, in batches. `read` returns those of a range of indices, and may block.
-    async fn put_each<F>(&self, chain: &[Bytes], first: usize, call: &Call, read: F) -> Result<()>
-    where
-        F: Fn(std::ops::Range<usize>) -> Result<Vec<Vec<u8>>> + Clone + Send + 'static,
-    {
-        for first in (first..chain.len()).step_by(self.batch()) {
-            let (range, read) = (first..chain.len().min(first + self.batch()), read.clone());
-            let parts = spawn_blocking(move || read(range)).await??;
-            let blocks = chain[first..].iter().zip(parts).map(|(key, part)| PutBlock::of(key.clone(), part.into()));
-            let parent = chain[..first].last().cloned();
-            let put = Put { parent, first_block: first as u32, blocks: blocks.collect(), ..Put::default() };
-            for outcome in self.namespace.put(&put, call).await? {
-                if let PartOutcome::Refused(error) = outcome {
-                    return Err(error.into());
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Stores the first `length` tokens of a file, which must be all if it has a state.
-    pub async fn save(&self, file: &Arc<SlotFile>, length: usize, call: &Call) -> Result<SavedKeys> {
-        let keys = self.keys(&file.tokens[..length]);
-        let stored = self.count_stored(&keys.blocks, &aside(call)).await?;
+    /// Stores the ends of `sources`, which are in ascending order, and the blocks before them.
+    pub async fn save(&self, saved: &Arc<Dissection>, sources: &[Source], call: &Call) -> Result<SavedKeys> {
+        let keys = Keys::new(&self.root, &saved.file.tokens[..sources.last().map_or(0, |source| source.tokens)]);
+        let stored = self.parts.count_stored(&keys.blocks, &aside(call)).await?;
         ensure!(self.is_current(), "KVKeep has restarted");
-        let source = Arc::clone(file);
+        let origin = Arc::clone(saved);
         let read_blocks = move |range: std::ops::Range<usize>| {
-            let mut blocks = source.read_blocks(range.start * BLOCK_TOKENS..range.end * BLOCK_TOKENS, BLOCK_TOKENS)?;
+            let tokens = (stored + range.start) * BLOCK_TOKENS..(stored + range.end) * BLOCK_TOKENS;
+            let mut blocks = origin.file.read_blocks(tokens, BLOCK_TOKENS)?;
             // Without attention layers, the blocks only lead to the ends, and a part cannot be empty.
             blocks.iter_mut().filter(|block| block.is_empty()).for_each(|block| block.push(0));
             Ok(blocks)
         };
-        self.put_each(&keys.blocks, stored, call, read_blocks).await?;
-        let needs_end = self.identity.geometry.has_state || !length.is_multiple_of(BLOCK_TOKENS);
-        let rest =
-            if needs_end && length >= BLOCK_TOKENS { self.save_end(file, &keys, call).await? } else { Vec::new() };
-        Ok(SavedKeys { blocks: keys.blocks, rest })
-    }
-
-    async fn save_end(&self, file: &Arc<SlotFile>, keys: &Keys<'_>, call: &Call) -> Result<Vec<Bytes>> {
-        let (length, whole, part_bytes) = (keys.tokens.len(), keys.blocks.len(), self.part_bytes);
-        let end = keys.end(length);
-        let with_pieces = |header| {
-            let (order, state) = self.pieces(&end, header, length);
-            (order.len(), [vec![end.clone()], order, state].concat())
-        };
-        if let Ok(stored) = self.get(std::slice::from_ref(&end), &aside(call)).await {
-            let (_, rest) = with_pieces(Header::split(&stored[0])?.0);
-            if self.count_stored(&rest, &aside(call)).await? == rest.len() {
-                return Ok(rest);
+        self.parts.put_each(&keys.blocks[..stored], &keys.blocks[stored..], call, read_blocks).await?;
+        let mut rest = Vec::new();
+        for source in sources {
+            let needs_end = match self.identity.geometry.has_state {
+                true => source.tokens >= BLOCK_TOKENS,
+                false => !source.tokens.is_multiple_of(BLOCK_TOKENS),
+            };
+            if needs_end {
+                rest = self.ends(&keys, call)?.save(saved, *source).await?;
             }
-            self.namespace.remove(&rest, call).await?;
         }
-        let header = Header { nonce: rand::random(), state_bytes: file.state_bytes() };
-        ensure!(header.state_bytes <= MAX_STATE_BYTES, "the state of the slot exceeds {MAX_STATE_BYTES} bytes");
-        let ((of_order, rest), source) = (with_pieces(header), Arc::clone(file));
-        let read = move |index: usize| match (index - whole).checked_sub(1) {
-            None => Ok(header.before(&source.read_blocks(whole * BLOCK_TOKENS..length, BLOCK_TOKENS)?.concat())),
-            Some(piece) if piece < of_order => {
-                source.cells.chunks(part_bytes / 4).nth(piece).map(to_bytes).context("no cells")
-            }
-            Some(piece) => source.read_state(((piece - of_order) * part_bytes) as u64, part_bytes),
-        };
-        let chain = [&keys.blocks[..], &rest].concat();
-        self.put_each(&chain, whole, call, move |range| range.map(&read).collect()).await?;
-        Ok(rest)
+        Ok(SavedKeys { blocks: keys.blocks, rest })
     }
 
     /// Returns the time that the engine needs at least to compute these tokens.
     pub fn compute_time(&self, tokens: usize) -> Duration {
         self.identity.token_time.saturating_mul(tokens as u32)
     }
-}
-
-/// Returns the options for a call on something else than whole blocks, which the server would count as tokens of a prompt.
-fn aside(call: &Call) -> Call {
-    call.clone().uncounted()
 }

@@ -1,44 +1,20 @@
-//! Gives each request a slot of the engine, and remembers what the slots contain.
-//!
-//! The remembered tokens choose a slot and avoid restores. Whose content a slot has is decided by the record in its lock file.
+//! Hands out the slots of the engine, each to one request at a time, with what was last seen in them.
 
-use std::cmp::Reverse;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
-use tokio::sync::Notify;
+use tokio::sync::{MutexGuard, Notify};
 
+use super::content::Content;
 use super::folder::{Folder, LockFile, Record};
 
 /// Time between two attempts to lock a slot that another gateway uses.
 const POLL_EVERY: Duration = Duration::from_millis(10);
 /// After this time, a request queues up in the engine without the lock, because the other gateway may hang.
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(30);
-/// As in the engine, a slot is preferred if it has more than this fraction of the prompt.
-const SIMILAR_FRACTION: usize = 10;
-
-pub fn common_length(a: &[u32], b: &[u32]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
-}
-
-/// What a slot probably contains.
-#[derive(Clone, Default)]
-pub struct Content {
-    pub tokens: Arc<[u32]>,
-    /// How many of them were the prompt.
-    pub prompt_tokens: usize,
-    /// The engine has reported these tokens, and has been asked nothing since.
-    pub is_exact: bool,
-}
-
-impl Content {
-    /// The content of a slot to which a running request may add.
-    pub fn at_least(tokens: Arc<[u32]>, prompt_tokens: usize) -> Self {
-        Self { tokens, prompt_tokens, is_exact: false }
-    }
-}
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
@@ -49,109 +25,94 @@ enum Phase {
     Saving,
 }
 
+/// What the gateway knows of a slot.
 #[derive(Clone, Default)]
-struct Slot {
-    phase: Phase,
-    record: Option<Record>,
-    content: Content,
-    used_at: Option<Instant>,
+pub struct Knowledge {
+    pub record: Option<Record>,
+    pub content: Content,
+    /// The engine has shown the content, and no gateway has changed it since.
+    pub is_confirmed: bool,
+    /// The engine's number of the slot's last request.
+    pub task: Option<u64>,
+    pub used_at: Option<Instant>,
 }
 
 /// The slots of one process of the engine.
 pub struct Table {
     folder: Folder,
-    slots: Mutex<Vec<Slot>>,
-    /// Requests get their slots in the order of their arrival.
+    slots: Mutex<Vec<(Phase, Knowledge)>>,
+    /// Requests choose their slots in the order of their arrival.
     line: tokio::sync::Mutex<()>,
     released: Notify,
-}
-
-/// What a request needs of a slot.
-pub struct Wish<'a> {
-    pub owner: u128,
-    pub prompt: &'a [u32],
-    /// The slots share their cells, so the engine empties idle ones when it starts a request or needs room.
-    pub is_unified: bool,
+    has_several_owners: AtomicBool,
 }
 
 impl Table {
     pub fn new(folder: Folder, slots: usize) -> Arc<Self> {
-        let slots = Mutex::new(vec![Slot::default(); slots]);
-        Arc::new(Self { folder, slots, line: tokio::sync::Mutex::new(()), released: Notify::new() })
+        let (line, released, has_several_owners) = Default::default();
+        let slots = Mutex::new(vec![Default::default(); slots]);
+        Arc::new(Self { folder, slots, line, released, has_several_owners })
     }
 
-    /// Waits for a slot, as the request would otherwise do in the engine.
-    pub async fn reserve(self: &Arc<Self>, wish: &Wish<'_>) -> Reservation {
+    /// Waits for a slot, as the request would otherwise do in the engine, and returns all idle ones. The next request waits for the guard.
+    pub async fn reserve(self: &Arc<Self>, owner: u128) -> (MutexGuard<'_, ()>, Vec<Reservation>) {
         let began = Instant::now();
-        let _first = self.line.lock().await;
+        let first = self.line.lock().await;
         loop {
+            self.saves_written().await;
             let released = self.released.notified();
-            if let Some(reservation) = self.try_reserve(wish, began.elapsed() > MAX_LOCK_WAIT) {
-                return reservation;
+            let idle = self.try_reserve(owner, began.elapsed() > MAX_LOCK_WAIT);
+            if !idle.is_empty() {
+                return (first, idle);
             }
             let _ = tokio::time::timeout(POLL_EVERY, released).await;
         }
     }
 
-    fn try_reserve(self: &Arc<Self>, wish: &Wish<'_>, is_overdue: bool) -> Option<Reservation> {
+    /// Waits until the engine has written the slots of all requests that have ended.
+    pub async fn saves_written(&self) {
+        loop {
+            let released = self.released.notified();
+            if self.slots.lock().iter().all(|(phase, _)| *phase != Phase::Saving) {
+                return;
+            }
+            released.await;
+        }
+    }
+
+    /// Returns the slots that are idle at this moment.
+    pub fn try_reserve(self: &Arc<Self>, owner: u128, is_overdue: bool) -> Vec<Reservation> {
         let mut slots = self.slots.lock();
-        let shared = |slot: &Slot| {
-            let is_own = slot.record.is_some_and(|record| record.owner == Some(wish.owner));
-            let common = if is_own { common_length(&slot.content.tokens, wish.prompt) } else { 0 };
-            if common * SIMILAR_FRACTION > wish.prompt.len() { common } else { 0 }
-        };
-        let free = slots.iter().enumerate().filter(|(_, slot)| slot.phase != Phase::Running);
-        let mut ranked: Vec<_> = free.map(|(id, slot)| (Reverse(shared(slot)), slot.used_at, id)).collect();
-        match wish.is_unified {
-            // The slot that was used last is the one whose cells would be in the way.
-            true => ranked.sort_by_key(|(shared, used_at, _)| (*shared, Reverse(*used_at))),
-            false => ranked.sort(),
-        }
-        if wish.is_unified && slots.iter().any(|slot| slot.phase == Phase::Saving) {
-            return None;
-        }
-        let mut taken = None;
-        for (Reverse(shared), _, id) in ranked {
-            match slots[id].phase {
-                Phase::Saving if shared > 0 => return None,
-                Phase::Saving => continue,
-                _ => {}
-            }
+        let (mut idle, mut taken) = (Vec::new(), None);
+        for id in (0..slots.len()).filter(|id| slots[*id].0 == Phase::Idle) {
             match self.folder.lock_file(id).and_then(|file| Ok((file.try_lock()?, file))) {
-                Ok((true, file)) => return Some(self.hand_out(&mut slots, id, wish, Access::Locked(file))),
-                Ok((false, file)) => drop(taken.get_or_insert((id, file))),
-                Err(error) => return Some(self.hand_out(&mut slots, id, wish, Access::Unusable(error))),
+                Ok((true, file)) => idle.push((id, Access::Locked(file))),
+                Ok((false, file)) => taken = Some((id, Access::Overdue(file))),
+                Err(error) => idle.push((id, Access::Unusable(error))),
             }
         }
-        let (id, file) = taken.filter(|_| is_overdue)?;
-        Some(self.hand_out(&mut slots, id, wish, Access::Overdue(file)))
-    }
-
-    fn hand_out(self: &Arc<Self>, slots: &mut [Slot], id: usize, wish: &Wish<'_>, access: Access) -> Reservation {
-        let slot = &mut slots[id];
-        let record = match &access {
-            Access::Locked(file) => file.read(),
-            Access::Overdue(_) => Some(Record::new(None)),
-            Access::Unusable(_) => slot.record,
+        idle.extend(taken.filter(|_| is_overdue && idle.is_empty()));
+        let hand_out = |(id, access): (usize, Access)| {
+            let (_, mut known) = std::mem::replace(&mut slots[id], (Phase::Running, Knowledge::default()));
+            let record = match &access {
+                Access::Locked(file) => file.read(),
+                Access::Overdue(_) => Some(Record::new(None, &Content::default())),
+                Access::Unusable(_) => known.record,
+            };
+            if record != known.record {
+                known = Knowledge { record, ..Knowledge::default() };
+            }
+            if record.and_then(|record| record.owner).is_some_and(|other| other != owner) {
+                self.has_several_owners.store(true, Ordering::Relaxed);
+            }
+            Reservation { table: Arc::clone(self), id, owner, access, known }
         };
-        let is_own = record.is_some_and(|record| record.owner == Some(wish.owner));
-        if record != slot.record {
-            slot.content = Content::default();
-        }
-        (slot.phase, slot.record, slot.used_at) = (Phase::Running, record, Some(Instant::now()));
-        let content = if is_own { slot.content.clone() } else { Content::default() };
-        if wish.is_unified {
-            slots
-                .iter_mut()
-                .filter(|slot| slot.phase == Phase::Idle)
-                .for_each(|slot| slot.content = Content::default());
-        }
-        Reservation { table: Arc::clone(self), id, owner: wish.owner, access, record, content }
+        idle.into_iter().map(hand_out).collect()
     }
 
-    /// For a request whose slot the engine chooses.
-    pub fn forget(&self) {
-        self.slots.lock().iter_mut().for_each(|slot| slot.content = Content::default());
+    /// Gateways without tokens are separate tenants too, if their credentials differ.
+    pub fn has_several_owners(&self) -> bool {
+        self.has_several_owners.load(Ordering::Relaxed)
     }
 }
 
@@ -165,34 +126,25 @@ enum Access {
 pub struct Reservation {
     table: Arc<Table>,
     pub id: usize,
-    owner: u128,
+    pub owner: u128,
     access: Access,
-    record: Option<Record>,
-    /// Empty unless the content is the tenant's own.
-    pub content: Content,
+    pub known: Knowledge,
 }
 
 impl Reservation {
-    /// Whether the slot contains nothing but the tenant's own, unaltered KV cache.
+    /// Whether the tenant may reuse what the slot contains.
     pub fn is_own(&self) -> bool {
-        self.record.is_some_and(|record| record.owner == Some(self.owner))
-    }
-
-    /// Whether no gateway has used the slot yet.
-    pub fn is_new(&self) -> bool {
-        self.record.is_none()
+        self.known.record.is_some_and(|record| record.owner == Some(self.owner))
     }
 
     /// Fails unless this request has had the slot to itself so far.
     pub fn check_exclusive(&self) -> Result<()> {
-        let folder = self.table.folder.0.display();
         match &self.access {
-            Access::Unusable(error) => {
-                Err(anyhow::anyhow!("{error}")).context(format!("cannot lock a file in {folder}"))
-            }
+            Access::Unusable(error) => Err(anyhow::anyhow!("{error}")).context("cannot lock a file in --slot-dir"),
             Access::Overdue(_) => anyhow::bail!("other gateways have held all slots for more than {MAX_LOCK_WAIT:?}"),
             Access::Locked(file) => {
-                ensure!(file.read() == self.record, "another gateway has used slot {}, or {folder} is full", self.id);
+                let is_unchanged = file.read() == self.known.record;
+                ensure!(is_unchanged, "another gateway has used slot {}, or --slot-dir is full", self.id);
                 Ok(())
             }
         }
@@ -200,32 +152,28 @@ impl Reservation {
 
     /// Records that the slot has this content of the tenant.
     pub fn claim(&mut self, content: Content) {
-        match &self.access {
-            Access::Locked(file) if file.read() != self.record => self.disown(),
-            Access::Overdue(_) => self.disown(),
-            _ => self.write(Some(self.owner), content),
-        }
+        self.assign(Some(self.owner), content);
     }
 
     /// Records that nobody may reuse what the slot contains.
     pub fn disown(&mut self) {
-        self.write(None, Content::default());
+        self.assign(None, Content::default());
     }
 
-    fn write(&mut self, owner: Option<u128>, content: Content) {
-        let record = Record::new(owner);
+    pub fn assign(&mut self, owner: Option<u128>, content: Content) {
+        let is_exclusive = matches!(self.access, Access::Unusable(_)) || self.check_exclusive().is_ok();
+        let record = Record::new(owner.filter(|_| is_exclusive), &content);
         if let Access::Locked(file) | Access::Overdue(file) = &self.access {
             // `check_exclusive` reports a failure.
             let _ = file.write(record);
         }
-        (self.record, self.content) = (Some(record), content);
-        let slot = &mut self.table.slots.lock()[self.id];
-        (slot.record, slot.content) = (self.record, self.content.clone());
+        (self.known.record, self.known.content, self.known.is_confirmed) = (Some(record), content, false);
     }
 
-    /// Tells the next request of this conversation that the slot is worth waiting for.
-    pub fn begin_saving(&self) {
-        self.table.slots.lock()[self.id].phase = Phase::Saving;
+    /// Tells the next request whether the slot is worth waiting for.
+    pub fn set_saving(&self, is_saving: bool) {
+        self.table.slots.lock()[self.id].0 = if is_saving { Phase::Saving } else { Phase::Running };
+        self.table.released.notify_waiters();
     }
 }
 
@@ -233,58 +181,58 @@ impl Drop for Reservation {
     fn drop(&mut self) {
         // The lock ends first, or the next request would take it for another gateway's.
         self.access = Access::Unusable(std::io::ErrorKind::Other.into());
-        self.table.slots.lock()[self.id].phase = Phase::Idle;
+        self.table.slots.lock()[self.id] = (Phase::Idle, std::mem::take(&mut self.known));
         self.table.released.notify_waiters();
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
 
-    fn wish(owner: u128, prompt: &[u32]) -> Wish<'_> {
-        Wish { owner, prompt, is_unified: false }
+    fn table(root: &tempfile::TempDir, slots: usize) -> Arc<Table> {
+        Table::new(Folder::new(Some(root.path().to_owned())), slots)
     }
 
     fn fill(table: &Arc<Table>, owner: u128, prompt: &[u32]) -> Reservation {
-        let mut slot = table.try_reserve(&wish(owner, prompt), false).unwrap();
-        slot.claim(Content::at_least(prompt.into(), prompt.len()));
+        let mut slot = table.try_reserve(owner, false).remove(0);
+        slot.claim(Content { tokens: prompt.into(), ..Content::default() });
         slot
     }
 
     #[test]
-    fn a_conversation_returns_to_its_slot_and_waits_for_its_save() {
+    fn a_request_waits_for_a_slot_that_is_being_saved() {
         let root = tempfile::tempdir().unwrap();
-        let table = Table::new(Folder(root.path().to_owned()), 3);
-        drop(fill(&table, 1, &[1, 2, 3]));
-        let second = fill(&table, 1, &[7, 8, 9]);
-        second.begin_saving();
-        assert!(table.try_reserve(&wish(1, &[7, 8, 9, 10]), false).is_none());
-        assert_eq!(table.try_reserve(&wish(2, &[7, 8, 9, 10]), false).unwrap().id, 2);
-        drop(second);
-        let slot = table.try_reserve(&wish(1, &[7, 8, 9, 10]), false).unwrap();
-        assert_eq!((slot.id, &*slot.content.tokens), (1, &[7, 8, 9][..]));
+        let table = table(&root, 3);
+        let first = fill(&table, 1, &[7, 8, 9]);
+        assert_eq!(table.reserve(1).now_or_never().unwrap().1.len(), 2);
+        first.set_saving(true);
+        assert!(table.reserve(1).now_or_never().is_none());
+        drop(first);
+        assert_eq!(*table.reserve(1).now_or_never().unwrap().1[0].known.content.tokens, [7, 8, 9]);
     }
 
     #[test]
     fn a_gateway_notices_what_another_one_did_to_a_slot() {
         let root = tempfile::tempdir().unwrap();
-        let [one, other] = [(); 2].map(|()| Table::new(Folder(root.path().to_owned()), 1));
+        let [one, other] = [(); 2].map(|()| table(&root, 1));
         for (owner, is_own) in [(1, true), (2, false)] {
             drop(fill(&one, 1, &[1, 2, 3]));
             drop(fill(&other, owner, &[4]));
-            let slot = one.try_reserve(&wish(1, &[1, 2, 3]), false).unwrap();
-            assert_eq!((slot.is_own(), slot.content.tokens.len()), (is_own, 0));
+            let slot = one.try_reserve(1, false).remove(0);
+            assert_eq!((slot.is_own(), slot.known.content.length(), one.has_several_owners()), (is_own, 0, !is_own));
         }
     }
 
     #[test]
     fn neither_gateway_trusts_a_slot_that_was_taken_without_its_lock() {
         let root = tempfile::tempdir().unwrap();
-        let [one, other] = [(); 2].map(|()| Table::new(Folder(root.path().to_owned()), 1));
+        let [one, other] = [(); 2].map(|()| table(&root, 1));
         let mut held = fill(&one, 1, &[1]);
-        assert!(held.check_exclusive().is_ok() && other.try_reserve(&wish(1, &[1]), false).is_none());
-        let mut taken = other.try_reserve(&wish(1, &[1]), true).unwrap();
+        assert!(held.check_exclusive().is_ok() && other.try_reserve(1, false).is_empty());
+        let mut taken = other.try_reserve(1, true).remove(0);
         for slot in [&mut taken, &mut held] {
             slot.claim(Content::default());
             assert!(!slot.is_own());

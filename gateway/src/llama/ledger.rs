@@ -1,0 +1,66 @@
+//! What the slots of one engine process have contained, and what may therefore return from its prompt cache in RAM.
+
+use std::collections::VecDeque;
+
+use parking_lot::Mutex;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::content::{Content, common_length};
+
+const MAX_ENTRIES: usize = 1024;
+const MAX_TOKENS: usize = 4 << 20;
+
+#[derive(Clone)]
+pub struct Remembered {
+    owner: u128,
+    pub content: Content,
+    /// Cancelled once KVKeep has the content, or will not get it.
+    pub storing: CancellationToken,
+}
+
+#[derive(Default)]
+pub struct Ledger(Mutex<VecDeque<Remembered>>);
+
+impl Ledger {
+    /// The content counts as being stored until the result is dropped.
+    pub fn add(&self, owner: u128, mut content: Content) -> DropGuard {
+        let (mut entries, ids) = (self.0.lock(), content.tokens.clone());
+        // The engine may have kept either of two contents with the same tokens.
+        for twin in entries.iter_mut().filter(|entry| entry.content.tokens == ids) {
+            content.add_places(twin.content.places.iter().cloned());
+            content.spoiled_from = content.spoiled_from.or(twin.content.spoiled_from);
+            twin.content = content.clone();
+        }
+        entries.retain(|entry| entry.owner != owner || entry.content.tokens != ids);
+        let storing = CancellationToken::new();
+        entries.push_front(Remembered { owner, content, storing: storing.clone() });
+        entries.truncate(MAX_ENTRIES);
+        let mut tokens = 0;
+        entries.retain(|entry| {
+            tokens += entry.content.tokens.len();
+            tokens <= MAX_TOKENS
+        });
+        storing.drop_guard()
+    }
+
+    /// Returns the content with exactly these tokens and its owner, who is `preferred` if possible.
+    pub fn recognize(&self, tokens: &[u32], preferred: u128) -> Option<(u128, Content)> {
+        let entries = self.0.lock();
+        let equal = entries.iter().filter(|entry| *entry.content.tokens == *tokens);
+        equal.max_by_key(|entry| entry.owner == preferred).map(|entry| (entry.owner, entry.content.clone()))
+    }
+
+    /// Returns the owner's newest content among those that share most tokens with a prompt, and their number.
+    pub fn closest(&self, owner: u128, prompt: &[u32]) -> Option<(usize, Remembered)> {
+        let shared =
+            |content: &Content| common_length(&content.tokens, prompt).min(content.spoiled_from.unwrap_or(usize::MAX));
+        let entries = self.0.lock();
+        let own = entries.iter().rev().filter(|entry| entry.owner == owner);
+        let best = own.map(|entry| (shared(&entry.content), entry)).max_by_key(|(shared, _)| *shared);
+        best.map(|(shared, entry)| (shared, entry.clone()))
+    }
+
+    pub fn any(&self, matches: impl Fn(&Content) -> bool) -> bool {
+        self.0.lock().iter().any(|entry| matches(&entry.content))
+    }
+}

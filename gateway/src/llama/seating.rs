@@ -1,0 +1,158 @@
+//! Chooses the slot of a request as the engine would, and learns from the engine what it contains.
+
+use std::time::Instant;
+
+use anyhow::Result;
+use tokio::task::spawn_blocking;
+
+use super::content::{Content, common_length};
+use super::format::state::Dissection;
+use super::identity::saved_file;
+use super::instance::Instance;
+use super::server::SlotStatus;
+use super::table::Reservation;
+use super::traits::{Files, Swaps, Traits};
+
+/// As in the engine, a slot is preferred if it has more than this fraction of the prompt.
+const SIMILAR_FRACTION: usize = 10;
+
+pub struct Seating<'a> {
+    pub instance: &'a Instance,
+    pub traits: &'a Traits,
+    pub owner: u128,
+    pub prompt: &'a [u32],
+}
+
+/// Has the engine write a slot. `None`: it is empty.
+pub async fn read_slot(instance: &Instance, files: &Files, slot: &Reservation) -> Result<Option<Dissection>> {
+    let (file, files) = (saved_file(&instance.server, slot, instance.folder.new_name(slot.id)).await?, files.clone());
+    spawn_blocking(move || file.map(|file| files.open(file)).transpose()).await?
+}
+
+impl Seating<'_> {
+    pub async fn take(&self) -> Reservation {
+        let Self { instance, traits, prompt, .. } = *self;
+        let (_first, mut slots) = instance.table.reserve(self.owner).await;
+        let remembered = instance.ledger.closest(self.owner, prompt).map_or(0, |(shared, _)| shared);
+        // What other tenants have sent must have no effect beyond the tokens that this one has sent before.
+        let known = if instance.is_private() { &prompt[..remembered] } else { prompt };
+        let mut best = self.choose(&mut slots, known, false).await;
+
+        let content = &slots[best].known.content;
+        let common = if slots[best].is_own() { common_length(&content.tokens, prompt) } else { 0 };
+        let is_kept =
+            common > 0 && (common == content.length() || (content.is_similar(prompt) && remembered <= common));
+        let named = (traits.swaps != Swaps::Never && content.length() > 0).then_some(slots[best].id);
+        // If the engine chooses, it must not take a slot that another request has prepared.
+        let may_recall = named.is_some() || slots.len() == instance.props.slots;
+        if !is_kept && may_recall && traits.files.is_some() && !prompt.is_empty() {
+            if named.is_none() && slots.len() > 1 {
+                self.choose(&mut slots, known, true).await;
+            }
+            for slot in slots.iter_mut().filter(|slot| named.is_none_or(|id| id == slot.id)) {
+                slot.known.is_confirmed &= self.would_show_swap(&slot.known.content);
+            }
+            let known = &prompt[..known.len().max(common)];
+            if let Err(error) = instance.server.recall(named, known, prompt.len()).await {
+                instance.shared.warnings.warn("the engine's prompt cache is not used", &error);
+            }
+            best = self.choose(&mut slots, known, named.is_none()).await;
+        }
+        slots[best].known.used_at = Some(Instant::now());
+        slots.swap_remove(best)
+    }
+
+    /// Whether the length of a slot is evidence enough that this content has stayed.
+    fn would_show_swap(&self, content: &Content) -> bool {
+        let is_twin = |other: &Content| other.length() == content.length() && other.tokens != content.tokens;
+        !self.instance.fears_swaps(self.traits, self.prompt) && !self.instance.ledger.any(is_twin)
+    }
+
+    /// Returns the index of the best slot, whose content is then confirmed.
+    async fn choose(&self, slots: &mut [Reservation], known: &[u32], confirms_all: bool) -> usize {
+        let statuses = self.instance.server.slots().await;
+        let has_changed = |slot: &Reservation| {
+            let differs = |length| length != slot.known.content.length();
+            statuses.get(slot.id).is_some_and(|now| now.task != slot.known.task || now.length.is_some_and(differs))
+        };
+        let rank = |slot: &Reservation| {
+            let common = common_length(&slot.known.content.tokens, if slot.is_own() { self.prompt } else { known });
+            match common * SIMILAR_FRACTION > self.prompt.len() {
+                true => (usize::MAX - common, !slot.is_own(), None, None, slot.id),
+                false => (usize::MAX, true, slot.known.task, slot.known.used_at, usize::MAX - slot.id),
+            }
+        };
+        let mut open: Vec<_> = (0..slots.len()).collect();
+        loop {
+            let best = (0..slots.len()).min_by_key(|index| rank(&slots[*index])).unwrap_or(0);
+            let next = open.iter().position(|index| confirms_all || *index == best || has_changed(&slots[*index]));
+            let Some(next) = next else { return best };
+            let slot = &mut slots[open.swap_remove(next)];
+            self.confirm(slot, statuses.get(slot.id)).await;
+        }
+    }
+
+    async fn confirm(&self, slot: &mut Reservation, status: Option<&SlotStatus>) {
+        let Self { instance, traits, .. } = *self;
+        let task = status.and_then(|status| status.task);
+        let was_used = std::mem::replace(&mut slot.known.task, task) != task;
+        let is_untouched = slot.known.is_confirmed && !was_used;
+        let mut length = status.and_then(|status| status.length);
+        let Some(files) = &traits.files else {
+            // Without lock files, another gateway could use the slot between this look and the request.
+            if slot.known.is_confirmed && was_used && task.is_some() && slot.check_exclusive().is_err() {
+                instance.note_stranger();
+            }
+            if !is_untouched || status.is_none() || length == Some(0) || instance.has_stranger() {
+                slot.disown();
+            }
+            return;
+        };
+        if length.is_none() && traits.tells_length {
+            length = instance.server.length(slot.id, &instance.folder).await;
+        }
+        let is_enough = status.is_some() || !instance.fears_swaps(traits, self.prompt);
+        if is_untouched && is_enough && length == Some(slot.known.content.length()) {
+            return;
+        }
+        let saved = if length == Some(0) { Ok(None) } else { read_slot(instance, files, slot).await };
+        match saved {
+            Ok(None) => slot.disown(),
+            Ok(Some(saved)) => {
+                let (owner, content) = self.recognize(slot, &saved, was_used);
+                slot.assign(owner, content.showing(&saved));
+                // Closing the file frees its pages, which takes a while.
+                spawn_blocking(move || drop(saved));
+            }
+            // It may contain an image. The save after the request reports any other cause.
+            Err(error) => {
+                tracing::debug!(slot = slot.id, "a slot cannot be read: {error:#}");
+                let is_harmless = !instance.fears_swaps(traits, self.prompt) && !traits.cuts_blindly();
+                let content = Content { unseen: length.unwrap_or(instance.props.context), ..Content::default() };
+                return slot.assign(is_harmless.then_some(self.owner), content);
+            }
+        }
+        slot.known.is_confirmed = true;
+    }
+
+    /// Returns who may reuse what the engine has shown, and what is known of its past.
+    fn recognize(&self, slot: &Reservation, saved: &Dissection, was_used: bool) -> (Option<u128>, Content) {
+        let (tokens, record) = (&saved.file.tokens[..], slot.known.record);
+        if !was_used && *slot.known.content.tokens == *tokens {
+            return (record.and_then(|record| record.owner), slot.known.content.clone());
+        }
+        let may_be_spoiled = self.traits.spoils_recalled_windows() && saved.last.first > 0;
+        let unknown = Content { places: vec![0..=tokens.len()], ..Content::default() };
+        let remembered = self.instance.ledger.recognize(tokens, self.owner).filter(|_| !was_used);
+        let (owner, mut content) = match (remembered, record.filter(|record| record.describes(tokens))) {
+            (Some((owner, content)), _) => (Some(owner), content),
+            (None, Some(record)) => (record.owner, Content { spoiled_from: record.spoiled_from, ..unknown }),
+            (None, None) => ((!self.instance.is_private() && !may_be_spoiled).then_some(self.owner), unknown),
+        };
+        let is_trimmed = self.traits.window.is_some_and(|window| window.is_trimmed) && saved.last.first > 0;
+        if may_be_spoiled || (is_trimmed && !was_used) {
+            content.floor = tokens.len() + 1;
+        }
+        (owner, content)
+    }
+}

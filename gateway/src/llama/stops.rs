@@ -1,0 +1,100 @@
+//! Decides where within a prompt states are stored, and where the engine must stop for that.
+
+use std::collections::BTreeMap;
+
+use super::content::{Content, OPENING_TOKENS, Reuse, common_length};
+use super::keys::BLOCK_TOKENS;
+use super::traits::{Checkpoints, Traits};
+
+/// A stop delays the answer, so where no prompt has branched yet, it must lie this many tokens after the former state.
+pub const STATE_EVERY: usize = 256;
+/// Two questions can begin with the same words, so the state for a third one lies this many tokens before their branch.
+const BRANCH_MARGIN: usize = 24;
+
+/// Positions in a prompt.
+#[derive(Clone, Copy, Default)]
+pub struct Landmarks {
+    /// The last stored state.
+    pub stored: usize,
+    /// The end of the stored blocks.
+    pub blocks: usize,
+    /// Where it leaves the closest prompt that the engine has had.
+    pub branch: usize,
+    /// The texts of the first and the last question.
+    pub questions: [usize; 2],
+    /// One batch before its end.
+    pub last_batch: usize,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Itinerary {
+    /// The lengths at which the engine stops, and whether the slot is saved there.
+    pub stops: BTreeMap<usize, bool>,
+    /// The lengths whose states are stored, from the next file that is saved.
+    pub marks: Vec<usize>,
+}
+
+impl Itinerary {
+    pub fn plan(prompt: &[u32], at: Landmarks, content: &Content, reuse: Reuse, traits: &Traits) -> Self {
+        let mut plan = Self::default();
+        if traits.checkpoints == Checkpoints::Essential {
+            return plan;
+        }
+        let (end, common) = (prompt.len().saturating_sub(OPENING_TOKENS), common_length(&content.tokens, prompt));
+        // Newer builds do not continue a window until it is full.
+        let unfilled = traits.window.filter(|window| window.is_trimmed).and_then(|window| window.size).unwrap_or(0);
+        // A stop must not make the engine return to an earlier checkpoint.
+        let can_stop = |length: usize| {
+            let is_as_good = |there: Reuse| there.most + 1 >= reuse.most;
+            (unfilled + 1..prompt.len()).contains(&length)
+                && (length > common || content.reuse(&prompt[..length], traits).is_some_and(is_as_good))
+        };
+        let is_free = |length: usize| length > reuse.most && can_stop(length);
+        let is_visible = traits.checkpoints == Checkpoints::Visible;
+
+        let branch = at.branch.max(at.blocks);
+        let mut former = at.stored;
+        let marks = match at.branch == branch {
+            _ if branch >= end => Vec::new(),
+            true if branch <= at.stored + BLOCK_TOKENS => Vec::new(),
+            true => vec![BLOCK_TOKENS.max(branch - BRANCH_MARGIN)],
+            // The prompts part somewhere in the next block.
+            false => vec![branch - BLOCK_TOKENS, branch],
+        };
+        for mark in marks.into_iter().filter(|mark| *mark > at.stored + 1) {
+            let (mark, stop) = match traits.window {
+                _ if mark > reuse.most => (mark, Some(mark)),
+                Some(window) if !window.is_trimmed => (mark, Some(reuse.most + 1)),
+                Some(_) if reuse.most == common => {
+                    plan.marks.push(mark);
+                    (common, Some(common))
+                }
+                _ if is_visible => (branch.min(reuse.most + 1), None),
+                _ => (reuse.most + 1, Some(reuse.most + 1).filter(|stop| *stop <= branch)),
+            };
+            plan.marks.push(mark);
+            plan.stops.extend(stop.filter(|stop| can_stop(*stop)).map(|stop| (stop, true)));
+            former = mark;
+        }
+        for mark in [at.questions[0].min(end), end] {
+            let distance = mark.saturating_sub(if mark < former { at.stored } else { former });
+            let is_due = mark == end && distance + OPENING_TOKENS >= BLOCK_TOKENS;
+            // The engine makes checkpoints at both, if it computes them as a part of the client's request.
+            let needs_stop = !is_visible || plan.stops.range(mark..).next().is_some();
+            if needs_stop && (distance >= STATE_EVERY || (is_due && branch >= end)) && is_free(mark) {
+                plan.stops.insert(mark, true);
+                former = former.max(mark);
+            }
+            plan.marks.extend((is_due || distance >= STATE_EVERY).then_some(mark));
+        }
+        // These stops leave the checkpoints that the engine would have made without the others.
+        let last_stop = plan.stops.keys().max().filter(|_| traits.checkpoints != Checkpoints::None);
+        let limit = last_stop.map_or(0, |stop| stop + OPENING_TOKENS);
+        for length in at.questions.into_iter().filter(|_| is_visible).chain([at.last_batch]) {
+            if length < limit && is_free(length) {
+                plan.stops.entry(length).or_insert(false);
+            }
+        }
+        plan
+    }
+}

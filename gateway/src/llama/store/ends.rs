@@ -1,0 +1,248 @@
+//! Stores and loads what follows the whole blocks of a sequence: its end, and its state.
+
+use std::fs::File;
+use std::ops::Range;
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use bytes::Bytes;
+use kvkeep_client::Call;
+use tokio::task::spawn_blocking;
+
+use super::super::format::state::{Dissection, State};
+use super::super::format::{SlotFile, to_bytes, to_numbers};
+use super::super::keys::{BLOCK_TOKENS, Keys, piece_keys};
+use super::super::traits::{Checkpoints, Files, Traits};
+use super::parts::{Parts, aside};
+
+const MAX_STATE_BYTES: u64 = 16 << 30;
+/// Flags in the length of the state, which make gateways that do not know them refuse it.
+const IS_SORTED: u64 = 1 << 63;
+const IS_WINDOW: u64 = 1 << 62;
+const MAX_SLICE_TOKENS: usize = 16;
+
+/// The first bytes of an end.
+#[derive(Clone, Copy, Default)]
+pub struct Header {
+    nonce: u64,
+    state_bytes: u64,
+    /// The cells are in the order of the tokens, so no pieces list them.
+    is_sorted: bool,
+    /// The first position of a window that is stored in slices. The pieces then have only the cells before and after those.
+    window_first: Option<usize>,
+}
+
+impl Header {
+    pub fn split(end: &Bytes) -> Result<(Self, Bytes)> {
+        let mut fields = end.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+        let mut field = || fields.next().with_context(|| format!("a stored end has only {} bytes", end.len()));
+        let (nonce, length) = (field()?, field()?);
+        let window_first = (length & IS_WINDOW != 0).then(field).transpose()?.map(|first| first as usize);
+        let state_bytes = length & !(IS_SORTED | IS_WINDOW);
+        ensure!(state_bytes <= MAX_STATE_BYTES, "a stored state exceeds {MAX_STATE_BYTES} bytes");
+        let header = Self { nonce, state_bytes, is_sorted: length & IS_SORTED != 0, window_first };
+        Ok((header, end.slice(header.before(&[]).len()..)))
+    }
+
+    fn before(self, rest: &[u8]) -> Vec<u8> {
+        let flags = if self.is_sorted { IS_SORTED } else { 0 } | self.window_first.map_or(0, |_| IS_WINDOW);
+        let fields = [self.nonce, self.state_bytes | flags].into_iter().chain(self.window_first.map(|at| at as u64));
+        [&fields.flat_map(u64::to_le_bytes).collect::<Vec<_>>(), rest].concat()
+    }
+}
+
+/// The keys that belong to one end.
+struct Members {
+    end: Bytes,
+    order: Vec<Bytes>,
+    state: Vec<Bytes>,
+    slices: Vec<Bytes>,
+    /// The positions in the slices.
+    sliced: Range<usize>,
+}
+
+impl Members {
+    fn all(&self) -> Vec<Bytes> {
+        [&self.slices, std::slice::from_ref(&self.end), &self.order, &self.state].concat()
+    }
+}
+
+/// Where in a file the state after some tokens is.
+#[derive(Clone, Copy)]
+pub struct Source {
+    pub tokens: usize,
+    /// `None`: the slot's own state.
+    pub checkpoint: Option<usize>,
+}
+
+impl Source {
+    /// Returns the last state that a file has at or before `mark`.
+    pub fn near(mark: usize, saved: &Dissection, traits: &Traits) -> Option<Self> {
+        // The first cell of a window can be padding.
+        let first = saved.last.first;
+        let is_covered = traits.window.is_some_and(|it| first == 0 || it.size.is_some_and(|size| mark > first + size));
+        if mark == saved.last.tokens || is_covered {
+            return Some(Self { tokens: mark, checkpoint: None });
+        }
+        let index = saved.checkpoints.iter().rposition(|(each, _)| each.tokens <= mark && !each.is_incomplete);
+        let index = index.filter(|_| traits.checkpoints == Checkpoints::Visible)?;
+        Some(Self { tokens: saved.checkpoints[index].0.tokens, checkpoint: Some(index) })
+    }
+
+    fn state(self, saved: &Dissection) -> &State {
+        self.checkpoint.map_or(&saved.last, |index| &saved.checkpoints[index].1)
+    }
+}
+
+/// The ends of one sequence of tokens.
+pub struct Ends<'a> {
+    pub parts: &'a Parts,
+    pub traits: &'a Traits,
+    pub files: &'a Files,
+    pub keys: &'a Keys<'a>,
+    pub call: &'a Call,
+}
+
+impl Ends<'_> {
+    fn slice_tokens(&self) -> usize {
+        (self.parts.max_bytes / self.files.states.window_bytes().unwrap_or(1)).clamp(1, MAX_SLICE_TOKENS)
+    }
+
+    fn sliced(&self, first: usize, length: usize) -> Range<usize> {
+        let start = first.min(length).next_multiple_of(self.slice_tokens()).min(length);
+        start..start.max(length - length % self.slice_tokens())
+    }
+
+    fn members(&self, header: Header, length: usize) -> Members {
+        let (end, part_bytes, step) = (self.keys.end(length), self.parts.max_bytes, self.slice_tokens());
+        let of_order = if header.state_bytes > 0 && !header.is_sorted { (4 * length).div_ceil(part_bytes) } else { 0 };
+        let mut order = piece_keys(&end, header.nonce, of_order + (header.state_bytes as usize).div_ceil(part_bytes));
+        let state = order.split_off(of_order);
+        let sliced = header.window_first.map_or(0..0, |first| self.sliced(first, length));
+        let slices = sliced.clone().step_by(step).map(|start| self.keys.slice(start + step)).collect();
+        Members { end, order, state, slices, sliced }
+    }
+
+    /// Returns the members of a stored end. If one is missing, it removes the end, which would otherwise hide earlier ones.
+    async fn complete(&self, header: Header, length: usize) -> Result<Members> {
+        let members = self.members(header, length);
+        if self.parts.which_stored(&members.all(), &aside(self.call)).await?.contains(&false) {
+            self.parts.namespace.remove(&[vec![members.end], members.order, members.state].concat(), self.call).await?;
+            bail!("a part of the state after {length} tokens was evicted");
+        }
+        Ok(members)
+    }
+
+    /// Creates the slot file for all tokens, with its state but without the attention layers.
+    pub async fn load(&self, header: Header, file: File) -> Result<Arc<SlotFile>> {
+        let (tokens, call) = (self.keys.tokens.to_vec(), aside(self.call));
+        let members = match self.files.geometry.has_state {
+            true => self.complete(header, tokens.len()).await?,
+            false => self.members(header, tokens.len()),
+        };
+        let cells = match members.order.is_empty() {
+            true => (0..tokens.len() as u32).collect(),
+            false => to_numbers(&self.parts.get(&members.order, &call).await?.concat()),
+        };
+        let geometry = self.files.geometry.clone();
+        let create = move || SlotFile::create(file, &geometry, tokens, cells, header.state_bytes);
+        let file = Arc::new(spawn_blocking(create).await??);
+        let (target, part_bytes) = (Arc::clone(&file), self.parts.max_bytes);
+        if let Some(first) = header.window_first {
+            return self.load_window(target, first, &members).await.map(|()| file);
+        }
+        let write = move |first: usize, pieces: Vec<Bytes>| {
+            (first..).zip(pieces).try_for_each(|(index, piece)| target.write_state((index * part_bytes) as u64, &piece))
+        };
+        self.parts.get_each(&members.state, &call, write).await.map(|()| file)
+    }
+
+    async fn load_window(&self, file: Arc<SlotFile>, first: usize, members: &Members) -> Result<()> {
+        const WRONG: &str = "a stored window has the wrong size";
+        let (call, step, Range { start, end }) = (aside(self.call), self.slice_tokens(), members.sliced.clone());
+        let (width, length) = (self.files.states.window_bytes().context(WRONG)?, file.tokens.len());
+        let mut head = Bytes::from(self.parts.get(&members.state, &call).await?.concat());
+        ensure!(first < length && head.len() == (length - first - (end - start)) * width, WRONG);
+        let tail = head.split_off((start - first) * width);
+        // The engine continues a window only if it has one more cell, although no token attends to that.
+        let is_padded = first > 1 && self.traits.window.is_some_and(|it| it.is_trimmed || it.size.is_some());
+        let window = Arc::new(self.files.states.add_window(&file, first - usize::from(is_padded))?);
+        let (target, state) = (Arc::clone(&file), Arc::clone(&window));
+        let write = move |index: usize, slices: Vec<Bytes>| {
+            ensure!(slices.iter().all(|slice| slice.len() == step * width), WRONG);
+            state.write(&target, start + index * step, &slices)
+        };
+        self.parts.get_each(&members.slices, &call, write).await?;
+        // One that is not full, it continues only from a checkpoint.
+        let is_full = is_padded && self.traits.window.and_then(|it| it.size) == Some(length - first);
+        let needs_checkpoint = self.traits.checkpoints == Checkpoints::Visible && !is_full;
+        spawn_blocking(move || {
+            window.write(&file, first, &[head])?;
+            window.write(&file, end, &[tail])?;
+            if needs_checkpoint { window.repeat_as_checkpoint(&file) } else { Ok(()) }
+        })
+        .await?
+    }
+
+    /// Returns the keys of the end and of its state.
+    pub async fn save(&self, saved: &Arc<Dissection>, source: Source) -> Result<Vec<Bytes>> {
+        let (length, part_bytes, state) = (source.tokens, self.parts.max_bytes, source.state(saved));
+        if let Ok(stored) = self.parts.get(&[self.keys.end(length)], &aside(self.call)).await
+            && let Ok(members) = self.complete(Header::split(&stored[0])?.0, length).await
+        {
+            return Ok(members.all());
+        }
+        let is_whole = self.traits.checkpoints == Checkpoints::Essential;
+        let window_first =
+            self.traits.window.map(|it| state.first.max(length.saturating_sub(it.size.unwrap_or(length))));
+        let edges = match window_first {
+            Some(first) => Some(self.save_window(saved, source, first).await?),
+            None => None,
+        };
+        let state_bytes = if is_whole { saved.file.state_bytes() } else { state.size() };
+        let state_bytes = edges.as_ref().map_or(state_bytes, |edges| edges.len() as u64);
+        ensure!(state_bytes <= MAX_STATE_BYTES, "the state of the slot exceeds {MAX_STATE_BYTES} bytes");
+        // Only an opaque state that grows with the tokens can depend on the order of their cells.
+        let ignores_order = edges.is_some() || self.traits.checkpoints == Checkpoints::Visible;
+        let is_sorted = state_bytes > 0 && (ignores_order || saved.file.cells.is_sorted());
+        let header = Header { nonce: rand::random(), state_bytes, is_sorted, window_first };
+        let (members, saved, whole) = (self.members(header, length), Arc::clone(saved), length / BLOCK_TOKENS);
+        let of_order = members.order.len();
+        let read = move |index: usize| {
+            let file = &saved.file;
+            let Some(piece) = index.checked_sub(1) else {
+                return Ok(header.before(&file.read_blocks(whole * BLOCK_TOKENS..length, BLOCK_TOKENS)?.concat()));
+            };
+            match (piece.checked_sub(of_order).map(|piece| piece * part_bytes), &edges) {
+                (None, _) => file.cells.chunks(part_bytes / 4).nth(piece).map(to_bytes).context("no cells"),
+                (Some(offset), Some(edges)) => Ok(edges[offset..edges.len().min(offset + part_bytes)].to_vec()),
+                (Some(offset), None) if is_whole => file.read_state(offset as u64, part_bytes),
+                (Some(offset), None) => source.state(&saved).read_bytes(file, offset as u64, part_bytes),
+            }
+        };
+        let all = members.all();
+        let (before, own) = (&self.keys.blocks[..whole], &all[members.slices.len()..]);
+        self.parts.put_each(before, own, self.call, move |range| range.map(&read).collect()).await?;
+        Ok(all)
+    }
+
+    /// Puts the slices that no other state has stored, and returns the cells before and after the slices.
+    async fn save_window(&self, saved: &Arc<Dissection>, source: Source, first: usize) -> Result<Bytes> {
+        let (length, step, saved) = (source.tokens, self.slice_tokens(), Arc::clone(saved));
+        let members = self.members(Header { window_first: Some(first), ..Header::default() }, length);
+        let read = move |tokens: Range<usize>| source.state(&saved).read(&saved.file, tokens, step);
+        let (stored, mut index) = (self.parts.which_stored(&members.slices, &aside(self.call)).await?, 0);
+        let runs: Vec<_> = stored.chunk_by(bool::eq).map(|run| (run[0], run.len())).collect();
+        for (is_stored, count) in runs {
+            let (start, read) = (members.sliced.start + index * step, read.clone());
+            if !is_stored {
+                let read = move |range: Range<usize>| read(start + range.start * step..start + range.end * step);
+                let before = &self.keys.blocks[..start / BLOCK_TOKENS];
+                self.parts.put_each(before, &members.slices[index..][..count], self.call, read).await?;
+            }
+            index += count;
+        }
+        let Range { start, end } = members.sliced;
+        spawn_blocking(move || Ok([read(first..start)?, read(end..length)?].concat().concat().into())).await?
+    }
+}

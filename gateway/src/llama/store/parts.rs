@@ -1,0 +1,111 @@
+//! Looks up, gets and puts parts in batches.
+
+use anyhow::{Result, bail, ensure};
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use kvkeep_client::{CachedPrefix, Call, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock};
+use kvkeep_core::MissReason;
+use tokio::task::spawn_blocking;
+
+/// Bytes of one get or put. A load keeps `LOADS_IN_FLIGHT` of them in memory, and a save one.
+const BATCH_BYTES: usize = 8 << 20;
+const LOADS_IN_FLIGHT: usize = 3;
+pub const QUERIES_PER_LOOKUP: usize = 256;
+
+pub struct Parts {
+    pub namespace: Namespace,
+    pub max_bytes: usize,
+}
+
+impl Parts {
+    fn batch(&self) -> usize {
+        (BATCH_BYTES / self.max_bytes).max(1)
+    }
+
+    pub async fn which_stored(&self, keys: &[Bytes], call: &Call) -> Result<Vec<bool>> {
+        let mut stored = Vec::new();
+        for keys in keys.chunks(QUERIES_PER_LOOKUP) {
+            let queries: Vec<_> = keys.iter().map(|key| LookupQuery::of(vec![key.clone()])).collect();
+            stored.extend(self.look_up(&queries, call).await?.into_iter().map(|count| count > 0));
+        }
+        Ok(stored)
+    }
+
+    pub async fn count_stored(&self, keys: &[Bytes], call: &Call) -> Result<usize> {
+        if keys.is_empty() {
+            return Ok(0);
+        }
+        Ok(self.look_up(&[LookupQuery::of(keys.to_vec())], call).await?[0])
+    }
+
+    /// Returns the number of stored blocks of each query.
+    async fn look_up(&self, queries: &[LookupQuery], call: &Call) -> Result<Vec<usize>> {
+        let count = |found: kvkeep_client::Result<CachedPrefix>| {
+            let found = found?;
+            // The SDK reports a server that does not answer as a miss. `Late` can also mean another node.
+            ensure!(found.reason != Some(MissReason::Unreachable), "KVKeep is unreachable");
+            Ok(found.prefix_blocks as usize)
+        };
+        self.namespace.lookup_many(queries, call).await?.into_iter().map(count).collect()
+    }
+
+    pub async fn get(&self, keys: &[Bytes], call: &Call) -> Result<Vec<Bytes>> {
+        if keys.is_empty() {
+            return Ok(Vec::new());
+        }
+        let items: Vec<_> = keys.iter().cloned().map(GetItem::of).collect();
+        let parts = self.namespace.get(&items, None, call).await?;
+        if let Some(miss) = parts.iter().find(|part| !part.is_hit()) {
+            bail!(
+                "KVKeep has not returned a block that it had found ({})",
+                miss.reason.map_or("miss", MissReason::word)
+            );
+        }
+        Ok(parts.into_iter().map(|part| part.data).collect())
+    }
+
+    /// Gets parts in batches, and passes each batch with the index of its first part to `write`, which may block.
+    pub async fn get_each<F>(&self, keys: &[Bytes], call: &Call, write: F) -> Result<()>
+    where
+        F: Fn(usize, Vec<Bytes>) -> Result<()> + Clone + Send + 'static,
+    {
+        let load = |first: usize| {
+            let write = write.clone();
+            async move {
+                let parts = self.get(&keys[first..keys.len().min(first + self.batch())], call).await?;
+                spawn_blocking(move || write(first, parts)).await?
+            }
+        };
+        stream::iter((0..keys.len()).step_by(self.batch()))
+            .map(load)
+            .buffer_unordered(LOADS_IN_FLIGHT)
+            .try_collect()
+            .await
+    }
+
+    /// Puts the parts of `chain` behind the blocks `before`, in batches. `read` returns those of a range of indices, and may block.
+    pub async fn put_each<F>(&self, before: &[Bytes], chain: &[Bytes], call: &Call, read: F) -> Result<()>
+    where
+        F: Fn(std::ops::Range<usize>) -> Result<Vec<Vec<u8>>> + Clone + Send + 'static,
+    {
+        for first in (0..chain.len()).step_by(self.batch()) {
+            let (range, read) = (first..chain.len().min(first + self.batch()), read.clone());
+            let parts = spawn_blocking(move || read(range)).await??;
+            let blocks = chain[first..].iter().zip(parts).map(|(key, part)| PutBlock::of(key.clone(), part.into()));
+            let parent = chain[..first].last().or(before.last()).cloned();
+            let put =
+                Put { parent, first_block: (before.len() + first) as u32, blocks: blocks.collect(), ..Put::default() };
+            for outcome in self.namespace.put(&put, call).await? {
+                if let PartOutcome::Refused(error) = outcome {
+                    return Err(error.into());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the options for a call on something else than whole blocks, which the server would count as tokens of a prompt.
+pub fn aside(call: &Call) -> Call {
+    call.clone().uncounted()
+}

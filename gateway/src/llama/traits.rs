@@ -1,0 +1,89 @@
+//! How one process of the engine treats its slots. Flags and builds both change it, and the engine reports neither, so `trial` finds out.
+
+use std::fs::File;
+use std::sync::Arc;
+
+use anyhow::Result;
+
+use super::format::state::{Dissection, StateLayout};
+use super::format::{Geometry, SlotFile};
+
+#[derive(Clone, Default)]
+pub struct Traits {
+    pub swaps: Swaps,
+    pub checkpoints: Checkpoints,
+    /// `None`: the gateway cannot read the engine's slots.
+    pub files: Option<Files>,
+    /// A save that cannot be written still reports the length of the slot.
+    pub tells_length: bool,
+    /// `Some`: the state is a sliding window and nothing else.
+    pub window: Option<Window>,
+    /// Why nothing may be restored.
+    pub obstacle: Option<Arc<anyhow::Error>>,
+    /// The obstacle lies in the folder, so it can go away while the engine runs.
+    pub may_improve: bool,
+}
+
+/// When the engine replaces a slot from its prompt cache in RAM, although the request names the slot. It never replaces an empty slot,
+/// nor one whose content begins the prompt or begins with it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Swaps {
+    Never,
+    /// Unless content and prompt have most of their tokens in common.
+    IfDissimilar,
+    #[default]
+    Always,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Checkpoints {
+    #[default]
+    None,
+    /// The engine has some, but its files do not show them as states.
+    Hidden,
+    /// Each is a state in the file.
+    Visible,
+    /// The engine cannot continue without them, so they are stored as a part of the state.
+    Essential,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Window {
+    /// Files and the prompt cache in RAM contain only the cells of the last window.
+    pub is_trimmed: bool,
+    /// In tokens, or more. `None`: unknown.
+    pub size: Option<usize>,
+    /// The engine cuts a slot anywhere, without checking that it has the cells before the cut (`--swa-full`).
+    pub is_cut_blindly: bool,
+}
+
+#[derive(Clone)]
+pub struct Files {
+    pub geometry: Geometry,
+    pub states: StateLayout,
+}
+
+impl Traits {
+    pub fn has_state(&self) -> bool {
+        self.files.as_ref().is_some_and(|files| files.geometry.has_state)
+    }
+
+    pub fn hides_checkpoints(&self) -> bool {
+        matches!(self.checkpoints, Checkpoints::Hidden | Checkpoints::Essential)
+    }
+
+    pub fn cuts_blindly(&self) -> bool {
+        self.window.is_some_and(|window| window.is_cut_blindly)
+    }
+
+    /// Whether the engine computes a wrong KV cache if it cuts what it took from its own prompt cache.
+    pub fn spoils_recalled_windows(&self) -> bool {
+        self.window.is_some_and(|window| window.is_trimmed && window.is_cut_blindly)
+    }
+}
+
+impl Files {
+    pub fn open(&self, file: File) -> Result<Dissection> {
+        self.states.dissect(SlotFile::open(file, &self.geometry)?)
+    }
+}

@@ -1,0 +1,221 @@
+//! Finds the [`Traits`] of a new engine process with a few short prompts in one slot.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, Result, anyhow, ensure};
+use bytes::Bytes;
+use tokio::task::block_in_place;
+
+use super::folder::Folder;
+use super::format::SlotFile;
+use super::format::state::{Dissection, StateLayout};
+use super::identity::saved_file;
+use super::server::{Prefill, Props, Server};
+use super::table::Reservation;
+use super::traits::{Checkpoints, Files, Swaps, Traits, Window};
+
+const SAMPLE_TOKENS: usize = 22;
+/// The sizes between which a window is looked for by doubling. Larger ones are stored as the engine saves them.
+const WINDOWS: (usize, usize) = (128, 16384);
+const DISPLACED: &str = "another request has displaced the gateway's trial";
+
+pub struct Trial<'a> {
+    pub server: &'a Server,
+    pub folder: &'a Folder,
+    pub props: &'a Props,
+    pub slot: &'a Reservation,
+}
+
+/// Returns ids that every vocabulary has. They are random, because the engine's prompt cache may still have those of an earlier trial.
+fn random_tokens(count: usize) -> Vec<u32> {
+    (0..count).map(|_| rand::random_range(130..227)).collect()
+}
+
+impl Trial<'_> {
+    pub async fn run(&self) -> Result<Traits> {
+        let (server, id, prompt) = (self.server, self.slot.id, random_tokens(SAMPLE_TOKENS + 1));
+        // This moves what the slot contains to the engine's prompt cache.
+        server.recall(None, &[], SAMPLE_TOKENS).await?;
+        let first = server.prefill(id, &prompt[..SAMPLE_TOKENS], &Prefill::default()).await?;
+        let sample = self.sample(&prompt[..SAMPLE_TOKENS]).await;
+        let continued = self.cached(&prompt).await?;
+        let lacks_length = sample.is_ok() && server.slots().await.get(id).is_none_or(|slot| slot.length.is_none());
+        let tells_length = lacks_length && server.length(id, self.folder).await == Some(prompt.len());
+        let mut traits = Traits { tells_length, ..Traits::default() };
+        // Otherwise a swap would not show, or a restart with other flags.
+        if continued > SAMPLE_TOKENS / 2 + 1 && self.props.identify_process() {
+            traits.swaps = self.swaps(&prompt).await?;
+        }
+        let outcome = match sample {
+            Ok((files, sample)) => {
+                self.examine_states(&mut traits, &files, &sample, continued).await?;
+                traits.files = Some(files.clone());
+                if self.has_draft_model(&first.speculation).await {
+                    Err(anyhow!("the engine has a draft model, whose KV cache is missing from slot files"))
+                } else {
+                    let restores = self.try_restores(&mut traits, &files, &sample, &prompt, continued).await;
+                    traits.may_improve = restores.is_err();
+                    restores
+                }
+            }
+            Err(error) => {
+                traits.may_improve = self.folder.exists() && server.erase(id).await.is_ok();
+                let advice = "the engine refuses slot files: start it with --slot-save-path, and without --mmproj";
+                Err(if traits.may_improve || !self.folder.exists() { error } else { error.context(advice) })
+            }
+        };
+        traits.obstacle = outcome.err().map(Arc::new);
+        if traits.files.is_some() {
+            server.erase(id).await?;
+        }
+        ensure!(server.props().await? == *self.props, "the engine has restarted");
+        Ok(traits)
+    }
+
+    async fn cached(&self, tokens: &[u32]) -> Result<usize> {
+        Ok(self.server.prefill(self.slot.id, tokens, &Prefill { reuses: true, ..Prefill::default() }).await?.cached)
+    }
+
+    async fn saved(&self) -> Result<std::fs::File> {
+        saved_file(self.server, self.slot, self.folder.probe_name(self.slot.id)).await?.context(DISPLACED)
+    }
+
+    async fn sample(&self, tokens: &[u32]) -> Result<(Files, Dissection)> {
+        let file = self.saved().await?;
+        block_in_place(|| {
+            let (geometry, file) = SlotFile::examine(file)?;
+            ensure!(file.tokens == tokens, DISPLACED);
+            let states = StateLayout::of(&file, &geometry)?;
+            let sample = states.dissect(file)?;
+            Ok((Files { geometry, states }, sample))
+        })
+    }
+
+    /// Displaces `prompt` from the slot, and sees from which contents it returns.
+    async fn swaps(&self, prompt: &[u32]) -> Result<Swaps> {
+        let (longer, half) = ([prompt, &prompt[..1]].concat(), prompt.len() / 2 + 1);
+        self.cached(&[128, 128]).await?;
+        if self.cached(&longer).await? == 0 {
+            return Ok(Swaps::Never);
+        }
+        // The engine does not fetch a cached prompt for so few of its tokens.
+        self.cached(&[129, 129]).await?;
+        self.cached(&prompt[..2]).await?;
+        self.cached(&[&prompt[..=half], &[128]].concat()).await?;
+        let cached = self.cached(&[&longer[..], &prompt[..1]].concat()).await?;
+        Ok(if cached > half + 1 { Swaps::Always } else { Swaps::IfDissimilar })
+    }
+
+    async fn examine_states(
+        &self,
+        traits: &mut Traits,
+        files: &Files,
+        sample: &Dissection,
+        continued: usize,
+    ) -> Result<()> {
+        if !files.geometry.has_state {
+            return Ok(());
+        }
+        let (tokens, is_window) = (random_tokens(8), files.states.window_bytes().is_some());
+        let watched = Prefill { reports_batches: true, ..Prefill::default() };
+        let batches = self.server.prefill(self.slot.id, &tokens, &watched).await?.batches;
+        traits.checkpoints = match sample.checkpoints.last() {
+            Some(_) if !is_window && continued < SAMPLE_TOKENS => Checkpoints::Essential,
+            Some((_, state)) if is_window || state.size() == sample.last.size() => Checkpoints::Visible,
+            // The engine splits so short a prompt only to make a checkpoint.
+            _ if batches.len() > 1 => Checkpoints::Hidden,
+            _ => Checkpoints::None,
+        };
+        if is_window {
+            let is_cut_blindly = self.cached(&[tokens[0], tokens[1], 128]).await? == 2;
+            traits.window = Some(Window { is_trimmed: files.states.is_always_trimmed(), size: None, is_cut_blindly });
+        }
+        Ok(())
+    }
+
+    /// Some builds report no kind of speculation for a draft model.
+    async fn has_draft_model(&self, speculation: &str) -> bool {
+        let kinds: Vec<_> = speculation.split(',').filter(|kind| !["", "none"].contains(kind)).collect();
+        match kinds.is_empty() {
+            true => self.server.slots().await.iter().any(|slot| slot.speculates),
+            false => kinds.iter().any(|kind| !kind.starts_with("ngram")),
+        }
+    }
+
+    async fn try_restores(
+        &self,
+        traits: &mut Traits,
+        files: &Files,
+        sample: &Dissection,
+        prompt: &[u32],
+        continued: usize,
+    ) -> Result<()> {
+        let (name, source) = (self.folder.probe_name(self.slot.id), &sample.file);
+        block_in_place(|| {
+            let (tokens, cells) = (source.tokens.clone(), source.cells.clone());
+            let file = SlotFile::create(name.create()?, &files.geometry, tokens, cells, source.state_bytes())?;
+            file.write_blocks(0, &[Bytes::from(source.read_blocks(0..SAMPLE_TOKENS, SAMPLE_TOKENS)?.concat())])?;
+            file.write_state(0, &source.read_state(0, usize::MAX)?)
+        })?;
+        self.server.restore(self.slot.id, &name.name, SAMPLE_TOKENS).await?;
+        drop(name);
+        let cached = self.cached(prompt).await?;
+        // Some builds continue a window only once it is full.
+        let is_used = cached >= continued || traits.window.is_some();
+        ensure!(is_used, "the engine has used {cached} of {SAMPLE_TOKENS} restored tokens");
+        let Some(window) = &mut traits.window else { return Ok(()) };
+        let longest = self.props.context.saturating_sub(4).max(2);
+        window.is_trimmed = window.is_trimmed || !self.reaches(files, sample, longest, true).await?;
+        if !(window.is_trimmed && window.is_cut_blindly) {
+            window.size = self.window_size(files, sample, longest.min(WINDOWS.1), window.is_trimmed).await?;
+        }
+        Ok(())
+    }
+
+    async fn restore_sparse(&self, files: &Files, sample: &Dissection, length: usize, variant: usize) -> Result<()> {
+        let name = self.folder.probe_name(self.slot.id);
+        files.states.write_sparse(&name.create()?, &files.geometry, sample, length, variant)?;
+        self.server.restore(self.slot.id, &name.name, length).await
+    }
+
+    /// Whether the window's cell at position 0 may influence the token at `position`. An engine that `trims` shows that in its file.
+    async fn reaches(&self, files: &Files, sample: &Dissection, position: usize, trims: bool) -> Result<bool> {
+        if trims {
+            self.restore_sparse(files, sample, position + 1, 0).await?;
+            return Ok(files.states.read_sparse(&self.saved().await?, &files.geometry)?.0);
+        }
+        let mut results = Vec::new();
+        for variant in 0..2 {
+            self.restore_sparse(files, sample, position, variant).await?;
+            if self.cached(&vec![sample.file.tokens[0]; position + 1]).await? != position {
+                return Ok(true);
+            }
+            results.push(files.states.read_sparse(&self.saved().await?, &files.geometry)?.1);
+        }
+        Ok(results[0] != results[1])
+    }
+
+    /// Rounding can only make the result too large, which costs space.
+    async fn window_size(
+        &self,
+        files: &Files,
+        sample: &Dissection,
+        limit: usize,
+        trims: bool,
+    ) -> Result<Option<usize>> {
+        let (mut inside, mut outside) = (1, WINDOWS.0.min(limit));
+        while self.reaches(files, sample, outside, trims).await? {
+            if outside == limit {
+                return Ok(trims.then_some(self.props.context));
+            }
+            (inside, outside) = (outside, limit.min(2 * outside));
+        }
+        // Most windows are a power of two.
+        let mut next = outside - 1;
+        while inside + 1 < outside {
+            *if self.reaches(files, sample, next, trims).await? { &mut inside } else { &mut outside } = next;
+            next = inside.midpoint(outside);
+        }
+        Ok((inside > 1).then_some(outside))
+    }
+}

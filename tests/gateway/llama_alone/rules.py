@@ -1,0 +1,176 @@
+"""What must hold for each reply of the gateway. Every exemption gives its reason in the engine."""
+
+import itertools
+import math
+from os.path import commonprefix
+
+from programs import LLAMA_BUILD
+from testbed.sequences import Violation
+
+from . import flags
+
+MORE_WORK, STORED_MISS = "computes more than the engine alone", "misses what is stored"
+BLOCK, STATE_SPACING = 32, 260
+IS_OLDEST = LLAMA_BUILD == "oldest"
+
+
+def shared(*prompts):
+    return len(commonprefix(prompts))
+
+
+def tolerance(settings):
+    """Returns how far other batches move a log probability by rounding, which flash attention does in 16 bits."""
+    is_exact = settings.get("--flash-attn") == "off" and not {"q8_0", "bf16"} & set(flags.words(settings))
+    return 0.02 if is_exact else 0.12
+
+
+def distance(choice, right):
+    """Returns the largest change of a log probability, up to the first token that differs."""
+    changes, length = [0], shared(choice.tokens, right.tokens) + 1
+    for ours, theirs in zip(choice.logprobs[:length], right.logprobs, strict=False):
+        if ours and theirs:
+            # A token that one list lacks is at most as likely as the last one in that list.
+            changes += [
+                abs(a[token] - b.get(token, min(a[token], *b.values())))
+                for a, b in ((ours, theirs), (theirs, ours))
+                for token in a
+            ]
+    return max(changes)
+
+
+def is_right(reply, turn, reference=None):
+    """Tokens may differ from the reference, by default those without a cache, only if rounding has tipped the choice."""
+    limit = tolerance(turn.settings)
+    is_greedy = "temperature" not in turn.options and not flags.SAMPLING.keys() & turn.settings
+
+    def agrees(choice, right):
+        if distance(choice, right) > limit or (choice.logprobs == right.logprobs and choice.text != right.text):
+            return False
+        position = shared(choice.tokens, right.tokens) if choice.tokens else shared(choice.text, right.text)
+        likeliest = sorted(next(iter(right.logprobs[position:]), {}).values())
+        is_clear = is_greedy and likeliest and likeliest[-1] - likeliest[-2] > 2 * limit
+        return choice.text == right.text or not is_clear
+
+    expected = (reference or turn.uncached).choices
+    return reply.choices.keys() == expected.keys() and all(agrees(reply.choices[i], expected[i]) for i in expected)
+
+
+def is_storable(turn):
+    # A slot file lacks the cache of a draft model and the scales of adapters. The oldest build has none with a projector.
+    unfit = {"--spec-draft-model", *flags.ADAPTERS, *(["--mmproj"] if IS_OLDEST or turn.has_image else [])}
+    return (
+        turn.generates
+        and turn.behind.status == 200
+        and not unfit & turn.settings.keys()
+        and turn.options.get("cache_prompt", "--no-cache-prompt" not in turn.settings)
+        # The engine does not say which slots hold such a request, or how much of it.
+        and not (turn.is_multiple or turn.is_cancelled)
+        # A shifted context is not the KV cache of its tokens.
+        and not turn.is_shifted
+    )
+
+
+def identity(turn):
+    return turn.model, turn.tenant, {name: value for name, value in turn.settings.items() if name not in flags.NEUTRAL}
+
+
+def held(turn):
+    """Returns the tokens that a turn can have left in slots behind the gateway."""
+    answers = ["".join(map(chr, each.tokens)) or each.text for each in turn.behind.choices.values()]
+    return [turn.prompt + answer for answer in answers or [turn.alone.text]]
+
+
+def longest(turn, earlier):
+    prefixes = (shared(turn.prompt, tokens) for each in earlier if each.model == turn.model for tokens in held(each))
+    return max(prefixes, default=0)
+
+
+def has_state(turn):
+    return not turn.model.startswith(("plain", "mrope"))
+
+
+class Judge:
+    def __init__(self, counts):
+        self.counts, self.earlier, self.incomparable = counts, [], set()
+        self.in_engine, self.saved = [], 0
+        """The turns since the engine has started, and the tokens that KVKeep has saved them."""
+
+    def observe(self, step, turns):
+        if step["do"] == "restart engine":
+            self.in_engine, self.saved = [], 0
+        elif step["do"] in ("ask together", "restart gateway"):
+            # The order of concurrent requests decides what the slots keep. A new gateway has to displace a prompt,
+            # because the engine reveals its settings only by computing in a slot.
+            self.incomparable.update(self.in_engine, turns)
+        for turn in turns:
+            self.check_answer(turn)
+        if len(turns) == 1 and turn.generates and not turn.is_cancelled and turn.behind.status == 200:
+            self.check_work(turn)
+            self.check_hit(turn)
+        self.earlier += turns
+        self.in_engine += turns
+
+    def require(self, holds, rule, turn, details):
+        self.counts[f"checked: {rule}"] += 1
+        if not holds:
+            raise Violation(rule, f"request {turn.step['id']} of {len(turn.prompt)} tokens: {details}")
+
+    def check_answer(self, turn):
+        ours, alone = turn.behind, turn.alone
+        self.counts[f"{turn.route} {'served' if alone.status == 200 else 'refused'}"] += 1
+        is_as_good = ours.status in (200, alone.status) or alone.status >= 500
+        self.require(is_as_good, "fails", turn, f"{ours.status} instead of {alone.status}: {ours.error}")
+        if turn.is_direct or turn.is_cancelled or {ours.status, turn.uncached.status} != {200}:
+            return
+        # The engine keeps its slots when a client changes the scale of an adapter.
+        is_as_alone = flags.ADAPTERS & turn.settings.keys() and is_right(ours, turn, alone)
+        self.require(
+            is_as_alone or is_right(ours, turn),
+            "wrong tokens",
+            turn,
+            f"{ours.cached} cached (alone {alone.cached}, {is_right(alone, turn)}), {ours.choices} instead of {turn.uncached.choices}",
+        )
+        self.counts["answers tipped by rounding"] += ours.text != turn.uncached.text
+        # With `--rerank`, the engine fills only the first value of an embedding.
+        if alone.embedding and "--rerank" not in turn.settings:
+            change = math.dist(ours.embedding, alone.embedding) / math.hypot(*alone.embedding)
+            self.require(change <= tolerance(turn.settings), "wrong embedding", turn, f"differs by {change}")
+
+    def check_hit(self, turn):
+        ours = turn.behind
+        is_true = set(ours.claims.values()) == {ours.cached}
+        self.require(is_true, "untrue cached_tokens", turn, f"{ours.claims}, but {ours.computed} were computed")
+        if "tenants" in turn.settings:
+            known = longest(turn, [each for each in self.earlier if each.tenant in (turn.tenant, "direct")])
+            self.require(ours.cached <= known, "hit of another tenant", turn, f"{ours.cached} cached, {known} its own")
+        if is_storable(turn) and (stored := self.stored(turn)) > 0:
+            self.require(ours.cached >= stored, STORED_MISS, turn, f"{ours.cached} cached instead of {stored}")
+
+    def check_work(self, turn):
+        ours, alone = turn.behind, turn.alone
+        own = [each for each in self.in_engine if each.tenant == turn.tenant and each not in self.incomparable]
+        others = [each for each in self.in_engine if each not in own]
+        # The engine's hit counts if it is right, on a prefix that both sides have had, and not from another tenant.
+        is_fair = longest(turn, others) < alone.cached <= longest(turn, own) and is_right(alone, turn)
+        excess = ours.computed - (alone.computed if is_fair else ours.prompt_tokens)
+        # The engine makes checkpoints only while it computes, so it has none among the tokens that a restore has saved.
+        # It cuts a slot only for a request, which computes at least one token.
+        allowed = (self.saved if has_state(turn) else 0) + turn.is_cut
+        self.require(excess <= allowed, MORE_WORK, turn, f"{excess} more, {allowed} allowed")
+        self.saved = max(0, self.saved + max(0, alone.computed - ours.computed) - max(0, excess))
+        self.counts["hits of the engine alone that count"] += is_fair
+        self.counts["hits beyond those of the engine alone"] += ours.cached > alone.cached
+        self.counts["requests with an allowed excess"] += excess > 0
+        self.counts.update({"tokens computed alone": alone.computed, "tokens computed behind": ours.computed})
+
+    def stored(self, turn):
+        """Returns the least hit that KVKeep owes. A state cannot be cut, so it serves where turns have ended or branched."""
+        earlier = [each for each in self.earlier if is_storable(each) and identity(each) == identity(turn)]
+        prompts, ends = {each.prompt for each in earlier}, [held(each)[0][:-1] for each in earlier]
+        if not has_state(turn):
+            return max((shared(turn.prompt, end) for end in ends), default=0) - BLOCK
+        branches = set(map(commonprefix, itertools.combinations(prompts, 2))) - prompts
+        # The engine must compute a token after the state. Some engines reveal the state before an answer only by
+        # writing their slot while the client waits.
+        hits = [len(each) - BLOCK for each in (*ends, *branches) if turn.prompt[:-1].startswith(each)]
+        return max(hits + [len(each) - STATE_SPACING for each in prompts if turn.prompt.startswith(each)], default=0)

@@ -81,6 +81,15 @@ def test_other_settings_layouts_and_weights_each_keep_a_cache(engines):
     assert [(namespace.name, found(namespace)) for namespace in again] == [(name, 2) for name in reversed(names)]
 
 
+def test_names_and_weights_ids_are_those_of_release_0_3(engines):
+    configuration, weights = digest_of("plain"), [digest_of([name]) for name in ("v1", "v2", "v3")]
+    stem = f"{engines.name}@{digest_of([configuration, layout().fingerprint])[:12]}"
+    names = [engines.namespace(weights=name).name for name in ("v1", "v2", "v3")]
+    assert names == [engines.name, stem, f"{stem}-{weights[2][:12]}"]
+    listed = {each["name"]: each["weights_id"] for each in engines.server.client().namespaces()}
+    assert [listed[name] for name in names] == [f"{configuration}:{each}" for each in weights]
+
+
 def test_processes_that_start_at_once_agree(engines):
     started = [(n % 3, engines.start(settings=n % 3)) for n in range(9)]
     chosen = {(settings, bound.wait(60).name) for settings, bound in started}

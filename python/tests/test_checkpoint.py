@@ -4,25 +4,23 @@ import hashlib
 import os
 import shutil
 import time
+from pathlib import Path
 
 import pytest
-from kvkeep.connectors import checkpoint
 from kvkeep.connectors.checkpoint import Checkpoint
-from kvkeep.connectors.identity import Unknown
+from kvkeep.connectors.identity import Unknown, digest_of
 
 SIZE = 1 << 20
+MAX_REMEMBERED = 16_384
 
 
 @pytest.fixture(autouse=True)
 def remembered(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    monkeypatch.setattr(checkpoint, "_SETTLED_NS", -1)
     return tmp_path / "cache/kvkeep/digests"
 
 
-@pytest.fixture
-def model(tmp_path):
-    folder = tmp_path / "model"
+def write_model(folder):
     folder.mkdir()
     for shard in range(6):
         (folder / f"model-{shard}.safetensors").write_bytes(bytes([shard]) * SIZE)
@@ -30,11 +28,31 @@ def model(tmp_path):
 
 
 @pytest.fixture
-def reads(monkeypatch):
-    """Has an entry for each file that was hashed."""
-    seen, sha256 = [], hashlib.sha256
-    monkeypatch.setattr(hashlib, "sha256", lambda *data: seen.append(data) or sha256(*data))
-    return seen
+def model(tmp_path):
+    return write_model(tmp_path / "model")
+
+
+@pytest.fixture(scope="module")
+def settled_models(tmp_path_factory):
+    models = [write_model(tmp_path_factory.mktemp("settled") / "model") for _ in range(10)]
+    time.sleep(2.1)
+    return models
+
+
+@pytest.fixture
+def settled(settled_models):
+    """A model whose files are old enough for their digests to be remembered."""
+    return settled_models.pop()
+
+
+def digest_and_reads(model):
+    """Also returns the number of files that were read."""
+
+    def read_bytes():
+        return int(Path("/proc/self/io").read_text().split()[1])
+
+    before = read_bytes()
+    return digest(model), (read_bytes() - before) // SIZE
 
 
 def digest(model, **more):
@@ -72,25 +90,29 @@ def download(model, hub):
 
 
 @pytest.mark.parametrize("at", [0, 123_457, SIZE - 1])
-def test_any_changed_byte_changes_the_digest(model, at):
-    before = digest(model)
-    change_byte(model / "model-3.safetensors", at)
-    assert digest(model) != before
+def test_any_changed_byte_changes_the_digest(settled, at):
+    before = digest(settled)
+    change_byte(settled / "model-3.safetensors", at)
+    assert digest(settled) != before
 
 
-def test_files_are_read_once(model, reads):
-    first = digest(model)
-    assert len(reads) == 6
-    assert digest(model) == first
-    assert len(reads) == 6
+def test_files_are_read_once(settled):
+    first, reads = digest_and_reads(settled)
+    assert reads == 6
+    assert digest_and_reads(settled) == (first, 0)
 
 
-def test_a_download_is_not_read_and_equals_its_copy(model, tmp_path, reads):
-    snapshot = download(model, tmp_path / "hub")
-    reads.clear()
-    from_hub = digest(snapshot)
-    assert reads == []
-    assert from_hub == digest(model)
+def test_a_digest_that_release_0_3_remembered_is_used(settled, remembered):
+    path = settled / "model-0.safetensors"
+    stat = path.stat()
+    entry = digest_of([str(path.resolve()), [stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns]])
+    remembered.mkdir(parents=True)
+    (remembered / entry).write_text("ab" * 32)
+    assert digest(path) == digest_of([[path.name, "ab" * 32]])
+
+
+def test_a_download_is_not_read_and_equals_its_copy(model, tmp_path):
+    assert digest_and_reads(download(model, tmp_path / "hub")) == (digest(model), 0)
 
 
 def test_a_download_that_was_overwritten_is_read(model, tmp_path):
@@ -101,22 +123,26 @@ def test_a_download_that_was_overwritten_is_read(model, tmp_path):
 
 
 @pytest.mark.parametrize("damage", ["garbage", "empty", "no folder"])
-def test_a_damaged_memory_of_digests_costs_only_time(model, remembered, damage):
-    first = digest(model)
+def test_a_damaged_memory_of_digests_costs_only_time(settled, remembered, damage):
+    first = digest(settled)
     for entry in remembered.iterdir():
         entry.write_bytes(b"\xff" * 70 if damage == "garbage" else b"")
     if damage == "no folder":
         shutil.rmtree(remembered)
         remembered.write_text("a file")
-    assert digest(model) == first
+    assert digest(settled) == first
 
 
-def test_the_memory_of_digests_is_bounded(model, remembered, monkeypatch):
-    monkeypatch.setattr(checkpoint, "_MAX_REMEMBERED", 8)
-    for at in range(12):
-        change_byte(model / "model-0.safetensors", at)
-        digest(model / "model-0.safetensors")
-    assert len(list(remembered.iterdir())) <= 8
+def test_the_memory_of_digests_is_bounded_and_forgets_the_oldest(settled, remembered):
+    recent, old = settled / "model-0.safetensors", remembered / "old"
+    first = digest(recent)
+    old.touch()
+    os.utime(old, (0, 0))
+    for number in range(MAX_REMEMBERED):
+        (remembered / str(number)).hardlink_to(old)
+    digest(settled / "model-1.safetensors")
+    assert len(list(remembered.iterdir())) <= MAX_REMEMBERED
+    assert digest_and_reads(recent) == (first, 0)
 
 
 def test_only_files_that_an_engine_loads_count(model):

@@ -10,11 +10,12 @@ import shlex
 import threading
 import time
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 import kvkeep
+from kvkeep import _native
 
-from .identity import Identity, Unknown
-from .namespaces import Choice, Chooser, NoNamespace
+from .identity import Identity, Unknown, digest_of
 
 _WAIT = 2.0
 """Seconds that each attempt waits for the server."""
@@ -26,6 +27,21 @@ _CHECK_EVERY = 5.0
 _WARN_EVERY = 60.0
 """Seconds between two warnings about an unreachable server."""
 _SLOW_DIGEST = 2.0
+
+
+class Choice(NamedTuple):
+    """A namespace, and what happened while it was chosen: `ClaimedNamespace` of the Rust SDK."""
+
+    name: str
+    weights_id: str
+    owner: str
+    is_inherited: bool
+    retired: list[str]
+    rivals: list[str]
+
+
+class NoNamespace(Exception):
+    """The namespace belongs to another identity."""
 
 
 class Binding:
@@ -47,14 +63,14 @@ class Binding:
         queues: int = 1,
         max_in_flight: int = 64,
     ):
-        """`former_id`, `is_named`: see `Chooser`. `regions`: registered before the namespace is used. `speaks`: this is
-        the one process of the engine that writes the log. `queues`, `max_in_flight`: see `Client.namespace`."""
+        """`former_id`, `is_named`: see `Claim` in the Rust SDK. `regions`: registered before the namespace is used.
+        `speaks`: this is the one process of the engine that writes the log. `queues`, `max_in_flight`: see
+        `Client.namespace`."""
         self.name, self.layout = name, layout
         """The plain name. That of the namespace can have a suffix."""
         self.client, self._identity, self._regions = client, identity, list(regions)
-        self._chooser = functools.partial(
-            Chooser, former_id=functools.cache(former_id), is_named=is_named, update_weights=update_weights
-        )
+        self._former_id, self._is_named, self._update_weights = functools.cache(former_id), is_named, update_weights
+        self._owner = ""
         self._open = functools.partial(client.namespace, queues=queues, max_in_flight=max_in_flight)
         self._log, self._speaks = log, speaks
         self._namespace: kvkeep.Namespace | None = None
@@ -112,10 +128,10 @@ class Binding:
 
     def _run(self) -> None:
         try:
-            chooser = self._chooser(self.client, self.name, self.layout, self._identity.configuration, self._digest())
+            weights = self._digest()
             while not self._is_stopped:
                 self._woken.clear()
-                pause = self._attempt(chooser)
+                pause = self._attempt(weights)
                 self.is_starting = False
                 # A call that fails in the meantime must not shorten the pause after a failure.
                 self._woken.wait(pause) if self.is_ready else time.sleep(pause)
@@ -138,14 +154,20 @@ class Binding:
         finally:
             notice.cancel()
 
-    def _attempt(self, chooser: Chooser) -> float:
+    def _choose(self, weights: str) -> Choice:
+        configuration = self._identity.configuration
+        digests = configuration, weights, digest_of([configuration, self.layout.fingerprint])
+        options = self._former_id, self._is_named, self._update_weights
+        return Choice(**_native._choose_namespace(self.client, self.name, self.layout, *digests, *options, _WAIT))
+
+    def _attempt(self, weights: str) -> float:
         """Chooses or checks the namespace. Returns the seconds until the next attempt."""
         try:
             namespace = self._namespace
             if namespace is None:
-                choice = chooser.choose()
+                choice = self._choose(weights)
                 namespace = self._open(choice.name, self.layout, choice.weights_id)
-                self.is_inherited = choice.is_inherited
+                self.is_inherited, self._owner = choice.is_inherited, choice.owner
                 self._log_choice(choice)
             if not namespace.ready(_WAIT):
                 return self._lost(namespace.describe()["why"] or "no answer")
@@ -153,7 +175,7 @@ class Binding:
                 for region in self._regions:
                     namespace.register_region(region)
             if self._namespace is not None:
-                self._check_owner(namespace, chooser.owner)
+                self._check_owner(namespace, self._owner)
         except NoNamespace as e:
             return self._refused(str(e))
         except kvkeep.Error as e:

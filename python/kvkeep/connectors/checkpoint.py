@@ -7,16 +7,15 @@ A hub's cache names each large file by its SHA-256. Other files are read once, a
 from __future__ import annotations
 
 import contextlib
-import fcntl
-import hashlib
 import os
 import re
 import threading
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import NamedTuple
+
+from kvkeep import _native
 
 from .identity import Unknown, digest_of
 
@@ -26,11 +25,6 @@ SETTINGS = ("adapter_config.json", "quantize_config.json", "quant_config.json", 
 """Files that change the computation, but are not part of a model's resolved configuration."""
 _NOT_WEIGHTS = re.compile(r"(training_args|optimizer|scheduler|scaler|rng_state.*)\.\w+")
 _THREADS = 4
-_READ_BYTES = 32 << 20
-"""Large, because the thread must get the GIL back from a busy engine after each read."""
-_SETTLED_NS = 2_000_000_000
-"""A younger file could change again without getting another time, so its digest is not remembered."""
-_MAX_REMEMBERED = 16_384
 
 
 class _Stamp(NamedTuple):
@@ -93,7 +87,7 @@ class Checkpoint:
                     path, stamp = waiting.pop()
                     try:
                         digests[path] = _sha256_from_hub(path, stamp) or _sha256(path, stamp)
-                    except (OSError, Unknown) as e:
+                    except (OSError, RuntimeError) as e:
                         errors.append(e)
 
         # Not an executor: its threads would keep the engine from ending.
@@ -152,46 +146,4 @@ def _sha256_from_hub(path: Path, stamp: _Stamp) -> str | None:
 
 
 def _sha256(path: Path, stamp: _Stamp) -> str:
-    with _memory_of(path, stamp) as memory, path.open("rb", buffering=0) as file:
-        known = memory.read(64) if memory else ""
-        if not re.fullmatch("[0-9a-f]{64}", known):
-            digest, buffer = hashlib.sha256(), memoryview(bytearray(min(_READ_BYTES, stamp.size + 1)))
-            while count := file.readinto(buffer):
-                digest.update(buffer[:count])
-            known = digest.hexdigest()
-        if _Stamp.of(os.fstat(file.fileno())) != stamp:
-            raise Unknown(f"{path} changed after the engine had loaded it")
-        if memory:
-            with contextlib.suppress(OSError):
-                os.pwrite(memory.fileno(), known.encode(), 0)
-        return known
-
-
-@contextlib.contextmanager
-def _memory_of(path: Path, stamp: _Stamp) -> Iterator[IO[str] | None]:
-    """Yields the file for the digest of this state of `path`, or None if there can be none. It is locked, so that only
-    one of the processes of an engine reads the weights."""
-    memory = None
-    if time.time_ns() - stamp.changed > _SETTLED_NS:
-        with contextlib.suppress(OSError, RuntimeError):
-            folder = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "kvkeep/digests"
-            folder.mkdir(parents=True, exist_ok=True)
-            entry = folder / digest_of([path.resolve(), stamp])
-            if not entry.exists():
-                _forget_oldest(folder)
-            memory = os.fdopen(os.open(entry, os.O_RDWR | os.O_CREAT, 0o644), errors="replace")
-            fcntl.flock(memory, fcntl.LOCK_EX)
-    try:
-        yield memory
-    finally:
-        if memory:
-            # A child that was forked in the meantime would keep the lock of a file that is only closed.
-            with memory, contextlib.suppress(OSError):
-                fcntl.flock(memory, fcntl.LOCK_UN)
-
-
-def _forget_oldest(folder: Path) -> None:
-    entries = list(folder.iterdir())
-    if len(entries) >= _MAX_REMEMBERED:
-        for entry in sorted(entries, key=os.path.getmtime)[: _MAX_REMEMBERED // 4]:
-            entry.unlink(missing_ok=True)
+    return _native._sha256(path, stamp, digest_of([path.resolve(), stamp]))

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 import torch
-from kvkeep.connectors.comparison import PROBE_TOKENS, Sketch, probe_ids, tolerance_of
+from kvkeep.connectors.comparison import LATE_FACTOR, PROBE_TOKENS, Sketch, probe_ids, tolerance_of
 
 SMOL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 
@@ -30,9 +30,10 @@ class Series(NamedTuple):
     """The same computation in other ways. Each one above the tolerance is a false alarm."""
     changed: dict[str, Sketch]
     """By the name of the change."""
+    tolerance: float | None = None
 
 
-def from_transformers() -> Iterator[Series]:
+def from_transformers(share: float) -> Iterator[Series]:
     import transformers
     from kvkeep.connectors.transformers_probe import compute
 
@@ -64,14 +65,18 @@ def from_transformers() -> Iterator[Series]:
             for change, applied in changes_of(model):
                 with applied:
                     changed[change] = compute(model)
-            yield Series(name, dtype, reference, [in_another_way(model, numbers) for _ in range(count)], changed)
+            (length,) = reference[1]
+            early, late = zip(*(in_another_way(model, numbers, length) for _ in range(int(count * share))), strict=True)
+            yield Series(name, dtype, reference[0], list(early), {what: each[0] for what, each in changed.items()})
+            tolerance = LATE_FACTOR * tolerance_of(dtype)
+            changed_late = {what: each[1][length] for what, each in changed.items()}
+            yield Series(f"{name} at {length}", dtype, reference[1][length], list(late), changed_late, tolerance)
 
 
 @torch.no_grad()
-def in_another_way(model, numbers: random.Random) -> Sketch:
+def in_another_way(model, numbers: random.Random, length: int) -> tuple[Sketch, Sketch]:
     """Computes the probe among other sequences, in chunks, and with other threads and kernels."""
-    from kvkeep.connectors.transformers_probe import sketch_of
-    from transformers import DynamicCache
+    from kvkeep.connectors.transformers_probe import SkippingCache, sketch_of
 
     torch.set_num_threads(numbers.choice((1, 1, 2)))
     model.set_attn_implementation(numbers.choice(("sdpa", "eager")))
@@ -81,10 +86,16 @@ def in_another_way(model, numbers: random.Random) -> Sketch:
     rows = [numbers.choices(range(vocabulary), k=PROBE_TOKENS) for _ in range(batch)]
     rows[place := numbers.randrange(batch)] = probe_ids(PROBE_TOKENS, vocabulary)
     cuts = sorted(numbers.sample(range(1, PROBE_TOKENS), numbers.randrange(4)))
-    cache = DynamicCache(config=model.config)
-    for chunk in torch.tensor(rows).tensor_split(cuts, dim=1):
-        model.model(chunk, past_key_values=cache, use_cache=True)
-    return sketch_of(cache, sequence=place)
+    cache = SkippingCache(config=model.config)
+
+    def feed() -> Sketch:
+        for chunk in torch.tensor(rows).tensor_split(cuts, dim=1):
+            model.model(chunk, past_key_values=cache, use_cache=True)
+        return sketch_of(cache, slice(-PROBE_TOKENS, None), place)
+
+    early = feed()
+    cache.skip_to(length)
+    return early, feed()
 
 
 def changes_of(model):
@@ -113,6 +124,8 @@ def changes_of(model):
     yield "YaRN, factor 4", rope(rope_type="yarn", factor=4.0, original_max_position_embeddings=context)
     same_scale = {"original_max_position_embeddings": context, "attention_factor": 1.0}
     yield "YaRN without its attention factor", rope(rope_type="yarn", factor=4.0, **same_scale)
+    slow = same_scale | {"original_max_position_embeddings": 5 * context}
+    yield "YaRN of the slowest rotations alone", rope(rope_type="yarn", factor=4.0, **slow)
     for factor in (10, 2):
         yield f"rope theta times {factor}", rope(rope_theta=theta * factor)
     for name in ("k_proj", "v_proj"):
@@ -125,7 +138,7 @@ def changes_of(model):
         yield f"noise of {percent} % on the attention weights", noisy
 
 
-def from_vllm() -> Iterator[Series]:
+def from_vllm(share: float) -> Iterator[Series]:
     from probe_in_vllm import sketches
 
     for dtype, count, cache in (
@@ -133,11 +146,27 @@ def from_vllm() -> Iterator[Series]:
         (torch.float32, 500, "auto"),
         (torch.bfloat16, 100, "fp8"),
     ):
-        reference, others = sketches(SMOL, count, dtype=str(dtype).removeprefix("torch."), kv_cache_dtype=cache)
+        name = str(dtype).removeprefix("torch.")
+        reference, others = sketches(SMOL, int(count * share), dtype=name, kv_cache_dtype=cache)
         yield Series("SmolLM2-135M", dtype if cache == "auto" else torch.float8_e4m3fn, reference, others, {})
 
 
-SOURCES = {"transformers": from_transformers, "vllm": from_vllm}
+def from_vllm_late(_share: float) -> Iterator[Series]:
+    from kvkeep.connectors.vllm.positions import TOLERANCE
+    from probe_in_vllm import late_sketches
+
+    def yarn(context):
+        rope = {"rope_type": "yarn", "rope_theta": 100_000, "factor": 4.0, "original_max_position_embeddings": context}
+        return {"hf_overrides": {"rope_parameters": rope}, "dtype": "bfloat16", "kv_cache_memory_bytes": 256 << 20}
+
+    other_ways = [{"max_num_batched_tokens": 48, "max_model_len": 5000}, {"dtype": "float32"}]
+    variants = [yarn(40960), yarn(32768), *(yarn(40960) | each for each in other_ways)]
+    reference, changed, *unchanged = late_sketches(SMOL, 4096, variants)
+    changes = {"YaRN from 32768 instead of 40960": changed}
+    yield Series("SmolLM2-135M at 4096", torch.bfloat16, reference, unchanged, changes, LATE_FACTOR * TOLERANCE)
+
+
+SOURCES = {"transformers": from_transformers, "vllm": from_vllm, "vllm-late": from_vllm_late}
 
 
 def table(*rows) -> None:
@@ -149,10 +178,11 @@ def table(*rows) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("sources", nargs="*", metavar="SOURCE", help=f"default: {' '.join(SOURCES)}")
-    noise, changes, titles = [], {}, []
-    for source in parser.parse_args().sources or SOURCES:
-        for series in SOURCES[source]():
-            stored, tolerance = Sketch.decode(series.reference.encode()), tolerance_of(series.dtype)
+    parser.add_argument("--share", type=float, default=1, help="fraction of the comparisons, at least 0.05")
+    arguments, noise, changes, titles = parser.parse_args(), [], {}, []
+    for source in arguments.sources or SOURCES:
+        for series in SOURCES[source](arguments.share):
+            stored, tolerance = series.reference, series.tolerance or tolerance_of(series.dtype)
             distances = [sketch.distance(stored) for sketch in series.unchanged]
             titles.append(title := f"{source}, {series.name}, {str(series.dtype).removeprefix('torch.')}")
             figures = (f"{each:.2g}" for each in (statistics.median(distances), max(distances), tolerance))

@@ -27,6 +27,20 @@ def sketches(model, count, **settings):
     return found[0], found[1:]
 
 
+def late_sketches(model, length, variants):
+    """Returns the sketch of the positions before `length` for each dictionary of settings."""
+    with tempfile.TemporaryDirectory() as folder:
+        config = connector(f"unix:{folder}/absent", save=False)
+        for settings in variants:
+            more = {"model": model, "max_model_len": length} | settings
+            with QuickEngine(Path(folder) / "engine.log", config, **more) as engine:
+                yield engine.call(_late)[length]
+
+
+def _late(llm):
+    return llm.llm_engine.engine_core.engine_core.scheduler.connector._side._probe._positions.late
+
+
 def _repeat(llm, count, threads):
     torch.set_num_threads(threads)
     engine, numbers, found = llm.llm_engine, random.Random(threads), []

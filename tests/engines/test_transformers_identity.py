@@ -22,6 +22,7 @@ import peft
 import pytest
 import torch
 import transformers
+from changes import HIT, RELEASE_0_3, Bench, released_package, with_transformers
 from harness import HERE, Server, wait_until
 from kvkeep.connectors import transformers_digest, transformers_probe, transformers_state
 from kvkeep.connectors.transformers import PrefixStore, Unsupported
@@ -506,7 +507,7 @@ def test_without_inputs_sharing_stops_before_the_first_placeholder(made, caplog)
 
 def test_placeholders_that_were_computed_without_their_image_are_not_saved(made):
     model, ids = llava(), with_image(70, 70)
-    assert made(model).save(ids, computed(model, ids), inputs={"pixel_values": pixels(1)}) == 0
+    assert made(model).save(ids, computed(model, ids), inputs={"pixel_values": pixels(1)}) == 64, "the text before"
 
 
 def test_inputs_of_another_prompt_are_refused(made):
@@ -580,6 +581,30 @@ def test_after_a_mismatch_nothing_is_loaded_or_saved(made, caplog):
     assert suspect.mismatches == said(caplog, MISMATCH) == 1
     assert (ask(model, store, other), ask(model, store), store.mismatches) == (0, 128, 0)
     assert made(hooked, tolerance=10).restore(IDS)[1] == 128
+
+
+def test_an_unchanged_model_keeps_the_namespace_and_the_hits_of_0_3(server, tmp_path):
+    released = released_package(tmp_path, RELEASE_0_3)
+    assert with_transformers.after_another_process(Bench(server, tmp_path, tmp_path), released) == HIT
+
+
+def slow_down_rotations(model):
+    model.model.rotary_emb.inv_freq[-2:] *= 0.8
+
+
+def limit_positions(model):
+    rotate = model.model.rotary_emb.forward
+    model.model.rotary_emb.forward = lambda states, position_ids: rotate(states, position_ids.clamp(max=100))
+
+
+@pytest.mark.parametrize("change", [slow_down_rotations, limit_positions])
+def test_the_probe_notices_a_change_that_only_affects_late_positions(made, caplog, change):
+    model, changed = llama(), llama()
+    change(changed)
+    ask(model, made(model, weights_id="v1"))
+    suspect = made(changed, weights_id="v1")
+    assert (ask(changed, suspect), suspect.mismatches, said(caplog, "near position 2048")) == (0, 1, 1)
+    assert ask(model, made(model, weights_id="v1")) == 128
 
 
 def test_a_new_hook_is_probed(made):

@@ -9,7 +9,7 @@ import threading
 from pathlib import Path
 
 import pytest
-from changes import MISMATCH, in_vllm, released_package, variants, ways_of_vllm
+from changes import MISMATCH, RELEASE_0_3, in_vllm, released_package, variants, ways_of_vllm
 from changes.in_vllm import LENGTH, ask, counters, empty_own_cache, settle
 from changes.with_vllm import LORA, VISION
 from connector_pair import ConnectorPair, request_of
@@ -124,6 +124,48 @@ def test_a_mismatch_is_counted_and_nothing_is_saved(engines, way):
         assert engine.call(ask) == (STORED, right)
 
 
+def limit_positions():
+    from vllm.model_executor.layers.rotary_embedding.base import RotaryEmbeddingBase
+
+    compute = RotaryEmbeddingBase._compute_cos_sin_cache
+
+    def limited(self):
+        table = compute(self)
+        table[129:] = table[128]
+        return table
+
+    RotaryEmbeddingBase._compute_cos_sin_cache = limited
+
+
+@both_ways
+def test_the_probe_notices_a_change_that_only_affects_late_positions(engines, way):
+    with engines.start(way) as engine:
+        engines.saved(engine)
+    with engines.start(way, before=limit_positions) as engine:
+        assert (engine.call(ask)[0], count(engine, "probe_mismatches")) == (0, 1)
+    assert "near position" in engine.log.read_text()
+
+
+def distances_of_a_window_and_a_temperature(llm):
+    from vllm.model_executor.models.llama4 import Llama4Attention
+
+    engine = llm.llm_engine.engine_core.engine_core.scheduler.connector._side._probe._engine
+    (layer,) = llm.apply_model(lambda model: model.model.layers[0].self_attn)
+    layer._get_attn_scale, layer.attn_scale = functools.partial(Llama4Attention._get_attn_scale, layer), 0.1
+
+    def sketch(window, floor):
+        layer.attn.sliding_window, layer.floor_scale = window, floor
+        return min(engine.probe_positions().late.items())[1]
+
+    return [sketch(512, 256).distance(sketch(*changed)) for changed in ((512, 256), (513, 256), (512, 128))]
+
+
+def test_the_probe_reads_windows_and_temperatures(engines):
+    with engines.start() as engine:
+        unchanged, *changed = engine.call(distances_of_a_window_and_a_temperature)
+    assert unchanged == 0 and min(changed) > 0.02
+
+
 def test_prompts_are_counted_while_the_server_has_never_answered(engines):
     engines.server.kill()
     with engines.start() as engine:
@@ -159,6 +201,8 @@ def test_dropping_the_blocks_helps_if_the_first_engine_was_the_wrong_one(engines
 def test_the_probe_passes_and_fails_in_other_deployments(engines, way, settings):
     if way is not connector and "model" in settings:
         pytest.skip("cpu_offload.py copies one group only")
+    if "kv_cache_dtype" in settings and "avx512f" not in Path("/proc/cpuinfo").read_text():
+        pytest.skip("vLLM has no FP8 cache on this processor")
     with engines.start(way, **settings) as engine:
         engines.saved(engine)
     with engines.start(way, **settings) as engine:
@@ -175,6 +219,14 @@ def test_two_configurations_run_side_by_side(engines, way):
     assert [cached for cached, _ in first] == [0, 0] and first[0] != first[1]
     with engines.start(way, **yarn) as other, engines.start(way) as one:
         assert [engine.call(ask) for engine in (one, other)] == [(STORED, tokens) for _, tokens in first]
+
+
+@both_ways
+def test_an_unchanged_engine_keeps_the_namespace_and_the_hits_of_0_3(engines, way, folder):
+    with engines.start(way, package=released_package(folder, RELEASE_0_3)) as engine:
+        right = engines.saved(engine)[1]
+    with engines.start(way) as engine:
+        assert engine.call(ask) == (STORED, right)
 
 
 def test_a_session_survives_the_upgrade_and_the_dropping_of_its_blocks(engines, folder):

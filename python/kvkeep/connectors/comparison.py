@@ -3,19 +3,17 @@ identity. They differ if something has changed that the identity does not cover 
 
 from __future__ import annotations
 
-import base64
 import hashlib
 import logging
-import math
 import shlex
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import numpy as np
-import numpy.typing as npt
 import torch
 
 import kvkeep
+from kvkeep import _native
 
 from .binding import endpoint_of
 
@@ -23,10 +21,8 @@ PROBE_TOKENS = 32
 """The least length of the probe."""
 MAX_BANDS = 20
 """Layers are compared in at most this many groups, so that a sketch fits into a note."""
-_SUMS = 16
-"""Sums per band. They estimate a difference to within about a third."""
-_LARGEST = 1e30
-"""Larger values count as this one, so that a norm fits into a float32."""
+LATE_FACTOR = 3
+"""The tolerance is this much wider at late positions, where rounding and real changes both have larger effects."""
 _TOLERANCES = {torch.float32: 0.005, torch.float16: 0.03, torch.bfloat16: 0.1}
 _QUANTIZED_TOLERANCE = 0.25
 _NOTE = "probe 1"
@@ -48,51 +44,25 @@ def tolerance_of(*dtypes: torch.dtype, quantized: bool = False) -> float:
 
 @dataclass(frozen=True)
 class Sketch:
-    """A few sums of the values of a KV cache with fixed random signs. Unlike digests, the sketches of similar values
-    are similar: their distance estimates that of the values."""
+    """Stands for the values of a KV cache in a comparison: `Sketch` of the Rust SDK, as the text of its note."""
 
-    sums: npt.NDArray[np.float64]
-    """A row for each band of layers."""
-    norms: npt.NDArray[np.float64]
+    text: str
 
     @classmethod
     def of(cls, layers: Sequence[torch.Tensor], rank: int = 0) -> Sketch:
         """`layers`: the values in pieces, ideally the keys or the values of one layer in each."""
-        sums, norms = [], []
-        for band in np.array_split(np.arange(len(layers)), min(len(layers), MAX_BANDS)):
-            flat = torch.cat([layers[n].detach().cpu().float().flatten() for n in band])
-            values = np.nan_to_num(flat.numpy().astype(np.float64)).clip(-_LARGEST, _LARGEST)
-            values = np.pad(values, (0, -len(values) % _SUMS))
-            bits = np.frombuffer(hashlib.shake_128(b"kvkeep %d" % rank).digest(len(values) // 8), np.uint8)
-            sums.append(np.where(np.unpackbits(bits), values, -values).reshape(-1, _SUMS).sum(axis=0))
-            norms.append(math.sqrt(np.square(values).sum()))
-        return cls(np.array(sums), np.array(norms))
+        groups = np.array_split(np.arange(len(layers)), min(len(layers), MAX_BANDS))
+        bands = [torch.cat([layers[n].detach().cpu().float().flatten() for n in group]).numpy() for group in groups]
+        signs = hashlib.shake_128(b"kvkeep %d" % rank).digest(max(map(len, bands)) // 8 + 1)
+        return cls(_native._sketch([band.data for band in bands], signs))
 
     def __add__(self, other: Sketch) -> Sketch:
-        """Returns the sketch of the values of two ranks. Those of different pipeline stages can differ in their bands."""
-        longer, shorter = (self, other) if len(self.norms) >= len(other.norms) else (other, self)
-        missing = len(longer.norms) - len(shorter.norms)
-        sums, norms = np.pad(shorter.sums, ((0, missing), (0, 0))), np.pad(shorter.norms, (0, missing))
-        return Sketch(longer.sums + sums, np.hypot(longer.norms, norms))
+        """Returns the sketch of the values of two ranks."""
+        return Sketch(_native._merge_sketches(self.text, other.text))
 
     def distance(self, other: Sketch) -> float:
         """Estimates the relative difference (L2) of the band that differs most."""
-        if self.sums.shape != other.sums.shape:
-            return math.inf
-        scale = np.maximum(np.maximum(self.norms, other.norms), 1e-30)
-        return float((np.linalg.norm(self.sums - other.sums, axis=1) / scale).max())
-
-    def encode(self) -> str:
-        """Returns the norms as float32, followed by the sums divided by their norm as float16, in base 85."""
-        relative = self.sums / np.maximum(self.norms, 1e-30)[:, None]
-        return base64.b85encode(self.norms.astype("<f4").tobytes() + relative.astype("<f2").tobytes()).decode()
-
-    @classmethod
-    def decode(cls, text: str) -> Sketch:
-        data = base64.b85decode(text)
-        bands = len(data) // (4 + 2 * _SUMS)
-        norms = np.frombuffer(data, "<f4", bands).astype(np.float64)
-        return cls(np.frombuffer(data, "<f2", offset=4 * bands).reshape(bands, _SUMS) * norms[:, None], norms)
+        return _native._sketch_distance(self.text, other.text)
 
 
 class Comparison:
@@ -104,19 +74,33 @@ class Comparison:
         self._tolerance, self._log = tolerance, log
         self.mismatches = 0
 
-    def with_probe(self, namespace: kvkeep.Namespace, computed: Sketch, deadline: float) -> bool:
+    def with_probe(
+        self,
+        namespace: kvkeep.Namespace,
+        computed: Sketch,
+        call: kvkeep.Call,
+        late: Mapping[int, Sketch] | None = None,
+        note: str = _NOTE,
+    ) -> bool:
         """Compares the probe with that of the namespace's first engine, or stores it. Returns whether they match.
 
-        Raises kvkeep.Error if the server does not answer.
+        `late`: sketches of the ends of long prompts, by length. Raises kvkeep.Error if the server does not answer.
         """
-        stored = namespace.note(_NOTE, computed.encode(), call=kvkeep.Call(deadline=deadline))
-        return stored is None or self.with_stored(namespace, computed, Sketch.decode(stored), "a fixed prompt")
+        texts = [(length, sketch.text) for length, sketch in (late or {}).items()]
+        tolerances = self._tolerance, LATE_FACTOR * self._tolerance
+        results = _native._compare_probe(namespace, note, computed.text, texts, *tolerances, call)
+        return all(
+            self._judge(namespace, distance, limit, f"a prompt near position {length}" if length else "a fixed prompt")
+            for length, distance, limit in results
+        )
 
     def with_stored(self, namespace: kvkeep.Namespace, computed: Sketch, stored: Sketch, what: str) -> bool:
         """Returns whether the two match. If not, it counts that and warns."""
-        distance = computed.distance(stored)
+        return self._judge(namespace, computed.distance(stored), self._tolerance, what)
+
+    def _judge(self, namespace: kvkeep.Namespace, distance: float, tolerance: float, what: str) -> bool:
         self._log.debug("kvkeep: the KV cache of %s differs by %.6f from the stored one", what, distance)
-        if distance <= self._tolerance:
+        if distance <= tolerance:
             return True
         self.mismatches += 1
         self._log.warning(
@@ -128,7 +112,7 @@ class Comparison:
             namespace.name,
             what,
             distance,
-            self._tolerance,
+            tolerance,
             shlex.quote(endpoint_of(namespace)),
             shlex.quote(namespace.name),
         )

@@ -90,11 +90,10 @@ class SpotChecks:
     def compare_probe(self, namespace: kvkeep.Namespace, block: Block, call: kvkeep.Call) -> None:
         """Compares the block of a fixed prompt with that of the namespace's first engine. Raises kvkeep.Error."""
         with self._busy:
-            computed = Sketch.of(self._bands([_memory_of(block)]))
-            stored = namespace.note(f"block probe 1, rank {block.rank}", computed.encode(), call=call)
+            if not self.mismatches:
+                computed = Sketch.of(self._bands([_memory_of(block)]))
+                self._comparison.with_probe(namespace, computed, call, note=f"block probe 1, rank {block.rank}")
             self.comparisons += 1
-            if stored is not None and not self.mismatches:
-                self._comparison.with_stored(namespace, computed, Sketch.decode(stored), "a fixed prompt")
 
     def _bands(self, blocks: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Returns a sample of the values of all blocks, in groups of layers."""

@@ -43,6 +43,7 @@ CHANGES = {
 UNCHANGED = ("restart", "harmless", "upgrade", "fork")
 """The rows in which the computation stays the same, so that a miss would be a hit thrown away."""
 RELEASE = "9b5ea7c1"
+RELEASE_0_3 = "2074de93"
 MISMATCH = "computes another KV cache"
 """A part of the warning about a failed comparison."""
 
@@ -63,10 +64,10 @@ def outcome(cached: int, is_right: bool) -> str:
 
 
 @functools.cache
-def released_package(shared: Path) -> Path:
-    """Returns a folder for `sys.path` with the connectors of the last release, above today's native module."""
-    archive = ["git", "-C", HERE.parents[1], "archive", f"{RELEASE}:python/kvkeep", "connectors"]
-    package = shared / "released/kvkeep"
+def released_package(shared: Path, release: str = RELEASE) -> Path:
+    """Returns a folder for `sys.path` with the connectors of a release, above today's native module."""
+    archive = ["git", "-C", HERE.parents[1], "archive", f"{release}:python/kvkeep", "connectors"]
+    package = shared / f"released/{release}/kvkeep"
     with tarfile.open(fileobj=io.BytesIO(subprocess.run(archive, check=True, capture_output=True).stdout)) as files:
         files.extractall(package, filter="data")
     for path in Path(kvkeep.__file__).parent.iterdir():

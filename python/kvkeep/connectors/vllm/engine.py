@@ -25,6 +25,7 @@ from ..comparison import sample_of
 from ..identity import Identity, Unknown, digest_of
 from ..speed import Speed
 from .identity import identity_of
+from .positions import PositionProbe, probe_positions
 from .values import value_types_of
 from .workers import Workers
 
@@ -104,6 +105,9 @@ class Engine:
     def value_types(self) -> set[torch.dtype | None]:
         """Returns the types in the stored groups. Only workers know them, because layers can choose their own."""
         return set().union(*self._core.model_executor.collective_rpc(_value_types_of_worker))
+
+    def probe_positions(self) -> PositionProbe:
+        return probe_positions(self._core.model_executor.collective_rpc, self.config.model_config.max_model_len)
 
     def workers(self, options: dict[str, Any]) -> Workers:
         return Workers(self._core.model_executor.collective_rpc, options)
@@ -231,6 +235,19 @@ class Engine:
             return call(*args, **kwargs)
 
         _wrap(self._scheduler, "reset_prefix_cache", reset)
+
+    def keep_windows(self, aligned_to: int, hash_tokens: int, overhang: int) -> None:
+        """Lets an answer keep the windows of its last whole block, where it may turn out to end.
+        `overhang`: tokens by which a stored window begins before vLLM's."""
+
+        def free_behind(call: Callable[..., Any], request_id: str, tokens: int, *args: Any, **kwargs: Any) -> Any:
+            # While a request decodes, it has the room that vLLM reserves for a piece of its prompt.
+            if (request := self._scheduler.requests.get(request_id)) is not None and tokens >= request.num_tokens - 1:
+                tokens = min(tokens, len(request.block_hashes) * hash_tokens)
+                tokens = max(0, tokens - tokens % aligned_to - overhang)
+            return call(request_id, tokens, *args, **kwargs)
+
+        _wrap(self._scheduler.kv_cache_manager.coordinator, "remove_skipped_blocks", free_behind)
 
     def block_tables(self, request_id: str) -> list[BlockTable]:
         return [BlockTable(blocks) for blocks in self._scheduler.kv_cache_manager.get_blocks(request_id).blocks]

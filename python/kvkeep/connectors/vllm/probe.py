@@ -1,6 +1,7 @@
 """Lets vLLM compute a fixed prompt before its first load or save, and compares the KV cache with the namespace's.
 
 The probe is an ordinary request, so it takes the same path through the model and the kernels as those of clients.
+`positions` adds what only a long prompt would show.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import kvkeep
 from ..binding import Binding
 from ..comparison import MAX_BANDS, PROBE_TOKENS, Comparison, Sketch, probe_ids, tolerance_of
 from .engine import Engine
+from .positions import TOLERANCE
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -75,6 +77,8 @@ class Probe:
         else:
             usual = tolerance_of(model.dtype, *known, quantized=model.quantization is not None)
             self._comparison = Comparison(usual if tolerance is None else tolerance, log)
+            self._positions = engine.probe_positions()
+            self._position_comparison = Comparison(max(TOLERANCE, tolerance or 0), log)
 
     @property
     def has_passed(self) -> bool:
@@ -149,11 +153,17 @@ class Probe:
         """Ends the probe without a verdict, because its result could come from other weights than the identity's."""
         self._state = _State.FAILED
 
+    def _matches(self, namespace: kvkeep.Namespace, computed: Sketch) -> bool:
+        (note, early, late), call = self._positions, kvkeep.Call(deadline=_CALL_SECONDS)
+        if not self._comparison.with_probe(namespace, computed, call):
+            return False
+        return self._position_comparison.with_probe(namespace, early, call, late, note)
+
     def _compare(self, computed: Sketch) -> None:
         while self._state is _State.COMPARING:
             try:
                 if (namespace := self._binding.wait(_CALL_SECONDS)) is not None:
-                    is_equal = self._comparison.with_probe(namespace, computed, _CALL_SECONDS)
+                    is_equal = self._matches(namespace, computed)
                     if not is_equal:
                         self._count("probe_mismatches")
                     self._state = _State.PASSED if is_equal else _State.FAILED

@@ -5,14 +5,13 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from llama_stack import ANSWER_TOKENS, ONE_SLOT, Stack, ask, computed_by, continued, opening, text
 from programs import LlamaServer, Server, eventually, http
-from tiny_models import write_model
+from tiny_models import TEMPLATE, write_model
 
 pytestmark = pytest.mark.llama
 
 SYSTEM = text(1, 700)
 QUESTION = opening(SYSTEM, "Who is there?")
 THREE_SLOTS = ("--parallel", "3", "--ctx-size", "6144")
-
 
 
 @pytest.fixture
@@ -100,6 +99,16 @@ def test_conversations_take_turns_in_an_engine_with_default_slots(plain):
         answers = [ask(stack.gateway, chat) for chat in chats]
         for chat, answer in zip(chats, answers, strict=True):
             assert ask(stack.gateway, continued(chat, answer)).cached_tokens == answer.slot_tokens
+
+
+def test_a_named_tool_keeps_the_hits_of_the_prompt(plain):
+    template = "{% for tool in tools or [] %}{{ tool.function.name }}{% endfor %}" + TEMPLATE
+    tools = [{"type": "function", "name": name} for name in ("read", "write")]
+    with Stack(plain, (*ONE_SLOT, "--chat-template", template)) as stack:
+        for choice in ("auto", tools[1]):
+            body = {"input": SYSTEM, "tools": tools, "tool_choice": choice, "max_output_tokens": 4, "temperature": 0}
+            usage = http(f"{stack.gateway.url}/responses", body)[1]["usage"]
+        assert usage["input_tokens_details"]["cached_tokens"] == usage["input_tokens"] - 1
 
 
 def test_conversations_store_their_system_prompt_once(plain):

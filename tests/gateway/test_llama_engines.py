@@ -34,7 +34,12 @@ def test_the_engine_sleeps_until_a_conversation_returns(tmp_path, has_cache):
     def is_asleep():
         return http(f"{stack.engine.url}/props")[1]["is_sleeping"]
 
-    flags = (*ONE_SLOT, "--sleep-idle-seconds", "4", *([] if has_cache else ["--lora", write_adapter(tmp_path / "lora")]))
+    flags = (
+        *ONE_SLOT,
+        "--sleep-idle-seconds",
+        "4",
+        *([] if has_cache else ["--lora", write_adapter(tmp_path / "lora")]),
+    )
     with Stack(write_model(tmp_path / "model.gguf"), flags) as stack:
         first = ask(stack.gateway, QUESTION)
         eventually(is_asleep)

@@ -288,8 +288,8 @@ def test_damage_on_the_disk_leads_to_a_shorter_hit(tmp_path, kind):
         first = ask(stack.gateway, QUESTION)
         saved = programs.http(f"{stack.engine.url}/slots/0?action=save", {"filename": "copy"})
         assert saved[1]["n_saved"] == first.slot_tokens
-        # The last bytes are those of the state, or of the last token's values.
-        last = (stack.engine.slot_dir / "copy").read_bytes()[-64:]
+        # The last bytes before the checkpoints are those of the state, or of the last token's values.
+        last = (stack.engine.slot_dir / "copy").read_bytes().partition(b"SCKP\1")[0][-64:]
         stack.stop_gateway()
         damage(stack.server, last)
         stack.restart_engine()

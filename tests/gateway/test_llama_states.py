@@ -76,7 +76,10 @@ def test_a_late_turn_stores_no_more_than_an_early_one(tmp_path, kind):
 def test_a_long_prompt_stores_little_beyond_its_full_attention_layers(tmp_path, flags):
     # As in Gemma 3, one layer in six has full attention.
     window = "gemma3.attention.sliding_window=int:128,gemma3.attention.sliding_window_pattern=int:6"
-    model, messages = write_model(tmp_path / "model.gguf", "window", size=Size(128, 2, 6)), opening("Hi.", text(1, 3950))
+    model, messages = (
+        write_model(tmp_path / "model.gguf", "window", size=Size(128, 2, 6)),
+        opening("Hi.", text(1, 3950)),
+    )
     with Stack(model, (*FLAGS, "--override-kv", window, *flags)) as stack:
         first = ask(stack.gateway, messages)
         ratio = stored_bytes(stack) / (first.slot_tokens * 256)
@@ -87,13 +90,27 @@ def test_a_long_prompt_stores_little_beyond_its_full_attention_layers(tmp_path, 
 
 
 def test_a_window_that_is_not_full_yet_is_continued(tmp_path):
-    flags, messages = (*ONE_SLOT, "--override-kv", "gemma3.attention.sliding_window=int:512"), opening("Hi.", text(1, 300))
+    flags, messages = (
+        (*ONE_SLOT, "--override-kv", "gemma3.attention.sliding_window=int:512"),
+        opening("Hi.", text(1, 300)),
+    )
     with Stack(write_model(tmp_path / "model.gguf", "window"), flags) as stack:
         first = ask(stack.gateway, messages)
         stack.restart_engine()
         answer = ask(stack.gateway, continued(messages, first))
         assert answer.cached_tokens == first.slot_tokens
         answer.assert_computed_like(ask(stack.engine, continued(messages, first), cache_prompt=False))
+
+
+def test_a_branch_within_the_first_window_gets_a_state(tmp_path):
+    flags = (*ONE_SLOT, "--override-kv", "gemma3.attention.sliding_window=int:512")
+    chats = [opening("Hi.", text(1, 400) + str(n) + text(n, 700)) for n in range(3)]
+    with Stack(write_model(tmp_path / "model.gguf", "window"), flags) as stack:
+        for chat in chats:
+            stack.restart_engine()
+            answer = ask(stack.gateway, chat)
+        assert answer.cached_tokens > 400
+        answer.assert_computed_like(ask(stack.engine, chat, cache_prompt=False))
 
 
 @pytest.mark.parametrize("returns_from", ["KVKeep", "RAM"])

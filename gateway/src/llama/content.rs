@@ -4,12 +4,16 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use super::format::state::{Checkpoint, Dissection};
-use super::traits::{Swaps, Traits};
+use super::traits::{Checkpoints, Swaps, Traits};
 
 /// The engine makes a checkpoint this many tokens before the end of a prompt, which many templates write differently in the next turn.
 pub const OPENING_TOKENS: usize = 4;
 /// The engine rounds the cells for a window up to a multiple of this.
 const MIN_WINDOW_CELLS: usize = 256;
+/// Builds that hide their checkpoints keep this many by default, at least so far apart, and one for every so many tokens of a prompt.
+const MAX_CHECKPOINTS: usize = 32;
+pub const CHECKPOINT_SPACING: usize = 64;
+const CHECKPOINT_EVERY: usize = 8192;
 const MAX_PLACES: usize = 256;
 
 pub fn common_length(a: &[u32], b: &[u32]) -> usize {
@@ -29,7 +33,10 @@ pub struct Content {
     pub places: Vec<RangeInclusive<usize>>,
     /// The first position of the window in the slot's file.
     pub window_first: usize,
+    /// Those in the file, or else those that the engine has probably made.
     pub checkpoints: Vec<Checkpoint>,
+    /// The gateway has not watched the engine compute these tokens, so any of them can have a hidden checkpoint.
+    pub obscure_below: usize,
 }
 
 /// Bounds of the number of tokens that the engine does not compute.
@@ -47,28 +54,47 @@ impl Reuse {
 
 impl Content {
     /// Takes over what a file shows, and keeps what is known of its past.
-    pub fn showing(self, saved: &Dissection) -> Self {
+    pub fn showing(self, saved: &Dissection, traits: &Traits) -> Self {
+        let shown: Vec<_> = saved.checkpoints.iter().map(|(checkpoint, _)| *checkpoint).collect();
         Self {
             tokens: saved.file.tokens.as_slice().into(),
             unseen: 0,
             window_first: saved.last.first,
-            checkpoints: saved.checkpoints.iter().map(|(checkpoint, _)| *checkpoint).collect(),
+            checkpoints: if shown.is_empty() && traits.hides_checkpoints() { self.checkpoints } else { shown },
             ..self
         }
     }
 
     /// Returns the content after the engine has computed `tokens` from `cached` on.
-    pub fn continued(
-        &self,
-        tokens: &[u32],
-        cached: usize,
-        places: impl Iterator<Item = RangeInclusive<usize>>,
-    ) -> Self {
-        let kept = self.places.iter().filter(|place| *place.start() <= cached);
-        let floor = if cached == 0 { 0 } else { self.floor.min(cached + 1) };
-        let mut next = Self { tokens: tokens.into(), floor, ..Self::default() };
-        next.add_places(kept.map(|place| *place.start()..=cached.min(*place.end())).chain(places));
-        next
+    pub fn continued(&self, tokens: &[u32], cached: usize) -> Self {
+        // The engine keeps a checkpoint whose last position is the first one that it computes.
+        let places = self.places.iter().filter(|place| *place.start() <= cached + 1);
+        Self {
+            tokens: tokens.into(),
+            floor: if cached == 0 { 0 } else { self.floor.min(cached + 1) },
+            places: places.map(|place| *place.start()..=(cached + 1).min(*place.end())).collect(),
+            checkpoints: self.checkpoints.iter().filter(|each| each.newest <= cached).copied().collect(),
+            obscure_below: self.obscure_below.min(cached),
+            ..Self::default()
+        }
+    }
+
+    /// Adds the hidden checkpoints of a prompt of `length` tokens, whose batches began at `starts`. A wrong guess costs only hits.
+    pub fn infer_checkpoints(&mut self, starts: &[usize], length: usize, batch: usize, traits: &Traits) {
+        let ends = starts.iter().copied().skip(1).chain([length]);
+        for (start, end) in starts.iter().copied().zip(ends).filter(|_| traits.hides_checkpoints()) {
+            let last = self.checkpoints.last().map(|last| last.tokens);
+            let is_due = length < end + batch || start >= last.unwrap_or(0) + CHECKPOINT_EVERY;
+            if is_due && end >= CHECKPOINT_SPACING && start > last.map_or(0, |last| last + CHECKPOINT_SPACING) {
+                let oldest = traits.window.map_or(start - 1, |window| {
+                    let size = window.size.unwrap_or(start);
+                    let cells = (size * traits.unified_slots + batch).next_multiple_of(MIN_WINDOW_CELLS);
+                    start.saturating_sub(cells).max(self.floor.saturating_sub(size + 1))
+                });
+                self.checkpoints.push(Checkpoint { tokens: start, oldest, newest: start - 1, is_incomplete: false });
+            }
+        }
+        self.checkpoints.drain(..self.checkpoints.len().saturating_sub(MAX_CHECKPOINTS));
     }
 
     pub fn add_places(&mut self, places: impl Iterator<Item = RangeInclusive<usize>>) {
@@ -96,10 +122,11 @@ impl Content {
         !is_safe && common_length(&self.tokens, prompt) < self.length().min(prompt.len())
     }
 
-    /// Whether the engine may reuse this content for a prompt whose tokens the gateway does not know.
-    pub fn suits_any_prompt(&self, traits: &Traits) -> bool {
+    /// Whether the engine may reuse this content for a request of which the gateway knows only that its one prompt has this `opening`.
+    pub fn suits_unknown_prompt(&self, opening: &[u32], traits: &Traits) -> bool {
+        let is_continued = self.unseen == 0 && !self.tokens.is_empty() && opening.starts_with(&self.tokens);
         let has_gap = traits.cuts_blindly() && self.window_first > 0;
-        traits.swaps == Swaps::Never && !has_gap && self.spoiled_from.is_none()
+        self.spoiled_from.is_none() && (is_continued || (traits.swaps == Swaps::Never && !has_gap))
     }
 
     /// `None`: the engine could compute wrong tokens from this content, or abort.
@@ -113,24 +140,24 @@ impl Content {
         if !traits.has_state() || common == 0 {
             return Some(Reuse::exactly(common));
         }
-        let newest_hidden = self.places.last().filter(|_| traits.hides_checkpoints()).map(|place| *place.end());
-        let newest_hidden = newest_hidden.filter(|place| *place <= common).unwrap_or(0);
+        // Of hidden checkpoints, only the newest one is sure to be kept.
+        let from_checkpoint = |index: Option<usize>, resumed: fn(&Checkpoint) -> usize| {
+            let hit = index.map_or(0, |index| resumed(&self.checkpoints[index]).min(common));
+            let least = if index == self.checkpoints.len().checked_sub(1) { hit } else { 0 };
+            match traits.hides_checkpoints() {
+                true => Reuse { least, most: hit.max(self.obscure_below.min(common)) },
+                false => Reuse::exactly(hit),
+            }
+        };
         let Some(window) = traits.window else {
+            if common == length {
+                return Some(Reuse::exactly(common));
+            }
+            // Older builds abort if a prompt ends exactly at a recurrent state.
             let is_at_a_state = matching == length || self.places.iter().any(|place| place.contains(&matching));
-            let places = self.places.iter().filter(|place| *place.start() <= common);
-            return match traits.hides_checkpoints() {
-                _ if common == length => Some(Reuse::exactly(common)),
-                // Older builds abort if a prompt ends exactly at a recurrent state.
-                _ if matching > common && is_at_a_state && self.checkpoints.is_empty() => None,
-                true => {
-                    let most = places.map(|place| common.min(*place.end())).max().unwrap_or(0);
-                    Some(Reuse { least: newest_hidden, most })
-                }
-                false => {
-                    let checkpoint = self.checkpoints.iter().rfind(|checkpoint| checkpoint.tokens <= common);
-                    Some(Reuse::exactly(checkpoint.map_or(0, |checkpoint| checkpoint.tokens)))
-                }
-            };
+            let may_abort = matching > common && is_at_a_state && traits.checkpoints != Checkpoints::Visible;
+            let index = self.checkpoints.iter().rposition(|checkpoint| checkpoint.tokens <= common);
+            return (!may_abort).then(|| from_checkpoint(index, |checkpoint| checkpoint.tokens));
         };
         let size = window.size.unwrap_or(length - self.window_first);
         let is_in_file = common == length || common > self.window_first + size;
@@ -139,10 +166,10 @@ impl Content {
             let is_covered = self.window_first == 0 || is_in_file || (window.is_trimmed && is_above_floor);
             return is_covered.then_some(Reuse::exactly(common));
         }
-        if !window.is_trimmed || traits.hides_checkpoints() {
-            let may_return = traits.hides_checkpoints() && (is_above_floor || self.window_first == 0);
-            let unsure = Reuse { least: newest_hidden, most: if may_return { common } else { 0 } };
-            return Some(if is_in_file { Reuse::exactly(common) } else { unsure });
+        let reaches_back = |each: &Checkpoint| each.oldest == 0 || each.oldest + size < common;
+        if !window.is_trimmed {
+            let earlier = from_checkpoint(self.checkpoints.iter().rposition(reaches_back), |each| each.newest);
+            return Some(if is_in_file { Reuse::exactly(common) } else { earlier });
         }
         // The file shows less than the slot has, but each checkpoint tells how far back the cells went at its time.
         let oldest = self.checkpoints.last().map_or(0, |checkpoint| checkpoint.oldest);
@@ -152,7 +179,7 @@ impl Content {
         if may_be_covered && length - common + size < cells {
             return Some(Reuse::exactly(common));
         }
-        let fits = |each: &&Checkpoint| each.newest <= matching && (each.oldest == 0 || each.oldest + size < common);
+        let fits = |each: &&Checkpoint| each.newest <= matching && reaches_back(each);
         let least = match self.checkpoints.iter().rfind(fits) {
             Some(checkpoint) if checkpoint.is_incomplete => return None,
             checkpoint => checkpoint.map_or(0, |checkpoint| checkpoint.newest.min(common)),

@@ -149,6 +149,7 @@ impl Instance {
             None => {
                 slot.disown();
                 let traits = Arc::new(Trial { server, folder, props, slot: &slot }.run().await?);
+                self.batch_tokens.store(traits.batch_tokens.unwrap_or(BATCH_TOKENS), Ordering::Relaxed);
                 let Traits { swaps, checkpoints, window, .. } = *traits;
                 tracing::info!(model = props.alias, ?swaps, ?checkpoints, ?window, "tried the engine's slots");
                 Arc::clone(self.traits.lock().insert(traits))

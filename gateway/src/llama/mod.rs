@@ -41,6 +41,7 @@ pub use self::args::LlamaArgs;
 use self::content::Content;
 use self::folder::{Folder, Record, number_of};
 use self::instance::Instance;
+use self::prompt::Tokens;
 use self::request::{Occasion, Request, Visit};
 use self::saver::Queue;
 use self::seating::Seating;
@@ -57,6 +58,9 @@ const WATCH_EVERY: Duration = Duration::from_millis(250);
 const LOOKS_PER_SWEEP: usize = 120;
 /// Longest wait for the saves that are running.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long and how often the gateway asks whether the engine has begun with a request.
+const LAUNCH_TIMEOUT: Duration = Duration::from_secs(2);
+const LAUNCH_POLL: Duration = Duration::from_millis(20);
 const PRELOAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What outlives a restart of the engine.
@@ -192,12 +196,15 @@ impl Slots {
         body.remove("id_slot");
         let instance = self.instance(body).await.inspect_err(|error| self.pass_blindly(body, error)).ok()?;
         let tokens = prompt::tokens_of(&instance.server, body, route.ends_with("/chat/completions"));
-        let (traits, mut prompt) = tokio::join!(instance.traits(), tokens);
+        let (traits, tokens) = tokio::join!(instance.traits(), tokens);
         let traits = traits.unwrap_or_default();
-        if prompt.len() >= instance.props.context {
+        let (prompt, opening, guide) = match tokens {
             // The engine refuses the request.
-            prompt.clear();
-        }
+            Tokens::Whole(ids) if ids.len() >= instance.props.context => Default::default(),
+            Tokens::Whole(ids) => (ids.clone(), Vec::new(), ids),
+            Tokens::Opening(ids) => (Vec::new(), ids.clone(), ids),
+            Tokens::First(ids) => (Vec::new(), Vec::new(), ids),
+        };
         let mut binding = instance.binding(&turn.tenant).await.filter(|_| !prompt.is_empty());
         let is_stored = turn.session.as_ref().is_some_and(|session| session.is_stored);
         if let Some(bound) = &binding
@@ -210,14 +217,30 @@ impl Slots {
             self.make_way().await;
             return None;
         }
-        let slot = Seating { instance: &instance, traits: &traits, owner: owner_of(&turn.tenant), prompt: &prompt }
-            .take()
-            .await;
+        let (first, slot) =
+            Seating { instance: &instance, traits: &traits, owner: owner_of(&turn.tenant), prompt: &guide }
+                .take()
+                .await;
         body.insert("id_slot".to_owned(), slot.id.into());
+        // In a unified KV cache, the next request would empty this slot unless the engine has begun with it.
+        let launch = (traits.unified_slots > 1).then_some((first, instance.server.clone(), slot.id));
         let sizes_shifts = body.contains_key("n_discard");
-        let request = Request { instance, traits, binding, turn: turn.clone(), prompt, sizes_shifts };
-        let mut running = SlotTurn(None);
-        let reuses = running.0.insert(Visit::new(request, slot)).prepare(body).await;
+        let request = Request { instance, traits, binding, turn: turn.clone(), prompt, opening, sizes_shifts };
+        let mut running = SlotTurn { visit: None, launch: None };
+        let visit = running.visit.insert(Visit::new(request, slot));
+        let reuses = visit.prepare(body).await;
+        if let Some((first, server, id)) = launch.filter(|_| visit.reuse.most > 0) {
+            let launched = tokio::time::timeout(LAUNCH_TIMEOUT, async move {
+                let _first = first;
+                loop {
+                    tokio::time::sleep(LAUNCH_POLL).await;
+                    if server.slots().await.get(id).is_none_or(|slot| slot.is_busy) {
+                        break;
+                    }
+                }
+            });
+            running.launch = Some(tokio::spawn(launched).abort_handle());
+        }
         body.insert("cache_prompt".to_owned(), reuses.into());
         Some(running)
     }
@@ -240,16 +263,20 @@ impl Slots {
 }
 
 /// A request that has a slot. Dropping it saves what the engine has computed.
-pub struct SlotTurn(Option<Visit>);
+pub struct SlotTurn {
+    visit: Option<Visit>,
+    /// Holds the next request back.
+    launch: Option<tokio::task::AbortHandle>,
+}
 
 impl SlotTurn {
     pub fn usage(&mut self) -> Option<&mut Usage> {
-        self.0.as_mut().map(|visit| &mut visit.usage)
+        self.visit.as_mut().map(|visit| &mut visit.usage)
     }
 
     /// The engine has sent its last token.
     pub fn end(mut self, hint: Option<SessionHint>) {
-        let Some(visit) = &mut self.0 else { return };
+        let Some(visit) = &mut self.visit else { return };
         visit.occasion = Occasion::Finished(hint);
         if let Some(cached) = visit.usage.cached.filter(|_| visit.request.traits.files.is_some()) {
             visit.request.instance.check_hit(visit.reuse.least, cached);
@@ -259,8 +286,9 @@ impl SlotTurn {
 
 impl Drop for SlotTurn {
     fn drop(&mut self) {
-        let (Some(mut visit), Ok(runtime)) = (self.0.take(), tokio::runtime::Handle::try_current()) else { return };
+        let (Some(mut visit), Ok(runtime)) = (self.visit.take(), tokio::runtime::Handle::try_current()) else { return };
         visit.slot.set_saving(true);
+        self.launch.iter().for_each(tokio::task::AbortHandle::abort);
         let ticket = visit.request.instance.shared.saves.enter();
         runtime.spawn(async move { visit.save(ticket).await });
     }

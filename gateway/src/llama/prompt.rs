@@ -5,16 +5,58 @@ use serde_json::{Map, Value};
 use super::content::common_length;
 use super::server::Server;
 
-/// Returns the token ids of a Chat Completion or a Completion. They are empty if they do not describe its KV cache, or if the engine
-/// refuses the request, which the client then learns from the engine.
-pub async fn tokens_of(server: &Server, body: &Map<String, Value>, is_chat: bool) -> Vec<u32> {
+/// What the gateway knows of the token ids of a Chat Completion or a Completion. They are empty if the engine refuses the request, which
+/// the client then learns from the engine.
+pub enum Tokens {
+    Whole(Vec<u32>),
+    /// Those before the first image or sound.
+    Opening(Vec<u32>),
+    /// Those of the first of several prompts.
+    First(Vec<u32>),
+}
+
+pub async fn tokens_of(server: &Server, body: &Map<String, Value>, is_chat: bool) -> Tokens {
     let tokens = match body.get(if is_chat { "messages" } else { "prompt" }) {
-        Some(Value::Array(messages)) if is_chat && messages.iter().all(is_text) => server.tokenize_chat(body).await,
-        Some(text @ Value::String(_)) if !is_chat => server.tokenize(text).await,
-        Some(ids @ Value::Array(_)) if !is_chat => Ok(serde_json::from_value(ids.clone()).unwrap_or_default()),
-        _ => Ok(Vec::new()),
+        Some(Value::Array(messages)) if is_chat => match messages.iter().all(is_text) {
+            false => before_media(server, body).await.map(Tokens::Opening),
+            true => server.tokenize_chat(body).await.map(Tokens::Whole),
+        },
+        Some(Value::Array(prompts)) if !prompts.is_empty() && !prompts.iter().any(Value::is_number) => {
+            server.tokenize(&prompts[0]).await.map(if prompts.len() == 1 { Tokens::Whole } else { Tokens::First })
+        }
+        Some(prompt) if !is_chat => server.tokenize(prompt).await.map(Tokens::Whole),
+        _ => Ok(Tokens::Whole(Vec::new())),
     };
-    tokens.inspect_err(|error| tracing::debug!("a request has no token ids: {error:#}")).unwrap_or_default()
+    tokens
+        .inspect_err(|error| tracing::debug!("a request has no token ids: {error:#}"))
+        .unwrap_or(Tokens::Whole(Vec::new()))
+}
+
+/// Returns the token ids that stay the same whichever text replaces the media.
+async fn before_media(server: &Server, body: &Map<String, Value>) -> anyhow::Result<Vec<u32>> {
+    let with_text = |text: &str| {
+        let mut other = body.clone();
+        let messages = other["messages"].as_array_mut().into_iter().flatten();
+        let parts = messages.filter_map(|message| message.get_mut("content")?.as_array_mut()).flatten();
+        parts
+            .filter(|part| part["type"] != "text")
+            .for_each(|part| *part = serde_json::json!({"type": "text", "text": text}));
+        other
+    };
+    let mut tokens = server.tokenize_chat(&with_text("a")).await?;
+    let common = common_length(&tokens, &server.tokenize_chat(&with_text("1")).await?);
+    // The engine separates text, but not media, by a line break.
+    tokens.truncate(common.saturating_sub(2));
+    Ok(tokens)
+}
+
+/// Returns token ids that begin like those of every chat in which a question follows these messages.
+async fn before_a_question(server: &Server, body: &Map<String, Value>, messages: &[Value]) -> anyhow::Result<Vec<u32>> {
+    let question = serde_json::json!({"role": "user", "content": "\u{1}"});
+    let mut other: Map<_, _> =
+        body.iter().filter(|(name, _)| *name != "messages").map(|(n, v)| (n.clone(), v.clone())).collect();
+    other.insert("messages".to_owned(), messages.iter().cloned().chain([question]).collect());
+    server.tokenize_chat(&other).await
 }
 
 fn is_text(message: &Value) -> bool {
@@ -28,11 +70,7 @@ pub async fn question_starts(server: &Server, body: &Map<String, Value>, prompt:
     let first = messages.iter().take_while(is_system).count();
     let last = messages.iter().rposition(|message| message["role"] == "user").unwrap_or(first);
     let start_of = |index: usize| async move {
-        let question = serde_json::json!({"role": "user", "content": "\u{1}"});
-        let mut other: Map<_, _> =
-            body.iter().filter(|(name, _)| *name != "messages").map(|(n, v)| (n.clone(), v.clone())).collect();
-        other.insert("messages".to_owned(), messages[..index].iter().cloned().chain([question]).collect());
-        common_length(&server.tokenize_chat(&other).await.unwrap_or_default(), prompt)
+        common_length(&before_a_question(server, body, &messages[..index]).await.unwrap_or_default(), prompt)
     };
     let start = start_of(first).await;
     [start, if last == first { start } else { start_of(last).await }]

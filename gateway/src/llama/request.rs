@@ -9,7 +9,7 @@ use kvkeep_client::{Call, SessionHint};
 use kvkeep_core::RequestInfo;
 use serde_json::{Map, Value};
 
-use super::content::{Content, OPENING_TOKENS, Reuse, common_length};
+use super::content::{CHECKPOINT_SPACING, Content, Reuse, common_length};
 use super::instance::Instance;
 use super::keys::BLOCK_TOKENS;
 use super::namespaces::Binding;
@@ -18,18 +18,18 @@ use super::server::Prefill;
 use super::stops::{Itinerary, Landmarks, STATE_EVERY};
 use super::store::{Found, Store};
 use super::table::Reservation;
-use super::traits::Traits;
+use super::traits::{Checkpoints, Traits};
 use super::usage::Usage;
 use crate::turn::Turn;
 
 /// Loading may take this much longer than the probe suggests for computing, since later tokens are slower.
 const LOAD_GRACE: Duration = Duration::from_secs(2);
+/// The same for the wait until an earlier request is stored.
+const STORE_GRACE: Duration = Duration::from_secs(1);
 /// A low estimate for a restore, which replaces the whole slot even if it adds only a few tokens.
 const RESTORE_BYTES_PER_SECOND: f64 = 500e6;
 /// A restore that is estimated to take less is always worth it.
 const NEGLIGIBLE: Duration = Duration::from_millis(10);
-/// Builds that hide their checkpoints leave out those within this many tokens of another, so a stored state that near is as good.
-const CHECKPOINT_SPACING: usize = 64;
 
 /// What the parts of a request's handling share.
 pub struct Request {
@@ -40,6 +40,8 @@ pub struct Request {
     pub turn: Turn,
     /// Empty if the request has no token ids.
     pub prompt: Vec<u32>,
+    /// What is known of a prompt without token ids.
+    pub opening: Vec<u32>,
     /// The client chooses how many tokens a context shift drops.
     pub sizes_shifts: bool,
 }
@@ -90,14 +92,13 @@ impl Visit {
     pub async fn prepare(&mut self, body: &Map<String, Value>) -> bool {
         let request = Arc::clone(&self.request);
         let Request { instance, traits, prompt, .. } = &*request;
-        let wants_cache = body.get("cache_prompt") != Some(&Value::Bool(false));
+        let wants_cache = body
+            .get("cache_prompt")
+            .and_then(Value::as_bool)
+            .unwrap_or(request.binding.is_some() || !traits.caches_on_request);
         let content = &self.slot.known.content;
         if prompt.is_empty() {
-            let is_safe = self.slot.is_own() && content.suits_any_prompt(traits);
-            if !is_safe {
-                self.slot.disown();
-            }
-            return is_safe && wants_cache;
+            return wants_cache && self.slot.is_own() && content.suits_unknown_prompt(&request.opening, traits);
         }
         let common = if self.slot.is_own() { common_length(&content.tokens, prompt) } else { 0 };
         // The state after an answer is stored, or on its way.
@@ -163,7 +164,8 @@ impl Visit {
         for attempt in 0..2 {
             let store = binding.store(false).await.filter(|_| attempt == 0 || began.elapsed() < LOAD_GRACE)?;
             if let Some(closest) = &closest {
-                let patience = store.compute_time(branch - self.reuse.least) + LOAD_GRACE / 4;
+                let gain = branch - self.reuse.least;
+                let patience = store.compute_time(gain) + if gain < BLOCK_TOKENS { NEGLIGIBLE } else { STORE_GRACE };
                 let _ = tokio::time::timeout(patience, closest.storing.cancelled()).await;
             }
             let neighbour = closest.as_ref().map_or(&[][..], |closest| &closest.content.tokens);
@@ -192,13 +194,18 @@ impl Visit {
 
     fn is_worth(&self, store: &Store, stored: usize) -> bool {
         let (Request { traits, prompt, .. }, Reuse { least, most }) = (&*self.request, self.reuse);
-        let doubt = if traits.hides_checkpoints() { CHECKPOINT_SPACING } else { 0 };
-        // A restore costs the checkpoints of the slot.
-        let margin = if traits.has_state() && least > 0 { BLOCK_TOKENS } else { 0 };
+        let margin = if traits.has_state() && least > 0 && !self.keeps_checkpoints(stored) { BLOCK_TOKENS } else { 0 };
         let seconds = (stored * store.identity.geometry.token_bytes()) as f64 / RESTORE_BYTES_PER_SECOND;
         let is_faster = seconds < (store.compute_time(stored.saturating_sub(least)) + NEGLIGIBLE).as_secs_f64();
         let is_other = least == 0 || (stored > least + 1 && !self.slot.known.content.is_similar(prompt));
-        stored > least + margin && stored + doubt >= most && (is_faster || is_other)
+        stored > least + margin && stored >= most && (is_faster || is_other)
+    }
+
+    /// A restore leaves hidden checkpoints in place, and the engine then drops those beyond it. Returns whether the others are right.
+    fn keeps_checkpoints(&self, restored: usize) -> bool {
+        let (Request { traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
+        let common = common_length(&content.tokens, prompt);
+        traits.checkpoints == Checkpoints::Hidden && (restored < common || (common > 0 && common == content.length()))
     }
 
     async fn restore(&mut self, store: &Store, found: &Found) -> Result<()> {
@@ -210,11 +217,13 @@ impl Visit {
         let (name, call) = (instance.folder.new_name(id), request.call().within(limit));
         let loaded = tokio::time::timeout(limit, store.load(tokens, found, name.create()?, &call)).await;
         loaded.with_context(|| format!("{} tokens were not loaded within {limit:?}", found.tokens))??;
+        let kept =
+            self.keeps_checkpoints(found.tokens).then(|| self.slot.known.content.continued(tokens, found.tokens));
         // If this request ends before the confirmation, the slot may have the KV cache of other weights.
         self.slot.disown();
         let restored = async {
-            if traits.hides_checkpoints() {
-                // A restore leaves the checkpoints of the former content in place, and the engine would go back to them.
+            if traits.hides_checkpoints() && kept.is_none() {
+                // Nothing else makes the engine drop the checkpoints of the former content.
                 server.compute(id, &prompt[..1], false).await?;
             }
             if let Err(error) = server.restore(id, &name.name, found.tokens).await {
@@ -234,7 +243,7 @@ impl Visit {
             self.empty().await;
             return Err(error);
         }
-        self.slot.claim(Content { tokens: tokens.into(), floor: found.tokens, ..Content::default() });
+        self.slot.claim(Content { tokens: tokens.into(), floor: found.tokens, ..kept.unwrap_or_default() });
         self.reuse = Reuse::exactly(found.tokens);
         tracing::debug!(slot = id, tokens = found.tokens, "restored a slot");
         Ok(())
@@ -246,6 +255,8 @@ impl Visit {
             at.questions = question_starts(&instance.server, body, prompt).await;
         }
         at.last_batch = prompt.len().saturating_sub(instance.batch_tokens.load(Ordering::Relaxed));
+        // A stop does not reuse a slot from which nothing is expected.
+        let content = if self.reuse.most > 0 { content } else { &Content::default() };
         let mut plan = Itinerary::plan(prompt, at, content, self.reuse, traits);
         let is_restored = content.floor > 0 && content.floor == content.length();
         if traits.hides_checkpoints() && is_restored && content.floor + CHECKPOINT_SPACING < at.last_batch {
@@ -259,18 +270,18 @@ impl Visit {
     /// Has the engine compute the prompt up to `length`.
     async fn compute(&mut self, length: usize, body: &Map<String, Value>) -> Result<()> {
         let (Request { instance, traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
-        let reuses = self.slot.is_own() && !content.tokens.is_empty();
+        let reuses = Some(self.slot.is_own() && self.reuse.most > 0);
         let options = Prefill { reuses, reports_batches: traits.has_state(), adapters: body.get("lora") };
         let done = instance.server.prefill(self.slot.id, &prompt[..length], &options).await?;
         instance.check_hit(self.reuse.least.min(length - 1), done.cached);
-        if let [_, .., start, last] = done.batches[..]
-            && last + OPENING_TOKENS == length
-        {
-            instance.batch_tokens.store(last - start, Ordering::Relaxed);
+        if let Some(batch) = done.batch_tokens() {
+            instance.batch_tokens.store(batch, Ordering::Relaxed);
         }
         self.usage.add_ahead(length.saturating_sub(done.cached), done.time);
-        let places = done.batches.iter().map(|start| *start..=*start);
-        self.slot.claim(content.continued(&prompt[..length], done.cached, places));
+        let mut content = content.continued(&prompt[..length], done.cached);
+        content.add_places(done.batches.iter().map(|start| *start..=*start));
+        content.infer_checkpoints(&done.batches, length, instance.batch_tokens.load(Ordering::Relaxed), traits);
+        self.slot.claim(content);
         self.reuse = Reuse::exactly(length);
         Ok(())
     }

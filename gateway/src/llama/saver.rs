@@ -95,7 +95,7 @@ impl Visit {
         let storing = instance.ledger.add(self.slot.owner, self.slot.known.content.clone());
         let Some((binding, identity)) = binding.clone().zip(instance.identity()) else { return Ok(None) };
         identity.confirm(&instance.server).await?;
-        self.slot.set_saving(false);
+
         let length = match self.slot.known.content.spoiled_from {
             Some(spoiled) if spoiled == 0 || traits.has_state() => return Ok(None),
             spoiled => spoiled.unwrap_or(saved.last.tokens),
@@ -107,6 +107,9 @@ impl Visit {
         sources.sort_by_key(|source| source.tokens);
         sources.dedup_by_key(|source| source.tokens);
         let Some(store) = binding.store(false).await else { return Ok(None) };
+        if instance.files.available_permits() == 0 {
+            self.slot.set_saving(false);
+        }
         let place = tokio::time::timeout(PLACE_PATIENCE, Arc::clone(&instance.files).acquire_owned()).await;
         let place = place.ok().context("KVKeep stores the slot files more slowly than the engine saves them")??;
         Ok(Some((binding, store, Snapshot { saved: Arc::new(saved), sources, _place: place, _storing: storing })))
@@ -133,17 +136,29 @@ impl Visit {
             };
             let (tokens, common) = (&saved.file.tokens[..], common_length(&saved.file.tokens, prompt));
             if !is_finished && *before.tokens == *tokens {
-                (before.clone().showing(&saved), (common == tokens.len()).then_some(saved))
+                (before.clone().showing(&saved, traits), (common == tokens.len()).then_some(saved))
+            } else if !is_finished && prompt.is_empty() {
+                // The engine may have swapped the slot before it refused the request.
+                self.slot.disown();
+                return Ok(None);
             } else {
                 let (least, most) = self.usage.cached.map_or((0, self.reuse.most), |cached| (cached, cached));
                 let end = if prompt.is_empty() { tokens.len() } else { common.saturating_sub(OPENING_TOKENS) };
-                let mut content = before.continued(tokens, most, [least..=end.max(least)].into_iter());
+                let mut content = before.continued(tokens, most);
+                content.add_places([least..=end.max(least)].into_iter());
+                if self.usage.cached.is_some() || self.reuse.least == most {
+                    let batch = instance.batch_tokens.load(Ordering::Relaxed);
+                    let starts = [most, end.saturating_sub(batch).max(most), end.max(most)];
+                    content.infer_checkpoints(&starts, end + OPENING_TOKENS, batch, traits);
+                } else {
+                    content.obscure_below = end;
+                }
                 content.spoiled_from = match common < tokens.len().min(prompt.len()) {
                     // The context was shifted, or a client of the engine has used the slot.
                     true => Some(0),
                     false => self.request.may_be_shifted(tokens.len(), generated).then_some(common),
                 };
-                (content.showing(&saved), Some(saved))
+                (content.showing(&saved, traits), Some(saved))
             }
         } else {
             let seen = if is_finished { prompt.len() } else { common_length(&before.tokens, prompt) };

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use anyhow::Result;
+use tokio::sync::OwnedMutexGuard;
 use tokio::task::spawn_blocking;
 
 use super::content::{Content, common_length};
@@ -30,9 +31,10 @@ pub async fn read_slot(instance: &Instance, files: &Files, slot: &Reservation) -
 }
 
 impl Seating<'_> {
-    pub async fn take(&self) -> Reservation {
+    /// The next request waits for the guard.
+    pub async fn take(&self) -> (OwnedMutexGuard<()>, Reservation) {
         let Self { instance, traits, prompt, .. } = *self;
-        let (_first, mut slots) = instance.table.reserve(self.owner).await;
+        let (first, mut slots) = instance.table.reserve(self.owner).await;
         let remembered = instance.ledger.closest(self.owner, prompt).map_or(0, |(shared, _)| shared);
         // What other tenants have sent must have no effect beyond the tokens that this one has sent before.
         let known = if instance.is_private() { &prompt[..remembered] } else { prompt };
@@ -59,7 +61,7 @@ impl Seating<'_> {
             best = self.choose(&mut slots, known, named.is_none()).await;
         }
         slots[best].known.used_at = Some(Instant::now());
-        slots.swap_remove(best)
+        (first, slots.swap_remove(best))
     }
 
     /// Whether the length of a slot is evidence enough that this content has stayed.
@@ -120,7 +122,7 @@ impl Seating<'_> {
             Ok(None) => slot.disown(),
             Ok(Some(saved)) => {
                 let (owner, content) = self.recognize(slot, &saved, was_used);
-                slot.assign(owner, content.showing(&saved));
+                slot.assign(owner, content.showing(&saved, traits));
                 // Closing the file frees its pages, which takes a while.
                 spawn_blocking(move || drop(saved));
             }
@@ -142,7 +144,7 @@ impl Seating<'_> {
             return (record.and_then(|record| record.owner), slot.known.content.clone());
         }
         let may_be_spoiled = self.traits.spoils_recalled_windows() && saved.last.first > 0;
-        let unknown = Content { places: vec![0..=tokens.len()], ..Content::default() };
+        let unknown = Content { places: vec![0..=tokens.len()], obscure_below: tokens.len(), ..Content::default() };
         let remembered = self.instance.ledger.recognize(tokens, self.owner).filter(|_| !was_used);
         let (owner, mut content) = match (remembered, record.filter(|record| record.describes(tokens))) {
             (Some((owner, content)), _) => (Some(owner), content),

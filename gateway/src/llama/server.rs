@@ -10,6 +10,8 @@ use crate::engine::{Engine, next_chunk};
 
 /// Limit for a call, which can wait for the engine's current batch, and read or write one slot file.
 const CALL_TIMEOUT: Duration = Duration::from_secs(120);
+/// Some builds fail a request whose only token is a part of a character.
+const A_LETTER: [(&str, u32); 1] = [("a", 1000)];
 const MAX_SLOTS: u64 = 1024;
 
 /// What the engine says about itself.
@@ -58,11 +60,13 @@ pub struct SlotStatus {
     pub length: Option<usize>,
     pub generated: Option<usize>,
     pub speculates: bool,
+    pub is_busy: bool,
 }
 
 #[derive(Default)]
 pub struct Prefill<'a> {
-    pub reuses: bool,
+    /// `None`: as the engine's flags say.
+    pub reuses: Option<bool>,
     pub reports_batches: bool,
     pub adapters: Option<&'a Value>,
 }
@@ -74,6 +78,13 @@ pub struct Prefilled {
     pub batches: Vec<usize>,
     /// The engine's kinds of speculative decoding, separated by commas.
     pub speculation: String,
+}
+
+impl Prefilled {
+    /// Returns the engine's `--ubatch-size`, if it has split off one such batch for a checkpoint.
+    pub fn batch_tokens(&self) -> Option<usize> {
+        if let [_, .., start, last] = self.batches[..] { Some(last - start) } else { None }
+    }
 }
 
 fn count(value: &Value) -> Option<usize> {
@@ -143,15 +154,18 @@ impl Server {
 
     /// Leaves exactly these tokens in a slot, and returns the time that the engine has computed.
     pub async fn compute(&self, slot: usize, tokens: &[u32], reuses: bool) -> Result<Duration> {
-        Ok(self.prefill(slot, tokens, &Prefill { reuses, ..Prefill::default() }).await?.time)
+        Ok(self.prefill(slot, tokens, &Prefill { reuses: Some(reuses), ..Prefill::default() }).await?.time)
     }
 
     pub async fn prefill(&self, slot: usize, tokens: &[u32], options: &Prefill<'_>) -> Result<Prefilled> {
         const SPECULATION: &str = "generation_settings/speculative.types";
         // The one token that is sampled never enters the KV cache.
-        let mut body = json!({"prompt": tokens, "id_slot": slot, "cache_prompt": options.reuses, "n_cache_reuse": 0,
+        let mut body = json!({"prompt": tokens, "id_slot": slot, "n_cache_reuse": 0, "logit_bias": A_LETTER,
             "n_predict": 1, "temperature": 0, "response_fields": ["timings", SPECULATION],
             "stream": options.reports_batches, "return_progress": options.reports_batches});
+        if let Some(reuses) = options.reuses {
+            body["cache_prompt"] = reuses.into();
+        }
         if let Some(adapters) = options.adapters {
             body["lora"] = adapters.clone();
         }
@@ -188,7 +202,7 @@ impl Server {
     pub async fn continue_from(&self, slot: usize, tokens: &[u32], cached: usize) -> Result<bool> {
         const MAX_EVENT_BYTES: usize = 4096;
         let body = json!({"prompt": tokens, "id_slot": slot, "cache_prompt": true, "n_cache_reuse": 0, "n_predict": 1,
-            "temperature": 0, "stream": true, "return_progress": true, "response_fields": ["timings"]});
+            "temperature": 0, "stream": true, "return_progress": true, "response_fields": ["timings"], "logit_bias": A_LETTER});
         let is_miss = |line: &str| {
             let event: Value = serde_json::from_str(line.trim_start_matches("data:")).unwrap_or_default();
             event["prompt_progress"]["cache"].as_u64().is_some_and(|found| found < cached as u64)
@@ -213,6 +227,7 @@ impl Server {
             task: slot["id_task"].as_u64(),
             length: count(&slot["n_prompt_tokens"]),
             generated: count(&slot["next_token"][0]["n_decoded"]),
+            is_busy: slot["is_processing"] == true,
             speculates: slot["speculative"] == true,
         };
         self.get("/slots").await.unwrap_or_default().as_array().into_iter().flatten().map(status).collect()

@@ -63,6 +63,10 @@ impl Itinerary {
         };
         for mark in marks.into_iter().filter(|mark| *mark > at.stored + 1) {
             let (mark, stop) = match traits.window {
+                // The checkpoint of this stop has the whole first window.
+                _ if mark <= unfilled && reuse.most <= unfilled => {
+                    (mark, is_visible.then_some(unfilled + OPENING_TOKENS))
+                }
                 _ if mark > reuse.most => (mark, Some(mark)),
                 Some(window) if !window.is_trimmed => (mark, Some(reuse.most + 1)),
                 Some(_) if reuse.most == common => {

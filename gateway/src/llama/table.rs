@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
-use tokio::sync::{MutexGuard, Notify};
+use tokio::sync::{Notify, OwnedMutexGuard};
 
 use super::content::Content;
 use super::folder::{Folder, LockFile, Record};
@@ -42,7 +42,7 @@ pub struct Table {
     folder: Folder,
     slots: Mutex<Vec<(Phase, Knowledge)>>,
     /// Requests choose their slots in the order of their arrival.
-    line: tokio::sync::Mutex<()>,
+    line: Arc<tokio::sync::Mutex<()>>,
     released: Notify,
     has_several_owners: AtomicBool,
 }
@@ -55,9 +55,9 @@ impl Table {
     }
 
     /// Waits for a slot, as the request would otherwise do in the engine, and returns all idle ones. The next request waits for the guard.
-    pub async fn reserve(self: &Arc<Self>, owner: u128) -> (MutexGuard<'_, ()>, Vec<Reservation>) {
+    pub async fn reserve(self: &Arc<Self>, owner: u128) -> (OwnedMutexGuard<()>, Vec<Reservation>) {
         let began = Instant::now();
-        let first = self.line.lock().await;
+        let first = Arc::clone(&self.line).lock_owned().await;
         loop {
             self.saves_written().await;
             let released = self.released.notified();

@@ -14,6 +14,12 @@ pub struct Traits {
     pub checkpoints: Checkpoints,
     /// `None`: the gateway cannot read the engine's slots.
     pub files: Option<Files>,
+    /// A request uses the cache only if it asks for that (`--no-cache-prompt`).
+    pub caches_on_request: bool,
+    /// The slots that may share one KV cache, in which each request empties the idle ones.
+    pub unified_slots: usize,
+    /// The engine's `--ubatch-size`, if it is small and decides where hidden checkpoints are.
+    pub batch_tokens: Option<usize>,
     /// A save that cannot be written still reports the length of the slot.
     pub tells_length: bool,
     /// `Some`: the state is a sliding window and nothing else.

@@ -15,6 +15,8 @@ use super::table::Reservation;
 use super::traits::{Checkpoints, Files, Swaps, Traits, Window};
 
 const SAMPLE_TOKENS: usize = 22;
+/// Shows batches of up to 128 tokens. Larger ones show when the gateway computes a prompt ahead.
+const BATCH_SAMPLE_TOKENS: usize = 136;
 /// The sizes between which a window is looked for by doubling. Larger ones are stored as the engine saves them.
 const WINDOWS: (usize, usize) = (128, 16384);
 const DISPLACED: &str = "another request has displaced the gateway's trial";
@@ -36,7 +38,9 @@ impl Trial<'_> {
         let (server, id, prompt) = (self.server, self.slot.id, random_tokens(SAMPLE_TOKENS + 1));
         // This moves what the slot contains to the engine's prompt cache.
         server.recall(None, &[], SAMPLE_TOKENS).await?;
-        let first = server.prefill(id, &prompt[..SAMPLE_TOKENS], &Prefill::default()).await?;
+        let first = server
+            .prefill(id, &prompt[..SAMPLE_TOKENS], &Prefill { reuses: Some(false), ..Prefill::default() })
+            .await?;
         let sample = self.sample(&prompt[..SAMPLE_TOKENS]).await;
         let continued = self.cached(&prompt).await?;
         let lacks_length = sample.is_ok() && server.slots().await.get(id).is_none_or(|slot| slot.length.is_none());
@@ -46,10 +50,14 @@ impl Trial<'_> {
         if continued > SAMPLE_TOKENS / 2 + 1 && self.props.identify_process() {
             traits.swaps = self.swaps(&prompt).await?;
         }
+        let other = random_tokens(9);
+        self.cached(&other[..8]).await?;
+        traits.caches_on_request = continued > 0 && server.prefill(id, &other, &Prefill::default()).await?.cached == 0;
         let outcome = match sample {
             Ok((files, sample)) => {
                 self.examine_states(&mut traits, &files, &sample, continued).await?;
                 traits.files = Some(files.clone());
+                traits.unified_slots = if files.geometry.is_unified() == Some(false) { 1 } else { self.props.slots };
                 if self.has_draft_model(&first.speculation).await {
                     Err(anyhow!("the engine has a draft model, whose KV cache is missing from slot files"))
                 } else {
@@ -73,7 +81,11 @@ impl Trial<'_> {
     }
 
     async fn cached(&self, tokens: &[u32]) -> Result<usize> {
-        Ok(self.server.prefill(self.slot.id, tokens, &Prefill { reuses: true, ..Prefill::default() }).await?.cached)
+        Ok(self
+            .server
+            .prefill(self.slot.id, tokens, &Prefill { reuses: Some(true), ..Prefill::default() })
+            .await?
+            .cached)
     }
 
     async fn saved(&self) -> Result<std::fs::File> {
@@ -117,7 +129,7 @@ impl Trial<'_> {
             return Ok(());
         }
         let (tokens, is_window) = (random_tokens(8), files.states.window_bytes().is_some());
-        let watched = Prefill { reports_batches: true, ..Prefill::default() };
+        let watched = Prefill { reuses: Some(false), reports_batches: true, adapters: None };
         let batches = self.server.prefill(self.slot.id, &tokens, &watched).await?.batches;
         traits.checkpoints = match sample.checkpoints.last() {
             Some(_) if !is_window && continued < SAMPLE_TOKENS => Checkpoints::Essential,
@@ -129,6 +141,10 @@ impl Trial<'_> {
         if is_window {
             let is_cut_blindly = self.cached(&[tokens[0], tokens[1], 128]).await? == 2;
             traits.window = Some(Window { is_trimmed: files.states.is_always_trimmed(), size: None, is_cut_blindly });
+        }
+        if traits.checkpoints == Checkpoints::Hidden && self.props.context > BATCH_SAMPLE_TOKENS + 1 {
+            traits.batch_tokens =
+                self.server.prefill(self.slot.id, &random_tokens(BATCH_SAMPLE_TOKENS), &watched).await?.batch_tokens();
         }
         Ok(())
     }

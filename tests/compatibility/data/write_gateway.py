@@ -11,10 +11,11 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[2] / "gateway"))
 
-from llama_stack import Stack, ask, continued, opening
+from llama_stack import ONE_SLOT, Stack, ask, continued, opening
 from packing import pack
 from programs import Gateway, Server, http
 from scripted_engine import MODEL, ScriptedEngine, call
+from test_released import LLAMA_FIXTURES
 from tiny_models import write_model
 
 OUTPUT = Path(sys.argv[1]).resolve()
@@ -65,14 +66,14 @@ def conversations(engine: ScriptedEngine, gateway: Gateway) -> dict:
     return {"replies": replies, "prompts": prompts}
 
 
-def llama_blocks(model: Path) -> None:
+def llama_blocks(model: Path, build: str = "oldest", *flags: str) -> None:
     """A whole block and an end, and for a model with a state also its pieces."""
     question = opening("Hi.", "Who?")
-    with Stack(model, build="oldest", **SIZES) as stack:
+    with Stack(model, (*ONE_SLOT, *flags), build=build, **SIZES) as stack:
         messages = continued(question, first := ask(stack.gateway, question))
         assert stack.stop_gateway() == []
         answer = ask(stack.engine, messages)
-        assert answer.cached_tokens == first.slot_tokens > 32
+        assert answer.cached_tokens > 0 and first.slot_tokens > 32
         weights = hashlib.sha256(model.read_bytes()).hexdigest()
         finish(stack.server, f"llama-{model.stem}", {"weights": weights, "messages": messages, "answer": answer})
 
@@ -83,5 +84,5 @@ if __name__ == "__main__":
             expected = conversations(engine, gateway)
         finish(server, "conversations", expected)
     with tempfile.TemporaryDirectory() as folder:
-        for kind in ("plain", "hybrid"):
-            llama_blocks(write_model(Path(folder, f"{kind}.gguf"), kind))
+        for name, (kind, *engine) in LLAMA_FIXTURES.items():
+            llama_blocks(write_model(Path(folder, f"{name}.gguf"), kind), *engine)

@@ -84,9 +84,12 @@ impl Source {
         if mark == saved.last.tokens || is_covered {
             return Some(Self { tokens: mark, checkpoint: None });
         }
-        let index = saved.checkpoints.iter().rposition(|(each, _)| each.tokens <= mark && !each.is_incomplete);
-        let index = index.filter(|_| traits.checkpoints == Checkpoints::Visible)?;
-        Some(Self { tokens: saved.checkpoints[index].0.tokens, checkpoint: Some(index) })
+        let checkpoints = if traits.checkpoints == Checkpoints::Visible { &saved.checkpoints[..] } else { &[] };
+        let has_all_cells = |state: &State| traits.window.is_some() && state.first == 0 && state.tokens >= mark;
+        let index = checkpoints.iter().position(|(_, state)| has_all_cells(state));
+        let index =
+            index.or_else(|| checkpoints.iter().rposition(|(each, _)| each.tokens <= mark && !each.is_incomplete))?;
+        Some(Self { tokens: mark.min(checkpoints[index].0.tokens), checkpoint: Some(index) })
     }
 
     fn state(self, saved: &Dissection) -> &State {

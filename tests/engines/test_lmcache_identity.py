@@ -33,6 +33,11 @@ def warnings(caplog):
     log.removeHandler(caplog.handler)
 
 
+def test_the_adapter_warns_of_lmcaches_own_connector_before_any_request(made, warnings):  # noqa: F811
+    made()
+    assert warnings.text.count("LMCache's own connector can load stale blocks") == 1
+
+
 # With a model.
 
 

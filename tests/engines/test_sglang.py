@@ -362,6 +362,12 @@ def test_other_weights_see_nothing(own_server, made):
     assert new.batch_exists(keys) == 4
 
 
+def test_one_rank_warns_of_stale_blocks_at_the_start(made, caplog):
+    for rank in range(2):
+        made(mha_pool("page_first"), rank=rank, ranks=2)
+        assert caplog.text.count("can load stale blocks") == 1
+
+
 def test_without_known_weights_nothing_is_shared(server, caplog):
     pool = mha_pool("page_first")
     store = backend(server.endpoint, pool, weights_id=None)

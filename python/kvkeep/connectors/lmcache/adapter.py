@@ -110,6 +110,11 @@ class KVKeepAdapter(L2AdapterInterface, metaclass=guard.Guarded):
         if self._options.tolerance is not None:
             # Refuses a wrong value now. Later, the error would only be logged.
             Comparison(self._options.tolerance, log)
+        # The adapter learns which connector an engine uses only from its first request.
+        log.warning(
+            "kvkeep: engines with LMCache's own connector can load stale blocks after a change of overrides, "
+            "quantization, LoRA adapters or running weights. The connector in kvkeep.connectors.lmcache.vllm notices these"
+        )
         shared = []
         if self._options.share_memory and l1_memory_desc is not None and l1_memory_desc.size > 0:
             shared = shared_at(l1_memory_desc.ptr, l1_memory_desc.size, log)

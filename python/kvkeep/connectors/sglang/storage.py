@@ -94,6 +94,12 @@ class KVKeepStorage(HiCacheStorage, metaclass=guard.Guarded):
             self._identity = identity_of(self._options, storage_config.model_name or "", self._started_ns)
         except Unknown as e:
             log.warning("%s", unknown_weights(e))
+        if self._identity is not None and storage_config.tp_rank == 0:
+            log.warning(
+                "kvkeep: SGLang cannot run a probe, so it can load stale blocks after a change that leaves no trace in "
+                "its files or arguments, such as an environment variable or weights that are patched while they are "
+                "loaded. After such a change, run `kvkeepctl namespace drop-blocks NAME`"
+            )
         if self._engine is None and typed_arguments() is not None:
             log.warning("kvkeep: SGLang's scheduler was not found, so new weights and adapters are not noticed")
         rank = f"sglang {storage_config.tp_rank}/{storage_config.tp_size}"

@@ -87,9 +87,12 @@ WAYS = {
             "vllm.distributed.kv_transfer.kv_connector.v1.multi_connector.MultiKVConnectorMetadata": "metadata",
             "vllm.v1.core.block_pool.BlockPool": "blocks touch free_blocks",
             "vllm.v1.core.kv_cache_manager.KVCacheBlocks": "get_block_ids blocks",
-            "vllm.v1.core.kv_cache_manager.KVCacheManager": "get_blocks",
+            "vllm.v1.core.kv_cache_manager.KVCacheManager": "get_blocks coordinator free",
+            "vllm.v1.core.kv_cache_coordinator.KVCacheCoordinator": "remove_skipped_blocks",
+            "vllm.config.CacheConfig": "prefix_cache_retention_interval",
             "vllm.v1.core.kv_cache_utils.KVCacheBlock": "block_id block_hash",
-            "vllm.v1.core.sched.scheduler.Scheduler": "kv_cache_manager reset_prefix_cache",
+            "vllm.v1.core.sched.scheduler.Scheduler": "kv_cache_manager reset_prefix_cache processed_step_seq sched_step_seq "
+            "_drain_deferred_frees",
             "vllm.v1.metrics.stats.PrefillStats": "set",
             "vllm.v1.core.sched.output.CachedRequestData": "req_ids new_block_ids",
             "vllm.v1.core.sched.output.KVConnectorBlockState": "resolve_block_ids boundary_state_offloads",
@@ -102,7 +105,7 @@ WAYS = {
             "vllm.v1.kv_cache_interface.KVCacheTensor": "layers block_stride",
             "vllm.v1.worker.worker_base.WorkerBase": "model_runner",
             "vllm.v1.request.Request": "kv_transfer_params session_id trace_headers kv_hints prefill_stats num_preemptions status "
-            "skip_reading_external_kv|skip_reading_prefix_cache",
+            "shared_prefix_boundary skip_reading_external_kv|skip_reading_prefix_cache",
         },
         shared_reads=(_VLLM_ENGINE, _VLLM_BLOCKS, _VLLM_STEPS),
     ),
@@ -191,7 +194,9 @@ WAYS = {
         module="transformers.py",
         implements={},
         reads={
-            "transformers.cache_utils.DynamicLayer": "keys values",
+            "transformers.cache_utils.DynamicLayer": "keys values crop reset batch_select_indices batch_repeat_interleave",
+            "transformers.generation.utils.GenerationMixin": "generate _prepare_generation_config",
+            "transformers.generation.configuration_utils.GenerationConfig": "get_generation_mode prefill_chunk_size",
         },
     ),
 }

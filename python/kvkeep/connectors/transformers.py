@@ -37,6 +37,8 @@ try:
     from transformers import Cache, DynamicCache, PreTrainedConfig, PreTrainedModel
     from transformers.cache_utils import DynamicLayer
 
+    from .transformers_contents import Contents
+    from .transformers_generate import wrap_generate
     from .transformers_probe import Probe, sketch_of
     from .transformers_sharing import Admission, Sharing, Target
     from .transformers_watcher import Watcher, mark
@@ -137,6 +139,7 @@ class PrefixStore(metaclass=guard.Guarded):
         self._lock = threading.Lock()
         self._calls = Calls(log, prefill_us_per_token, self._sharing.watcher.speed)
         _STORES.add(self)
+        wrap_generate()
 
     @property
     def namespace(self) -> kvkeep.Namespace:
@@ -173,6 +176,7 @@ class PrefixStore(metaclass=guard.Guarded):
             blocks = resumable(min(len(ids) - 1, prompt.shared) // self._block_tokens) // self._block_tokens
             if blocks <= 0 or (admission := sharing.admit()) is None:
                 mark(cache, watcher.origin_now(watcher.look(thoroughly=False)))
+                Contents.track(cache, ids)
                 return cache, 0
             namespace, keys = admission.namespace, self._keys(ids, blocks, admission.suffix, prompt)
             found = namespace.lookup(keys, lease=self._lease_seconds, promote=True, call=self._call(session))
@@ -202,7 +206,9 @@ class PrefixStore(metaclass=guard.Guarded):
                 # `update` copies the tensors: the cache grows by allocating new ones, and releases the old ones.
                 cache.update(k.unsqueeze(0), v.unsqueeze(0), layer)
         origin = watcher.origin_now(admission.state)
-        mark(cache, origin._replace(restored=tokens, has_media=0 < prompt.media.stop <= tokens))
+        has_media = 0 < prompt.media.stop <= tokens
+        mark(cache, origin._replace(restored=tokens, has_media=has_media, before_media=prompt.media.start))
+        Contents.track(cache, ids, inputs if has_media else None)
         return cache, tokens
 
     def remaining_inputs(self, inputs: Mapping[str, Any], tokens: int) -> dict[str, Any]:
@@ -230,13 +236,14 @@ class PrefixStore(metaclass=guard.Guarded):
         ids, sharing = _ids(token_ids), self._open()
         if (replace or check) and not session:
             raise ValueError("replace and check apply to a session: also pass session")
-        held = self._check(cache)
+        contents = Contents.among(cache)
+        held = self._check(cache, contents and contents.name(ids))
         if held > len(ids):
             raise ValueError(f"the cache has {held} tokens, but only {len(ids)} are named in token_ids")
         prompt = sharing.watcher.inputs.of_prompt(ids, inputs)
         with self._lock:
             admission = sharing.admit() if session or held >= self._block_tokens else None
-            keys, stored = self._save_blocks(sharing, admission, ids, prompt, cache, session) if admission else ([], 0)
+            keys, stored = self._save_blocks(sharing, admission, ids, prompt, cache, held, session) if admission else ([], 0)
             # If the blocks cannot be shared, the session still gets the token ids.
             namespace = sharing.usable() if session else None
 
@@ -279,7 +286,7 @@ class PrefixStore(metaclass=guard.Guarded):
             self._sharing.has_waited = False
 
     def _save_blocks(
-        self, sharing: Sharing, admission: Admission, ids: list[int], prompt: Prompt, cache: Cache, session: str
+        self, sharing: Sharing, admission: Admission, ids: list[int], prompt: Prompt, cache: Cache, held: int, session: str
     ) -> tuple[list[bytes], int]:
         """Returns the keys of the blocks that may be shared, and how many of them are stored now."""
         origin = sharing.origin_of(cache, admission.state)
@@ -289,6 +296,8 @@ class PrefixStore(metaclass=guard.Guarded):
         if origin.has_media and not prompt.media:
             limits.append((0, "a cache with further inputs but without placeholder tokens is not saved"))
         tokens, why = min(limits)
+        if held < tokens:
+            tokens, why = held, "a cache is saved only as far as all its sequences are known to follow from token_ids"
         if why:
             sharing.say_once(why)
         namespace = admission.namespace
@@ -395,26 +404,26 @@ class PrefixStore(metaclass=guard.Guarded):
             self._staging = _Staging(self._block_bytes, STAGING_BYTES // self._block_bytes)
         return self._staging
 
-    def _check(self, cache: Cache) -> int:
-        """Returns the number of tokens in the cache."""
+    def _check(self, cache: Cache, known: int | None = None) -> int:
+        """Returns the number of tokens in the cache. `known`: this many are the right ones in every row and layer."""
         layers = getattr(cache, "layers", ())
         if len(layers) != self._layers or any(type(layer) is not DynamicLayer for layer in layers):
             raise Unsupported(f"the cache must have {self._layers} layers with all tokens, as this model has")
         lengths = {layer.get_seq_length() for layer in layers}
-        if lengths == {0}:
+        if lengths == {0} or known == 0:
             return 0
         for layer in layers:
             for states in (layer.keys, layer.values):
                 batch, heads, _, dim = states.shape
-                if batch != 1:
+                if batch != 1 and not known:
                     raise Unsupported(f"the cache has {batch} sequences: save them one by one")
                 if (heads, dim, states.dtype) != (self._heads, self._dim, self._dtype):
                     raise Unsupported(
                         f"the cache has {heads} heads of {dim} {states.dtype}, this store is for {self._heads} of {self._dim} {self._dtype}"
                     )
-        if len(lengths) != 1:
+        if len(lengths) != 1 and not known:
             raise Unsupported("the layers of the cache hold different numbers of tokens")
-        return lengths.pop()
+        return known or lengths.pop()
 
     def _call(self, session: str, order: kvkeep.GpuOrder | None = None) -> kvkeep.Call:
         return self._calls.new(self._deadline, info=kvkeep.RequestInfo(session=session or ""), order=order)
@@ -483,7 +492,11 @@ def _shape(config: PreTrainedConfig) -> tuple[int, int, int]:
         kind = each.get("rope_type", each.get("type", "default"))
         if kind in _LENGTH_DEPENDENT:
             raise Unsupported(f"rope of type {kind} gives a token other keys in a longer prompt")
+    if getattr(text, "kv_lora_rank", None):
+        raise Unsupported(f"{text.model_type} has latent attention, whose cache does not consist of keys and values")
     heads = getattr(text, "num_key_value_heads", None) or text.num_attention_heads
+    if getattr(text, "multi_query", False) and not getattr(text, "new_decoder_architecture", False):
+        heads = 1
     return len(layers), heads, getattr(text, "head_dim", None) or text.hidden_size // text.num_attention_heads
 
 

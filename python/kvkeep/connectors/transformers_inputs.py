@@ -15,6 +15,10 @@ import transformers
 from .identity import digest_of
 from .transformers_digest import bytes_of
 
+UNKNOWN = -1
+"""In place of a token whose KV cache does not follow from the token ids, or differs between the rows of a batch."""
+_PER_TOKEN = ("input_ids", "position_ids", "cache_position", "token_type_ids", "mm_token_type_ids")
+"""Inputs whose last dimension is the tokens of a forward pass."""
 _PLACEHOLDER = re.compile(r".*(image|img|video|audio|speech|vision|media).*token_(id|index)")
 _ENCODER = re.compile(r"(vision|visual|image|video|audio|speech).*config")
 _NOT_MEDIA_NAMES = """input_ids inputs_embeds attention_mask position_ids cache_position token_type_ids
@@ -60,7 +64,7 @@ class Inputs:
                 or getattr(each, "use_bidirectional_attention", None) in (True, "all")
             ):
                 raise Unsupported(f"in {config.model_type}, the keys of a token depend on the tokens after it")
-        settings = list(_settings(config))
+        self.config, settings = config, list(_settings(config))
         self._placeholders = frozenset(v for name, v in settings if _PLACEHOLDER.fullmatch(name) and type(v) is int)
         self._has_encoder = any(_ENCODER.fullmatch(name) and value for name, value in settings)
         modules = model.modules() if model is not None else ()
@@ -80,7 +84,7 @@ class Inputs:
                 if own[: len(ids)] != ids[: len(own)]:
                     raise ValueError("inputs must describe the prompt from its start, but its input_ids are others")
                 described = len(own)
-        places = [n for n, token in enumerate(ids) if token in self._placeholders] if self._placeholders else []
+        places = self.places(ids)
         media = range(places[0], places[-1] + 1) if places else range(0)
         if inputs is None and self._has_encoder and not self._placeholders:
             return Prompt(0, f"it is unknown which prompts of this model contain images or audio: {_ARGUMENT}")
@@ -88,12 +92,40 @@ class Inputs:
             if not places:
                 return Prompt(len(ids))
             return Prompt(places[0], f"nothing from the first image, video or audio on is shared: {_ARGUMENT}", media)
-        further = {name: _content(value) for name, value in inputs.items() if name not in _NOT_MEDIA}
+        further = {name: _content(value) for name, value in media_of(inputs).items()}
         if not places:
             return Prompt(0, f"a prompt with {', '.join(further)} but without placeholder tokens is not shared")
         shared = next((n for n in places if n >= described), len(ids))
         why = "nothing from a placeholder token on that `inputs` does not describe is shared"
         return Prompt(shared, why if shared < len(ids) else "", media, bytes.fromhex(digest_of(further)))
+
+    def places(self, ids: list[int]) -> list[int]:
+        """Returns the positions of the placeholders."""
+        return [n for n, token in enumerate(ids) if token in self._placeholders] if self._placeholders else []
+
+    def regular_ids(self, inputs: Mapping[str, Any], past: int, *, check_positions: bool = False) -> list[int]:
+        """Returns the token ids, with UNKNOWN from the first irregular one on. `past`: tokens before these.
+        `check_positions`: also those of M-RoPE, which have three dimensions, and which media shift."""
+        if (ids := inputs.get("input_ids")) is None:
+            return [UNKNOWN] * int(inputs["inputs_embeds"].shape[1])
+        count, mask = ids.shape[1], inputs.get("attention_mask")
+        if len(ids) > 1:
+            count = _leading(ids == ids[0])
+        if isinstance(mask, torch.Tensor) and mask.dim() == 2:
+            count, mask = min(count, max(0, _leading(mask != 0) - past)), None
+        first: dict[str, Any] = sliced(inputs, slice(count)) | {"attention_mask": mask}
+        is_shifted = not check_positions and first.get("position_ids") is not None and first["position_ids"].dim() > 2
+        if self.irregularity(first, past, check_positions=not is_shifted):
+            count = 0
+        return [*ids[0, :count].tolist(), *[UNKNOWN] * (ids.shape[1] - count)]
+
+    def computed_ids(self, inputs: Mapping[str, Any], past: int, *, check_positions: bool = False) -> list[int]:
+        """As `regular_ids`, for a pass that computes all of them, so that placeholders need their media."""
+        ids = inputs.get("input_ids")
+        if ids is not None and (places := self.places(ids[0].tolist())) and not has_media(inputs):
+            before = self.regular_ids(sliced(inputs, slice(places[0])), past, check_positions=check_positions)
+            return [*before, *[UNKNOWN] * (ids.shape[1] - len(before))]
+        return self.regular_ids(inputs, past, check_positions=check_positions)
 
     def resumable(self, prompt: Prompt, tokens: int, block_tokens: int) -> int:
         """Shortens a prefix to one from which the model can continue. It takes all media or none of them, and with
@@ -110,14 +142,19 @@ class Inputs:
 
     def resume(self, ids: list[int], prompt: Prompt, inputs: Mapping[str, Any] | None) -> None:
         """Leaves the model in the state in which computing the restored prefix would have left it."""
-        for module in self.positioned:
-            device = next(module.parameters()).device
-            deltas = torch.zeros(1, 1, dtype=torch.long)
-            if prompt.media and inputs is not None:
+        self.forget_positions()
+        if prompt.media and inputs is not None:
+            for module in self.positioned:
+                device = next(module.parameters()).device
                 names = inspect.signature(module.get_rope_index).parameters
                 given = {"input_ids": torch.tensor([ids], device=device)} | dict(inputs)
                 deltas = module.get_rope_index(**{name: given[name] for name in names if name in given})[1]
-            module.rope_deltas = deltas.to(device)
+                module.rope_deltas = deltas.to(device)
+
+    def forget_positions(self) -> None:
+        """For a sequence without media, which must not be shifted by those of the previous one."""
+        for module in self.positioned:
+            module.rope_deltas = None
 
     def irregularity(self, inputs: Mapping[str, Any], past: int, *, check_positions: bool) -> str:
         """Names the input that makes the KV cache differ from that of the token ids. `past`: tokens before these."""
@@ -127,6 +164,10 @@ class Inputs:
             return "adapter_names"
         if inputs.get("is_causal") is False:
             return "is_causal=False"
+        is_falcon = self.config.model_type == "falcon"
+        if is_falcon and inputs.get("output_attentions") and self.config._attn_implementation == "sdpa":
+            # It falls back to eager attention without a causal mask.
+            return "output_attentions"
         mask = inputs.get("attention_mask")
         if mask is not None and (
             isinstance(mask, Mapping) or (mask := torch.as_tensor(mask)).dim() > 2 or not mask.all()
@@ -149,8 +190,22 @@ class Inputs:
         return not self._placeholders.isdisjoint(inputs["input_ids"].flatten().tolist())
 
 
+def sliced(inputs: Mapping[str, Any], tokens: slice) -> dict[str, Any]:
+    """Returns the inputs for some tokens of a pass. The mask stays whole."""
+    return dict(inputs) | {name: inputs[name][..., tokens] for name in _PER_TOKEN if inputs.get(name) is not None}
+
+
+def media_of(inputs: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in inputs.items() if name not in _NOT_MEDIA}
+
+
 def has_media(inputs: Mapping[str, Any]) -> bool:
-    return any(_is_data(value) for name, value in inputs.items() if name not in _NOT_MEDIA)
+    return _is_data(media_of(inputs))
+
+
+def _leading(flags: torch.Tensor) -> int:
+    """Returns the number of leading columns that are true in all rows."""
+    return int(flags.all(0).cumprod(0).sum())
 
 
 def _is_data(value: object) -> bool:

@@ -1,7 +1,7 @@
 """Notes on each cache of transformers how it was computed, because `save` is called later and cannot see that.
 
-Hooks on the model do this, and time long prompts. They do not run in compiled code, where a cache keeps the origin
-that `restore` gave it.
+Hooks on the model do this, fit restored caches to their passes, and time long prompts. They do not run in compiled
+code, where a cache keeps the origin that `restore` gave it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ import torch
 from transformers import Cache, DynamicCache, PreTrainedConfig, PreTrainedModel
 
 from .speed import Speed
-from .transformers_inputs import Inputs, Unsupported, has_media
+from .transformers_contents import Contents
+from .transformers_inputs import UNKNOWN, Inputs, Unsupported, has_media
 from .transformers_state import State
 
 log = logging.getLogger("kvkeep.transformers")
@@ -28,7 +29,7 @@ CHANGED = "the model has changed since a cache was computed, or autocast was dif
 _ATTRIBUTE = "_kvkeep_origin"
 """Holds a plain tuple, so that it survives `copy.deepcopy` and `torch.save`."""
 _WATCHERS: weakref.WeakValueDictionary[int, Watcher] = weakref.WeakValueDictionary()
-"""By the id of the module with the hooks. A copy of a model has the hooks too, but no watcher."""
+"""By the id of each module with hooks. A copy of a model has the hooks too, but no watcher."""
 
 
 class Origin(NamedTuple):
@@ -45,6 +46,8 @@ class Origin(NamedTuple):
     """Only this many tokens follow from their ids and the state. None: all."""
     why: str = ""
     """Why the others do not."""
+    before_media: int = 0
+    """The tokens that no media have affected."""
 
 
 class Watcher:
@@ -66,10 +69,16 @@ class Watcher:
         model = next((module for module in given.modules() if isinstance(module, PreTrainedModel)), given)
         # PEFT calls `forward` of the outer model directly, which skips its hooks.
         inner = getattr(model, "base_model", model)
+        # OPT in turn skips its base model.
+        inner = getattr(inner, "decoder", inner)
         hooked = inner if getattr(inner, "config", None) is model.config else model
         watcher = _WATCHERS.get(id(hooked))
         if watcher is None:
-            watcher = _WATCHERS[id(hooked)] = cls(model.config, model)
+            watcher = cls(model.config, model)
+            # Only the outer model knows which logits the caller reads.
+            for module in {model, hooked}:
+                _WATCHERS[id(module)] = watcher
+                weakref.finalize(watcher, module.register_forward_pre_hook(_fit, with_kwargs=True).remove)
             weakref.finalize(watcher, hooked.register_forward_pre_hook(_before, with_kwargs=True).remove)
             weakref.finalize(watcher, hooked.register_forward_hook(_after, with_kwargs=True).remove)
         return watcher
@@ -117,21 +126,42 @@ class Watcher:
         given = inputs.get("input_ids")
         past = max(0, cache.get_seq_length() - (inputs["inputs_embeds"] if given is None else given).shape[1])
         origin = self.origin_of(cache, state) if past else self._thread.origin
-        origin = origin._replace(restored=min(origin.restored, past), has_media=origin.has_media or has_media(inputs))
+        origin = origin._replace(restored=min(origin.restored, past))
+        if not origin.has_media or past <= origin.before_media:
+            places = self.inputs.places(given[0].tolist()) if given is not None and has_media(inputs) else []
+            origin = origin._replace(has_media=has_media(inputs), before_media=past + min(places, default=0))
         # The cache can have been cropped to its regular part.
         if origin.regular is None or past <= origin.regular:
             why = CHANGED if origin.state != self.origin_now(state).state else state.obstacle()
+            is_in_state = not why
             is_shifted = origin.has_media and bool(self.inputs.positioned)
             if what := self.inputs.irregularity(inputs, past, check_positions=not is_shifted):
                 why = f"tokens that were computed with {what} are not saved"
             elif self.inputs.lacks_media(inputs):
                 why = "placeholder tokens that were computed without their images, video or audio are not saved"
-            origin = origin._replace(regular=past if why else None, why=why)
+            ids = self.inputs.computed_ids(inputs, past, check_positions=not is_shifted) if why and is_in_state else []
+            regular = past + (ids.index(UNKNOWN) if UNKNOWN in ids else 0)
+            origin = origin._replace(regular=regular if why else None, why=why)
         mark(cache, origin)
 
 
 def mark(cache: Cache, origin: Origin) -> None:
     setattr(cache, _ATTRIBUTE, tuple(origin))
+
+
+def watcher_of_calls(model: torch.nn.Module) -> Watcher | None:
+    """Returns the watcher whose hooks run when the model is called, for as long as somebody holds it."""
+    return _WATCHERS.get(id(model)) if model._compiled_call_impl is None else None
+
+
+def _fit(module: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any] | None:
+    if torch.compiler.is_compiling() or (watcher := _WATCHERS.get(id(module))) is None:
+        return None
+    if (contents := Contents.among(*args, *kwargs.values())) is None:
+        return None
+    inputs = _named(module, args, kwargs)
+    fitted = contents.before_forward(inputs, watcher.inputs)
+    return None if fitted is inputs else ((), fitted)
 
 
 def _before(module: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

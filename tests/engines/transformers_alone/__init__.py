@@ -1,0 +1,1 @@
+"""Compares transformers with a `PrefixStore` and alone (test_transformers_alone.py)."""

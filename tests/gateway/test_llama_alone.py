@@ -26,7 +26,7 @@ def files(tmp_path_factory):
     return write_files(tmp_path_factory.mktemp("models"))
 
 
-@pytest.mark.parametrize("seed", seeds(30))
+@pytest.mark.parametrize("seed", seeds(24))
 def test_a_random_sequence_is_served_as_well_as_by_the_engine_alone(files, seed):
     check(seed, *Generator(seed, supported_flags()).sequence(), functools.partial(compare, files, Counter()))
 

@@ -12,6 +12,7 @@ ENABLED_BY = {
     EMBEDDINGS: "--embeddings", "/embedding": "--embeddings", "/v1/rerank": "--rerank", "/lora-adapters": "--lora",
     "/models/unload": "--models-max",
 }  # fmt: skip
+WITHOUT_CHAT = {"/v1/models", "/infill", "/v1/rerank", "/slots/:id_slot", "/lora-adapters", "/models/unload"}
 OTHER_ROUTES = {
     "another name of a route that is drawn": """/completions /chat/completions /responses /embeddings /rerank /reranking
         /v1/reranking /models /predict""",

@@ -35,7 +35,7 @@ class Choice:
     text: str = ""
     tokens: list[int] = field(default_factory=list)
     logprobs: list[dict[int, float]] = field(default_factory=list)
-    """Those of the likeliest tokens at each position. The engine has none for tokens from a draft."""
+    """Those of the likeliest tokens at each position. With drafts, the engine omits some, so only the first counts."""
 
 
 class Reply:
@@ -71,6 +71,9 @@ class Reply:
         self.embedding += [value for each in event.get("data", []) for value in each.get("embedding", [])]
         if timings := event.get("timings"):
             self.computed, self.generated = timings["prompt_n"], timings["predicted_n"]
+            if timings.get("draft_n"):
+                for choice in self.choices.values():
+                    choice.tokens, choice.logprobs = [], choice.logprobs[:1]
             self.claims["cache_n"], self.prompt_tokens = timings["cache_n"], timings["cache_n"] + self.computed
         for name in ("prompt_tokens", "input_tokens"):
             if details := (event.get("usage") or {}).get(f"{name}_details"):

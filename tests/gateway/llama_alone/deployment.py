@@ -69,8 +69,9 @@ class Deployment(contextlib.ExitStack):
         new = self.relay.exchanges[self.counted :]
         self.counted += len(new)
         if len(turns) == 1 and turn.generates:
-            parts = [each.computed for each in new if each.computed and not is_probe(each, turn)]
-            turn.behind.computed, turn.is_cut = sum(parts), 1 in parts[:-1]
+            parts = [each for each in new if each.computed and not is_probe(each, turn)]
+            turn.behind.computed = sum(each.computed for each in parts)
+            turn.stops = {len(each.body["prompt"]): each.computed for each in parts if not each.is_forwarded}
 
     def send(self, turn):
         if turn.is_direct:

@@ -26,6 +26,10 @@ class Exchange:
         return json.loads(self.request.partition(b"\r\n\r\n")[2])
 
     @property
+    def is_forwarded(self):
+        return self.request.startswith(b"POST /v1/")
+
+    @property
     def computed(self):
         """The prompt tokens that the engine has computed for this request."""
         return int([0, *re.findall(rb'"prompt_n":(\d+)', self.reply)][-1])
@@ -58,7 +62,7 @@ class Relay:
                 self.last_use = time.monotonic()
                 if source is gateway:
                     if not exchange or exchange.reply:
-                        exchange, limit = Exchange(), self.stall_after if data.startswith(b"POST /v1/") else None
+                        exchange, limit = Exchange(), self.stall_after
                         with contextlib.nullcontext() if data.startswith(WITHOUT_TASK) else self.gate:
                             self.exchanges.append(exchange)
                     exchange.request += data
@@ -66,7 +70,7 @@ class Relay:
                     continue
                 sent = len(exchange.reply)
                 exchange.reply += data
-                if limit is not None and b"text/event-stream" in exchange.reply and len(exchange.reply) > limit:
+                if limit is not None and exchange.is_forwarded and len(exchange.reply) > limit:
                     gateway.sendall(exchange.reply[sent:limit])
                     self.has_stalled = True
                     gateway.recv(1)

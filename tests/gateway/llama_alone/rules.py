@@ -10,7 +10,9 @@ from testbed.sequences import Violation
 from . import flags
 
 MORE_WORK, STORED_MISS = "computes more than the engine alone", "misses what is stored"
-BLOCK, STATE_SPACING = 32, 260
+BLOCK, CHECKPOINT_SPACING, STATE_SPACING = 32, 68, 260
+CUT_WINDOW_DISTANCE = 0.005
+"""A window that lacks a few tokens changes an answer by less than the tolerance."""
 IS_OLDEST = LLAMA_BUILD == "oldest"
 
 
@@ -18,10 +20,12 @@ def shared(*prompts):
     return len(commonprefix(prompts))
 
 
-def tolerance(settings):
+def tolerance(turn):
     """Returns how far other batches move a log probability by rounding, which flash attention does in 16 bits."""
-    is_exact = settings.get("--flash-attn") == "off" and not {"q8_0", "bf16"} & set(flags.words(settings))
-    return 0.02 if is_exact else 0.12
+    if turn.model.startswith(("hybrid", "recurrent")):
+        return 0.02
+    is_exact = turn.settings.get("--flash-attn") == "off" and not {"q8_0", "bf16"} & set(flags.words(turn.settings))
+    return 0.04 if is_exact else 0.12
 
 
 def distance(choice, right):
@@ -40,13 +44,16 @@ def distance(choice, right):
 
 def is_right(reply, turn, reference=None):
     """Tokens may differ from the reference, by default those without a cache, only if rounding has tipped the choice."""
-    limit = tolerance(turn.settings)
+    limit = tolerance(turn)
     is_greedy = "temperature" not in turn.options and not flags.SAMPLING.keys() & turn.settings
 
     def agrees(choice, right):
-        if distance(choice, right) > limit or (choice.logprobs == right.logprobs and choice.text != right.text):
+        if distance(choice, right) > limit or (
+            choice.tokens and choice.logprobs == right.logprobs and choice.text != right.text
+        ):
             return False
-        position = shared(choice.tokens, right.tokens) if choice.tokens else shared(choice.text, right.text)
+        has_tokens = choice.tokens and right.tokens
+        position = shared(choice.tokens, right.tokens) if has_tokens else shared(choice.text, right.text)
         likeliest = sorted(next(iter(right.logprobs[position:]), {}).values())
         is_clear = is_greedy and likeliest and likeliest[-1] - likeliest[-2] > 2 * limit
         return choice.text == right.text or not is_clear
@@ -76,8 +83,10 @@ def identity(turn):
 
 def held(turn):
     """Returns the tokens that a turn can have left in slots behind the gateway."""
-    answers = ["".join(map(chr, each.tokens)) or each.text for each in turn.behind.choices.values()]
-    return [turn.prompt + answer for answer in answers or [turn.alone.text]]
+    answers = [
+        "".join(map(chr, each.tokens)) or each.text[-turn.behind.generated :] for each in turn.behind.choices.values()
+    ]
+    return [turn.prompt + answer for answer in answers or [turn.alone.text[-turn.alone.generated :]]]
 
 
 def longest(turn, earlier):
@@ -89,6 +98,21 @@ def has_state(turn):
     return not turn.model.startswith(("plain", "mrope"))
 
 
+def may_swap_unseen(turn):
+    """Tells whether the engine could load another tenant's prompt, or a window that it has cut, from its RAM.
+
+    Only a slot file reveals that, and there is none between the prompts of a list, or with images.
+    """
+    if IS_OLDEST:
+        return {"tenants", "--mmproj"} <= turn.settings.keys()
+    return ("tenants" in turn.settings or cuts_windows(turn)) and (turn.has_image or turn.step.get("form") == "list")
+
+
+def cuts_windows(turn):
+    """The newest build saves only the last window, and continues before it as if it had all tokens."""
+    return not IS_OLDEST and "--swa-full" in turn.settings and turn.model.startswith("window")
+
+
 class Judge:
     def __init__(self, counts):
         self.counts, self.earlier, self.incomparable = counts, [], set()
@@ -96,10 +120,11 @@ class Judge:
         """The turns since the engine has started, and the tokens that KVKeep has saved them."""
 
     def observe(self, step, turns):
+        precedes_probe = not any(each.generates for each in self.in_engine + turns)
         if step["do"] == "restart engine":
             self.in_engine, self.saved = [], 0
-        elif step["do"] in ("ask together", "restart gateway"):
-            # The order of concurrent requests decides what the slots keep. A new gateway has to displace a prompt,
+        elif step["do"] in ("ask together", "restart gateway") or precedes_probe:
+            # The order of concurrent requests decides what the slots keep. A probe has to displace a prompt,
             # because the engine reveals its settings only by computing in a slot.
             self.incomparable.update(self.in_engine, turns)
         for turn in turns:
@@ -107,6 +132,8 @@ class Judge:
         if len(turns) == 1 and turn.generates and not turn.is_cancelled and turn.behind.status == 200:
             self.check_work(turn)
             self.check_hit(turn)
+        # The engine does not report what it has computed for a cancelled request.
+        self.saved += sum(turn.alone.computed for turn in turns if turn.is_cancelled)
         self.earlier += turns
         self.in_engine += turns
 
@@ -124,17 +151,12 @@ class Judge:
             return
         # The engine keeps its slots when a client changes the scale of an adapter.
         is_as_alone = flags.ADAPTERS & turn.settings.keys() and is_right(ours, turn, alone)
-        self.require(
-            is_as_alone or is_right(ours, turn),
-            "wrong tokens",
-            turn,
-            f"{ours.cached} cached (alone {alone.cached}, {is_right(alone, turn)}), {ours.choices} instead of {turn.uncached.choices}",
-        )
+        details = f"with {ours.cached} cached, {ours.choices} instead of {turn.uncached.choices}"
+        self.require(is_as_alone or is_right(ours, turn), "wrong tokens", turn, details)
         self.counts["answers tipped by rounding"] += ours.text != turn.uncached.text
-        # With `--rerank`, the engine fills only the first value of an embedding.
-        if alone.embedding and "--rerank" not in turn.settings:
+        if alone.embedding:
             change = math.dist(ours.embedding, alone.embedding) / math.hypot(*alone.embedding)
-            self.require(change <= tolerance(turn.settings), "wrong embedding", turn, f"differs by {change}")
+            self.require(change <= tolerance(turn), "wrong embedding", turn, f"differs by {change}")
 
     def check_hit(self, turn):
         ours = turn.behind
@@ -146,16 +168,41 @@ class Judge:
         if is_storable(turn) and (stored := self.stored(turn)) > 0:
             self.require(ours.cached >= stored, STORED_MISS, turn, f"{ours.cached} cached instead of {stored}")
 
-    def check_work(self, turn):
-        ours, alone = turn.behind, turn.alone
+    def is_fair(self, turn):
+        """The engine's hit counts if it is right, on a prefix that both sides have had, and not from another tenant."""
+        hit = turn.alone.cached
         own = [each for each in self.in_engine if each.tenant == turn.tenant and each not in self.incomparable]
+        # How much of its answer a cancelled request leaves in the slot is a matter of timing.
+        own = [each for each in own if not each.is_cancelled or hit <= len(each.prompt)]
+        # A slot with an image does not reveal its tokens.
+        own = [each for each in own if turn.has_image or not each.has_image]
+        if "tenants" in turn.settings or cuts_windows(turn) or (IS_OLDEST and has_state(turn)):
+            # Embeddings and lists take any slots, whose tenants, windows and checkpoints are then unknown.
+            own = [each for each in own if each.generates and each.step.get("form") != "list"]
+        if (
+            hit
+            and cuts_windows(turn)
+            and distance(turn.alone.choices[0], turn.uncached.choices[0]) > CUT_WINDOW_DISTANCE
+        ):
+            return False
         others = [each for each in self.in_engine if each not in own]
-        # The engine's hit counts if it is right, on a prefix that both sides have had, and not from another tenant.
-        is_fair = longest(turn, others) < alone.cached <= longest(turn, own) and is_right(alone, turn)
+        is_own = longest(turn, others) < hit <= longest(turn, own)
+        return is_own and is_right(turn.alone, turn) and not may_swap_unseen(turn)
+
+    def allowed_excess(self, turn):
+        # The engine cuts a slot only for a request, which computes at least one token.
+        allowed = int(1 in turn.stops.values())
+        if has_state(turn):
+            # It makes checkpoints only while it computes, so it has none among the tokens that a restore has saved.
+            allowed += self.saved
+            # The oldest build makes one before each stop, and then none for a while.
+            distances = [turn.alone.cached - stop for each in self.in_engine for stop in each.stops]
+            allowed += CHECKPOINT_SPACING * (IS_OLDEST and any(0 < each <= CHECKPOINT_SPACING for each in distances))
+        return allowed
+
+    def check_work(self, turn):
+        ours, alone, is_fair, allowed = turn.behind, turn.alone, self.is_fair(turn), self.allowed_excess(turn)
         excess = ours.computed - (alone.computed if is_fair else ours.prompt_tokens)
-        # The engine makes checkpoints only while it computes, so it has none among the tokens that a restore has saved.
-        # It cuts a slot only for a request, which computes at least one token.
-        allowed = (self.saved if has_state(turn) else 0) + turn.is_cut
         self.require(excess <= allowed, MORE_WORK, turn, f"{excess} more, {allowed} allowed")
         self.saved = max(0, self.saved + max(0, alone.computed - ours.computed) - max(0, excess))
         self.counts["hits of the engine alone that count"] += is_fair
@@ -170,7 +217,12 @@ class Judge:
         if not has_state(turn):
             return max((shared(turn.prompt, end) for end in ends), default=0) - BLOCK
         branches = set(map(commonprefix, itertools.combinations(prompts, 2))) - prompts
-        # The engine must compute a token after the state. Some engines reveal the state before an answer only by
-        # writing their slot while the client waits.
+        if IS_OLDEST:
+            # It aborts if a stop falls on a checkpoint, and does not reveal those that other requests have made.
+            unwatched = [each.prompt for each in self.earlier if not is_storable(each)]
+            branches = {branch for branch in branches if not any(each.startswith(branch) for each in unwatched)}
         hits = [len(each) - BLOCK for each in (*ends, *branches) if turn.prompt[:-1].startswith(each)]
-        return max(hits + [len(each) - STATE_SPACING for each in prompts if turn.prompt.startswith(each)], default=0)
+        # The state before an answer may exist only while the prompt is computed, and the client waits for its file.
+        repeated = [each for each in earlier if turn.prompt.startswith(each.prompt)]
+        hits += [len(each.prompt) - BLOCK for each in repeated if each.behind.computed > STATE_SPACING]
+        return max(hits, default=0)

@@ -62,19 +62,24 @@ class Turn:
     def __init__(self, step, parent, engine):
         self.step, self.parent = step, parent
         self.alone = self.uncached = self.behind = Reply(NO_REPLY, [])
-        self.is_shifted = self.is_cut = False
+        self.is_shifted, self.stops = False, {}
+        """Where the gateway has had the engine stop within the prompt, and the tokens computed to get there."""
         self.settings, self.model = engine.settings, engine.model(self.step.get("model", 0))
         self.messages, self.options = messages_of(self.step, self.parent), self.step.get("options", {})
         self.has_image = any("image" in message for message in self.messages)
         self.route = api.CHAT if self.has_image else self.step.get("route", api.CHAT)
         if self.route == api.RESPONSES and any(message["role"] == "tool" for message in self.messages):
             self.route = api.CHAT
+        elif "embedding" in self.route and "--rerank" in self.settings:
+            self.route = "/v1/rerank"  # Such an engine returns arbitrary values as embeddings.
         self.is_direct, self.is_cancelled = self.route in api.DIRECT, "cancel" in self.step
         self.generates = self.route in (api.CHAT, api.COMPLETIONS, api.RESPONSES)
         self.tenant = ("direct" if self.is_direct else self.step.get("tenant", 0)) if "tenants" in self.settings else 0
         self.is_multiple = bool(self.step.get("form") == "list" or {"n", "n_cmpl"} & set(self.options))
         self.stream = self.is_cancelled or ("stream" in self.step and not self.is_multiple)
-        self.text = call(engine, "/apply-template", self.chat())[1][0].get("prompt", "refused")
+        self.text = ""
+        if self.route not in api.WITHOUT_CHAT:
+            self.text = call(engine, "/apply-template", self.chat())[1][0].get("prompt", "refused")
         images = (chr(1000 + message["image"]) * 4 for message in self.messages if "image" in message)
         self.prompt = as_tokens(
             re.sub("<__media.*?>", lambda _: f"<start_of_image>{next(images)}<end_of_image>", self.text)

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::content::{Content, OPENING_TOKENS, Reuse, common_length};
+use super::content::{CHECKPOINT_SPACING, Content, OPENING_TOKENS, Reuse, common_length};
 use super::keys::BLOCK_TOKENS;
 use super::traits::{Checkpoints, Traits};
 
@@ -85,7 +85,12 @@ impl Itinerary {
             let is_due = mark == end && distance + OPENING_TOKENS >= BLOCK_TOKENS;
             // The engine makes checkpoints at both, if it computes them as a part of the client's request.
             let needs_stop = !is_visible || plan.stops.range(mark..).next().is_some();
-            if needs_stop && (distance >= STATE_EVERY || (is_due && branch >= end)) && is_free(mark) {
+            // The checkpoint of a stop just before it would keep the engine from making one here.
+            let is_crowded = mark == end
+                && traits.hides_checkpoints()
+                && traits.window.is_none()
+                && plan.stops.keys().any(|stop| stop + CHECKPOINT_SPACING >= mark + OPENING_TOKENS);
+            if needs_stop && (distance >= STATE_EVERY || is_crowded || (is_due && branch >= end)) && is_free(mark) {
                 plan.stops.insert(mark, true);
                 former = former.max(mark);
             }
@@ -97,6 +102,9 @@ impl Itinerary {
         for length in at.questions.into_iter().filter(|_| is_visible).chain([at.last_batch]) {
             if length < limit && is_free(length) {
                 plan.stops.entry(length).or_insert(false);
+            } else if (BLOCK_TOKENS..limit.min(unfilled + 1)).contains(&length) && is_free(unfilled + OPENING_TOKENS) {
+                plan.stops.insert(unfilled + OPENING_TOKENS, true);
+                plan.marks.push(length);
             }
         }
         plan

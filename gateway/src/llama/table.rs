@@ -15,14 +15,16 @@ use super::folder::{Folder, LockFile, Record};
 const POLL_EVERY: Duration = Duration::from_millis(10);
 /// After this time, a request queues up in the engine without the lock, because the other gateway may hang.
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(30);
+/// The engine saves the slot of a cancelled request only when it has noticed the cancellation.
+const MAX_SAVE_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
     #[default]
     Idle,
     Running,
-    /// It is idle as soon as the engine has written its file.
-    Saving,
+    /// It is idle as soon as the engine has written its file, for which requests wait until this time.
+    Saving(Instant),
 }
 
 /// What the gateway knows of a slot.
@@ -73,10 +75,11 @@ impl Table {
     pub async fn saves_written(&self) {
         loop {
             let released = self.released.notified();
-            if self.slots.lock().iter().all(|(phase, _)| *phase != Phase::Saving) {
+            let deadline = |(phase, _): &(Phase, _)| if let Phase::Saving(at) = phase { Some(*at) } else { None };
+            let Some(last) = self.slots.lock().iter().filter_map(deadline).max() else { return };
+            if tokio::time::timeout_at(last.into(), released).await.is_err() {
                 return;
             }
-            released.await;
         }
     }
 
@@ -172,7 +175,8 @@ impl Reservation {
 
     /// Tells the next request whether the slot is worth waiting for.
     pub fn set_saving(&self, is_saving: bool) {
-        self.table.slots.lock()[self.id].0 = if is_saving { Phase::Saving } else { Phase::Running };
+        self.table.slots.lock()[self.id].0 =
+            if is_saving { Phase::Saving(Instant::now() + MAX_SAVE_WAIT) } else { Phase::Running };
         self.table.released.notify_waiters();
     }
 }
@@ -202,8 +206,8 @@ mod tests {
         slot
     }
 
-    #[test]
-    fn a_request_waits_for_a_slot_that_is_being_saved() {
+    #[tokio::test]
+    async fn a_request_waits_for_a_slot_that_is_being_saved() {
         let root = tempfile::tempdir().unwrap();
         let table = table(&root, 3);
         let first = fill(&table, 1, &[7, 8, 9]);

@@ -108,7 +108,10 @@ impl Trial<'_> {
         let (longer, half) = ([prompt, &prompt[..1]].concat(), prompt.len() / 2 + 1);
         self.cached(&[128, 128]).await?;
         if self.cached(&longer).await? == 0 {
-            return Ok(Swaps::Never);
+            // A small prompt cache may have had no room for the checkpoints, of which so short a prompt has none.
+            self.cached(&[129, 128, 128]).await?;
+            self.cached(&[128, 129]).await?;
+            return Ok(if self.cached(&[129, 128, 128, 128]).await? == 0 { Swaps::Never } else { Swaps::Always });
         }
         // The engine does not fetch a cached prompt for so few of its tokens.
         self.cached(&[129, 129]).await?;

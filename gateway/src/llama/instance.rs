@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, anyhow};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
@@ -135,6 +135,19 @@ impl Instance {
             None if args.weights_id.is_some() || !folder.exists() => Ok(files.insert(Weights::default())),
             None => Weights::find(&props.model_path).map(|found| files.insert(found)),
         };
+        let checked = async {
+            let files = found?;
+            files.check()?;
+            check_engine(server, props).await.map(|()| files.clone())
+        };
+        let checked = checked.await;
+        let admitted = |traits: &Traits| match (traits.obstacle.as_deref(), &checked) {
+            (Some(error), _) | (None, Err(error)) => Err(anyhow!("{error:#}")),
+            (None, Ok(files)) => Ok(files),
+        };
+        let known = self.traits.lock().clone().filter(|traits| !traits.may_improve);
+        // An attempt that cannot succeed must not take slots from requests.
+        known.as_deref().map(admitted).transpose()?;
         self.is_probing.store(true, Ordering::Relaxed);
         // No request starts meanwhile. The slot is the one that the engine would give to a new prompt.
         let (first, mut others) =
@@ -143,7 +156,7 @@ impl Instance {
         others.sort_by_key(|slot| (statuses.get(slot.id).map(|status| status.task), std::cmp::Reverse(slot.id)));
         let mut slot = others.swap_remove(0);
         slot.known.used_at = Some(Instant::now().into_std());
-        let known = self.traits.lock().clone().filter(|traits| !traits.may_improve);
+
         let traits = match known {
             Some(traits) => traits,
             None => {
@@ -155,12 +168,7 @@ impl Instance {
                 Arc::clone(self.traits.lock().insert(traits))
             }
         };
-        if let Some(obstacle) = &traits.obstacle {
-            bail!("{obstacle:#}");
-        }
-        let files = found?;
-        files.check()?;
-        check_engine(server, props).await?;
+        let files = admitted(&traits)?;
         // The probe comes first, while requests still wait: in a batch with theirs, it could round differently.
         let mut probe = Probe::run(server, folder, &mut slot).await?;
         probe.add_late(server, folder, &mut slot, self.props.context).await?;

@@ -121,7 +121,7 @@ impl Visit {
         }
         self.marks = plan.marks;
         for (length, is_saved) in plan.stops {
-            if let Err(error) = self.compute(length, body).await {
+            if let Err(error) = self.compute(length, body.get("lora")).await {
                 request.warn("a prompt is computed from its start", &error);
                 self.empty().await;
                 break;
@@ -164,7 +164,7 @@ impl Visit {
         for attempt in 0..2 {
             let store = binding.store(false).await.filter(|_| attempt == 0 || began.elapsed() < LOAD_GRACE)?;
             if let Some(closest) = &closest {
-                let gain = branch - self.reuse.least;
+                let gain = branch.saturating_sub(self.reuse.least);
                 let patience = store.compute_time(gain) + if gain < BLOCK_TOKENS { NEGLIGIBLE } else { STORE_GRACE };
                 let _ = tokio::time::timeout(patience, closest.storing.cancelled()).await;
             }
@@ -217,6 +217,15 @@ impl Visit {
         let (name, call) = (instance.folder.new_name(id), request.call().within(limit));
         let loaded = tokio::time::timeout(limit, store.load(tokens, found, name.create()?, &call)).await;
         loaded.with_context(|| format!("{} tokens were not loaded within {limit:?}", found.tokens))??;
+        let common = common_length(&self.slot.known.content.tokens, prompt);
+        if traits.checkpoints == Checkpoints::Hidden
+            && common > 0
+            && self.reuse.least == common
+            && !self.keeps_checkpoints(found.tokens)
+        {
+            // This token drops only the checkpoints of the other branch.
+            self.compute(common + 1, None).await?;
+        }
         let kept =
             self.keeps_checkpoints(found.tokens).then(|| self.slot.known.content.continued(tokens, found.tokens));
         // If this request ends before the confirmation, the slot may have the KV cache of other weights.
@@ -268,10 +277,10 @@ impl Visit {
     }
 
     /// Has the engine compute the prompt up to `length`.
-    async fn compute(&mut self, length: usize, body: &Map<String, Value>) -> Result<()> {
+    async fn compute(&mut self, length: usize, adapters: Option<&Value>) -> Result<()> {
         let (Request { instance, traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
         let reuses = Some(self.slot.is_own() && self.reuse.most > 0);
-        let options = Prefill { reuses, reports_batches: traits.has_state(), adapters: body.get("lora") };
+        let options = Prefill { reuses, reports_batches: traits.has_state(), adapters };
         let done = instance.server.prefill(self.slot.id, &prompt[..length], &options).await?;
         instance.check_hit(self.reuse.least.min(length - 1), done.cached);
         if let Some(batch) = done.batch_tokens() {

@@ -122,10 +122,12 @@ impl Content {
         !is_safe && common_length(&self.tokens, prompt) < self.length().min(prompt.len())
     }
 
-    /// Whether the engine may reuse this content for a request of which the gateway knows only that its one prompt has this `opening`.
+    /// Whether the engine may reuse this content for a request of which the gateway knows only that its prompts have this `opening`.
     pub fn suits_unknown_prompt(&self, opening: &[u32], traits: &Traits) -> bool {
         let is_continued = self.unseen == 0 && !self.tokens.is_empty() && opening.starts_with(&self.tokens);
-        let has_gap = traits.cuts_blindly() && self.window_first > 0;
+        let has_gap = traits.cuts_blindly()
+            && self.window_first > 0
+            && self.reuse(opening, traits).is_none_or(|reuse| reuse.most == 0);
         self.spoiled_from.is_none() && (is_continued || (traits.swaps == Swaps::Never && !has_gap))
     }
 

@@ -46,6 +46,7 @@ use self::request::{Occasion, Request, Visit};
 use self::saver::Queue;
 use self::seating::Seating;
 use self::server::{Props, Server};
+use self::traits::Swaps;
 pub use self::usage::Usage;
 use self::warnings::Warnings;
 use crate::engine::Engine;
@@ -202,8 +203,9 @@ impl Slots {
             // The engine refuses the request.
             Tokens::Whole(ids) if ids.len() >= instance.props.context => Default::default(),
             Tokens::Whole(ids) => (ids.clone(), Vec::new(), ids),
-            Tokens::Opening(ids) => (Vec::new(), ids.clone(), ids),
-            Tokens::First(ids) => (Vec::new(), Vec::new(), ids),
+            // The engine could swap the slot between two prompts.
+            Tokens::Common(ids) if traits.swaps != Swaps::Never => (Vec::new(), Vec::new(), ids),
+            Tokens::Opening(ids) | Tokens::Common(ids) => (Vec::new(), ids.clone(), ids),
         };
         let mut binding = instance.binding(&turn.tenant).await.filter(|_| !prompt.is_empty());
         let is_stored = turn.session.as_ref().is_some_and(|session| session.is_stored);

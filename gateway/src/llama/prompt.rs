@@ -5,14 +5,17 @@ use serde_json::{Map, Value};
 use super::content::common_length;
 use super::server::Server;
 
+/// The prompts of a longer list are not tokenized.
+const MAX_PROMPTS: usize = 16;
+
 /// What the gateway knows of the token ids of a Chat Completion or a Completion. They are empty if the engine refuses the request, which
 /// the client then learns from the engine.
 pub enum Tokens {
     Whole(Vec<u32>),
     /// Those before the first image or sound.
     Opening(Vec<u32>),
-    /// Those of the first of several prompts.
-    First(Vec<u32>),
+    /// Those with which each of several prompts begins.
+    Common(Vec<u32>),
 }
 
 pub async fn tokens_of(server: &Server, body: &Map<String, Value>, is_chat: bool) -> Tokens {
@@ -21,8 +24,8 @@ pub async fn tokens_of(server: &Server, body: &Map<String, Value>, is_chat: bool
             false => before_media(server, body).await.map(Tokens::Opening),
             true => server.tokenize_chat(body).await.map(Tokens::Whole),
         },
-        Some(Value::Array(prompts)) if !prompts.is_empty() && !prompts.iter().any(Value::is_number) => {
-            server.tokenize(&prompts[0]).await.map(if prompts.len() == 1 { Tokens::Whole } else { Tokens::First })
+        Some(Value::Array(prompts)) if !prompts.iter().any(Value::is_number) => {
+            common_tokens(server, prompts).await.map(if prompts.len() == 1 { Tokens::Whole } else { Tokens::Common })
         }
         Some(prompt) if !is_chat => server.tokenize(prompt).await.map(Tokens::Whole),
         _ => Ok(Tokens::Whole(Vec::new())),
@@ -30,6 +33,15 @@ pub async fn tokens_of(server: &Server, body: &Map<String, Value>, is_chat: bool
     tokens
         .inspect_err(|error| tracing::debug!("a request has no token ids: {error:#}"))
         .unwrap_or(Tokens::Whole(Vec::new()))
+}
+
+async fn common_tokens(server: &Server, prompts: &[Value]) -> anyhow::Result<Vec<u32>> {
+    anyhow::ensure!((1..=MAX_PROMPTS).contains(&prompts.len()), "it has {} prompts", prompts.len());
+    let mut common = server.tokenize(&prompts[0]).await?;
+    for prompt in &prompts[1..] {
+        common.truncate(common_length(&common, &server.tokenize(prompt).await?));
+    }
+    Ok(common)
 }
 
 /// Returns the token ids that stay the same whichever text replaces the media.

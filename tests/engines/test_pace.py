@@ -275,6 +275,24 @@ def test_vllms_cache_can_be_emptied_right_after_an_answer_that_fills_its_last_bl
     check_end(engine, [job])
 
 
+@pytest.mark.parametrize("is_aborted", [False, True])
+@forked
+def test_vllms_cache_can_be_emptied_while_requests_load_and_run(is_aborted):
+    engine, prompt = start().engine(8000, always_load=True), new_text(2001)
+    store(engine, [prompt])
+    running = engine.add(new_text(100), 1000)
+    engine.run_until(lambda: running.answer)
+    loading = engine.add(prompt)
+    engine.run_until(lambda: engine.core.scheduler.requests[loading.name].num_computed_tokens)
+    if is_aborted:
+        engine.abort(loading)
+    assert engine.core.reset_prefix_cache(reset_running_requests=True)
+    engine.run_until(lambda: loading.finish_reason)
+    engine.abort(running)
+    check_end(engine, [running, loading])
+    assert is_aborted or cached(engine, [loading]) == [2000]
+
+
 class Scenario:
     """Random traffic. Consecutive seeds take the states of the server and the lengths in turn."""
 

@@ -31,11 +31,12 @@ def test_a_prompt_is_restored_with_its_window(engine, server, plain, seed):
     assert engine.kvkeep("load_bytes") - loaded <= layer * (2 * restored + 4 * window)
 
 
-def test_a_changed_prompt_is_restored_up_to_the_change(engine, server):
+def test_a_prompt_is_restored_up_to_where_earlier_ones_have_branched(engine, server):
     common = prompt(31, 800)
-    engine.reset()
-    engine.generate(common + prompt(32, 100), 1)
-    server.wait_quiet()
+    for seed in (32, 34):
+        engine.reset()
+        engine.generate(common + prompt(seed, 100), 1)
+        server.wait_quiet()
     other = common + prompt(33, 100)
     engine.reset()
     restored = engine.generate(other, NEW_TOKENS)

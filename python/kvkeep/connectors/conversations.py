@@ -42,6 +42,7 @@ class _Turn:
     keys: bytes
     key_len: int
     ended: float
+    all_saved: threading.Event | None
     due: float = 0.0
     pause: float = _FIRST_PAUSE
     problem: str = "it was still waiting"
@@ -75,11 +76,21 @@ class Conversations:
         self._bytes = self._threads = 0
         self._is_closed = False
 
-    def append(self, hints: SessionHints, token_ids: Iterable[int], keys: bytes, key_len: int) -> None:
-        """Adds a finished request: all its token ids, and the joined keys of its saved blocks. Never waits."""
+    def append(
+        self,
+        hints: SessionHints,
+        token_ids: Iterable[int],
+        keys: bytes,
+        key_len: int,
+        all_saved: threading.Event | None = None,
+    ) -> None:
+        """Adds a finished request: all its token ids, and the joined keys of its saved blocks. Never waits.
+
+        `all_saved` delays it, because the server takes a block into a session without its windows and states.
+        """
         if not hints.store:
             return
-        turn = _Turn(hints, array("I", token_ids), keys, key_len or 1, time.monotonic())
+        turn = _Turn(hints, array("I", token_ids), keys, key_len or 1, time.monotonic(), all_saved)
         with self._changed:
             if self._is_closed:
                 self._report(turn, "the engine has stopped")
@@ -141,6 +152,8 @@ class Conversations:
 
     def _attempt(self, turn: _Turn) -> bool:
         """Returns False if the request must be repeated."""
+        if turn.all_saved and not turn.all_saved.is_set() and time.monotonic() - turn.ended < self._block_seconds:
+            return False
         try:
             if (namespace := self._namespace()) is not None:
                 return self._save(namespace.sessions, turn)

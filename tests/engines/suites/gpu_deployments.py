@@ -61,6 +61,7 @@ DEPLOYMENTS = {
     "DeepSeek V4, pipeline": ([deepseek_v4(), deepseek_v4()[1::2]], PACKED, 1024),
     "DeepSeek V4.1": ([deepseek_v4(bounded_replay=True)], PACKED, 1024 - 128),
     "Inkling": ([[full(heads(64)), window(heads(16, size=64), 600), window(heads(4, size=256), 4)]], PACKED, 1088),
+    "a stage with only windows": ([[window(heads(), 65)], PLAIN[:1]], {"blocks": 600}, 1088),
     "recurrent state": ([HYBRID], {"tp": 2}, 1024),
     "recurrent state with MLA": ([[*[state(latent(128))] * 3, full(latent(128))]], {"tp": 2}, 1024),
     "hashes within a block": ([HYBRID], {"prefix_match_unit": 16}, 1024),
@@ -90,6 +91,19 @@ def test_every_byte_comes_back_after_a_restart(name):
         assert engine.generate([prompt(1, LENGTH)]) == [0]
     with start(transfer, stages, **settings) as engine:
         assert engine.generate([prompt(1, LENGTH)]) == [expected] and engine.compared_bytes > 0
+
+
+@pytest.mark.parametrize("name", ["DeepSeek V4", "Inkling", "a stage with only windows", "recurrent state"])
+def test_checkpoints_are_where_prompts_branch_and_where_answers_end(name):
+    stages, settings, _ = DEPLOYMENTS[name]
+    questions = [prompt(1, 260) + prompt(seed, 740) for seed in (2, 3, 4)]
+    next_turn, cached = [*questions[0], *[7] * 36, *prompt(5, 20)], []
+    with start(connector(ENDPOINT, namespace=f"checkpoints {name}", **PATIENT), stages, **settings) as engine:
+        for each, tokens in zip([*questions, next_turn], [36, 1, 1, 1], strict=True):
+            cached += engine.generate([each], tokens)
+            assert engine.core.reset_prefix_cache()
+    # vLLM offers no state within an answer.
+    assert cached == [0, 0, 256, 896 if name == "recurrent state" else 1024]
 
 
 def test_pipelines_that_divide_their_layers_differently_share_no_namespace():

@@ -108,8 +108,8 @@ pub fn of(text: &str) -> anyhow::Result<ModelSizes> {
         );
     } else if windows > 0 {
         assumptions.push(format!(
-            "{windows} layers with a sliding window are left out, because only the end of a prompt needs them. If they are stored for \
-             every block, set model.token_bytes={}.",
+            "{windows} layers with a sliding window are left out, because they are stored only where prompts end or branch. If most turns \
+             are shorter than the window, set model.token_bytes={}.",
             token_bytes + window_bytes
         ));
     }

@@ -238,6 +238,10 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
             # An error must reach vLLM: a running copy would use memory that does not exist any more.
             self._side.end_transfers()
 
+    @_safely(lambda: False)
+    def finish_loads(self) -> bool:
+        return self._side.finish_loads()
+
     def bind_connector_metadata(self, connector_metadata) -> None:
         super().bind_connector_metadata(connector_metadata)
         self._prepare(connector_metadata)

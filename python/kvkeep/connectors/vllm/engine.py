@@ -227,14 +227,28 @@ class Engine:
         longest = max(tokens, key=tokens.get)
         return max(0, int(self._scheduler.requests[longest].num_computed_tokens - tokens[longest] // 2))
 
-    def before_reset(self, release: Callable[[], None]) -> None:
-        """vLLM refuses to empty its cache while anyone holds a block."""
+    def before_reset(self, release: Callable[[bool], bool]) -> None:
+        """vLLM refuses to empty its cache while anyone holds a block. `release` is told whether requests are preempted,
+        and returns whether all further loads follow the running steps."""
+        scheduler = self._scheduler
 
-        def reset(call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-            release()
-            return call(*args, **kwargs)
+        def reset(call: Callable[..., Any], reset_running_requests: bool = False, *args: Any, **kwargs: Any) -> Any:
+            processed = scheduler.processed_step_seq
+            try:
+                if release(reset_running_requests):
+                    # Only for the sake of loads does vLLM hold the blocks of running steps.
+                    scheduler.processed_step_seq = scheduler.sched_step_seq
+                    scheduler._drain_deferred_frees()
+                return call(reset_running_requests, *args, **kwargs)
+            finally:
+                scheduler.processed_step_seq = processed
 
-        _wrap(self._scheduler, "reset_prefix_cache", reset)
+        _wrap(scheduler, "reset_prefix_cache", reset)
+
+    def take_blocks(self, request: Request) -> None:
+        """Lets a request that has only loaded begin again, as after a failed load."""
+        self._scheduler.kv_cache_manager.free(request)
+        request.num_computed_tokens = 0
 
     def keep_windows(self, aligned_to: int, hash_tokens: int, overhang: int) -> None:
         """Lets an answer keep the windows of its last whole block, where it may turn out to end.

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import heapq
+import operator
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
 from .messages import Save
 
-PAUSES = (0.0, 0.0, 0.2, 1.0, 4.0, 15.0, 60.0)
-"""Seconds before each attempt."""
+PAUSES = (0.0, 0.2, 1.0, 4.0, 15.0, 60.0)
+"""Seconds before each further attempt."""
 _SOON = 0.25
 """An engine without requests keeps running steps for an attempt within this many seconds."""
 _PER_STEP = 16
@@ -40,10 +41,10 @@ class Holes:
 
     def add(self, save: Save, contents: Contents, stored: int, attempts: int, now: float) -> None:
         """`contents`: as the save began. `attempts`: how many have failed."""
-        if attempts < len(PAUSES) and len(save.blocks) - stored <= self._room:
+        if attempts <= len(PAUSES) and len(save.blocks) - stored <= self._room:
             rest = save.cut(stored, len(save.blocks))
             self._room -= len(rest.blocks)
-            hole = _Hole(now + PAUSES[attempts], rest, [lane[stored:] for lane in contents], attempts)
+            hole = _Hole(now + PAUSES[attempts - 1], rest, [lane[stored:] for lane in contents], attempts)
             heapq.heappush(self._waiting, hole)
 
     def is_due_soon(self, now: float) -> bool:
@@ -56,10 +57,14 @@ class Holes:
                 return
             hole = heapq.heappop(self._waiting)
             self._room += len(hole.save.blocks)
-            if intact := min(map(_unchanged, hole.contents, self.contents_of(hole.save))):
-                yield hole.save.cut(0, intact), hole.attempts
+            blocks = (zip(*lanes, strict=True) for lanes in (hole.contents, self.contents_of(hole.save)))
+            intact = list(map(_is_unchanged, *blocks))
+            # The end of a window can serve a hit without its first blocks.
+            first = intact.index(True) if hole.save.is_checkpoint and any(intact) else 0
+            if first < (end := [*intact, False].index(False, first)):
+                yield hole.save.cut(first, end), hole.attempts
 
 
-def _unchanged(before: list[bytes | None], now: list[bytes | None]) -> int:
+def _is_unchanged(before: tuple[bytes | None, ...], now: tuple[bytes | None, ...]) -> bool:
     # An equal hash is not enough: other weights could have computed the block again.
-    return next((n for n, each in enumerate(before) if each is None or each is not now[n]), len(before))
+    return None not in before and all(map(operator.is_, before, now))

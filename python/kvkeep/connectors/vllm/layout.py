@@ -95,13 +95,28 @@ class Shape:
     workers_per_stage: int = 1
     is_plain: bool = False
     """vLLM has a single group, with full attention. Only then can it use the beginning of a failed load."""
+    checkpoint_interval: int = 0
+    """Tokens between two regular checkpoints. 0: there are none."""
 
     @functools.cached_property
     def lanes(self) -> list[tuple[int, int]]:
         """The index in `groups` and the piece, for each list of ids in `messages.Blocks`."""
         return [(index, piece) for index, group in enumerate(self.groups) for piece in range(group.pieces)]
 
-    @property
+    @functools.cached_property
+    def windows(self) -> dict[int, int]:
+        """The tokens of each window that is stored only at checkpoints, by the index in `groups`."""
+        in_every_block = {index: group.rule for index, group in enumerate(self.groups) if group.block_tokens <= self.tokens_per_block}
+        windows = [(index, rule[1]) for index, rule in in_every_block.items() if isinstance(rule, tuple)]
+        # Sessions, routers and the search for branches need a part of every block.
+        return dict(windows if "all" in in_every_block.values() else windows[1:])
+
+    @functools.cached_property
+    def checkpoint_blocks(self) -> int:
+        """So many blocks before a checkpoint have its `windows` or states. 0: a hit can end anywhere."""
+        return math.ceil(max(self.windows.values(), default=self.has_states) / self.tokens_per_block)
+
+    @functools.cached_property
     def has_states(self) -> bool:
         return any(group.rule == "state" for group in self.groups)
 
@@ -110,8 +125,28 @@ class Shape:
         return self._ids(tables, first, end, [group.first_needed(end * self.tokens_per_block) for group in self.groups])
 
     def ids_to_save(self, tables: Sequence[list[int]], first: int, end: int) -> tuple[list[int], ...]:
-        """As `ids_to_load`, but without states: a table does not show for which tokens they are valid."""
-        return self._ids(tables, first, end, [math.inf if group.rule == "state" else 0 for group in self.groups])
+        """As `ids_to_load`, but without `windows`, and without states: a table does not show for which tokens they are valid."""
+        firsts = [math.inf if group.rule == "state" or index in self.windows else 0 for index, group in enumerate(self.groups)]
+        return self._ids(tables, first, end, firsts)
+
+    def ids_of_windows(self, tables: Sequence[list[int]], first: int, end: int, checkpoint: int) -> tuple[list[int], ...]:
+        """As `ids_to_load`, but only `windows`, as far as a prefix of at least `checkpoint` blocks needs them."""
+        firsts = [self._start_of_window(index, checkpoint) if index in self.windows else math.inf for index in range(len(self.groups))]
+        return self._ids(tables, first, end, firsts)
+
+    def has_windows(self, tables: Sequence[list[int]], first: int, checkpoint: int) -> bool:
+        """Returns whether vLLM still has the windows of a checkpoint, from block `first` on."""
+        for index in self.windows:
+            group = self.groups[index]
+            start = max(self._start_of_window(index, checkpoint), (first + 1) * self.tokens_per_block // group.block_tokens - group.pieces)
+            if tables[group.number][start] == NULL_BLOCK:
+                return False
+        return True
+
+    def _start_of_window(self, index: int, checkpoint: int) -> int:
+        # A lookup requires all pieces of each block that the window touches.
+        group, block = self.groups[index], max(0, checkpoint - math.ceil(self.windows[index] / self.tokens_per_block))
+        return (block + 1) * self.tokens_per_block // group.block_tokens - group.pieces
 
     def _ids(self, tables: Sequence[list[int]], first: int, end: int, firsts: list[float]) -> tuple[list[int], ...]:
         out = []
@@ -190,7 +225,8 @@ def shape_of(vllm_config, kv_cache_config, stages: Sequence[Stage], name: str, p
     except (kvkeep.Error, ValueError) as e:
         raise Unsupported(str(e)) from e
     is_plain = len(kv_cache_config.kv_cache_groups) == 1 and (groups[0].rule, groups[0].block_tokens) == ("all", tokens_per_block)
-    return Shape(layout, tokens_per_block, tokens_per_block // hash_tokens, tuple(groups), aligned_to, len(stages), tp * pcp, is_plain)
+    interval = aligned_to if cache.prefix_cache_retention_interval is None else cache.prefix_cache_retention_interval
+    return Shape(layout, tokens_per_block, tokens_per_block // hash_tokens, tuple(groups), aligned_to, len(stages), tp * pcp, is_plain, interval)
 
 
 def _check(vllm_config, kv_cache_config, stages: Sequence[Stage]) -> None:

@@ -302,6 +302,7 @@ class _Nothing:
     """The result of a lookup that found nothing."""
 
     prefix_blocks = prefix_tokens = 0
+    tiers = b""
     lease_id = verdict = load_seconds = reason = error = None
 
 

@@ -55,8 +55,8 @@ class Save:
     input_tokens: int
     hints: SessionHints
     traceparent: str = ""
-    is_state: bool = False
-    """These are the recurrent states at the end of one block, whose other parts are in another save."""
+    is_checkpoint: bool = False
+    """These are windows or recurrent states of blocks whose other parts are in another save."""
 
     def cut(self, first: int, end: int) -> Save:
         """Returns the save of some of these blocks."""

@@ -15,6 +15,11 @@ class Unsupported(ValueError):
     """The connector does not support the KV cache of this model or configuration."""
 
 
+def mixes_up_adapters(vllm_config) -> bool:
+    """Until 0.32, the kernels for CPUs apply an adapter also to the requests of a step that have none."""
+    return not CAN_SLEEP and vllm_config.lora_config is not None and vllm_config.device_config.device_type == "cpu"
+
+
 def may_load(request) -> bool:
     """Returns whether this request can use blocks that were not computed for it."""
     # Since 0.34, there is also a limit for the number of tokens, and vLLM loads nothing for a request that has one.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from dataclasses import dataclass, field
 from typing import Any
@@ -46,10 +47,16 @@ class RequestState:
     """Number of blocks that are stored or being saved."""
     with_state: int = 0
     """Number of blocks up to the last one whose recurrent state is stored or being saved."""
+    with_window: int = 0
+    """The same for windows."""
+    branches: tuple[int, ...] = ()
+    """The tokens that it shares with earlier prompts, in the store and in vLLM's own cache."""
     filled: int = 0
     """Number of blocks up to the last one that waits to be saved with later ones."""
     saving: int = 0
     """Number of running saves."""
+    all_saved: threading.Event | None = None
+    """Its session waits for this."""
     hands_over: bool = False
     """A decode engine continues this request."""
     promise: Promise | None = None

@@ -6,8 +6,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from ..binding import Binding
+from .checkpoints import Checkpoints
 from .handover import Handovers
 from .layout import Shape
+from .lookups import Found
 from .messages import Save
 from .metrics import Stats
 from .request_state import RequestKeys, RequestState
@@ -28,26 +30,56 @@ class Saver:
     ):
         self._shape, self._keys, self._saves = shape, keys, saves
         self._handovers, self._binding, self._stats = handovers, binding, stats
-        self._begun: list[Save] = []
+        self._checkpoints = Checkpoints(shape)
+        self._planned: list[tuple[RequestState, Save]] = []
 
-    def take_begun(self) -> list[Save]:
+    def begin_planned(self) -> list[Save]:
         """Returns the saves for the step that is being built."""
-        begun, self._begun = self._begun, []
-        return begun
+        planned, self._planned = self._planned, []
+        for state, save in planned:
+            self._saves.begin(save, state, hold=state.hands_over and self._binding.is_ready)
+        self._saves.release_ended()
+        return [save for _, save in planned]
+
+    def release_blocks(self) -> None:
+        """Gives up the saves of ended requests that no step has begun yet."""
+        planned, self._planned = self._planned, []
+        for state, save in planned:
+            self.end(Ended(save, state, 0, abandoned=True, is_repeated=False))
+        self._saves.release_all()
+
+    def find_branch(self, state: RequestState, found: Found, hit_tokens: int) -> None:
+        """Notes where the prompt leaves the stored ones. vLLM notices this only for those in its own cache."""
+        # A block has a tier if any of its parts is stored.
+        hit = found.prefix.prefix_blocks
+        shared = hit + (found.prefix.tiers[hit:] + b"\0").index(0)
+        shared += self._saved_by_others(state, shared, len(state.keys) // state.key_len)
+        state.branches = (shared * self._shape.tokens_per_block, state.request.shared_prefix_boundary)
+        self._checkpoints.ask_for_state(state, hit_tokens)
 
     def save(self, state: RequestState, tokens: int, block_ids: Tables) -> None:
         full = self._keys.whole_blocks(state, state.request.num_computed_tokens + tokens)
         if full <= state.saved or not self._keys.extend(state):
             return
-        first, state.saved = state.saved, full
+        first, state.saved, tables = state.saved, full, block_ids(state.request.request_id)
         # The request that computed a block of vLLM's own cache has usually saved it. A handover waits for its own saves.
-        shared = min(full, state.local_tokens // self._shape.tokens_per_block)
-        if first < shared and not state.hands_over:
-            keys, size = self._keys.between(state, first, shared), state.key_len
-            first += self._saves.saved_since((keys[at : at + size] for at in range(0, len(keys), size)), state.known_at)
+        if not state.hands_over:
+            first += self._saved_by_others(state, first, min(full, state.local_tokens // self._shape.tokens_per_block))
         if first < full:
-            self._begin_save(
-                state, first, full, self._shape.ids_to_save(block_ids(state.request.request_id), first, full)
+            self._plan(state, first, full, self._shape.ids_to_save(tables, first, full))
+        if self._shape.windows:
+            for checkpoint, last in self._checkpoints.of_windows(state, full):
+                self._save_windows(state, tables, checkpoint, min(last, full))
+
+    def _saved_by_others(self, state: RequestState, first: int, end: int) -> int:
+        keys, size = self._keys.between(state, first, end), state.key_len
+        return self._saves.saved_since((keys[at : at + size] for at in range(0, len(keys), size)), state.known_at)
+
+    def _save_windows(self, state: RequestState, tables: Sequence[Any], checkpoint: int, end: int) -> None:
+        if (first := max(state.with_window, checkpoint - self._shape.checkpoint_blocks)) < end:
+            state.with_window = end
+            self._plan(
+                state, first, end, self._shape.ids_of_windows(tables, first, end, checkpoint), is_checkpoint=True
             )
 
     def gather(self, state: RequestState, full: int) -> bool:
@@ -66,18 +98,28 @@ class Saver:
         return state.filled == full
 
     def save_rest(self, state: RequestState, block_ids: Tables) -> None:
-        """For a request that has ended, and still has all its blocks."""
-        if state.request.status.name == "FINISHED_LENGTH_CAPPED":
+        """For a request that has ended, and still has its blocks. The next turn continues after its answer."""
+        request, planned = state.request, len(self._planned)
+        if request.status.name in ("FINISHED_LENGTH_CAPPED", "FINISHED_STOPPED"):
             # The key of a block that the last step has filled was unknown when that step was built.
-            state.filled = (state.request.num_tokens - 1) // self._shape.tokens_per_block
-        first, end = state.saved, min(state.filled, self._keys.whole_blocks(state, state.request.num_computed_tokens))
-        if first < end and self._keys.extend(state):
-            ids = self._shape.ids_to_save(block_ids(state.request.request_id), first, end)
-            self._saves.begin_later(self._new_save(state, first, end, ids))
+            state.filled = (request.num_tokens - 1) // self._shape.tokens_per_block
+        end = min(max(state.saved, state.filled), self._keys.whole_blocks(state, request.num_computed_tokens))
+        if not end or not self._keys.extend(state):
+            return
+        tables = block_ids(request.request_id)
+        if state.saved < end:
+            self._plan(state, state.saved, end, self._shape.ids_to_save(tables, state.saved, end))
+            state.saved = end
+        checkpoint = self._checkpoints.within(end * self._shape.tokens_per_block)
+        if state.with_window < checkpoint and self._shape.has_windows(tables, state.with_window, checkpoint):
+            self._save_windows(state, tables, checkpoint, checkpoint)
+        for _, save in self._planned[planned:]:
+            self._saves.hold_ended(save)
 
     def save_states(self, state: RequestState, offers: list[tuple[int, int, int]]) -> None:
         """`offers`: the states that vLLM keeps in its own cache, each with group, block id and number of tokens."""
         shape = self._shape
+        self._checkpoints.ask_for_state(state, max(tokens for _, _, tokens in offers))
         if not self._keys.extend(state):
             return
         for tokens in sorted({tokens for _, _, tokens in offers}):
@@ -86,28 +128,23 @@ class Saver:
             if end * shape.tokens_per_block == tokens and end != state.with_state:
                 blocks = {group: block for group, block, at in offers if at == tokens}
                 ids = tuple([blocks.get(shape.groups[index].number, -1)] for index, _ in shape.lanes)
-                self._begin_save(state, end - 1, end, ids, is_state=True)
+                self._plan(state, end - 1, end, ids, is_checkpoint=True)
                 state.with_state = max(state.with_state, end)
 
-    def _new_save(
-        self, state: RequestState, first: int, end: int, ids: tuple[list[int], ...], is_state: bool = False
-    ) -> Save:
+    def _plan(
+        self, state: RequestState, first: int, end: int, ids: tuple[list[int], ...], is_checkpoint: bool = False
+    ) -> None:
         request, blocks = state.request, self._keys.blocks(state, first, end, ids)
         parent = self._keys.between(state, first - 1, first) if first else None
-        about = (request.num_prompt_tokens, state.hints, state.traceparent, is_state)
-        return Save(self._saves.number(), request.request_id, blocks, parent, first, *about)
-
-    def _begin_save(
-        self, state: RequestState, first: int, end: int, ids: tuple[list[int], ...], is_state: bool = False
-    ) -> None:
-        save = self._new_save(state, first, end, ids, is_state)
-        self._saves.begin(save, state, hold=state.hands_over and self._binding.is_ready)
-        self._begun.append(save)
+        about = (request.num_prompt_tokens, state.hints, state.traceparent, is_checkpoint)
+        self._planned.append((state, Save(self._saves.number(), request.request_id, blocks, parent, first, *about)))
         state.saving += 1
 
     def usable_blocks(self, state: RequestState) -> int:
         """Returns the length of the longest prefix that another engine can load when the saves have ended."""
         blocks = min(state.saved, state.with_state) if self._shape.has_states else state.saved
+        if self._shape.windows:
+            blocks = min(blocks, state.with_window)
         return blocks - blocks % (self._shape.aligned_to // self._shape.tokens_per_block)
 
     def protect(self, state: RequestState) -> None:
@@ -122,7 +159,7 @@ class Saver:
 
     def end(self, ended: Ended) -> None:
         save, state = ended.save, ended.request
-        self._stats.count("save_blocks", 0 if save.is_state else ended.stored)
+        self._stats.count("save_blocks", 0 if save.is_checkpoint else ended.stored)
         self._stats.count("save_bytes", self._shape.bytes_of(save.blocks.ids, ended.stored))
         if ended.is_repeated:
             self._stats.count("save_repeated_blocks", ended.stored)
@@ -132,4 +169,6 @@ class Saver:
             )
         if isinstance(state, RequestState):
             state.saving -= 1
+            if state.all_saved is not None and not state.saving:
+                state.all_saved.set()
             self.protect(state)

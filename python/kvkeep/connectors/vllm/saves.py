@@ -87,20 +87,31 @@ class Saves:
             self.pool.touch(job.held)
         if len(self._claims) >= self._max_claims:
             self._older_claims, self._claims = self._claims, {}
-        if not save.is_state:
+        if not save.is_checkpoint:
             self._claims.update(dict.fromkeys(map(save.blocks.key, range(count)), job.claim))
 
-    def begin_later(self, save: Save) -> None:
+    def hold_ended(self, save: Save) -> None:
         """For the blocks of a request that has ended. They stay out of the pool until the next step has begun their save."""
         held = [self.pool.blocks[block] for block in self._blocks(save)]
         self.pool.touch(held)
         self._ending += held
-        self._holes.add(save, self._holes.contents_of(save), 0, 0, time.monotonic())
 
     def release_ended(self) -> None:
         if self._ending:
             self.pool.free_blocks(self._ending[::-1])
             self._ending = []
+
+    def release_all(self) -> None:
+        """The saves of handovers continue behind fences, like any others."""
+        self.release_ended()
+        for job in self._jobs.values():
+            self._release(job)
+
+    def _release(self, job: _Job) -> None:
+        if job.held:
+            # vLLM evicts the blocks in the order in which they are freed.
+            self.pool.free_blocks(job.held[::-1])
+            job.held = []
 
     def saved_since(self, keys: Iterable[bytes], since: float) -> int:
         """Returns how many of the first keys are being saved, or were saved after this time, so that a lookup has missed them."""
@@ -114,7 +125,6 @@ class Saves:
 
     def fill_holes(self, may_save: bool) -> list[Save]:
         """Begins the further attempts that are due, or drops them."""
-        self.release_ended()
         due = list(self._holes.take_due(time.monotonic())) if self._holes else []
         if not may_save:
             return []
@@ -140,9 +150,7 @@ class Saves:
                 job.abandoned |= end.abandoned
             if job.workers <= 0:
                 del self._jobs[number]
-                if job.held:
-                    # vLLM evicts the blocks in the order in which they are freed.
-                    self.pool.free_blocks(job.held[::-1])
+                self._release(job)
                 job.claim.ended = time.monotonic()
                 if job.stored < len(job.save.blocks):
                     self._leave_hole(job)

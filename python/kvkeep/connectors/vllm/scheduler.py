@@ -5,7 +5,9 @@ from __future__ import annotations
 import functools
 import logging
 import operator
+import threading
 import time
+from dataclasses import replace
 
 from .. import weights
 from ..binding import Binding
@@ -17,6 +19,7 @@ from ..option_values import Default
 from ..speed import Speed
 from .adapters import Adapters
 from .announcer import Announcer
+from .checkpoints import ComingStates
 from .engine import Engine
 from .handover import Handovers
 from .layout import Shape
@@ -26,13 +29,14 @@ from .metrics import Stats
 from .options import Options
 from .probe import Probe
 from .publisher import residence_of
-from .releases import may_load
+from .releases import may_load, mixes_up_adapters
 from .request_state import RequestKeys, RequestState
 from .saver import CROWD, Saver
 from .saves import Saves
 from .segments import Spacing
 from .settings import adapter_settings_of
 from .sharing import Sharing
+from .workers import Workers
 
 log = logging.getLogger("vllm.kvkeep")
 
@@ -48,6 +52,10 @@ class SchedulerSide:
     """Used by vLLM's scheduler thread only."""
 
     def __init__(self, options: Options, shape: Shape, binding: Binding, engine: Engine | None, vllm_config):
+        durability = "durable" if options.durable_sessions else options.durability
+        if durability == "durable":
+            # A window that a block gained later would be neither durable nor in the archive, and a session can take any block.
+            shape = replace(shape, checkpoint_interval=shape.aligned_to)
         self._options, self._shape, self._binding = options, shape, binding
         self.stats = Stats()
         self._lookups = Lookups(binding, self.stats, options.lease_seconds)
@@ -61,6 +69,9 @@ class SchedulerSide:
         self._step = Step()
         self._reused: set[int] = set()
         self._unasked: dict[str, RequestState] = {}
+        self._loading: set[str] = set()
+        """Requests that hold the blocks of a load, and have not run since. vLLM keeps aborted ones until the load ends."""
+        self._coming = ComingStates(shape)
         self._asking = 0.0
         self._probes: list[Sketch | None] = []
         self._engine = engine
@@ -69,7 +80,8 @@ class SchedulerSide:
         self._loads = Loads(shape.tokens_per_block, self._compute_seconds, all(group.rule == "all" for group in shape.groups))
         # Windows and states free their blocks while a step can still use them.
         self._is_freed_whole = shape.is_plain and engine is not None
-        durability = "durable" if options.durable_sessions else options.durability
+        self._saves_rest = options.save and engine is not None and not shape.has_states
+        self._mixes_up_adapters = mixes_up_adapters(vllm_config)
         self._conversations = Conversations(
             lambda: binding.usable, self.stats.count, log, durability=durability, max_save_seconds=options.max_save_seconds
         )
@@ -85,7 +97,8 @@ class SchedulerSide:
         self._keys = RequestKeys(shape, self._sharing)
         self._saver = Saver(shape, self._keys, self._saves, self._handovers, binding, self.stats)
         if engine is not None:
-            engine.before_reset(self._saves.release_ended)
+            workers = engine.workers(vllm_config.kv_transfer_config.kv_connector_extra_config)
+            engine.before_reset(functools.partial(self._release_blocks, workers, is_alone))
             engine.watch(self._sharing)
             engine.time_steps(self._speed)
         self._announcer = self._start_announcer(engine) if engine and engine.publishes_events and options.load else None
@@ -136,7 +149,12 @@ class SchedulerSide:
             if self._lookups.is_pending(request.request_id) or self._ask(state):
                 return None, False
             return 0, False
-        return self._promise(state, found)
+        tokens, is_async = self._promise(state, found)
+        if tokens is None or self._coming.serve(request, local_tokens + tokens):
+            return None, False
+        if self._options.save and self._shape.checkpoint_blocks:
+            self._saver.find_branch(state, found, local_tokens + tokens)
+        return tokens, is_async
 
     def after_alloc(self, request, blocks, external_tokens: int) -> None:
         state = self._requests.get(request.request_id)
@@ -154,7 +172,9 @@ class SchedulerSide:
             self.stats.count("lookup_hit_tokens", state.hit_tokens)
             self.stats.count("recomputed_by_advice", int(state.is_advised_to_compute))
             self.stats.count("loads", int(is_loaded))
+        self._coming.add(state)
         if is_loaded:
+            self._loading.add(request.request_id)
             first, allocated = state.load_from, (state.local_tokens + external_tokens) // self._shape.tokens_per_block
             tiers = state.load_tiers[: allocated - first]
             end, may_cut = first + len(tiers), isinstance(self._options.max_load_seconds, Default) and not self._must_load(state)
@@ -170,10 +190,13 @@ class SchedulerSide:
                 )
             )
         else:
+            self._loading.discard(request.request_id)
             self._lookups.forget(request.request_id)
         state.load_from = None
 
     def build_step(self, out) -> Step:
+        if self._mixes_up_adapters and len({self._requests[each].share.adapter is None for each in out.num_scheduled_tokens}) > 1:
+            self._sharing.on_mixed_up_adapters()
         cached = out.scheduled_cached_reqs
         # Since 0.34, these have other requests only.
         resumed = getattr(cached, "resumed_req_ids", ())
@@ -200,7 +223,7 @@ class SchedulerSide:
                 if self._options.save and request_id in requests and not self._probe.is_request(request_id):
                     self._saver.save_states(requests[request_id], offers)
         step, self._step = self._step, Step()
-        step.saves += self._saver.take_begun()
+        step.saves += self._saver.begin_planned()
         step.idle = out.total_num_scheduled_tokens == 0
         step.cuts = self._loads.after_step(len(out.num_scheduled_tokens), time.monotonic())
         step.loads_at_once = self._is_freed_whole and self._engine.frees_after_steps
@@ -225,6 +248,7 @@ class SchedulerSide:
                 state.has_failed = True
         for request_id in output.finished_recving or ():
             self._loaded(request_id)
+        self._loading = {request_id for request_id in self._loading if self._engine and self._engine.request(request_id)}
         self._lookups.report_speed(self._speed.for_call())
 
     def finished(self, request) -> dict | None:
@@ -235,15 +259,17 @@ class SchedulerSide:
         self._unasked.pop(request.request_id, None)
         self._lookups.forget(request.request_id)
         self._handovers.end(request.request_id)
-        if self._options.save and self._is_freed_whole:
+        if self._saves_rest:
             self._saver.save_rest(state, self._engine.block_tables)
         self._sharing.finish(state.share)
         if self._announcer is not None and (suffix := self._sharing.suffix(state.share)) is not None:
             self._announcer.add(request, suffix)
         blocks = self._saver.usable_blocks(state) if self._sharing.is_public(state.share) else 0
         if state.hints.session and (self._options.save or state.saved):
+            if state.saving and self._shape.checkpoint_blocks:
+                state.all_saved = threading.Event()
             # If no other engine can find the blocks, the session still gets the token ids.
-            self._conversations.append(state.hints, request.all_token_ids, self._keys.between(state, 0, blocks), state.key_len)
+            self._conversations.append(state.hints, request.all_token_ids, self._keys.between(state, 0, blocks), state.key_len, state.all_saved)
         if not state.hands_over:
             return None
         self._saver.protect(state)
@@ -251,6 +277,16 @@ class SchedulerSide:
 
     def reset(self) -> None:
         self._sharing.on_new_weights()
+
+    def _release_blocks(self, workers: Workers, is_alone: bool, preempts: bool) -> bool:
+        self._saver.release_blocks()
+        if not (self._loading or self._engine.frees_after_steps) or not workers.finish_loads():
+            return False
+        for request in filter(None, map(self._engine.request, self._loading)):
+            if preempts or request.is_finished():
+                self._loaded(request.request_id)
+                self._engine.take_blocks(request)
+        return is_alone
 
     def _forget_loads(self) -> None:
         self._step.fail_loads = True
@@ -263,6 +299,10 @@ class SchedulerSide:
 
     def bind_pool(self, pool) -> None:
         self._saves.bind(pool)
+        if self._saves_rest and self._shape.windows:
+            size = self._shape.tokens_per_block
+            overhang = 1 + max(-tokens % size if tokens > size else 0 for tokens in self._shape.windows.values())
+            self._engine.keep_windows(self._shape.aligned_to, size // self._shape.hashes_per_block, overhang)
 
     def close(self) -> None:
         if self._announcer is not None:
@@ -277,11 +317,11 @@ class SchedulerSide:
         while self._unasked and self._lookups.requests < _AHEAD and self._asking <= _ASKING_SECONDS:
             self._ask(next(iter(self._unasked.values())))
 
-    def _ask(self, state: RequestState) -> bool:
+    def _ask(self, state: RequestState, max_tokens: int | None = None) -> bool:
         began, request_id = time.thread_time(), state.request.request_id
         self._unasked.pop(request_id, None)
         # The engine must compute at least one token.
-        blocks = self._keys.whole_blocks(state, state.request.num_tokens - 1)
+        blocks = self._keys.whole_blocks(state, max_tokens or state.request.num_tokens - 1)
         if blocks <= 0 or self._binding.usable is None or not self._keys.extend(state):
             return False
         keys = self._keys.between(state, 0, blocks)
@@ -326,9 +366,12 @@ class SchedulerSide:
         state.saved, state.known_at = max(state.saved if state.is_counted else 0, prefix.prefix_blocks), found.asked_at
         state.hit_tokens, state.is_advised_to_compute = tokens, False
         state.with_state = max(state.with_state, prefix.prefix_blocks)
-        # A shorter prefix than the one that was found has no recurrent state.
-        if tokens < max(self._options.min_load_tokens, 1) or (self._shape.has_states and end < prefix.prefix_tokens):
+        state.with_window = max(state.with_window if state.is_counted else 0, prefix.prefix_blocks)
+        if tokens < max(self._options.min_load_tokens, 1):
             return 0, False
+        if self._shape.checkpoint_blocks and end < prefix.prefix_tokens:
+            # Only another lookup can find the last checkpoint within the limit.
+            return None if self._ask(state, end) else 0, False
         first, last = state.local_tokens // per_block, end // per_block
         if self._loads.is_loading(self._keys.between(state, first, first + 1)):
             # vLLM's own cache is about to have these blocks.
@@ -360,7 +403,7 @@ class SchedulerSide:
         valid = tokens // self._shape.tokens_per_block
         if self._loads.end(request_id, valid, time.monotonic()) and state:
             request, state.has_failed = state.request, True
-            state.saved, state.with_state, state.known_at = valid, 0, time.monotonic()
+            state.saved, state.with_state, state.with_window, state.known_at = valid, 0, 0, time.monotonic()
             self.stats.count("load_failures")
             if tokens and request.prefill_stats and not request.num_preemptions:
                 # The answer's `cached_tokens` would include the tokens that did not arrive.

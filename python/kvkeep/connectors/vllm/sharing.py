@@ -54,6 +54,7 @@ class Sharing:
         """Random after a reset, so that no other engine finds the new blocks, and this one finds no old ones."""
         self._with_adapter: set[Share] = set()
         self._has_warned_of_images = False
+        self._needs_adapter = False
 
     def admit(self, request: Any) -> Share:
         """Call this when vLLM adds a request, and `finish` when it has ended."""
@@ -88,7 +89,9 @@ class Sharing:
         """Returns what follows vLLM's hash in the keys of a request. None: neither load nor save at the moment."""
         if not self.is_current(share) or not (self._salt or self._probe.has_passed):
             return None
-        adapter = b"" if share.adapter is None else self._adapters.suffix(share.adapter)
+        if share.adapter is None:
+            return None if self._needs_adapter else self._salt
+        adapter = self._adapters.suffix(share.adapter)
         return None if adapter is None else adapter + self._salt
 
     def is_current(self, share: Share) -> bool:
@@ -102,6 +105,15 @@ class Sharing:
     def has_ended(self) -> bool:
         """Returns whether the stored blocks are useless to this engine until it is restarted. Thread safe."""
         return bool(self._salt) or self._probe.has_failed
+
+    def on_mixed_up_adapters(self) -> None:
+        """vLLM's own cache passes the wrong blocks on to later requests."""
+        if not self._needs_adapter:
+            self._needs_adapter = True
+            log.warning(
+                "kvkeep: vLLM 0.32 on a CPU has applied a LoRA adapter to a request without one, because they ran together. "
+                "Until it is restarted, requests without an adapter are not shared. Upgrade vLLM, or use separate engines"
+            )
 
     def close(self) -> None:
         self._adapters.close()

@@ -98,6 +98,7 @@ class WorkerSide:
         self._failed: set[str] = set()
         self._missing: set[int] = set()
         self._not_due: deque[_Put] = deque()
+        self._unbegun: list[Save] = []
         self._has_given_up = False
         self._fenced: kvkeep.GpuOrder | None = None
         """Due when the copies of all transfers that were given up have ended."""
@@ -184,8 +185,20 @@ class WorkerSide:
             self._collect_gets(self._namespace.wait(LOADS, 512, _IDLE_WAIT))
             self._collect_puts(self._namespace.wait(SAVES, 512, _IDLE_WAIT))
 
+    def finish_loads(self) -> bool:
+        """Waits for the loads, and lets the next ones follow all submitted steps. False: the server can still write to a block."""
+        self._has_given_up, until = True, time.monotonic() + self._options.max_load_seconds
+        while self._gets and time.monotonic() < until:
+            self._collect_gets(self._wait(LOADS, True))
+        return not (self._gets or self._doubtful)
+
     def prepare_loads(self, step: Step) -> None:
         """Runs after vLLM has submitted the last step, and before it submits this one. The copies of loads do not wait for this step."""
+        if self._unbegun is not step.saves:
+            # vLLM finishes no step of a pooling model with speculation. The scheduler repeats these saves.
+            for save in self._unbegun:
+                self._saved(save, 0, False)
+            self._unbegun = step.saves
         for request_id in step.cuts:
             self._cancel_load(request_id)
         if step.fail_loads:
@@ -263,6 +276,7 @@ class WorkerSide:
                 self._binding.wait(self._options.max_lookup_seconds)
 
     def start_saves(self, step: Step) -> None:
+        self._unbegun = []
         for save in step.saves:
             if self._leading_empty(save.blocks, self._saved_lanes) == len(save.blocks):
                 # Other workers store all parts.

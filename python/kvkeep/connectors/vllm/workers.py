@@ -36,6 +36,14 @@ class Workers:
             if problem is not None:
                 raise Unsupported(problem)
 
+    def finish_loads(self) -> bool:
+        """Returns whether nothing but the steps writes to the KV cache any more."""
+        return all(self._call(_finish_loads_in_worker, args=(self._options,)))
+
+
+def _finish_loads_in_worker(worker: Any, options: dict[str, Any]) -> bool:
+    return bool(_connector_of_worker(options).finish_loads())
+
 
 def _connector_of_worker(options: dict[str, Any]) -> Any:
     waiting = [get_kv_transfer_group()]

@@ -23,6 +23,8 @@ COMMON = {
 }
 CONFIGS = {
     "llama": ("llama", {}),
+    "gemma": ("gemma3_text", {"head_dim": 32, "query_pre_attn_scalar": 32, "sliding_window": 128}),
+    "only windows": ("mistral", {"sliding_window": 100}),
     "gated delta": (
         "qwen3_5_text",
         {
@@ -71,12 +73,12 @@ CONFIGS = {
 }
 
 
-def model(name: str, root: Path) -> str:
+def model(name: str, root: Path, **changed: object) -> str:
     """Returns the folder of a model, and writes it if it does not exist."""
     folder = root / name.replace(" ", "-")
     if not folder.exists():
         kind, settings = CONFIGS[name]
-        config = transformers.AutoConfig.for_model(kind, **COMMON | settings)
+        config = transformers.AutoConfig.for_model(kind, **COMMON | settings | changed)
         _sensitive(transformers.AutoModelForCausalLM.from_config(config)).save_pretrained(folder)
     return str(folder)
 

@@ -36,3 +36,17 @@ def end_steps_at_checkpoints():
     from vllm.model_executor.layers.mamba.mamba_mixer2 import MambaMixer2
 
     del MambaMixer2.get_kv_cache_spec
+
+
+def rewind_generators():
+    """After each piece of a prompt, vLLM takes back the random numbers of a seeded request, which fails on a CPU."""
+    import torch
+
+    class Rewinding(torch.Generator):
+        def get_offset(self):
+            return 0
+
+        def set_offset(self, _):
+            self.manual_seed(self.initial_seed())
+
+    torch.Generator = Rewinding

@@ -26,10 +26,10 @@ def change_rows(model: Path, token_ids: list[int]) -> None:
     save_file(weights, model / "model.safetensors", metadata={"format": "pt"})
 
 
-def write_adapter(folder: Path, seed: int) -> Path:
+def write_adapter(folder: Path, seed: int, small: dict = CONFIGURATIONS["small"]) -> Path:
     """Writes a LoRA adapter for the keys and values of `small`, in PEFT's format."""
     folder.mkdir(exist_ok=True)
-    small, rank, numbers = CONFIGURATIONS["small"], 8, torch.Generator().manual_seed(seed)
+    rank, numbers = 8, torch.Generator().manual_seed(seed)
     width, targets, weights = small["hidden_size"], ["k_proj", "v_proj"], {}
     for layer in range(small["num_hidden_layers"]):
         for target in targets:
@@ -53,7 +53,7 @@ def write_hub(cache: Path, name: str, revisions: dict[str, Path]) -> None:
 
 
 @functools.cache
-def vision_model(shared: Path) -> Path:
+def vision_model(shared: Path, small: Path | str = SMALL) -> Path:
     """Writes a LLaVA whose language model is `small`. An image has 64 tokens."""
     import transformers
 
@@ -62,7 +62,7 @@ def vision_model(shared: Path) -> Path:
     encoder = transformers.CLIPVisionConfig(
         hidden_size=64, intermediate_size=64, num_hidden_layers=2, num_attention_heads=2, image_size=64, patch_size=8
     )
-    language = transformers.AutoModelForCausalLM.from_pretrained(SMALL, dtype=torch.float32)
+    language = transformers.AutoModelForCausalLM.from_pretrained(small, dtype=torch.float32)
     config = transformers.LlavaConfig(
         vision_config=encoder, text_config=language.config, image_token_index=IMAGE_TOKEN, image_seq_length=64
     )

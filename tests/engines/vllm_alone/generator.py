@@ -1,0 +1,98 @@
+"""Draws engines and sequences. A step refers to earlier requests modulo their number, so that any step can be left out."""
+
+from random import Random
+
+from harness import BLOCK, prompt
+
+from . import options
+from .kinds import KINDS
+
+SEEDS_OF_AN_ENGINE = 8
+"""Consecutive seeds share the engines, which take longer to start than a sequence to run."""
+MAX_PROMPT, MAX_LENGTH = 640, 1024
+_OF_THE_PREFIX = ("cache_salt", "lora_request", "mm_features", "prompt_embeds", "prompt_is_token_ids")
+
+
+def engine_of(seed):
+    """Returns the kind of model, and engine arguments as pairs."""
+    number = (seed - 1) // SEEDS_OF_AN_ENGINE
+    random = Random(f"engine {number}")
+    kind, arguments = list(KINDS)[number % len(KINDS)], _some(random, options.ENGINE, 0.25)
+    if "mamba_cache_mode" in KINDS[kind][1]:
+        # With recurrent state, speculation needs a Triton kernel.
+        arguments.pop("speculative_config", None)
+    return kind, list(arguments.items())
+
+
+def steps_of(seed, arguments):
+    """`arguments`: all those of the engine."""
+    random, steps = Random(seed), []
+    for action in random.choices(["serve", "forget", "interrupt", "control", "restart"], [28, 18, 5, 2, 0.8], k=15):
+        if action == "serve":
+            requests = [_request(random, arguments) for _ in range(random.choice([1, 1, 1, 3]))]
+            if "enable_lora" in arguments and len(requests) > 1:
+                # On a CPU, vLLM alone answers wrongly if only some requests of a step have an adapter.
+                requests = [{"lora_request": 1} | each for each in requests]
+            steps.append((action, requests))
+        elif action == "interrupt":
+            how = random.choice(["abort", _control(random)])
+            steps.append((action, _request(random, arguments), how, random.choice([0, 1, 2, 5])))
+        elif action == "restart":
+            steps.append((action,))
+        else:
+            steps.append(("control", *(_control(random) if action == "control" else ("reset_prefix_cache", {}))))
+    return [("serve", [{"follows": (0, 0), "text": (random.getrandbits(32), random.randrange(200, 500))}]), *steps]
+
+
+def resolve(drawn, history):
+    """Returns a request for `in_engine.serve`. `history`: earlier ones, each with its answer."""
+    request, tokens = dict(drawn), []
+    (number, part), text = request.pop("follows"), prompt(*request.pop("text"))
+    if history and part:
+        earlier, answer = history[number % len(history)]
+        tokens = earlier["tokens"] + answer if part == "answer" else earlier["tokens"][:part]
+        request = {name: earlier[name] for name in _OF_THE_PREFIX if name in earlier} | request
+    return request | {"tokens": (tokens + text)[:MAX_PROMPT] or [16]}
+
+
+def _request(random, arguments):
+    request = _some(random, options.REQUEST, 0.1)
+    needs = {
+        "lora_request": "enable_lora",
+        "mm_features": "limit_mm_per_prompt",
+        "prompt_embeds": "enable_prompt_embeds",
+    }
+    for name, argument in needs.items():
+        request.pop(name, None)
+        request |= _some(random, {name: options.REQUEST[name]}, 0.3 * (argument in arguments))
+    if arguments.get("runner") == "pooling":
+        params = _some(random, options.POOLING, 0.2)
+    else:
+        params = {"max_tokens": random.choice([1, 2, 4, 12])} | _some(random, options.SAMPLING, 0.07)
+    if "enable_lora" in arguments:
+        # It ends vLLM alone on a CPU.
+        params.pop("prompt_logprobs", None)
+    if "enable_prompt_embeds" in arguments:
+        # For embeddings, vLLM penalizes the token ids that another request has left in its batch.
+        params.pop("repetition_penalty", None)
+    if "speculative_config" in arguments:
+        # Whether a request samples through the rejection sampler depends on the others in its step.
+        params = {name: value for name, value in params.items() if name not in ("n", "temperature")}
+    if "n" in params:
+        params["temperature"] = 0.8
+    # vLLM's front end refuses to stream inputs with these.
+    if arguments.get("runner") == "pooling" or params.keys() & {"n", "stop"}:
+        request.pop("resumable", None)
+    part = random.choice([0, "answer", "answer", MAX_PROMPT, -3, 4 * BLOCK, 300, random.randrange(MAX_PROMPT)])
+    length = random.choice([0, random.randrange(400), BLOCK * random.randrange(1, 13) + random.choice([-1, 0, 1])])
+    length += 0 if part else 200
+    follows = (random.choice([-1, random.randrange(100)]), part)
+    return request | {"follows": follows, "text": (random.getrandbits(32), length), "params": params}
+
+
+def _control(random):
+    return random.choice([(method, each) for method, values in options.CONTROLS.items() for each in values])
+
+
+def _some(random, values, chance):
+    return {name: random.choice(each) for name, each in values.items() if random.random() < chance}

@@ -1,0 +1,47 @@
+"""What must hold between the answers of the engine with KVKeep (`kept`) and those of the engine alone."""
+
+import math
+from os.path import commonprefix
+
+from testbed.sequences import Violation
+
+ROUNDING = {"float32": 0.003, "bfloat16": 0.25}
+"""By how much logprobs can differ if vLLM divides the same tokens into other steps."""
+
+
+def require(is_true, rule, *details):
+    if not is_true:
+        raise Violation(rule, ", ".join(map(str, details)))
+
+
+def same_output(kept, alone, rounding, is_cut):
+    """Returns whether the tokens are the same to the end. `is_cut`: the request was interrupted."""
+    about = (kept.spans[:4], alone.spans[:4], kept.tokens, alone.tokens)
+    require(kept.end != "error" or alone.end == "error", "no further failure", *about)
+    for at, (ours, theirs) in enumerate(zip(kept.logprobs, alone.logprobs, strict=False)):
+        distance = max((abs(ours[token] - theirs[token]) for token in ours.keys() & theirs.keys()), default=math.inf)
+        require(distance <= rounding, "same logprobs", f"off by {distance} at token {at}", *about)
+        if kept.tokens[at] != alone.tokens[at]:
+            # Rounding decides ties, and a preemption repeats random numbers.
+            require(distance or kept.was_preempted or alone.was_preempted, "same tokens", *about)
+            return False
+    if not is_cut:
+        require((kept.tokens, kept.end) == (alone.tokens, alone.end), "same tokens", kept.end, alone.end, *about)
+        # Values for each token begin after the cached ones.
+        require(kept.cached != alone.cached or len(kept.values) == len(alone.values), "same values", *about)
+        pairs = list(zip(kept.values[::-1], alone.values[::-1], strict=False))
+        error, size = math.hypot(*(a - b for a, b in pairs)), math.hypot(*(b for _, b in pairs))
+        require(error <= rounding * size, "same values", error, size, *about)
+    return True
+
+
+def true_cached_tokens(answers):
+    """`answers`: those of one client, who is told one number."""
+    reported, cached = answers[0].reported, [answer.cached for answer in answers]
+    require(reported is None or reported in cached, "true cached tokens", reported, cached)
+
+
+def own_hit(answer, earlier):
+    """`earlier`: the tokens of all other requests of this tenant."""
+    known = max((len(commonprefix([answer.prompt, each])) for each in earlier), default=0)
+    require(answer.cached <= known, "no hit on another tenant's prompt", answer.cached, known)

@@ -97,4 +97,4 @@ class Deployment(contextlib.ExitStack):
 
 def is_probe(exchange, turn):
     """Tells whether the gateway has made up the prompt, to examine a new process of the engine."""
-    return "prompt" in (body := exchange.body) and as_tokens(body["prompt"][:20])[:2] != turn.prompt[:2]
+    return "prompt" in (body := exchange.body) and not turn.prompt.startswith(as_tokens(body["prompt"][:20])[:2])

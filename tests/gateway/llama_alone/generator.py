@@ -56,7 +56,11 @@ class Generator(random.Random):
             case "ask":
                 return self.ask()
             case "ask together":
-                return {"do": event, "asks": [self.ask(is_alone=False) for _ in range(3)]}
+                asks = [self.ask(is_alone=False) for _ in range(3)]
+                if self.settings.get("--models-max") == "1":
+                    # The router unloads a busy model to make room for another.
+                    asks = [each | {"model": asks[0]["model"]} for each in asks]
+                return {"do": event, "asks": asks}
             case "restart engine":
                 return {"do": event, "change": self.change() if self.chance(0.4) else {}}
             case "restart gateway":

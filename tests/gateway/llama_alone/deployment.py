@@ -70,6 +70,9 @@ class Deployment(contextlib.ExitStack):
         self.counted += len(new)
         if len(turns) == 1 and turn.generates:
             parts = [each for each in new if each.computed and not is_probe(each, turn)]
+            # The oldest build drops stale checkpoints only for a prompt, whose single token a restore then replaces.
+            replaced = new[: max((i for i, each in enumerate(new) if b'"n_restored"' in each.reply), default=0)]
+            parts = [each for each in parts if each not in replaced or len(each.body.get("prompt", "")) != 1]
             turn.behind.computed = sum(each.computed for each in parts)
             turn.stops = {len(each.body["prompt"]): each.computed for each in parts if not each.is_forwarded}
 

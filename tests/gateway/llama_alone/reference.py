@@ -39,7 +39,6 @@ def run_alone(files, settings, steps):
                 asked = [ask(each) for each in step.get("asks", [step]) if "id" in each]
                 if any(turn.alone.status == NO_REPLY for turn in asked):
                     print("the engine alone has crashed:", engine.log()[-1000:])
-                    del done[-1:]  # It may have crashed just after its last reply.
                     engine.restart()
                     break
                 if step["do"] == "sleep":

@@ -5,6 +5,7 @@ import random
 import re
 
 from llama_stack import opening, text
+from programs import LLAMA_BUILD
 
 from . import api
 from .client import NO_REPLY, Reply, call
@@ -70,6 +71,8 @@ class Turn:
         self.route = api.CHAT if self.has_image else self.step.get("route", api.CHAT)
         if self.route == api.RESPONSES and any(message["role"] == "tool" for message in self.messages):
             self.route = api.CHAT
+        elif re.search("embedding|rerank", self.route) and LLAMA_BUILD == "newest" and "hybrid" in self.model:
+            self.route = api.CHAT  # The engine alone crashes, at once or some requests later.
         elif "embedding" in self.route and "--rerank" in self.settings:
             self.route = "/v1/rerank"  # Such an engine returns arbitrary values as embeddings.
         self.is_direct, self.is_cancelled = self.route in api.DIRECT, "cancel" in self.step

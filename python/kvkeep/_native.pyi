@@ -85,6 +85,13 @@ __all__ = [
     "Tokens",
     "_RouterFeed",
     "__version__",
+    "_choose_namespace",
+    "_compare_probe",
+    "_late_lengths",
+    "_merge_sketches",
+    "_sha256",
+    "_sketch",
+    "_sketch_distance",
 ]
 
 __version__: str

@@ -129,12 +129,12 @@ def test_a_retention_interval_adds_checkpoints(folder, server):
         assert vllm.ask(prompt(14, 800) + prompt(15, 50)).cached == 640
 
 
-def test_a_durable_session_has_all_windows_so_that_it_is_whole_after_an_edit(folder, server):
+def test_a_durable_session_has_the_windows_of_its_end_after_an_edit(folder, server):
     vllm = Deployment("window", folder, server, is_durable=True)
     with vllm.engine:
-        vllm.ask(prompt(16, 1240))
-        for turn, length in enumerate([1240, 600], 1):
-            assert vllm.ask(prompt(16, length - 5) + prompt(turn, 5), 12, session_id="ada").cached == vllm.whole(length)
+        # The first turn has the windows of its prompt and of its answer, which overlap.
+        for turn, (length, with_windows) in enumerate([(1240, 5), (600, 5 + 4)], 1):
+            vllm.ask(prompt(16, length - 5) + prompt(turn, 5), 12, session_id="ada")
             wait_until(lambda turn=turn: vllm.count("sessions_appended") == turn, 60, "the session is saved", 0.2)
             # Each answer fills a block, and each turn has a part with its token ids.
-            assert server.ctl("fsck")["durable_parts"] == 6 * (1240 // BLOCK + turn) + turn
+            assert server.ctl("fsck")["durable_parts"] == 1240 // BLOCK + turn + 5 * with_windows + turn

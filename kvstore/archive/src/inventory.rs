@@ -220,7 +220,8 @@ impl Inventory {
         self.unlisted.get(&folder).or_else(|| self.unlisted.get(&folder.of_namespace()))
     }
 
-    pub(crate) fn get(&self, name: &ObjectName) -> Option<&ReadHead> {
+    /// Returns the head of an object, or why it cannot be read.
+    pub fn get(&self, name: &ObjectName) -> Option<&ReadHead> {
         self.objects.get(name).map(|(head, _)| head)
     }
 

@@ -343,6 +343,21 @@ impl KvLayout {
             .flat_map(|(i, g)| (0..g.ranks).map(move |s| (GroupId(i as u16), RankId(s))))
     }
 
+    /// The windows and states that a hit needs at the last boundary within `blocks`, each with the index of its block. Engines store
+    /// them only where prompts end, so they can arrive long after the other parts of their blocks.
+    pub fn parts_at_end(&self, blocks: u64) -> impl Iterator<Item = (u64, GroupId, RankId)> + '_ {
+        let end = blocks - blocks % self.boundary_blocks();
+        self.groups.iter().enumerate().flat_map(move |(id, group)| {
+            let parts = match group.rule {
+                Rule::All => 0,
+                Rule::Window { tokens } => tokens.div_ceil(group.tokens_per_part.max(1)).max(1),
+                Rule::State => 1,
+            };
+            let indexes = (0..end).rev().step_by(self.blocks_per_block(group) as usize).take(parts as usize);
+            indexes.flat_map(move |index| (0..group.ranks).map(move |rank| (index, GroupId(id as u16), RankId(rank))))
+        })
+    }
+
     /// The group with this id, or an error.
     pub fn group(&self, id: GroupId) -> Result<&Group> {
         self.groups.get(usize::from(id.0)).ok_or_else(|| {

@@ -153,7 +153,7 @@ impl Blocks {
 
     /// Whether the block is durable as long as a session refers to it.
     pub fn keeps(&self, digest: &Digest) -> bool {
-        self.directory().durability(digest).is_some_and(|mut parts| parts.all(|part| part.lasts))
+        self.directory().is_complete_with(digest, |part| part.lasts)
     }
 
     async fn claim(&self, digest: &Digest) -> OwnedMutexGuard<()> {

@@ -413,6 +413,11 @@ impl LocalBlocks for SimNode {
         session.durability == Durability::Durable
     }
 
+    fn parts_at_end(&self, _: &SessionName, _: &Session, _: u64) -> Vec<PartId> {
+        // The simulated model has only full attention.
+        Vec::new()
+    }
+
     async fn needed_parts(
         self: &Arc<Self>,
         _: &SessionName,

@@ -119,10 +119,11 @@ async fn store<N: SessionNode, F: Future<Output = Result<Option<PartList>>>>(
     let gc_epoch = gc_epoch(&**node).await?;
     node.protect(digests);
     node.protect(text.as_ref().map_or(&[], |text| std::slice::from_ref(&text.digest)));
-    let blocks = durable_parts(&**node, digests, session.durability)?;
+    let mut blocks = durable_parts(&**node, digests, session.durability)?;
     if blocks.is_empty() && text.is_none() {
         return Ok(Vec::new());
     }
+    blocks.extend(earlier_parts(&**node, new));
     let (own, mut copies) = (node.member(), Copies::new(&**node));
     let stored_here = match make_durable(node, handle, &blocks).await {
         Ok(()) => store_text(Durability::Durable).await,
@@ -166,6 +167,19 @@ fn durable_parts<N: SessionNode>(node: &N, digests: &[Digest], durability: Durab
         }
     }
     Ok(parts)
+}
+
+/// Returns the windows and states of the new end that this node has in earlier blocks. After an edit, these blocks were appended
+/// without them.
+fn earlier_parts<N: SessionNode>(node: &N, new: NewBlocks<'_>) -> Vec<PartDurability> {
+    let NewBlocks { name, session, from_block, digests, .. } = new;
+    let stored = |id: PartId| {
+        let mut parts = Vec::new();
+        node.durability(&[id.digest], &mut parts).ok()?;
+        parts.into_iter().find(|part| part.id == id)
+    };
+    let end = from_block.saturating_add(digests.len() as u64);
+    node.parts_at_end(name, session, end).into_iter().filter_map(stored).collect()
 }
 
 async fn make_durable<N: SessionNode>(node: &Arc<N>, handle: Handle, parts: &[PartDurability]) -> Result<()> {

@@ -129,6 +129,9 @@ pub trait LocalBlocks: Send + Sync + 'static {
         session: &Session,
     ) -> impl Future<Output = Result<Vec<(Handle, Vec<BlockParts>)>>> + Send;
 
+    /// The windows and states in the blocks of a durable session that it needs if it ends after `blocks`. They may not exist.
+    fn parts_at_end(&self, name: &SessionName, session: &Session, blocks: u64) -> Vec<PartId>;
+
     /// Runs a long search, so that no call waits for it.
     fn search<T: Default + Send + 'static>(
         self: &Arc<Self>,

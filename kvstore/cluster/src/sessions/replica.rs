@@ -146,6 +146,15 @@ pub(super) async fn copy_session<N: SessionNode>(node: &Arc<N>, name: &SessionNa
             }
         }
     }
+    // This node can have the last blocks from another session, which ends elsewhere.
+    let end =
+        PartList { handle: session.handle(name.namespace), ids: node.parts_at_end(name, session, session.blocks()) };
+    for source in sources(&**node, session) {
+        match store_parts(node, session.tenant, source, &end).await.1 {
+            Err(error) if error.kind() == ErrorKind::Unavailable => {}
+            stored => return stored.and(missing),
+        }
+    }
     missing
 }
 

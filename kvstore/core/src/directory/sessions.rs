@@ -37,6 +37,17 @@ impl Directory {
         (whole && !parts.is_empty()).then(|| parts.iter().map(durability).collect::<Vec<_>>().into_iter())
     }
 
+    /// Whether a block is complete with only those parts that `counts` selects.
+    pub fn is_complete_with(&self, digest: &Digest, counts: impl Fn(&PartDurability) -> bool) -> bool {
+        let (Some(e), Some(mut parts)) = (self.slab.peek(digest), self.durability(digest)) else { return false };
+        let (groups, mut has_any) = (&self.layouts.get(e.layout).rules.groups, false);
+        let has_all = parts.all(|part| {
+            has_any |= counts(&part);
+            counts(&part) || groups[usize::from(part.id.group.0)].need != Need::All
+        });
+        has_all && has_any
+    }
+
     /// Pins a block on `level` for one more session. It is not evicted from there, even if it is stored later, until `unpin`
     /// was called as often as `pin`.
     pub fn pin(&mut self, digest: &Digest, level: Level) {

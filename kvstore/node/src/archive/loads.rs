@@ -27,6 +27,7 @@ use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
+use super::part_search::PartSearch;
 use crate::tasks::cut_short;
 use crate::telemetry::counters::NodeCounters;
 
@@ -73,12 +74,12 @@ impl LoadState {
     }
 }
 
-type Load = watch::Receiver<LoadState>;
+pub(super) type Load = watch::Receiver<LoadState>;
 
 /// Finds blocks in the archive, and loads them.
 pub(crate) struct Loads {
-    archive: Arc<Archive>,
-    blocks: Arc<BlockStore>,
+    pub(super) archive: Arc<Archive>,
+    pub(super) blocks: Arc<BlockStore>,
     counters: Arc<NodeCounters>,
     running: Mutex<HashMap<(ObjectName, Handle), Load>>,
     turns: Semaphore,
@@ -142,6 +143,7 @@ pub(crate) struct ArchiveReads {
     blocks: HashMap<Digest, (usize, u32)>,
     /// The number of objects whose load has begun.
     begun: AtomicUsize,
+    search: PartSearch,
 }
 
 impl ArchiveReads {
@@ -166,7 +168,13 @@ impl Loads {
             });
             blocks.insert(digest, (number, offset));
         }
-        (!objects.is_empty()).then(|| ArchiveReads { handle, objects, blocks, begun: AtomicUsize::new(0) })
+        (!objects.is_empty()).then(|| ArchiveReads {
+            handle,
+            objects,
+            blocks,
+            begun: AtomicUsize::new(0),
+            search: PartSearch::new(handle),
+        })
     }
 
     /// Returns how many blocks the archive has after the prefix that was found, their bytes, and the time to load them in microseconds
@@ -242,12 +250,15 @@ impl Loads {
 
     /// Reads a part whose block is in `reads`. The next objects are loaded meanwhile.
     pub(crate) async fn fetch(self: &Arc<Self>, reads: &ArchiveReads, caller: Caller, read: PartRead) -> Fetched {
-        if let Some(&(number, offset)) = reads.blocks.get(&read.id.digest)
-            && let Err(reason) = self.wait_for_block(reads, caller.tenant, number, offset).await
-            && !self.blocks.has_part(&read.id)
-        {
-            self.blocks.counters.missed(reason);
-            return Fetched::No(PartStatus::Miss, reason);
+        if let Some(&(number, offset)) = reads.blocks.get(&read.id.digest) {
+            match self.wait_for_block(reads, caller.tenant, number, offset).await {
+                _ if self.blocks.has_part(&read.id) => {}
+                Ok(()) => reads.search.load(self, caller.tenant, read.id, Some(reads.objects[number].0.name)).await,
+                Err(reason) => {
+                    self.blocks.counters.missed(reason);
+                    return Fetched::No(PartStatus::Miss, reason);
+                }
+            }
         }
         self.blocks.fetch_received(caller, reads.handle, read, Tier::Archive).await
     }
@@ -266,9 +277,13 @@ impl Loads {
             let (object, load) = &reads.objects[number];
             load.get_or_init(|| self.begin_load(object, tenant, reads.handle, TransferReason::Get)).clone()
         };
-        let mut load = begin(number);
+        let load = begin(number);
         let end = reads.objects.len().min(number + self.archive.config.max_reads as usize);
         (reads.begun.fetch_max(end, Ordering::Relaxed)..end).for_each(|ahead| drop(begin(ahead)));
+        self.wait_for_offset(load, offset).await
+    }
+
+    pub(super) async fn wait_for_offset(&self, mut load: Load, offset: u32) -> Result<(), MissReason> {
         let (timeout, arrived) =
             (Duration::from_millis(self.archive.config.get_timeout_ms.into()), &self.archive.bucket.traffic.read_bytes);
         loop {
@@ -312,7 +327,7 @@ impl Loads {
     }
 
     /// Joins the running load of an object, or starts it. It continues if its callers go away.
-    fn begin_load(
+    pub(super) fn begin_load(
         self: &Arc<Self>,
         object: &Arc<ArchivedObject>,
         tenant: TenantId,

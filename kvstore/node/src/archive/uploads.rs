@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
 use kvkeep_archive::{
-    Archive, ArchiveUpload, ArchivedSession, CopyId, NameHash, ObjectDescription, SessionCopy, Urgency,
+    Archive, ArchiveUpload, ArchivedSession, CopyId, NameHash, ObjectDescription, ObjectName, SessionCopy, Urgency,
 };
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Observation, Session, SessionName};
@@ -260,7 +260,10 @@ impl Uploads {
         // Blocks of old weights are useless, but the token ids are not.
         let digests: Vec<_> =
             session.manifest.iter().filter(|_| session.handle(namespace.id) == namespace.handle()).collect();
-        let (archived, previous) = self.archive.archived_blocks(id, &current, &digests).await?;
+        let (mut archived, mut previous) = self.archive.archived_blocks(id, &current, &digests).await?;
+        if let Some(first) = self.first_to_repeat(&namespace, &digests, archived, previous).await? {
+            (archived, previous) = self.archive.archived_blocks(id, &current, &digests[..first]).await?;
+        }
         let owner = if session.declared_durability() == Durability::Durable {
             BlockOwner::DurableSession
         } else {
@@ -287,6 +290,25 @@ impl Uploads {
         }
         upload.end(usable_blocks, Some(ArchivedSession { branches, ..state }), tokens).await?;
         self.write_object(&mut upload, id, &namespace).await
+    }
+
+    /// Returns the first archived block that must be uploaded again. Unless the session continues from the end of `previous`, the
+    /// archive can lack windows and states that its new end needs.
+    async fn first_to_repeat(
+        &self,
+        namespace: &NamespaceRecord,
+        digests: &[Digest],
+        archived: u32,
+        previous: Option<ObjectName>,
+    ) -> Result<Option<usize>> {
+        let usable_in = |name| Some(self.archive.inventory().get(&name)?.as_ref().ok()?.description.usable_blocks);
+        if previous.and_then(usable_in).is_none_or(|usable| usable == archived) {
+            return Ok(None);
+        }
+        let usable = self.usable_blocks(namespace, digests).await?;
+        let first = namespace.layout.parts_at_end(usable.into()).map(|(index, ..)| index as usize).min();
+        // The copy must not lose blocks that this node has evicted.
+        Ok(first.filter(|first| *first < archived as usize && usable >= archived))
     }
 
     /// Uploads valuable prefixes that this node will evict soon.

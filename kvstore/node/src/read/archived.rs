@@ -9,7 +9,7 @@ use kvkeep_store::lookup::{Lookup, LookupResult};
 use kvkeep_store::{BlockStore, Caller};
 
 use super::tier::{FurtherBlocks, PartSource, ReadCall, SlowTier, TierAnswer, WantedParts, WantedSession};
-use crate::archive::{ArchiveReads, Loads};
+use crate::archive::{ArchiveReads, Loads, PartSearch};
 
 /// The blocks in the archive.
 pub(super) struct ArchivedBlocks {
@@ -41,7 +41,14 @@ impl SlowTier for ArchivedBlocks {
     }
 
     fn restore<'a>(&'a self, call: ReadCall<'a>, wanted: WantedSession<'a>) -> BoxFuture<'a, Result<bool>> {
-        let loading = self.loads.load_missing(call.caller.tenant, wanted.lookup.handle, &wanted.lookup.digests);
+        let (tenant, handle) = (call.caller.tenant, wanted.lookup.handle);
+        let loading = async move {
+            self.loads.load_missing(tenant, handle, &wanted.lookup.digests).await;
+            let search = PartSearch::new(handle);
+            for (_, id) in wanted.missing_at_end(&self.blocks) {
+                search.load(&self.loads, tenant, id, None).await;
+            }
+        };
         Box::pin(async move { Ok(tokio::time::timeout_at(call.deadline, loading).await.is_err()) })
     }
 }

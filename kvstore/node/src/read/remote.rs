@@ -1,5 +1,6 @@
 //! The tier `remote`: the other nodes of the cluster.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -71,6 +72,8 @@ impl RemoteTier {
             (0..).zip(digests).filter(is_missing).map(|(index, _)| index).collect()
         };
         self.copy_blocks(call, wanted, spawn_walk(&self.blocks, find).await, &sources).await;
+        let at_end: BTreeSet<_> = wanted.missing_at_end(&self.blocks).into_iter().map(|(index, _)| index).collect();
+        self.copy_blocks(call, wanted, at_end.into_iter().collect(), &sources).await;
         true
     }
 

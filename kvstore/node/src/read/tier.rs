@@ -2,10 +2,10 @@
 
 use futures_util::future::BoxFuture;
 use kvkeep_core::session::Session;
-use kvkeep_core::{Digest, Handle, KvLayout, LeaseId, MissReason, PartStatus, Result, Tier};
-use kvkeep_store::Caller;
+use kvkeep_core::{Digest, Handle, KvLayout, LeaseId, MissReason, PartId, PartStatus, Result, Tier};
 use kvkeep_store::get::{Fetched, PartRead};
 use kvkeep_store::lookup::{Lookup, LookupResult};
+use kvkeep_store::{BlockStore, Caller};
 use kvkeep_wire::convert::Context;
 use tokio::time::Instant;
 
@@ -37,6 +37,15 @@ pub(crate) struct WantedSession<'a> {
     pub session: &'a Session,
     /// All its blocks.
     pub lookup: &'a Lookup,
+}
+
+impl WantedSession<'_> {
+    /// Returns the windows and states of its end that this node lacks, each with the index of its block.
+    pub fn missing_at_end(&self, blocks: &BlockStore) -> Vec<(u32, PartId)> {
+        let digests = &self.lookup.digests;
+        let with_id = |(index, group, rank)| (index as u32, PartId { digest: digests[index as usize], group, rank });
+        self.layout.parts_at_end(digests.len() as u64).map(with_id).filter(|(_, id)| !blocks.has_part(id)).collect()
+    }
 }
 
 /// Blocks from a slower tier that continue a prefix.

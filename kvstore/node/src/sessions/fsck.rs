@@ -98,9 +98,8 @@ impl SessionChecks {
     fn check_run(&self, name: &SessionName, first: u64, run: &[Digest], reply: &mut v1::FsckReply) {
         let missing: Vec<_> = {
             let directory = self.blocks.directory();
-            let is_durable = |digest: &Digest| {
-                directory.durability(digest).is_some_and(|mut parts| parts.all(|p| p.durability == Durability::Durable))
-            };
+            let is_durable =
+                |digest: &Digest| directory.is_complete_with(digest, |part| part.durability == Durability::Durable);
             (first..).zip(run).filter(|(_, digest)| !is_durable(digest)).collect()
         };
         reply.missing_blocks += missing.len() as u64;

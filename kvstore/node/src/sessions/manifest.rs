@@ -1,5 +1,7 @@
 //! The tiers of each block of a session, and why a block is missing.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use kvkeep_cluster::sessions::LocalBlocks as _;
 use kvkeep_core::session::{Session, SessionName};
@@ -39,11 +41,15 @@ impl Sessions {
         let slowest = parts.iter().map(|p| if p.slot.is_some() { Tier::Dram } else { Tier::Nvme }).max();
         let (in_dram, on_nvme) = (parts.iter().all(|p| p.slot.is_some()), parts.iter().all(|p| p.place.is_some()));
         let complete = [(in_dram, Tier::Dram), (on_nvme, Tier::Nvme)].into_iter().filter(|(has_all, _)| *has_all);
+        let suffices = |least: &_| self.blocks.directory().is_complete_with(digest, |part| part.durability >= *least);
         v1::ManifestBlock {
             status: convert::status_to_proto(PartStatus::Hit),
             tier: convert::tier_opt_to_proto(slowest),
             tiers: complete.map(|(_, tier)| convert::tier_to_proto(tier)).collect(),
-            durability: parts.iter().map(|p| p.durability).min().map_or(0, convert::durability_to_proto),
+            durability: BTreeSet::from_iter(parts.iter().map(|p| p.durability))
+                .into_iter()
+                .rfind(suffices)
+                .map_or(0, convert::durability_to_proto),
             ..block
         }
     }

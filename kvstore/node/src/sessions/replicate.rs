@@ -255,7 +255,7 @@ impl LocalBlocks for Replicas {
     }
 
     fn keeps(&self, digest: &Digest) -> bool {
-        self.blocks.directory().durability(digest).is_some_and(|mut parts| parts.all(|part| part.lasts))
+        self.blocks.directory().is_complete_with(digest, |part| part.lasts)
     }
 
     async fn make_durable(self: &Arc<Self>, handle: Handle, id: PartId) -> Result<()> {
@@ -302,6 +302,12 @@ impl LocalBlocks for Replicas {
             needed.push((session.handle(name.namespace), (0..).zip(session.manifest.iter()).map(parts).collect()));
         }
         Ok(needed)
+    }
+
+    fn parts_at_end(&self, name: &SessionName, session: &Session, blocks: u64) -> Vec<PartId> {
+        let namespace = self.blocks.views.any(name.namespace).filter(|_| self.needs_blocks(name, session));
+        let id = |(index, group, rank)| Some(PartId { digest: session.manifest.from(index).next()?, group, rank });
+        namespace.iter().flat_map(|namespace| namespace.layout.parts_at_end(blocks)).filter_map(id).collect()
     }
 
     async fn search<T: Default + Send + 'static>(

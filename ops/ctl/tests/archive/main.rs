@@ -9,6 +9,7 @@ mod encryption;
 mod hostile_names;
 mod idle;
 mod idle_states;
+mod late_parts;
 mod lookups;
 mod lost_cluster;
 mod lying_storage;

@@ -7,7 +7,6 @@ import logging
 import operator
 import threading
 import time
-from dataclasses import replace
 
 from .. import weights
 from ..binding import Binding
@@ -53,9 +52,6 @@ class SchedulerSide:
 
     def __init__(self, options: Options, shape: Shape, binding: Binding, engine: Engine | None, vllm_config):
         durability = "durable" if options.durable_sessions else options.durability
-        if durability == "durable":
-            # A window that a block gained later would be neither durable nor in the archive, and a session can take any block.
-            shape = replace(shape, checkpoint_interval=shape.aligned_to)
         self._options, self._shape, self._binding = options, shape, binding
         self.stats = Stats()
         self._lookups = Lookups(binding, self.stats, options.lease_seconds)

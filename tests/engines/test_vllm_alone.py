@@ -1,5 +1,6 @@
 """vLLM with the connector answers random sequences like vLLM alone. `KVKEEP_ROUNDS=200` runs every kind of model."""
 
+import dataclasses
 import functools
 
 import pytest
@@ -16,6 +17,8 @@ def pair(folder, server):
     pair.close()
     print(f"\n{dict(pair.totals)}")
     assert pair.totals["ended vLLM alone"] <= pair.totals["sequences"] / 20
+    # Rounding excuses another token, but it rarely causes one.
+    assert pair.totals["parted"] <= 2 + pair.totals["same answers"] / 50
     assert pair.totals["sequences"] < 10 or pair.totals["longer hits"] > pair.totals["sequences"]
 
 
@@ -36,6 +39,53 @@ def test_the_rules_notice_a_wrong_kv_cache(folder, server, kind):
         wrong = engine.call(in_engine.serve, requests[0])[0][0][0]
     with pytest.raises(sequences.Violation, match="same logprobs"):
         rules.same_output(wrong, right, max(rules.ROUNDING.values()), is_cut=False)
+
+
+_LIKELIEST = {token: -token for token in range(1, 6)}
+
+
+@pytest.mark.parametrize(
+    ("rule", "wrong"),
+    [
+        ("no further failure", {"end": "error"}),
+        ("same logprobs", {"logprobs": [_LIKELIEST | {9: -1}]}),
+        ("same logprobs", {"logprobs": [_LIKELIEST | {5: float("nan")}]}),
+        ("same logprobs", {"logprobs": []}),
+        ("same tokens", {"tokens": [2]}),
+        ("same tokens", {"end": "abort"}),
+        ("same values", {"values": [2.0]}),
+        ("same values", {"values": [], "spans": [(3, 4)]}),
+        ("true cached tokens", {"reported": 3}),
+        ("true cached tokens", {"reported": None}),
+        ("no hit on another tenant's prompt", {"spans": [(3, 4)], "reported": 3}),
+        ("no shorter hits", {"spans": [(1, 4)], "reported": 1}),
+        ("no more tokens computed", {"spans": [(2, 3), (0, 4)]}),
+    ],
+)
+def test_each_rule_can_fail(rule, wrong):
+    alone = in_engine.Answer([5, 6, 7, 8], [(2, 4)], 2, [1], [_LIKELIEST], [1.0], "length")
+    kept = dataclasses.replace(alone, **wrong)
+    with pytest.raises(sequences.Violation, match=rule):
+        rules.same_output(kept, alone, max(rules.ROUNDING.values()), is_cut=False)
+        rules.true_cached_tokens([kept])
+        rules.own_hit(kept, [[5, 6]])
+        rules.no_more_work([(kept, alone)], is_whole=True)
+
+
+def test_what_the_cpu_kernel_for_rope_has_spoiled_does_not_reach_a_right_engine(folder, server):
+    tokens, transfer = prompt(1, 200), connector(server.endpoint, **in_engine.PATIENT)
+
+    def ask(transfer, **arguments):
+        with kinds.start("convolution", folder, transfer, **arguments) as engine:
+            answer = engine.call(in_engine.serve, [{"tokens": tokens}])[0][0][0]
+            error = rules.distance_of(answer.logprobs[0], engine.call(in_engine.logprobs_of_transformers, tokens))
+            return error, engine.call(in_engine.counters)
+
+    alone, _ = ask(None, compilation_config={})
+    kept, counters = ask(transfer, compilation_config={})
+    assert kept == pytest.approx(alone, abs=1e-3) and alone > 10 * rules.ROUNDING["float32"] and counters["save_blocks"]
+    error, counters = ask(transfer)
+    assert error < rules.ROUNDING["float32"] and counters["probe_mismatches"] == 1
 
 
 def test_blocks_that_got_the_adapter_of_another_request_are_not_stored(folder, server):

@@ -21,6 +21,12 @@ def engine_of(seed):
     if "mamba_cache_mode" in KINDS[kind][1]:
         # With recurrent state, speculation needs a Triton kernel.
         arguments.pop("speculative_config", None)
+    if "enable_chunked_prefill" in arguments:
+        # vLLM alone would never schedule a prompt that exceeds this budget.
+        arguments.pop("max_num_scheduled_tokens", None)
+    if "enable_lora" in KINDS[kind][1]:
+        # A step with both tokens and embeddings ends vLLM alone, whose adapters expect every row to be a token.
+        arguments.pop("enable_prompt_embeds", None)
     return kind, list(arguments.items())
 
 

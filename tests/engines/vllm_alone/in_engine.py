@@ -4,6 +4,7 @@ import copy
 import dataclasses
 import inspect
 import itertools
+import math
 import time
 from pathlib import Path
 from unittest import mock
@@ -37,6 +38,10 @@ class Answer:
         return self.spans[0][0] if self.spans else 0
 
     @property
+    def computed(self):
+        return sum(end - start for start, end in self.spans)
+
+    @property
     def position(self):
         return self.spans[-1][1] if self.spans else 0
 
@@ -44,10 +49,18 @@ class Answer:
 def wait_for_the_server():
     """Makes each call end in the step that began it, so that a seed repeats. test_pace.py has the races."""
     import kvkeep
+    from kvkeep.connectors.vllm import lookups, scheduler
+    from kvkeep.connectors.vllm.adapters import Adapters
     from kvkeep.connectors.vllm.lookups import Lookups
     from kvkeep.connectors.vllm.worker import LOADS, SAVES, WorkerSide
 
     ask, results, client = Lookups.ask, WorkerSide.results, kvkeep.Client
+    is_reading = Adapters.is_worth_waiting
+
+    def wait_for_digest(*arguments):
+        while is_reading(*arguments):
+            time.sleep(0.001)
+        return False
 
     def ask_and_wait(lookups, request_id, *arguments):
         is_asked = ask(lookups, request_id, *arguments)
@@ -62,7 +75,10 @@ def wait_for_the_server():
             worker._collect_puts(worker._wait(SAVES, True))
         return results(worker, *arguments)
 
-    Lookups.ask, WorkerSide.results = ask_and_wait, wait_for_results
+    Lookups.ask, WorkerSide.results, Adapters.is_worth_waiting = ask_and_wait, wait_for_results, wait_for_digest
+    # Clocks would decide in which step a lookup begins, and for how many steps a request waits for an idle session.
+    scheduler._ASKING_SECONDS, lookups.REFRESH, lookups.ANSWER_KEPT = math.inf, math.inf, 60
+    lookups.Recalls.begin = lambda *_: None
     kvkeep.Client = lambda *arguments, **more: client(*arguments, **more | {"liveness_timeout": 60})
 
 
@@ -102,6 +118,16 @@ def load_too_little(llm):
         return tuple(ids)
 
     Shape.ids_to_load = wrong
+
+
+def logprobs_of_transformers(llm, tokens):
+    import torch
+    from transformers import AutoModelForCausalLM
+
+    model = AutoModelForCausalLM.from_pretrained(llm.model_config.model, dtype=torch.float32)
+    # vLLM ignores the head of LFM2.
+    model.lm_head.weight = model.get_input_embeddings().weight
+    return dict(enumerate(model(torch.tensor([tokens])).logits[0, -1].log_softmax(-1).tolist()))
 
 
 def lists(llm):

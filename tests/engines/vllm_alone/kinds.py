@@ -19,6 +19,8 @@ _CHANGED = {
 }
 _RECURRENT, _BF16 = {"mamba_cache_mode": "align"}, {"dtype": "bfloat16"}
 _POOLING = {"runner": "pooling", "convert": "embed"}
+_ROPE_OF_PYTORCH = {"compilation_config": {"custom_ops": ["all", "-rotary_embedding"]}}
+"""As in a compiled engine. The kernel for CPUs takes the heads of LFM2 for tokens, which a test demonstrates."""
 KINDS = {
     "window": ("gemma", {}),
     "mamba2": ("mamba2", _RECURRENT),
@@ -27,7 +29,7 @@ KINDS = {
     "adapters": ("llama", _BF16 | {"enable_lora": True, "max_lora_rank": 8}),
     "embed": ("gemma", _POOLING),
     "only windows": ("only windows", {}),
-    "convolution": ("convolution", _RECURRENT),
+    "convolution": ("convolution", _RECURRENT | _ROPE_OF_PYTORCH),
     "images": ("vision", {"limit_mm_per_prompt": {"image": 1}}),
     "token_embed": ("llama", _POOLING | {"pooler_config": {"task": "token_embed"}}),
 }

@@ -97,10 +97,11 @@ class Pair:
         rules.require(not ours or not isinstance(ours[1], str) or ours[1] == theirs[1], "no further failure", ours)
         if ours and ours[1] != theirs[1]:
             self._control(*how)
-        self._compare(requests, kept, alone, bool(theirs))
+        self._compare(requests, kept, alone, theirs and how)
 
-    def _compare(self, requests, kept, alone, is_cut):
-        rounding, started = rules.ROUNDING[self._arguments.get("dtype", "float32")], []
+    def _compare(self, requests, kept, alone, interruption):
+        is_cut = bool(interruption) and _aborts(interruption)
+        rounding, pairs = rules.ROUNDING[self._arguments.get("dtype", "float32")], []
         for request, answers in zip(requests, kept, strict=True):
             self._by_tenant[request.get("cache_salt")] += answers
             self._history.append((request, answers[0].tokens))
@@ -112,6 +113,10 @@ class Pair:
                 self.totals["same answers" if rules.same_output(ours, theirs, rounding, is_cut) else "parted"] += 1
                 self.totals["longer hits"] += ours.cached > theirs.cached
                 self.totals[theirs.end] += 1
-                started += [(ours, theirs)] if ours.spans and theirs.spans else []
-        hits = [(ours.cached, theirs.cached) for ours, theirs in started]
-        rules.require(sum(a - b for a, b in hits) >= 0, "no more tokens computed", hits)
+                self.totals.update(steps=len(ours.spans), computed=ours.computed, computed_alone=theirs.computed)
+                pairs.append((ours, theirs))
+        rules.no_more_work(pairs, not interruption and all(ours.tokens == theirs.tokens for ours, theirs in pairs))
+
+
+def _aborts(interruption):
+    return interruption == "abort" or (interruption[0] == "sleep" and interruption[1].get("mode") != "keep")

@@ -14,12 +14,21 @@ def require(is_true, rule, *details):
         raise Violation(rule, ", ".join(map(str, details)))
 
 
+def distance_of(ours, theirs):
+    """Compares the logprobs of the likeliest tokens. One that is not among the first five is at most the fifth."""
+    gaps = []
+    for these, others in ((ours, theirs), (theirs, ours)):
+        fifth = sorted(others.values())[-5]
+        gaps += [value - others.get(token, fifth) for token, value in these.items()]
+    return math.inf if any(map(math.isnan, gaps)) or ours.keys().isdisjoint(theirs) else max(gaps)
+
+
 def same_output(kept, alone, rounding, is_cut):
-    """Returns whether the tokens are the same to the end. `is_cut`: the request was interrupted."""
+    """Returns whether the tokens are the same to the end. `is_cut`: the request was aborted."""
     about = (kept.spans[:4], alone.spans[:4], kept.tokens, alone.tokens)
     require(kept.end != "error" or alone.end == "error", "no further failure", *about)
     for at, (ours, theirs) in enumerate(zip(kept.logprobs, alone.logprobs, strict=False)):
-        distance = max((abs(ours[token] - theirs[token]) for token in ours.keys() & theirs.keys()), default=math.inf)
+        distance = distance_of(ours, theirs)
         require(distance <= rounding, "same logprobs", f"off by {distance} at token {at}", *about)
         if kept.tokens[at] != alone.tokens[at]:
             # Rounding decides ties, and a preemption repeats random numbers.
@@ -27,6 +36,9 @@ def same_output(kept, alone, rounding, is_cut):
             return False
     if not is_cut:
         require((kept.tokens, kept.end) == (alone.tokens, alone.end), "same tokens", kept.end, alone.end, *about)
+        require(len(kept.logprobs) == len(alone.logprobs), "same logprobs", *about)
+        require((kept.reported is None) == (alone.reported is None), "true cached tokens", kept.reported, *about)
+        require(bool(kept.values) == bool(alone.values), "same values", *about)
         # Values for each token begin after the cached ones.
         require(kept.cached != alone.cached or len(kept.values) == len(alone.values), "same values", *about)
         pairs = list(zip(kept.values[::-1], alone.values[::-1], strict=False))
@@ -39,6 +51,16 @@ def true_cached_tokens(answers):
     """`answers`: those of one client, who is told one number."""
     reported, cached = answers[0].reported, [answer.cached for answer in answers]
     require(reported is None or reported in cached, "true cached tokens", reported, cached)
+
+
+def no_more_work(pairs, is_whole):
+    """`pairs`: the answers to requests that ran together, of which any can compute what they share. `is_whole`: both
+    engines were left to generate the same tokens."""
+    spans = [(kept.spans[:6], alone.spans[:6]) for kept, alone in pairs]
+    spared = sum(kept.cached - alone.cached for kept, alone in pairs if kept.spans and alone.spans)
+    require(spared >= 0, "no shorter hits", spared, spans)
+    spared = sum(alone.computed - kept.computed for kept, alone in pairs)
+    require(spared >= 0 or not is_whole, "no more tokens computed", spared, spans)
 
 
 def own_hit(answer, earlier):

@@ -1,6 +1,9 @@
 """Calls that do not simply continue a restored cache are right, and keep their hit, or they are refused."""
 
+import copy
+import gc
 import io
+import weakref
 
 import pytest
 import torch
@@ -10,6 +13,7 @@ from transformers_alone import engine, models
 
 IDS, HIT = list(models.TEXT[10:45]) + list(models.TEXT[10:15]), 32
 PROMPT = torch.tensor([IDS])
+PATIENT = {"block_tokens": 8, "deadline": 120, "liveness_timeout": 120}
 
 
 @pytest.fixture(scope="module")
@@ -25,8 +29,8 @@ def stored(server, request):
     stores = []
 
     def make(kind="rope", ids=IDS):
-        kept, how = engine.Engine(kind), {"block_tokens": 8, "deadline": 120, "liveness_timeout": 120}
-        stores.append(store := PrefixStore(kept.model, server.endpoint, salt=request.node.name, **how))
+        kept = engine.Engine(kind)
+        stores.append(store := PrefixStore(kept.model, server.endpoint, salt=request.node.name, **PATIENT))
         assert store.namespace.ready(120)
         assert store.save(ids, kept.cache_of(ids, 0), inputs=models.processed(kind, torch.tensor([ids]), 0)) == 40
         return kept, store
@@ -81,6 +85,69 @@ def test_assisted_generation_is_right_without_hooks(stored, how):
     store.close() if how == "closed" else model.compile(backend="eager")
     out = model.generate(PROMPT, past_key_values=cache, max_new_tokens=1, prompt_lookup_num_tokens=3)
     assert torch.equal(out, expected) and cache.get_seq_length() == len(IDS)
+
+
+@pytest.mark.parametrize("how", ["closed", "copied", "configuration", "compiled", "compiled in place"])
+def test_a_pass_over_the_whole_prompt_is_right_without_hooks(stored, server, how):
+    kept, store = stored()
+    model, (cache, tokens), expected = kept.model, store.restore(IDS), kept.model(PROMPT).logits[:, -1:]
+    if how == "closed":
+        store.close()
+    elif how == "copied":
+        model = copy.deepcopy(model)
+    elif how == "configuration":
+        model = models.build("rope")
+        with PrefixStore(model.config, server.endpoint, weights_id="rope", dtype=model.dtype, **PATIENT) as other:
+            assert other.namespace.ready(120) and other.save(IDS, cache)
+            cache, tokens = other.restore(IDS)
+    elif how == "compiled":
+        model = torch.compile(models.build("rope"), backend="eager", fullgraph=True)
+    else:
+        (model := models.build("rope")).compile(backend="eager", fullgraph=True)
+    assert tokens == HIT and engine.is_close(model(PROMPT, past_key_values=cache, logits_to_keep=1).logits, expected)
+
+
+def test_a_function_that_continues_a_cache_compiles_to_one_graph(stored):
+    model, (cache, _) = models.build("rope"), stored()[1].restore(IDS)
+    rest = torch.compile(lambda: model(PROMPT[:, HIT:], past_key_values=cache).logits, backend="eager", fullgraph=True)
+    assert engine.is_close(rest(), model(PROMPT).logits[:, HIT:])
+
+
+def test_the_wrappers_leave_other_models_and_caches_alone(stored):
+    stored()
+    model = models.build("window")
+    unwrapped = type(model).generate.__wrapped__
+    assert torch.equal(model.generate(PROMPT, max_new_tokens=3), unwrapped(model, PROMPT, max_new_tokens=3))
+    first = model(PROMPT)
+    assert model(PROMPT, past_key_values=first.past_key_values).past_key_values.get_seq_length() == 2 * len(IDS)
+    exported = torch.export.export(model, (PROMPT,), {"use_cache": False}, strict=True).module()
+    assert engine.is_close(exported(PROMPT, use_cache=False).logits, first.logits)
+
+
+def test_the_wrappers_keep_no_model_alive(stored):
+    model = models.build("m-rope")
+    model.generate(PROMPT, past_key_values=stored("m-rope")[1].restore(IDS)[0], max_new_tokens=1)
+    alive = weakref.ref(model.base_model)
+    del model
+    gc.collect()
+    assert alive() is None
+
+
+def test_a_model_with_latent_attention_runs_without_hits(server):
+    model = models.build("latent attention")
+    with PrefixStore(model, server.endpoint, **PATIENT) as store:
+        cache, tokens = store.restore(IDS)
+        out = model.generate(PROMPT, past_key_values=cache, max_new_tokens=3)
+        assert tokens == 0 and torch.equal(out, model.generate(PROMPT, max_new_tokens=3))
+        with pytest.raises(Unsupported):
+            store.save(out, cache)
+
+
+def test_a_generated_token_that_equals_the_first_one_continues_the_cache(stored):
+    kept, store = stored()
+    cache, ids = store.restore(IDS)[0], torch.tensor([IDS[: HIT + 1] + IDS[:1]])
+    kept.model(ids[:, HIT:-1], past_key_values=cache)
+    assert engine.is_close(kept.model(ids[:, -1:], past_key_values=cache).logits, kept.model(ids).logits[:, -1:])
 
 
 def test_a_cache_remembers_its_tokens_in_a_file(stored):

@@ -38,6 +38,7 @@ try:
     from transformers.cache_utils import DynamicLayer
 
     from .transformers_contents import Contents
+    from .transformers_forward import wrap_calls
     from .transformers_generate import wrap_generate
     from .transformers_probe import Probe, sketch_of
     from .transformers_sharing import Admission, Sharing, Target
@@ -139,6 +140,7 @@ class PrefixStore(metaclass=guard.Guarded):
         self._lock = threading.Lock()
         self._calls = Calls(log, prefill_us_per_token, self._sharing.watcher.speed)
         _STORES.add(self)
+        wrap_calls()
         wrap_generate()
 
     @property
@@ -176,7 +178,7 @@ class PrefixStore(metaclass=guard.Guarded):
             blocks = resumable(min(len(ids) - 1, prompt.shared) // self._block_tokens) // self._block_tokens
             if blocks <= 0 or (admission := sharing.admit()) is None:
                 mark(cache, watcher.origin_now(watcher.look(thoroughly=False)))
-                Contents.track(cache, ids)
+                Contents.track(cache, self._config.model_type, ids)
                 return cache, 0
             namespace, keys = admission.namespace, self._keys(ids, blocks, admission.suffix, prompt)
             found = namespace.lookup(keys, lease=self._lease_seconds, promote=True, call=self._call(session))
@@ -208,7 +210,7 @@ class PrefixStore(metaclass=guard.Guarded):
         origin = watcher.origin_now(admission.state)
         has_media = 0 < prompt.media.stop <= tokens
         mark(cache, origin._replace(restored=tokens, has_media=has_media, before_media=prompt.media.start))
-        Contents.track(cache, ids, inputs if has_media else None)
+        Contents.track(cache, self._config.model_type, ids, inputs if has_media else None)
         return cache, tokens
 
     def remaining_inputs(self, inputs: Mapping[str, Any], tokens: int) -> dict[str, Any]:
@@ -492,8 +494,6 @@ def _shape(config: PreTrainedConfig) -> tuple[int, int, int]:
         kind = each.get("rope_type", each.get("type", "default"))
         if kind in _LENGTH_DEPENDENT:
             raise Unsupported(f"rope of type {kind} gives a token other keys in a longer prompt")
-    if getattr(text, "kv_lora_rank", None):
-        raise Unsupported(f"{text.model_type} has latent attention, whose cache does not consist of keys and values")
     heads = getattr(text, "num_key_value_heads", None) or text.num_attention_heads
     if getattr(text, "multi_query", False) and not getattr(text, "new_decoder_architecture", False):
         heads = 1

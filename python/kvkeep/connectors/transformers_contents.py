@@ -33,15 +33,21 @@ class Contents:
         """Noted before each pass. The cache has fewer after a crop or an exception, and more after an unseen pass."""
 
     @staticmethod
-    def track(cache: DynamicCache, prompt: list[int], inputs: Mapping[str, Any] | None = None) -> None:
+    def track(cache: DynamicCache, model_type: str, prompt: list[int], inputs: Mapping[str, Any] | None = None) -> None:
         """Begins with a cache that holds a prefix of the prompt, and the media among `inputs`."""
         notes = {"ids": prompt[: cache.get_seq_length()], "prompt": prompt, "media": media_of(inputs or {})}
-        setattr(cache, _ATTRIBUTE, notes | {"had_media": False, "is_generating": False, "pass": None})
+        setattr(
+            cache, _ATTRIBUTE, notes | {"model": model_type, "had_media": False, "is_generating": False, "pass": None}
+        )
 
     @classmethod
     def among(cls, *arguments: object) -> Contents | None:
         """Finds the cache by its type, because releases name the argument differently."""
         return next((cls(a) for a in arguments if isinstance(a, DynamicCache) and hasattr(a, _ATTRIBUTE)), None)
+
+    def is_for(self, model: Any) -> bool:
+        """The language model within one that reads images has another type, and gets no token ids."""
+        return bool(model.config.model_type == self._notes["model"])
 
     @property
     def length(self) -> int:
@@ -57,7 +63,7 @@ class Contents:
         return _common(ids, self.ids[start : self.length])
 
     def name(self, ids: list[int]) -> int:
-        """As `matching`, but takes the caller's word for the tokens of passes that no hook has seen."""
+        """As `matching`, but takes the caller's word for the tokens of passes in compiled functions."""
         matching, length = self.matching(ids), self.length
         if not (matching == len(self.ids) < min(length, len(ids)) and self._rows == 1):
             return matching
@@ -150,7 +156,7 @@ class Contents:
     def _start_by_ids(self, fed: list[int], end: int) -> int:
         prompt = self._notes["prompt"]
         if self._notes["pass"] == (self.length, fed):
-            # The hook of the outer module has noted this pass, or it was interrupted.
+            # The call of the outer model has noted this pass, or it was interrupted.
             return self.length
         if self._notes["is_generating"]:
             return 0 if end < len(prompt) <= len(fed) else end
@@ -159,7 +165,8 @@ class Contents:
                 return 0
             if _common(fed, prompt[end:]) == min(len(fed), len(prompt) - end):
                 return end
-            if fed == prompt[: len(fed)]:
+            # Later, a generated token can equal the first one of the prompt.
+            if fed == prompt[: len(fed)] and (self._notes["pass"] is None or len(fed) >= _NO_COINCIDENCE):
                 return 0
         if _NO_COINCIDENCE <= end <= len(fed) and self.matching(fed) == end:
             raise Unsupported(

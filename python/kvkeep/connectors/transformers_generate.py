@@ -1,6 +1,6 @@
 """Fits a restored cache to the prompt and the options of `generate`.
 
-`generate` skips as many tokens as the cache holds without comparing them, so a forward hook never sees those. The
+`generate` skips as many tokens as the cache holds without comparing them, so a forward pass never sees those. The
 wrapper is on the class, because a cache can outlive its store, and a store need not know the model.
 """
 
@@ -15,8 +15,8 @@ from transformers import GenerationConfig, GenerationMixin
 from transformers.generation.utils import GenerateDecoderOnlyOutput
 
 from .transformers_contents import Contents, warn_once
-from .transformers_inputs import UNKNOWN, Inputs, has_media
-from .transformers_watcher import watcher_of_calls
+from .transformers_forward import inputs_of
+from .transformers_inputs import UNKNOWN, has_media
 
 _OMITTED = object()
 _OUTPUT = "cache" if "cache" in GenerateDecoderOnlyOutput.__annotations__ else "past_key_values"
@@ -33,9 +33,7 @@ def wrap_generate() -> None:
         if (contents := Contents.among(*kwargs.values())) is None:
             return original(self, *args, **kwargs)
         try:
-            # It keeps the hooks in place, even if the store is closed meanwhile.
-            generation = _Generation(self, contents, dict(zip(names, args)) | kwargs)
-            kwargs |= generation.prepare()
+            kwargs |= _Generation(self, contents, dict(zip(names, args)) | kwargs).prepare()
             output = original(self, *args, **{name: value for name, value in kwargs.items() if value is not _OMITTED})
             if isinstance(sequences := getattr(output, "sequences", output), torch.Tensor) and sequences.dim() == 2:
                 contents.name(sequences[0].tolist())
@@ -52,8 +50,7 @@ class _Generation:
     """One call of `generate` with a restored cache."""
 
     def __init__(self, model: Any, contents: Contents, arguments: dict[str, Any]):
-        self._model, self._contents, self._watcher = model, contents, watcher_of_calls(model)
-        self._rules = self._watcher.inputs if self._watcher else Inputs(model.config, model)
+        self._model, self._contents, self._rules = model, contents, inputs_of(model)
         # For None, transformers would also repeat a slow check of the model's configuration.
         given = arguments.pop("generation_config", None) or GenerationConfig()
         self._options = model._prepare_generation_config(given)[0]
@@ -96,8 +93,8 @@ class _Generation:
             # Here the option can change the result: gaps in the positions separate packed sequences, for example.
             warn_once("with use_cache=False, generate ignores its cache for guidance, padding or custom positions")
             tokens, changes = 0, {self._cache_name: _OMITTED}
-        elif tokens and may_feed_again and ("inputs_embeds" in inputs or not self._watcher):
-            warn_once("generate computes restored tokens again, because no hook can see whether it skips them")
+        elif tokens and may_feed_again and ("inputs_embeds" in inputs or not contents.is_for(self._model)):
+            warn_once("generate computes restored tokens again, because it is unknown whether it skips them")
             tokens = 0
         elif tokens < min(contents.length, given.shape[1] - 1):
             warn_once("a prompt of generate differs from the tokens in its cache, which is used up to the difference")
@@ -116,7 +113,7 @@ class _Generation:
             changes["prefill_chunk_size"] = None
         if (copies := max(options.num_beams or 1, options.num_return_sequences or 1)) > 1:
             contents.cache.batch_repeat_interleave(copies)
-        # For passes that no hook sees. Some releases leave the media out of a chunked prefill.
+        # For passes in a compiled function. Some releases leave the media out of a chunked prefill.
         is_foreseeable = "inputs_embeds" not in inputs and (is_plain or not self._chunk)
         contents.ids[:] = ids if is_foreseeable else [*ids[:tokens], UNKNOWN]
         return changes

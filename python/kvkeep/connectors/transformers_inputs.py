@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import inspect
 import re
+import weakref
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -68,7 +69,7 @@ class Inputs:
         self._placeholders = frozenset(v for name, v in settings if _PLACEHOLDER.fullmatch(name) and type(v) is int)
         self._has_encoder = any(_ENCODER.fullmatch(name) and value for name, value in settings)
         modules = model.modules() if model is not None else ()
-        self.positioned: list[Any] = [module for module in modules if "rope_deltas" in vars(module)]
+        self.positioned: weakref.WeakSet[Any] = weakref.WeakSet(m for m in modules if "rope_deltas" in vars(m))
         """Modules with M-RoPE. They remember by how much the images of the latest prompt shift all later positions."""
         if model is None and self._has_encoder and "mrope_section" in (getattr(text, "rope_parameters", None) or {}):
             raise Unsupported(f"{config.model_type} keeps positions outside its cache: pass the model itself")
@@ -188,6 +189,10 @@ class Inputs:
         if not self._placeholders or has_media(inputs):
             return False
         return not self._placeholders.isdisjoint(inputs["input_ids"].flatten().tolist())
+
+
+def by_name(module: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
+    return dict(zip(inspect.signature(module.forward).parameters, args)) | kwargs if args else kwargs
 
 
 def sliced(inputs: Mapping[str, Any], tokens: slice) -> dict[str, Any]:

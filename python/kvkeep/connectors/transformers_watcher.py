@@ -1,12 +1,11 @@
 """Notes on each cache of transformers how it was computed, because `save` is called later and cannot see that.
 
-Hooks on the model do this, fit restored caches to their passes, and time long prompts. They do not run in compiled
-code, where a cache keeps the origin that `restore` gave it.
+Hooks on the model do this, and time long prompts. They do not run in compiled code, where a cache keeps the origin
+that `restore` gave it.
 """
 
 from __future__ import annotations
 
-import inspect
 import itertools
 import logging
 import os
@@ -19,8 +18,7 @@ import torch
 from transformers import Cache, DynamicCache, PreTrainedConfig, PreTrainedModel
 
 from .speed import Speed
-from .transformers_contents import Contents
-from .transformers_inputs import UNKNOWN, Inputs, Unsupported, has_media
+from .transformers_inputs import UNKNOWN, Inputs, Unsupported, by_name, has_media
 from .transformers_state import State
 
 log = logging.getLogger("kvkeep.transformers")
@@ -29,7 +27,7 @@ CHANGED = "the model has changed since a cache was computed, or autocast was dif
 _ATTRIBUTE = "_kvkeep_origin"
 """Holds a plain tuple, so that it survives `copy.deepcopy` and `torch.save`."""
 _WATCHERS: weakref.WeakValueDictionary[int, Watcher] = weakref.WeakValueDictionary()
-"""By the id of each module with hooks. A copy of a model has the hooks too, but no watcher."""
+"""By the id of the module with the hooks. A copy of a model has the hooks too, but no watcher."""
 
 
 class Origin(NamedTuple):
@@ -74,11 +72,7 @@ class Watcher:
         hooked = inner if getattr(inner, "config", None) is model.config else model
         watcher = _WATCHERS.get(id(hooked))
         if watcher is None:
-            watcher = cls(model.config, model)
-            # Only the outer model knows which logits the caller reads.
-            for module in {model, hooked}:
-                _WATCHERS[id(module)] = watcher
-                weakref.finalize(watcher, module.register_forward_pre_hook(_fit, with_kwargs=True).remove)
+            watcher = _WATCHERS[id(hooked)] = cls(model.config, model)
             weakref.finalize(watcher, hooked.register_forward_pre_hook(_before, with_kwargs=True).remove)
             weakref.finalize(watcher, hooked.register_forward_hook(_after, with_kwargs=True).remove)
         return watcher
@@ -149,25 +143,10 @@ def mark(cache: Cache, origin: Origin) -> None:
     setattr(cache, _ATTRIBUTE, tuple(origin))
 
 
-def watcher_of_calls(model: torch.nn.Module) -> Watcher | None:
-    """Returns the watcher whose hooks run when the model is called, for as long as somebody holds it."""
-    return _WATCHERS.get(id(model)) if model._compiled_call_impl is None else None
-
-
-def _fit(module: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, Any] | None:
-    if torch.compiler.is_compiling() or (watcher := _WATCHERS.get(id(module))) is None:
-        return None
-    if (contents := Contents.among(*args, *kwargs.values())) is None:
-        return None
-    inputs = _named(module, args, kwargs)
-    fitted = contents.before_forward(inputs, watcher.inputs)
-    return None if fitted is inputs else ((), fitted)
-
-
 def _before(module: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
     if not torch.compiler.is_compiling() and (watcher := _WATCHERS.get(id(module))) is not None:
         try:
-            watcher.before_forward(_named(module, args, kwargs))
+            watcher.before_forward(by_name(module, args, kwargs))
         except Exception:
             # The model must keep working. The same error occurs after the pass, where it spoils the cache.
             log.debug("kvkeep: a forward pass could not be followed", exc_info=True)
@@ -180,11 +159,7 @@ def _after(module: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any
     caches = (each for each in itertools.chain(outputs, kwargs.values(), args) if isinstance(each, DynamicCache))
     if (cache := next(caches, None)) is not None:
         try:
-            watcher.after_forward(_named(module, args, kwargs), cache)
+            watcher.after_forward(by_name(module, args, kwargs), cache)
         except Exception as e:  # noqa: BLE001  (the model must keep working)
             why = f"a cache is not saved, because its forward pass could not be followed: {e!r}"
             mark(cache, Origin(b"", (), regular=0, why=why))
-
-
-def _named(module: torch.nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-    return dict(zip(inspect.signature(module.forward).parameters, args)) | kwargs if args else kwargs

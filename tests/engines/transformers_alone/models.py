@@ -68,19 +68,20 @@ REFUSED = {
     "hybrid": ("lfm2", _LLAMA | {"layer_types": ["conv", "full_attention"]}),
     "recurrent": ("mamba", _TINY),
     "dynamic rope": ("llama", _rope("dynamic", factor=2.0)),
-    "latent attention": ("deepseek_v3", _LLAMA | {"num_key_value_heads": 2, "q_lora_rank": 8, "kv_lora_rank": 8}),
 }
 """The constructor of a store must refuse these, so that no request fails later."""
+_LATENT = _LLAMA | {"num_key_value_heads": 2, "q_lora_rank": 8, "kv_lora_rank": 8}
+_KINDS = SUPPORTED | REFUSED | {"latent attention": ("deepseek_v3", _LATENT)}
 
 
 def reads_images(kind):
-    return "vision_config" in (SUPPORTED | REFUSED)[kind][1]
+    return "vision_config" in _KINDS[kind][1]
 
 
 @torch.no_grad()
 def build(kind, seed=1):
     """The weights are so large that the output depends on the whole KV cache."""
-    name, settings = (SUPPORTED | REFUSED)[kind]
+    name, settings = _KINDS[kind]
     auto = transformers.AutoModelForImageTextToText if reads_images(kind) else transformers.AutoModelForCausalLM
     torch.manual_seed(seed)
     model = auto.from_config(transformers.AutoConfig.for_model(name, **copy.deepcopy(settings)))

@@ -102,9 +102,6 @@ class _Sequence:
 
     def _call(self, request, chosen, image):
         is_pipeline, kind = "pipeline" in request.call, request.call
-        # Without the model, nobody sees the caller's own forward passes.
-        if kind.startswith("forward") and not self._sees_model:
-            request, kind, chosen = request._replace(batch=""), "forward the rest", {}
         # A caller that leaves out the cached tokens must not pad before them.
         if kind in _CONTINUING and request.batch:
             request = request._replace(batch="same length")

@@ -1,9 +1,11 @@
 //! The flags for llama-server.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::ValueHint;
 use clap::builder::NonEmptyStringValueParser;
+use kvkeep_input::units;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "llama.cpp")]
@@ -23,6 +25,14 @@ pub struct LlamaArgs {
     /// Relative difference of the probe up to which engines share a namespace
     #[arg(long, value_name = "FRACTION", default_value_t = 0.01, value_parser = tolerance)]
     pub probe_tolerance: f64,
+    /// Time after which a request gives up a lookup in KVKeep, and computes its prompt. Its other waits for KVKeep grow with it
+    #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = lookup_timeout)]
+    pub lookup_timeout: Duration,
+}
+
+fn lookup_timeout(text: &str) -> Result<Duration, &'static str> {
+    let range = Duration::from_millis(1)..=Duration::from_secs(60);
+    units::duration(text, None).ok().filter(|time| range.contains(time)).ok_or("the time must be 1ms to 60s")
 }
 
 fn tolerance(text: &str) -> Result<f64, &'static str> {

@@ -97,6 +97,17 @@ impl Content {
         self.checkpoints.drain(..self.checkpoints.len().saturating_sub(MAX_CHECKPOINTS));
     }
 
+    /// The same for a request that has not reported its batches.
+    pub fn infer_request(&mut self, cached: usize, length: usize, batch: usize, traits: &Traits) {
+        let starts =
+            [length, OPENING_TOKENS + batch, OPENING_TOKENS].map(|rest| length.saturating_sub(rest).max(cached));
+        self.infer_checkpoints(&starts, length, batch, traits);
+    }
+
+    pub fn may_have_checkpoint(&self, tokens: usize) -> bool {
+        self.places.iter().any(|place| place.contains(&tokens))
+    }
+
     pub fn add_places(&mut self, places: impl Iterator<Item = RangeInclusive<usize>>) {
         self.places.extend(places);
         self.places.sort_by_key(|place| (*place.end(), *place.start()));
@@ -156,7 +167,7 @@ impl Content {
                 return Some(Reuse::exactly(common));
             }
             // Older builds abort if a prompt ends exactly at a recurrent state.
-            let is_at_a_state = matching == length || self.places.iter().any(|place| place.contains(&matching));
+            let is_at_a_state = matching == length || self.may_have_checkpoint(matching);
             let may_abort = matching > common && is_at_a_state && traits.checkpoints != Checkpoints::Visible;
             let index = self.checkpoints.iter().rposition(|checkpoint| checkpoint.tokens <= common);
             return (!may_abort).then(|| from_checkpoint(index, |checkpoint| checkpoint.tokens));
@@ -183,7 +194,8 @@ impl Content {
         }
         let fits = |each: &&Checkpoint| each.newest <= matching && reaches_back(each);
         let least = match self.checkpoints.iter().rfind(fits) {
-            Some(checkpoint) if checkpoint.is_incomplete => return None,
+            // For a prompt that ends within a checkpoint, the engine goes back one token further than its cells allow.
+            Some(checkpoint) if checkpoint.is_incomplete || checkpoint.newest > common.max(size) => return None,
             checkpoint => checkpoint.map_or(0, |checkpoint| checkpoint.newest.min(common)),
         };
         Some(Reuse { least, most: if may_be_covered { common } else { least } })

@@ -131,6 +131,17 @@ impl Folder {
         self.lock_file_of(&format!("{}{slot}", self.scope))
     }
 
+    /// Notes the scales of adapters in a process of the engine. Returns whether no gateway has seen it with any others.
+    pub fn note_scales(&self, process: &str, scales: u128) -> io::Result<bool> {
+        let (file, nonce) = (self.lock_file_of(&format!("{}adapters", self.scope))?, number_of(&[process.as_bytes()]));
+        let noted = file.read().filter(|record| record.nonce == nonce);
+        let owner = Some(scales).filter(|_| noted.is_none_or(|record| record.owner == Some(scales)));
+        if noted.is_none_or(|record| record.owner != owner) {
+            file.write(Record { owner, nonce, digest: 0, spoiled_from: None })?;
+        }
+        Ok(owner.is_some())
+    }
+
     fn lock_file_of(&self, slot: &str) -> io::Result<LockFile> {
         let path = self.path()?.join(format!(".kvkeep-{slot}.lock"));
         File::options().read(true).write(true).create(true).truncate(false).open(path).map(LockFile)

@@ -48,13 +48,13 @@ pub struct Identity {
 }
 
 /// Fails if a cache cannot be right for this engine. It changes no slot.
-pub async fn check_engine(server: &Server, props: &Props) -> Result<()> {
+pub fn check_engine(props: &Props, has_adapters: bool) -> Result<()> {
     ensure!(
         props.identify_process(),
         "the engine has no random media marker, by which the gateway notices a restart: update it, or unset LLAMA_MEDIA_MARKER"
     );
     // Their scales can change at any moment, and no slot file records them.
-    ensure!(!server.has_adapters().await?, "the engine has LoRA adapters: merge them into the model");
+    ensure!(!has_adapters, "the engine has LoRA adapters: merge them into the model");
     Ok(())
 }
 

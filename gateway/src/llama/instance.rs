@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use anyhow::{Result, anyhow};
 use parking_lot::Mutex;
+use serde_json::Value;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::adapters::scales_of;
 use super::content::common_length;
-use super::folder::Folder;
+use super::folder::{Folder, number_of};
 use super::identity::{Identity, Probe, check_engine};
 use super::ledger::Ledger;
 use super::namespaces::Binding;
@@ -35,6 +37,7 @@ const BATCH_TOKENS: usize = 512;
 const SHORTFALL_TOKENS: usize = 128;
 /// Without slot files, tenants have no cache for this long after another client has used the engine.
 const STRANGER_PAUSE: Duration = Duration::from_secs(60);
+const EXAMINED: &str = "examined the engine";
 const NO_IDENTITY: &str = "the engine runs without a persistent cache";
 
 /// `None` during the first attempt.
@@ -59,6 +62,7 @@ pub struct Instance {
     stranger_at: Mutex<Option<Instant>>,
     identified: watch::Sender<Identified>,
     is_probing: AtomicBool,
+    has_adapters: AtomicBool,
     bindings: Mutex<Vec<Arc<Binding>>>,
 }
 
@@ -82,6 +86,7 @@ impl Instance {
             stranger_at: Mutex::default(),
             identified: watch::Sender::new(None),
             is_probing: AtomicBool::new(false),
+            has_adapters: AtomicBool::new(false),
             bindings: Mutex::default(),
         });
         tokio::spawn(instance.replaced.clone().run_until_cancelled_owned(Arc::clone(&instance).identify()));
@@ -101,6 +106,7 @@ impl Instance {
                 Err(error) => {
                     self.shared.warnings.warn(NO_IDENTITY, &error);
                     self.identified.send_replace(Some(Err(Arc::new(error))));
+                    tracing::debug!("{EXAMINED} {}", self.props.marker);
                 }
             }
             tokio::time::sleep(pause).await;
@@ -125,6 +131,7 @@ impl Instance {
         {
             binding.store(false).await;
         }
+        tracing::debug!("{EXAMINED} {}", self.props.marker);
     }
 
     /// `files` keeps their first known state, which is the closest to what the engine has loaded.
@@ -135,12 +142,11 @@ impl Instance {
             None if args.weights_id.is_some() || !folder.exists() => Ok(files.insert(Weights::default())),
             None => Weights::find(&props.model_path).map(|found| files.insert(found)),
         };
-        let checked = async {
-            let files = found?;
+        let scales = self.scales(None).await;
+        let checked = found.and_then(|files| {
             files.check()?;
-            check_engine(server, props).await.map(|()| files.clone())
-        };
-        let checked = checked.await;
+            check_engine(props, scales?.is_some()).map(|()| files.clone())
+        });
         let admitted = |traits: &Traits| match (traits.obstacle.as_deref(), &checked) {
             (Some(error), _) | (None, Err(error)) => Err(anyhow!("{error:#}")),
             (None, Ok(files)) => Ok(files),
@@ -194,6 +200,27 @@ impl Instance {
         self.requested.notify_waiters();
         self.replaced.run_until_cancelled(self.tried_at()).await;
         self.traits.lock().clone()
+    }
+
+    /// Returns the number under which a request owns slots. Other scales of adapters count as another tenant.
+    pub async fn owner(&self, tenant: &Tenant, adapters: Option<&Value>) -> Result<u128> {
+        let scales = if self.has_adapters.load(Ordering::Relaxed) { self.scales(adapters).await? } else { None };
+        let owner = owner_of(tenant);
+        Ok(scales.map_or(owner, |scales| number_of(&[&owner.to_le_bytes(), &scales.to_le_bytes()])))
+    }
+
+    /// `None`: the engine has no adapters.
+    async fn scales(&self, requested: Option<&Value>) -> Result<Option<u128>> {
+        let adapters = self.server.adapters().await?;
+        if adapters.is_empty() {
+            return Ok(None);
+        }
+        self.has_adapters.store(true, Ordering::Relaxed);
+        let scales = scales_of(&adapters, requested);
+        if !self.folder.note_scales(&self.props.marker, scales).unwrap_or(false) {
+            self.table.note_several_owners();
+        }
+        Ok(Some(scales))
     }
 
     /// Whether the engine may have prompts of another tenant.
@@ -261,7 +288,7 @@ impl Instance {
             return Some(Arc::clone(binding));
         }
         let Shared { args, warnings, .. } = &*self.shared;
-        let binding = Arc::new(Binding::new(Arc::clone(tenant), identity, args.probe_tolerance, Arc::clone(warnings)));
+        let binding = Arc::new(Binding::new(Arc::clone(tenant), identity, args, Arc::clone(warnings)));
         bindings.push(Arc::clone(&binding));
         Some(binding)
     }

@@ -10,12 +10,17 @@ use super::content::{Content, common_length};
 const MAX_ENTRIES: usize = 1024;
 const MAX_TOKENS: usize = 4 << 20;
 
-#[derive(Clone)]
-pub struct Remembered {
+struct Remembered {
     owner: u128,
-    pub content: Content,
+    content: Content,
     /// Cancelled once KVKeep has the content, or will not get it.
-    pub storing: CancellationToken,
+    storing: CancellationToken,
+}
+
+impl Remembered {
+    fn shared(&self, prompt: &[u32]) -> usize {
+        common_length(&self.content.tokens, prompt).min(self.content.spoiled_from.unwrap_or(usize::MAX))
+    }
 }
 
 #[derive(Default)]
@@ -51,13 +56,20 @@ impl Ledger {
     }
 
     /// Returns the owner's newest content among those that share most tokens with a prompt, and their number.
-    pub fn closest(&self, owner: u128, prompt: &[u32]) -> Option<(usize, Remembered)> {
-        let shared =
-            |content: &Content| common_length(&content.tokens, prompt).min(content.spoiled_from.unwrap_or(usize::MAX));
+    pub fn closest(&self, owner: u128, prompt: &[u32]) -> Option<(usize, Content)> {
         let entries = self.0.lock();
         let own = entries.iter().rev().filter(|entry| entry.owner == owner);
-        let best = own.map(|entry| (shared(&entry.content), entry)).max_by_key(|(shared, _)| *shared);
-        best.map(|(shared, entry)| (shared, entry.clone()))
+        let best = own.map(|entry| (entry.shared(prompt), entry)).max_by_key(|(shared, _)| *shared);
+        best.map(|(shared, entry)| (shared, entry.content.clone()))
+    }
+
+    /// Waits for the saves of the owner's contents that share more than `beyond` tokens with a prompt.
+    pub async fn stored(&self, owner: u128, prompt: &[u32], beyond: usize) {
+        let matters = |it: &&Remembered| it.owner == owner && !it.storing.is_cancelled() && it.shared(prompt) > beyond;
+        let open: Vec<_> = self.0.lock().iter().filter(matters).map(|entry| entry.storing.clone()).collect();
+        for storing in open {
+            storing.cancelled().await;
+        }
     }
 
     pub fn any(&self, matches: impl Fn(&Content) -> bool) -> bool {

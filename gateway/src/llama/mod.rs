@@ -5,6 +5,7 @@
 //! end     the engine saves the slot ──> free the slot ──> put the new blocks ──> save the session
 //! ```
 
+mod adapters;
 mod args;
 mod content;
 mod folder;
@@ -199,6 +200,8 @@ impl Slots {
         let tokens = prompt::tokens_of(&instance.server, body, route.ends_with("/chat/completions"));
         let (traits, tokens) = tokio::join!(instance.traits(), tokens);
         let traits = traits.unwrap_or_default();
+        let owner = instance.owner(&turn.tenant, body.get("lora")).await;
+        let owner = owner.inspect_err(|error| self.pass_blindly(body, error)).ok()?;
         let (prompt, opening, guide) = match tokens {
             // The engine refuses the request.
             Tokens::Whole(ids) if ids.len() >= instance.props.context => Default::default(),
@@ -219,10 +222,9 @@ impl Slots {
             self.make_way().await;
             return None;
         }
+        let declines_cache = body.get("cache_prompt") == Some(&false.into());
         let (first, slot) =
-            Seating { instance: &instance, traits: &traits, owner: owner_of(&turn.tenant), prompt: &guide }
-                .take()
-                .await;
+            Seating { instance: &instance, traits: &traits, owner, prompt: &guide, declines_cache }.take().await;
         body.insert("id_slot".to_owned(), slot.id.into());
         // In a unified KV cache, the next request would empty this slot unless the engine has begun with it.
         let launch = (traits.unified_slots > 1).then_some((first, instance.server.clone(), slot.id));

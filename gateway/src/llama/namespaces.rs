@@ -9,6 +9,7 @@ use kvkeep_client::Call;
 use kvkeep_client::identity::{Claim, MAX_STEM_BYTES, ProbeDistance};
 use parking_lot::Mutex;
 
+use super::args::LlamaArgs;
 use super::identity::Identity;
 use super::store::{Store, layout_of};
 use super::warnings::Warnings;
@@ -21,8 +22,8 @@ const LATE_FACTOR: f64 = 3.0;
 const MAX_VARIANTS: u8 = 8;
 /// Limit for all calls of one choice.
 const CHOICE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A request waits this long for a choice, which then continues in the background.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// A request waits as long for a choice as for so many lookups. The choice then continues in the background.
+const PATIENCE_LOOKUPS: u32 = 2;
 pub const NO_STORE: &str = "prompts are computed without KVKeep";
 
 /// The namespace of one tenant for one identity.
@@ -30,6 +31,7 @@ pub struct Binding {
     pub tenant: Arc<Tenant>,
     identity: Arc<Identity>,
     tolerance: f64,
+    lookup_timeout: Duration,
     warnings: Arc<Warnings>,
     store: Mutex<Option<Arc<Store>>>,
     choosing: Arc<tokio::sync::Mutex<()>>,
@@ -38,9 +40,18 @@ pub struct Binding {
 }
 
 impl Binding {
-    pub fn new(tenant: Arc<Tenant>, identity: Arc<Identity>, tolerance: f64, warnings: Arc<Warnings>) -> Self {
+    pub fn new(tenant: Arc<Tenant>, identity: Arc<Identity>, args: &LlamaArgs, warnings: Arc<Warnings>) -> Self {
         let (store, choosing, has_failed) = Default::default();
-        Self { tenant, identity, tolerance, warnings, store, choosing, has_failed }
+        Self {
+            tenant,
+            identity,
+            tolerance: args.probe_tolerance,
+            lookup_timeout: args.lookup_timeout,
+            warnings,
+            store,
+            choosing,
+            has_failed,
+        }
     }
 
     fn current(&self) -> Option<Arc<Store>> {
@@ -51,8 +62,9 @@ impl Binding {
     pub async fn store(self: &Arc<Self>, server_answers: bool) -> Option<Arc<Store>> {
         if self.current().is_none() && (server_answers || !self.has_failed.load(Ordering::Relaxed)) {
             self.start_choice();
-            if tokio::time::timeout(PATIENCE, self.choosing.lock()).await.is_err() {
-                self.fail(&anyhow::anyhow!("KVKeep has not answered within {PATIENCE:?}"));
+            let patience = PATIENCE_LOOKUPS * self.lookup_timeout;
+            if tokio::time::timeout(patience, self.choosing.lock()).await.is_err() {
+                self.fail(&anyhow::anyhow!("KVKeep has not answered within {patience:?}"));
             }
         }
         self.current()
@@ -79,8 +91,9 @@ impl Binding {
         let Ok(choosing) = Arc::clone(&self.choosing).try_lock_owned() else { return };
         let this = Arc::clone(self);
         tokio::spawn(async move {
-            let choice = tokio::time::timeout(CHOICE_TIMEOUT, this.choose()).await;
-            match choice.with_context(|| format!("KVKeep has not answered within {CHOICE_TIMEOUT:?}")).flatten() {
+            let limit = CHOICE_TIMEOUT.max(PATIENCE_LOOKUPS * this.lookup_timeout);
+            let choice = tokio::time::timeout(limit, this.choose()).await;
+            match choice.with_context(|| format!("KVKeep has not answered within {limit:?}")).flatten() {
                 Ok(store) => {
                     *this.store.lock() = Some(Arc::new(store));
                     this.has_failed.store(false, Ordering::Relaxed);
@@ -113,7 +126,7 @@ impl Binding {
                 let late = late.map(|late| format!(", and by {late:.4} at late positions")).unwrap_or_default();
                 let tenant = tenant.name.as_deref();
                 tracing::info!(tenant, "the KV cache is in namespace {name}, whose probe differs by {early:.4}{late}");
-                return Ok(Store::new(namespace, Arc::clone(identity), &chosen.owner));
+                return Ok(Store::new(namespace, Arc::clone(identity), &chosen.owner, self.lookup_timeout));
             };
             let near = length.map(|length| format!(" near position {length}")).unwrap_or_default();
             let cause = anyhow::anyhow!(

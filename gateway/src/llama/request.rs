@@ -15,17 +15,17 @@ use super::keys::BLOCK_TOKENS;
 use super::namespaces::Binding;
 use super::prompt::question_starts;
 use super::server::Prefill;
-use super::stops::{Itinerary, Landmarks, STATE_EVERY};
+use super::stops::{BRANCH_MARGIN, Itinerary, Landmarks, STATE_EVERY};
 use super::store::{Found, Store};
 use super::table::Reservation;
 use super::traits::{Checkpoints, Traits};
 use super::usage::Usage;
 use crate::turn::Turn;
 
-/// Loading may take this much longer than the probe suggests for computing, since later tokens are slower.
-const LOAD_GRACE: Duration = Duration::from_secs(2);
+/// Loading may take so many times the limit of a lookup longer than the probe suggests for computing, since later tokens are slower.
+const LOAD_GRACE: u32 = 4;
 /// The same for the wait until an earlier request is stored.
-const STORE_GRACE: Duration = Duration::from_secs(1);
+const STORE_GRACE: u32 = 2;
 /// A low estimate for a restore, which replaces the whole slot even if it adds only a few tokens.
 const RESTORE_BYTES_PER_SECOND: f64 = 500e6;
 /// A restore that is estimated to take less is always worth it.
@@ -56,8 +56,8 @@ pub enum Occasion {
 
 /// The stay of a request in a slot.
 pub struct Visit {
-    pub request: Arc<Request>,
     pub slot: Reservation,
+    pub request: Arc<Request>,
     pub usage: Usage,
     pub occasion: Occasion,
     /// What the engine takes from the slot at its next call.
@@ -77,13 +77,24 @@ impl Request {
         Call { info, compute_us_per_token: token_time as u32, ..Call::default() }
     }
 
+    fn lookups(&self, count: u32) -> Duration {
+        count * self.instance.shared.args.lookup_timeout
+    }
+
     pub fn warn(&self, consequence: &'static str, cause: &anyhow::Error) {
         self.instance.shared.warnings.warn(consequence, cause);
     }
 }
 
+impl Drop for Request {
+    fn drop(&mut self) {
+        tracing::debug!("a request and its saves have ended");
+    }
+}
+
 impl Visit {
     pub fn new(request: Request, slot: Reservation) -> Self {
+        tracing::debug!(slot = slot.id, "a request has taken a slot");
         let (usage, reuse, stored, marks) = Default::default();
         Self { request: Arc::new(request), slot, usage, occasion: Occasion::Unfinished, reuse, stored, marks }
     }
@@ -158,17 +169,19 @@ impl Visit {
         // The engine must compute the last token, to get its logits.
         let reusable = &request.prompt[..request.prompt.len() - 1];
         let closest = request.instance.ledger.closest(self.slot.owner, reusable);
-        let branch = closest.as_ref().map_or(0, |(shared, _)| *shared).max(common);
+        let watched = closest.as_ref().map_or(0, |(shared, _)| *shared);
+        let branch = watched.max(common);
         let closest = closest.filter(|(shared, _)| *shared > self.reuse.least).map(|(_, closest)| closest);
         // After a restart of KVKeep or the loss of a block, a second lookup finds what is left.
         for attempt in 0..2 {
-            let store = binding.store(false).await.filter(|_| attempt == 0 || began.elapsed() < LOAD_GRACE)?;
-            if let Some(closest) = &closest {
-                let gain = branch.saturating_sub(self.reuse.least);
-                let patience = store.compute_time(gain) + if gain < BLOCK_TOKENS { NEGLIGIBLE } else { STORE_GRACE };
-                let _ = tokio::time::timeout(patience, closest.storing.cancelled()).await;
-            }
-            let neighbour = closest.as_ref().map_or(&[][..], |closest| &closest.content.tokens);
+            let store =
+                binding.store(false).await.filter(|_| attempt == 0 || began.elapsed() < request.lookups(LOAD_GRACE))?;
+            let gain = branch.saturating_sub(self.reuse.least);
+            let patience =
+                store.compute_time(gain) + if gain < BLOCK_TOKENS { NEGLIGIBLE } else { request.lookups(STORE_GRACE) };
+            let saves = request.instance.ledger.stored(self.slot.owner, reusable, self.reuse.least);
+            let _ = tokio::time::timeout(patience, saves).await;
+            let neighbour = closest.as_ref().map_or(&[][..], |closest| &closest.tokens);
             let found = match store.find(reusable, neighbour, &request.call()).await {
                 _ if !store.is_current() => continue,
                 Ok(found) => found,
@@ -180,21 +193,32 @@ impl Visit {
             if let Some(cause) = &found.refusal {
                 request.warn("a stored KV cache is computed again", cause);
             }
-            if self.is_worth(&store, found.tokens)
+            if self.is_worth(&store, found.tokens, branch)
                 && let Err(error) = self.restore(&store, &found).await
             {
                 request.warn("a stored KV cache was not restored", &error);
                 continue;
             }
             self.stored = self.stored.max(found.tokens);
-            return Some(Landmarks { stored: self.stored, blocks: found.blocks, branch, ..Landmarks::default() });
+            return Some(Landmarks {
+                stored: self.stored,
+                blocks: found.blocks,
+                branch,
+                watched,
+                ..Landmarks::default()
+            });
         }
         None
     }
 
-    fn is_worth(&self, store: &Store, stored: usize) -> bool {
+    fn is_worth(&self, store: &Store, stored: usize, branch: usize) -> bool {
         let (Request { traits, prompt, .. }, Reuse { least, most }) = (&*self.request, self.reuse);
-        let margin = if traits.has_state() && least > 0 && !self.keeps_checkpoints(stored) { BLOCK_TOKENS } else { 0 };
+        // A restore that drops checkpoints is left out as long as the hit stays within a block of what is known.
+        let margin = match traits.has_state() && least > 0 && !self.keeps_checkpoints(stored) {
+            true if branch < least + BLOCK_TOKENS => BLOCK_TOKENS,
+            true => BLOCK_TOKENS - BRANCH_MARGIN,
+            false => 0,
+        };
         let seconds = (stored * store.identity.geometry.token_bytes()) as f64 / RESTORE_BYTES_PER_SECOND;
         let is_faster = seconds < (store.compute_time(stored.saturating_sub(least)) + NEGLIGIBLE).as_secs_f64();
         let is_other = least == 0 || (stored > least + 1 && !self.slot.known.content.is_similar(prompt));
@@ -205,27 +229,44 @@ impl Visit {
     fn keeps_checkpoints(&self, restored: usize) -> bool {
         let (Request { traits, prompt, .. }, content) = (&*self.request, &self.slot.known.content);
         let common = common_length(&content.tokens, prompt);
-        traits.checkpoints == Checkpoints::Hidden && (restored < common || (common > 0 && common == content.length()))
+        let is_on_path = restored < common || (restored == common && !content.may_have_checkpoint(common + 1));
+        traits.checkpoints == Checkpoints::Hidden && common > 0 && (is_on_path || common == content.length())
+    }
+
+    /// Keeps as much as possible of the hit that a restore is about to replace, since a later prompt can branch before the restored state.
+    async fn salvage(&mut self, store: &Store, restored: usize) -> Result<()> {
+        let request = Arc::clone(&self.request);
+        let (Request { instance, traits, prompt, .. }, content) = (&*request, &self.slot.known.content);
+        let (hit, common) = (self.reuse.least, common_length(&content.tokens, prompt));
+        let opening = &prompt[..=hit];
+        let loses_window = traits.window.is_some()
+            && (BLOCK_TOKENS..content.length().min(restored - 1)).contains(&hit)
+            && self.cut().is_none()
+            && content.reuse(opening, traits).is_some_and(|reuse| reuse.least == hit)
+            && store.find(opening, &[], &request.call().uncounted()).await?.tokens < hit;
+        let loses_checkpoints =
+            traits.checkpoints == Checkpoints::Hidden && hit > 0 && hit == common && !self.keeps_checkpoints(restored);
+        if loses_window || loses_checkpoints {
+            // This token drops only the checkpoints of the other branch.
+            self.compute(hit + 1, None).await?;
+        }
+        if loses_window {
+            self.marks.push(hit);
+            self.save(instance.shared.saves.enter()).await;
+        }
+        Ok(())
     }
 
     async fn restore(&mut self, store: &Store, found: &Found) -> Result<()> {
         let request = Arc::clone(&self.request);
         let (Request { instance, traits, prompt, .. }, id) = (&*request, self.slot.id);
         let (server, tokens) = (&instance.server, &prompt[..found.tokens]);
-        let limit = store.compute_time(found.tokens - self.reuse.least) + LOAD_GRACE;
+        let limit = store.compute_time(found.tokens - self.reuse.least) + request.lookups(LOAD_GRACE);
         self.slot.check_exclusive()?;
         let (name, call) = (instance.folder.new_name(id), request.call().within(limit));
         let loaded = tokio::time::timeout(limit, store.load(tokens, found, name.create()?, &call)).await;
         loaded.with_context(|| format!("{} tokens were not loaded within {limit:?}", found.tokens))??;
-        let common = common_length(&self.slot.known.content.tokens, prompt);
-        if traits.checkpoints == Checkpoints::Hidden
-            && common > 0
-            && self.reuse.least == common
-            && !self.keeps_checkpoints(found.tokens)
-        {
-            // This token drops only the checkpoints of the other branch.
-            self.compute(common + 1, None).await?;
-        }
+        self.salvage(store, found.tokens).await?;
         let kept =
             self.keeps_checkpoints(found.tokens).then(|| self.slot.known.content.continued(tokens, found.tokens));
         // If this request ends before the confirmation, the slot may have the KV cache of other weights.

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 use kvkeep_client::ErrorKind::Refused;
@@ -148,8 +148,7 @@ impl Visit {
                 content.add_places([least..=end.max(least)].into_iter());
                 if self.usage.cached.is_some() || self.reuse.least == most {
                     let batch = instance.batch_tokens.load(Ordering::Relaxed);
-                    let starts = [most, end.saturating_sub(batch).max(most), end.max(most)];
-                    content.infer_checkpoints(&starts, end + OPENING_TOKENS, batch, traits);
+                    content.infer_request(most, end + OPENING_TOKENS, batch, traits);
                 } else {
                     content.obscure_below = end;
                 }
@@ -167,6 +166,9 @@ impl Visit {
                 generated.filter(|count| seen + count < context).map_or(context, |count| count.saturating_sub(1));
             (Content { tokens: prompt[..seen].into(), unseen, ..Content::default() }, None)
         };
+        if is_finished || saved.is_some() {
+            self.slot.known.used_at = Some(Instant::now());
+        }
         self.slot.claim(content);
         (self.slot.known.task, self.slot.known.is_confirmed) = (task, true);
         Ok(saved)

@@ -1,6 +1,7 @@
 //! Chooses the slot of a request as the engine would, and learns from the engine what it contains.
 
-use std::time::Instant;
+use std::cmp::Reverse;
+use std::sync::atomic::Ordering;
 
 use anyhow::Result;
 use tokio::sync::OwnedMutexGuard;
@@ -11,17 +12,21 @@ use super::format::state::Dissection;
 use super::identity::saved_file;
 use super::instance::Instance;
 use super::server::SlotStatus;
-use super::table::Reservation;
+use super::table::{Knowledge, Reservation};
 use super::traits::{Files, Swaps, Traits};
 
 /// As in the engine, a slot is preferred if it has more than this fraction of the prompt.
 const SIMILAR_FRACTION: usize = 10;
+/// The engine takes a content from its prompt cache only if the prompt keeps this fraction of it, and more tokens than of the slot.
+const RECALLED_FRACTION: usize = 4;
 
 pub struct Seating<'a> {
     pub instance: &'a Instance,
     pub traits: &'a Traits,
     pub owner: u128,
     pub prompt: &'a [u32],
+    /// The request gains nothing from a similar slot, so it spares that if another one is empty.
+    pub declines_cache: bool,
 }
 
 /// Has the engine write a slot. `None`: it is empty.
@@ -60,13 +65,19 @@ impl Seating<'_> {
             }
             best = self.choose(&mut slots, known, named.is_none()).await;
         }
-        slots[best].known.used_at = Some(Instant::now());
-        (first, slots.swap_remove(best))
+        let chosen = slots.swap_remove(best);
+        if traits.unified_slots > 1 && traits.window.is_some_and(|window| !window.is_trimmed) {
+            // The request can take the cells before the windows of the other slots, which only their files show.
+            slots.iter_mut().for_each(|slot| slot.known.is_confirmed = false);
+        }
+        (first, chosen)
     }
 
     /// Whether the length of a slot is evidence enough that this content has stayed.
     fn would_show_swap(&self, content: &Content) -> bool {
-        let is_twin = |other: &Content| other.length() == content.length() && other.tokens != content.tokens;
+        let least = (common_length(&content.tokens, self.prompt) + 1).max(content.length() / RECALLED_FRACTION);
+        let is_twin =
+            |other: &Content| other.length() == content.length() && common_length(&other.tokens, self.prompt) >= least;
         !self.instance.fears_swaps(self.traits, self.prompt) && !self.instance.ledger.any(is_twin)
     }
 
@@ -78,11 +89,14 @@ impl Seating<'_> {
             statuses.get(slot.id).is_some_and(|now| now.task != slot.known.task || now.length.is_some_and(differs))
         };
         let rank = |slot: &Reservation| {
-            let common = common_length(&slot.known.content.tokens, if slot.is_own() { self.prompt } else { known });
-            match common * SIMILAR_FRACTION > self.prompt.len() {
-                true => (usize::MAX - common, !slot.is_own(), None, None, slot.id),
-                false => (usize::MAX, true, slot.known.task, slot.known.used_at, usize::MAX - slot.id),
+            let Knowledge { content, task, used_at, .. } = &slot.known;
+            let common = common_length(&content.tokens, if slot.is_own() { self.prompt } else { known });
+            let is_spared = self.declines_cache && content.length() > 0;
+            if common * SIMILAR_FRACTION <= self.prompt.len() {
+                return (is_spared, Reverse((0, false, None)), *task, *used_at, usize::MAX - slot.id);
             }
+            let checkpoint = content.checkpoints.iter().map(|each| each.tokens).filter(|at| *at <= common).max();
+            (is_spared, Reverse((common, slot.is_own(), checkpoint)), None, None, slot.id)
         };
         let mut open: Vec<_> = (0..slots.len()).collect();
         loop {
@@ -121,7 +135,11 @@ impl Seating<'_> {
         match saved {
             Ok(None) => slot.disown(),
             Ok(Some(saved)) => {
-                let (owner, content) = self.recognize(slot, &saved, was_used);
+                let (owner, mut content) = self.recognize(slot, &saved, was_used);
+                let generated = status.and_then(|status| status.generated).filter(|count| was_used && *count > 0);
+                if let Some(generated) = generated.filter(|_| traits.hides_checkpoints()) {
+                    self.retrace(&mut content, &saved.file.tokens, generated);
+                }
                 slot.assign(owner, content.showing(&saved, traits));
                 // Closing the file frees its pages, which takes a while.
                 spawn_blocking(move || drop(saved));
@@ -135,6 +153,18 @@ impl Seating<'_> {
             }
         }
         slot.known.is_confirmed = true;
+    }
+
+    /// Infers the hidden checkpoints of a request that the gateway has not watched, from the length of its answer.
+    fn retrace(&self, content: &mut Content, tokens: &[u32], generated: usize) {
+        let Self { instance, traits, owner, .. } = *self;
+        let prompt = &tokens[..(tokens.len() + 1).saturating_sub(generated)];
+        let (_, former) = instance.ledger.closest(owner, prompt).unwrap_or_default();
+        let cached = former.reuse(prompt, traits).unwrap_or_default().most;
+        let mut likely = former.continued(tokens, cached);
+        likely.infer_request(cached, prompt.len(), instance.batch_tokens.load(Ordering::Relaxed), traits);
+        // The slot stays worth a try even if none of them fits.
+        (content.checkpoints, content.obscure_below) = (likely.checkpoints, likely.obscure_below.max(1));
     }
 
     /// Returns who may reuse what the engine has shown, and what is known of its past.

@@ -18,7 +18,7 @@ const MAX_SLOTS: u64 = 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Props {
     /// Each process of the engine draws another one, unless `LLAMA_MEDIA_MARKER` is set.
-    marker: String,
+    pub marker: String,
     /// The name by which a router knows the model.
     pub alias: String,
     pub model_path: String,
@@ -138,8 +138,8 @@ impl Server {
         Props::of(&within("/props", Duration::MAX, call).await?)
     }
 
-    pub async fn has_adapters(&self) -> Result<bool> {
-        Ok(self.get("/lora-adapters").await? != json!([]))
+    pub async fn adapters(&self) -> Result<Vec<Value>> {
+        Ok(serde_json::from_value(self.get("/lora-adapters").await?)?)
     }
 
     /// Returns the token ids that the engine will compute for the body of a Chat Completion.

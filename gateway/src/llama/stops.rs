@@ -3,13 +3,16 @@
 use std::collections::BTreeMap;
 
 use super::content::{CHECKPOINT_SPACING, Content, OPENING_TOKENS, Reuse, common_length};
+use super::format::state::Checkpoint;
 use super::keys::BLOCK_TOKENS;
 use super::traits::{Checkpoints, Traits};
 
 /// A stop delays the answer, so where no prompt has branched yet, it must lie this many tokens after the former state.
 pub const STATE_EVERY: usize = 256;
 /// Two questions can begin with the same words, so the state for a third one lies this many tokens before their branch.
-const BRANCH_MARGIN: usize = 24;
+pub const BRANCH_MARGIN: usize = 24;
+/// The text of a message begins at most this many tokens after the checkpoint that the engine makes for it.
+const ROLE_TOKENS: usize = 8;
 
 /// Positions in a prompt.
 #[derive(Clone, Copy, Default)]
@@ -20,6 +23,8 @@ pub struct Landmarks {
     pub blocks: usize,
     /// Where it leaves the closest prompt that the engine has had.
     pub branch: usize,
+    /// The same among the prompts whose slots the gateway has saved.
+    pub watched: usize,
     /// The texts of the first and the last question.
     pub questions: [usize; 2],
     /// One batch before its end.
@@ -46,7 +51,12 @@ impl Itinerary {
         // A stop must not make the engine return to an earlier checkpoint.
         let can_stop = |length: usize| {
             let is_as_good = |there: Reuse| there.most + 1 >= reuse.most;
+            // A window that has resumed from a checkpoint continues only beyond it.
+            let ends_at_checkpoint = unfilled > 0
+                && length == reuse.least + 1
+                && content.checkpoints.iter().any(|checkpoint| checkpoint.tokens == length);
             (unfilled + 1..prompt.len()).contains(&length)
+                && !ends_at_checkpoint
                 && (length > common || content.reuse(&prompt[..length], traits).is_some_and(is_as_good))
         };
         let is_free = |length: usize| length > reuse.most && can_stop(length);
@@ -71,7 +81,8 @@ impl Itinerary {
                 Some(window) if !window.is_trimmed => (mark, Some(reuse.most + 1)),
                 Some(_) if reuse.most == common => {
                     plan.marks.push(mark);
-                    (common, Some(common))
+                    // So short a batch begins with a checkpoint. Without one, the last token is computed again.
+                    (common, Some(if is_visible { common + 2 } else { common }))
                 }
                 _ if is_visible => (branch.min(reuse.most + 1), None),
                 _ => (reuse.most + 1, Some(reuse.most + 1).filter(|stop| *stop <= branch)),
@@ -80,27 +91,39 @@ impl Itinerary {
             plan.stops.extend(stop.filter(|stop| can_stop(*stop)).map(|stop| (stop, true)));
             former = mark;
         }
+        // The slot may still have the state of a branch that another request has passed.
+        plan.marks
+            .extend(Some(at.watched).filter(|mark| (at.stored + BLOCK_TOKENS..at.branch.min(end)).contains(mark)));
+        // The checkpoints of stops can displace the one from which the engine resumes.
+        if is_visible && !plan.stops.is_empty() && reuse.most < common {
+            plan.marks.push(reuse.most + usize::from(traits.window.is_some()));
+        }
         for mark in [at.questions[0].min(end), end] {
             let distance = mark.saturating_sub(if mark < former { at.stored } else { former });
             let is_due = mark == end && distance + OPENING_TOKENS >= BLOCK_TOKENS;
             // The engine makes checkpoints at both, if it computes them as a part of the client's request.
             let needs_stop = !is_visible || plan.stops.range(mark..).next().is_some();
+            let hides_states = traits.hides_checkpoints() && traits.window.is_none();
             // The checkpoint of a stop just before it would keep the engine from making one here.
             let is_crowded = mark == end
-                && traits.hides_checkpoints()
-                && traits.window.is_none()
+                && hides_states
                 && plan.stops.keys().any(|stop| stop + CHECKPOINT_SPACING >= mark + OPENING_TOKENS);
-            if needs_stop && (distance >= STATE_EVERY || is_crowded || (is_due && branch >= end)) && is_free(mark) {
+            // No later stop may fall on a hidden checkpoint, so the gateway must see the batches between which one is made.
+            let is_split = hides_states && at.last_batch > reuse.most + OPENING_TOKENS;
+            let is_worth = is_due && (branch >= end || end >= at.stored + STATE_EVERY || is_split);
+            if needs_stop && (distance >= STATE_EVERY || is_crowded || is_worth) && is_free(mark) {
                 plan.stops.insert(mark, true);
                 former = former.max(mark);
             }
             plan.marks.extend((is_due || distance >= STATE_EVERY).then_some(mark));
         }
         // These stops leave the checkpoints that the engine would have made without the others.
-        let last_stop = plan.stops.keys().max().filter(|_| traits.checkpoints != Checkpoints::None);
-        let limit = last_stop.map_or(0, |stop| stop + OPENING_TOKENS);
-        for length in at.questions.into_iter().filter(|_| is_visible).chain([at.last_batch]) {
-            if length < limit && is_free(length) {
+        let last_stop = plan.stops.keys().max().copied().filter(|_| traits.checkpoints != Checkpoints::None);
+        let questions = at.questions.into_iter().filter(|_| is_visible).map(|length| (length, ROLE_TOKENS));
+        for (length, lead) in questions.chain([(at.last_batch, OPENING_TOKENS)]) {
+            let limit = last_stop.map_or(0, |stop| stop + lead);
+            let is_kept = |each: &Checkpoint| (length.saturating_sub(lead)..=reuse.most + 1).contains(&each.tokens);
+            if length < limit && is_free(length) && !content.checkpoints.iter().any(is_kept) {
                 plan.stops.entry(length).or_insert(false);
             } else if (BLOCK_TOKENS..limit.min(unfilled + 1)).contains(&length) && is_free(unfilled + OPENING_TOKENS) {
                 plan.stops.insert(unfilled + OPENING_TOKENS, true);

@@ -32,9 +32,8 @@ use super::keys::{BLOCK_TOKENS, Keys};
 /// The least size of a piece, and the least limit of any part, which leaves room for the header of an end.
 const PIECE_BYTES: usize = 1 << 20;
 const MIN_PART_BYTES: usize = 1024;
-const LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
-/// The search for a state begins no lookup after this time.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
+/// The search for a state begins no lookup after so many times the limit of one.
+const SEARCH_LOOKUPS: u32 = 4;
 const MAY_BE_SPOILED: &str = "KVKeep 0.3 has stored it, which could store wrong results of this build with --swa-full";
 
 fn part_bytes(geometry: &Geometry) -> usize {
@@ -97,27 +96,28 @@ pub struct Store {
     /// The root of KVKeep 0.3, if it let this build compute from cut windows. Nothing is added there.
     doubtful_root: Option<String>,
     server_epoch: u64,
-}
-
-/// The call's own deadline would look like a miss.
-async fn in_time<T>(lookup: impl Future<Output = Result<T>>) -> Result<T> {
-    let found = tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await;
-    found.with_context(|| format!("KVKeep has not answered within {LOOKUP_TIMEOUT:?}"))?
-}
-
-/// A server waits for other nodes for at most 3/4 of a call's time.
-fn for_lookup(call: &Call) -> Call {
-    call.clone().within(LOOKUP_TIMEOUT * 6 / 5)
+    lookup_timeout: Duration,
 }
 
 impl Store {
-    pub fn new(namespace: Namespace, identity: Arc<Identity>, owner: &str) -> Self {
+    pub fn new(namespace: Namespace, identity: Arc<Identity>, owner: &str, lookup_timeout: Duration) -> Self {
         let (server_epoch, max_bytes) = (namespace.client().server_epoch(), part_bytes(&identity.geometry));
         let (root, doubtful_root) = match identity.traits.window.is_some_and(|window| window.is_trimmed) {
             true => (format!("{owner}/2"), Some(owner.to_owned())),
             false => (owner.to_owned(), None),
         };
-        Self { identity, parts: Parts { namespace, max_bytes }, root, doubtful_root, server_epoch }
+        Self { identity, parts: Parts { namespace, max_bytes }, root, doubtful_root, server_epoch, lookup_timeout }
+    }
+
+    /// The call's own deadline would look like a miss.
+    async fn in_time<T>(&self, lookup: impl Future<Output = Result<T>>) -> Result<T> {
+        let found = tokio::time::timeout(self.lookup_timeout, lookup).await;
+        found.with_context(|| format!("KVKeep has not answered within {:?} (--lookup-timeout)", self.lookup_timeout))?
+    }
+
+    /// A server waits for other nodes for at most 3/4 of a call's time.
+    fn for_lookup(&self, call: &Call) -> Call {
+        call.clone().within(self.lookup_timeout * 6 / 5)
     }
 
     pub fn namespace(&self) -> &Namespace {
@@ -152,7 +152,9 @@ impl Store {
             let block = keys.blocks.get(shared / BLOCK_TOKENS).cloned();
             let tail = block.map_or_else(|| Tail::End(keys.end(neighbour.len())), Tail::Block);
             let (Tail::End(key) | Tail::Block(key)) = &tail;
-            if in_time(self.parts.count_stored(std::slice::from_ref(key), &for_lookup(&aside(call)))).await? > 0 {
+            if self.in_time(self.parts.count_stored(std::slice::from_ref(key), &self.for_lookup(&aside(call)))).await?
+                > 0
+            {
                 (found.tokens, found.tail) = (shared, Some(tail));
             }
         }
@@ -161,17 +163,17 @@ impl Store {
 
     async fn find_under(&self, root: &str, tokens: &[u32], beyond: usize, call: &Call) -> Result<Found> {
         let (keys, began) = (Keys::new(root, tokens), Instant::now());
-        let blocks = in_time(self.parts.count_stored(&keys.blocks, &for_lookup(call))).await? * BLOCK_TOKENS;
+        let blocks = self.in_time(self.parts.count_stored(&keys.blocks, &self.for_lookup(call))).await? * BLOCK_TOKENS;
         let usable = if self.identity.geometry.has_state { 0 } else { blocks };
         // Less than a block is not worth a lookup.
         let shortest = BLOCK_TOKENS.max(usable.max(beyond) + 1);
         let lengths: Vec<_> = (shortest..=tokens.len().min(blocks + BLOCK_TOKENS - 1)).rev().collect();
         for lengths in lengths.chunks(QUERIES_PER_LOOKUP) {
-            if began.elapsed() > SEARCH_TIMEOUT {
+            if began.elapsed() > SEARCH_LOOKUPS * self.lookup_timeout {
                 break;
             }
             let mut ends: Vec<_> = lengths.iter().map(|length| keys.end(*length)).collect();
-            let stored = in_time(self.parts.which_stored(&ends, &for_lookup(&aside(call)))).await?;
+            let stored = self.in_time(self.parts.which_stored(&ends, &self.for_lookup(&aside(call)))).await?;
             if let Some(index) = stored.iter().position(|is_stored| *is_stored) {
                 let tail = Some(Tail::End(ends.swap_remove(index)));
                 return Ok(Found { tokens: lengths[index], blocks, tail, ..Found::default() });

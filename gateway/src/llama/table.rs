@@ -106,11 +106,15 @@ impl Table {
                 known = Knowledge { record, ..Knowledge::default() };
             }
             if record.and_then(|record| record.owner).is_some_and(|other| other != owner) {
-                self.has_several_owners.store(true, Ordering::Relaxed);
+                self.note_several_owners();
             }
             Reservation { table: Arc::clone(self), id, owner, access, known }
         };
         idle.into_iter().map(hand_out).collect()
+    }
+
+    pub fn note_several_owners(&self) {
+        self.has_several_owners.store(true, Ordering::Relaxed);
     }
 
     /// Gateways without tokens are separate tenants too, if their credentials differ.

@@ -15,8 +15,8 @@ use super::table::Reservation;
 use super::traits::{Checkpoints, Files, Swaps, Traits, Window};
 
 const SAMPLE_TOKENS: usize = 22;
-/// Shows batches of up to 128 tokens. Larger ones show when the gateway computes a prompt ahead.
-const BATCH_SAMPLE_TOKENS: usize = 136;
+/// Shows batches of up to 256 tokens. Larger ones show when the gateway computes a prompt ahead.
+const BATCH_SAMPLE_TOKENS: usize = 264;
 /// The sizes between which a window is looked for by doubling. Larger ones are stored as the engine saves them.
 const WINDOWS: (usize, usize) = (128, 16384);
 const DISPLACED: &str = "another request has displaced the gateway's trial";
@@ -145,9 +145,9 @@ impl Trial<'_> {
             let is_cut_blindly = self.cached(&[tokens[0], tokens[1], 128]).await? == 2;
             traits.window = Some(Window { is_trimmed: files.states.is_always_trimmed(), size: None, is_cut_blindly });
         }
-        if traits.checkpoints == Checkpoints::Hidden && self.props.context > BATCH_SAMPLE_TOKENS + 1 {
-            traits.batch_tokens =
-                self.server.prefill(self.slot.id, &random_tokens(BATCH_SAMPLE_TOKENS), &watched).await?.batch_tokens();
+        if traits.checkpoints == Checkpoints::Hidden {
+            let tokens = random_tokens(BATCH_SAMPLE_TOKENS.min(self.props.context.saturating_sub(2)));
+            traits.batch_tokens = self.server.prefill(self.slot.id, &tokens, &watched).await?.batch_tokens();
         }
         Ok(())
     }

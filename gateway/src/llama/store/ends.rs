@@ -75,6 +75,11 @@ pub struct Source {
     pub checkpoint: Option<usize>,
 }
 
+/// Such a window has all cells to which the next token attends, but the engine must not resume it one token early.
+fn lacks_one_cell(traits: &Traits, cells: usize) -> bool {
+    traits.window.is_some_and(|window| window.is_trimmed && window.size == Some(cells + 1))
+}
+
 impl Source {
     /// Returns the last state that a file has at or before `mark`.
     pub fn near(mark: usize, saved: &Dissection, traits: &Traits) -> Option<Self> {
@@ -87,8 +92,12 @@ impl Source {
         let checkpoints = if traits.checkpoints == Checkpoints::Visible { &saved.checkpoints[..] } else { &[] };
         let has_all_cells = |state: &State| traits.window.is_some() && state.first == 0 && state.tokens >= mark;
         let index = checkpoints.iter().position(|(_, state)| has_all_cells(state));
-        let index =
-            index.or_else(|| checkpoints.iter().rposition(|(each, _)| each.tokens <= mark && !each.is_incomplete))?;
+        let has_window = |state: &State| lacks_one_cell(traits, state.tokens - state.first);
+        let earlier = checkpoints
+            .iter()
+            .enumerate()
+            .filter(|(_, (each, state))| each.tokens <= mark && (!each.is_incomplete || has_window(state)));
+        let index = index.or_else(|| Some(earlier.max_by_key(|(_, (_, state))| (state.tokens, state.size()))?.0))?;
         Some(Self { tokens: mark.min(checkpoints[index].0.tokens), checkpoint: Some(index) })
     }
 
@@ -129,7 +138,7 @@ impl Ends<'_> {
     /// Returns the members of a stored end. If one is missing, it removes the end, which would otherwise hide earlier ones.
     async fn complete(&self, header: Header, length: usize) -> Result<Members> {
         let members = self.members(header, length);
-        if self.parts.which_stored(&members.all(), &aside(self.call)).await?.contains(&false) {
+        if self.parts.is_any_lost(&members.all(), &aside(self.call)).await? {
             self.parts.namespace.remove(&[vec![members.end], members.order, members.state].concat(), self.call).await?;
             bail!("a part of the state after {length} tokens was evicted");
         }
@@ -168,7 +177,9 @@ impl Ends<'_> {
         ensure!(first < length && head.len() == (length - first - (end - start)) * width, WRONG);
         let tail = head.split_off((start - first) * width);
         // The engine continues a window only if it has one more cell, although no token attends to that.
-        let is_padded = first > 1 && self.traits.window.is_some_and(|it| it.is_trimmed || it.size.is_some());
+        let is_padded = first > 1
+            && !lacks_one_cell(self.traits, length - first)
+            && self.traits.window.is_some_and(|it| it.is_trimmed || it.size.is_some());
         let window = Arc::new(self.files.states.add_window(&file, first - usize::from(is_padded))?);
         let (target, state) = (Arc::clone(&file), Arc::clone(&window));
         let write = move |index: usize, slices: Vec<Bytes>| {

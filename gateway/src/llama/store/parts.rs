@@ -23,30 +23,39 @@ impl Parts {
     }
 
     pub async fn which_stored(&self, keys: &[Bytes], call: &Call) -> Result<Vec<bool>> {
-        let mut stored = Vec::new();
+        Ok(self.look_up_each(keys, call).await?.iter().map(|found| found.prefix_blocks > 0).collect())
+    }
+
+    /// Whether a part is certainly gone. A node that answers late may still have it.
+    pub async fn is_any_lost(&self, keys: &[Bytes], call: &Call) -> Result<bool> {
+        let is_lost = |found: &CachedPrefix| found.prefix_blocks == 0 && found.reason != Some(MissReason::Late);
+        Ok(self.look_up_each(keys, call).await?.iter().any(is_lost))
+    }
+
+    async fn look_up_each(&self, keys: &[Bytes], call: &Call) -> Result<Vec<CachedPrefix>> {
+        let mut found = Vec::new();
         for keys in keys.chunks(QUERIES_PER_LOOKUP) {
             let queries: Vec<_> = keys.iter().map(|key| LookupQuery::of(vec![key.clone()])).collect();
-            stored.extend(self.look_up(&queries, call).await?.into_iter().map(|count| count > 0));
+            found.extend(self.look_up(&queries, call).await?);
         }
-        Ok(stored)
+        Ok(found)
     }
 
     pub async fn count_stored(&self, keys: &[Bytes], call: &Call) -> Result<usize> {
         if keys.is_empty() {
             return Ok(0);
         }
-        Ok(self.look_up(&[LookupQuery::of(keys.to_vec())], call).await?[0])
+        Ok(self.look_up(&[LookupQuery::of(keys.to_vec())], call).await?[0].prefix_blocks as usize)
     }
 
-    /// Returns the number of stored blocks of each query.
-    async fn look_up(&self, queries: &[LookupQuery], call: &Call) -> Result<Vec<usize>> {
-        let count = |found: kvkeep_client::Result<CachedPrefix>| {
+    async fn look_up(&self, queries: &[LookupQuery], call: &Call) -> Result<Vec<CachedPrefix>> {
+        let checked = |found: kvkeep_client::Result<CachedPrefix>| {
             let found = found?;
             // The SDK reports a server that does not answer as a miss. `Late` can also mean another node.
             ensure!(found.reason != Some(MissReason::Unreachable), "KVKeep is unreachable");
-            Ok(found.prefix_blocks as usize)
+            Ok(found)
         };
-        self.namespace.lookup_many(queries, call).await?.into_iter().map(count).collect()
+        self.namespace.lookup_many(queries, call).await?.into_iter().map(checked).collect()
     }
 
     pub async fn get(&self, keys: &[Bytes], call: &Call) -> Result<Vec<Bytes>> {

@@ -194,10 +194,12 @@ def miss(options):
         return templating + post(f"{stack.engine.url}/tokenize", {"content": json.loads(lines[0])["prompt"]})[0]
 
     with tempfile.TemporaryDirectory() as folder, Stack(write_model(Path(folder, "tiny.gguf")), ENGINE_FLAGS) as stack:
+        # After a request to its own engine, the gateway would have to read the slot.
+        other = stack.enter_context(programs.LlamaServer(*ENGINE_FLAGS, model=stack.engine.model))
         stack.wait_for_log(CONNECTED)
         times = {"alone": [], "tokenization": [], "gateway": [], "next": []}
         for seed in range(0, 60 * options.rounds, 3):
-            times["alone"].append(overhead(f"{stack.engine.url}/v1", seed))
+            times["alone"].append(overhead(f"{other.url}/v1", seed))
             time.sleep(0.02)
             times["tokenization"].append(tokenization(seed))
             time.sleep(0.02)

@@ -1,8 +1,14 @@
 """The tests of a module share `server` and `gateway`, which is in front of the scripted `engine`."""
 
 import pytest
-from programs import Gateway, Server
+from llama_stack import PATIENT, Stack
+from programs import Gateway, LlamaServer, Server
 from scripted_engine import ScriptedEngine
+
+# Benchmarks keep the defaults.
+Stack.patience = PATIENT
+# These only save work at the engine's start, and threads that spin.
+LlamaServer.economy = {"LLAMA_ARG_FIT": "off", "MKL_NUM_THREADS": 1, "OMP_NUM_THREADS": 1, "OMP_WAIT_POLICY": "passive"}
 
 
 @pytest.fixture(scope="module")

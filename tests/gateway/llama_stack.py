@@ -10,6 +10,8 @@ from programs import DIRECT, LLAMA_BUILD, Gateway, LlamaServer, Server, eventual
 
 ONE_SLOT = ("--parallel", "1", "--ctx-size", "2048")
 ANSWER_TOKENS = 12
+# A busy machine must not cost a hit.
+PATIENT = ("--lookup-timeout", "20s")
 
 
 class Answer(NamedTuple):
@@ -64,6 +66,8 @@ def computed_by(engine):
 
 
 class Stack(contextlib.ExitStack):
+    patience = ()
+
     def __init__(self, model, engine_flags=ONE_SLOT, gateway_flags=(), server_flags=(), build=LLAMA_BUILD, **sizes):
         super().__init__()
         with contextlib.ExitStack() as started:
@@ -78,6 +82,7 @@ class Stack(contextlib.ExitStack):
 
     def add_gateway(self, *flags, endpoint=None):
         flags = flags if "--slot-dir" in flags else ("--slot-dir", self.engine.slot_dir, *flags)
+        flags = flags if "--lookup-timeout" in flags else (*flags, *self.patience)
         environment = {"XDG_CACHE_HOME": str(self.server.folder / "cache")}
         gateway = Gateway(self.engine.url, endpoint or self.server.endpoint, *flags, environment=environment)
         return self.enter_context(gateway)

@@ -97,9 +97,11 @@ class Gateway(Program):
 class LlamaServer(Program):
     """llama.cpp's server, with its slot files in `slot_dir`."""
 
+    economy = ()
+
     def __init__(self, *flags, model=None, threads=1, build=LLAMA_BUILD):
         self.model, self.threads, self.build = model or llama("model"), threads, build
-        super().__init__(flags)
+        super().__init__(flags, self.economy)
 
     @property
     def url(self):

@@ -168,6 +168,8 @@ def test_an_engine_continues_a_conversation_from_another_node_of_a_cluster(tmp_p
     (tmp_path / "secret").write_text(text(5, 64).encode().hex())
     (tmp_path / "secret").chmod(0o600)
     flags = ["--node-secret", tmp_path / "secret", "--nodes-listen", "{host}:7073", "--node-name"]
+    (tmp_path / "config").write_text("[cluster]\nlookup_timeout_ms = 10000\n")
+    flags = ["--config", tmp_path / "config", *flags]
     with (
         Stack(write_model(tmp_path / "model.gguf", "hybrid"), server_flags=[*flags, "a"]) as stack,
         Server(*flags, "b", "--join", f"{stack.server.host}:7073") as other,

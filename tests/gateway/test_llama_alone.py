@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 from llama_alone import api, flags, rules
+from llama_alone.cases import CASES
 from llama_alone.client import Reply, call
 from llama_alone.comparison import compare
 from llama_alone.engine import Engine, listed_flags, supported_flags, write_files
 from llama_alone.generator import KINDS, Generator
 from llama_alone.turns import Turn
-from programs import llama
+from programs import LLAMA_BUILD, llama
 from testbed.seeds import seeds
 from testbed.sequences import check
 
@@ -29,6 +30,11 @@ def files(tmp_path_factory):
 @pytest.mark.parametrize("seed", seeds(24))
 def test_a_random_sequence_is_served_as_well_as_by_the_engine_alone(files, seed):
     check(seed, *Generator(seed, supported_flags()).sequence(), functools.partial(compare, files, Counter()))
+
+
+@pytest.mark.parametrize("name", CASES[LLAMA_BUILD])
+def test_a_rare_sequence_is_served_as_well_as_by_the_engine_alone(files, name):
+    compare(files, Counter(), *CASES[LLAMA_BUILD][name])
 
 
 @pytest.mark.parametrize("kind", KINDS)

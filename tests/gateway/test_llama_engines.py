@@ -1,7 +1,7 @@
 """Engines that sleep, have a draft model, or route to several models."""
 
 import pytest
-from llama_stack import ONE_SLOT, Stack, ask, continued, opening, text
+from llama_stack import ONE_SLOT, PATIENT, Stack, ask, continued, opening, text
 from programs import Gateway, LlamaServer, Server, eventually, http
 from tiny_models import write_adapter, write_model
 
@@ -76,7 +76,7 @@ def test_each_model_of_a_router_keeps_its_cache_through_swaps(tmp_path):
     with (
         Server() as server,
         Router(*ONE_SLOT, "--models-max", "1", model=tmp_path, build="oldest") as router,
-        Gateway(router.url, server.endpoint, "--slot-dir", router.slot_dir) as gateway,
+        Gateway(router.url, server.endpoint, "--slot-dir", router.slot_dir, *PATIENT) as gateway,
     ):
         assert http(f"{gateway.url}/chat/completions", {"model": "absent", "messages": QUESTION})[0] == 400
         assert router.loaded() == []

@@ -147,6 +147,26 @@ def test_a_reply_with_far_fewer_hits_than_expected_is_counted(plain):
         assert f"the engine has reused 0 of {first.slot_tokens} tokens (case 1 " in warning
 
 
+def test_a_miss_waits_for_no_slot_file(plain):
+    with Stack(plain) as stack:
+        actions = []
+        Relay.insert(stack).before = lambda action, name: "probe" in (name or "") or actions.append(action)
+        stack.gateway.start()
+        for seed in range(4):
+            ask(stack.gateway, opening(text(seed, 200), "Why?"))
+        stack.stop_gateway()
+        assert actions.count("save") == 4
+
+
+def test_a_lookup_is_given_up_after_its_timeout(plain):
+    with Stack(plain, gateway_flags=["--lookup-timeout", "70ms"]) as stack:
+        stack.wait_for_log(CONNECTED)
+        stack.server.pause()
+        ask(stack.gateway, QUESTION)
+        # On a busy machine, the wait for the namespace has already ended, which is twice as long.
+        assert any(f"has not answered within {time}ms" in stack.gateway.log() for time in (70, 140))
+
+
 def test_weights_that_change_under_a_running_engine_end_its_cache(plain, tmp_path):
     with Stack(plain) as stack:
         stack.wait_for_log(CONNECTED)
@@ -253,7 +273,7 @@ def test_tenants_share_neither_blocks_nor_slots_even_through_two_gateways(plain,
 @pytest.mark.parametrize("failure", [signal.SIGKILL, signal.SIGSTOP])
 def test_without_kvkeep_the_engine_keeps_its_own_cache_until_it_is_back(plain, failure):
     other = opening(text(2, 500), "Why?")
-    with Stack(plain) as stack:
+    with Stack(plain, gateway_flags=["--lookup-timeout", "3s"]) as stack:
         stack.wait_for_log(CONNECTED)
         stack.server.process.send_signal(failure)
         ask(stack.gateway, opening("Be brief.", text(3, 100)))

@@ -25,9 +25,13 @@ def call(program, path, body=None, key=ENGINE_KEY):
             text = reply.read().decode()
     except (OSError, HTTPException) as error:
         return NO_REPLY, [{"error": repr(error)}]
+    return reply.status, events_of(text)
+
+
+def events_of(text):
     if text.startswith(("{", "[")):
-        return reply.status, json.loads(text if text[0] == "[" else f"[{text}]")
-    return reply.status, [json.loads(line[6:]) for line in text.split("\n") if line.startswith("data: {")]
+        return json.loads(text if text[0] == "[" else f"[{text}]")
+    return [json.loads(line[6:]) for line in text.split("\n") if line.startswith("data: {")]
 
 
 @dataclass

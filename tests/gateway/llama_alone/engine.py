@@ -54,6 +54,8 @@ class Engine(Process):
         self.files, self.settings, self.host = files, settings, own_host()
         self.url, self.slot_dir = f"http://{self.host}:{PORT}", self.temporary_folder(in_memory=True)
         self.kind = settings.get("kind", "plain")
+        self.scales = None
+        """Those of the adapters, if a client has changed them."""
         self.hours = self.log_file.with_name("hours")
         self.environment = {"LD_PRELOAD": files / "clock.so", "SKIPPED_HOURS": self.hours}
         self.environment |= {"LLAMA_CACHE": self.temporary_folder(), "MKL_NUM_THREADS": 1, "OMP_NUM_THREADS": 1}
@@ -81,6 +83,7 @@ class Engine(Process):
 
     def restart_with(self, change):
         self.settings = {name: value for name, value in (self.settings | change).items() if value is not None}
+        self.scales = None
         self.restart()
 
     def states(self):
@@ -101,6 +104,12 @@ class Engine(Process):
     def send(self, path, body):
         """Returns when the request has had its effect."""
         status, events = call(self, path, body)
+        if path.startswith("/slots/0"):
+            # The two sides number their slots differently, because the probe has taken one.
+            for slot in "123":
+                call(self, path.replace("0", slot), body)
+        if path == "/lora-adapters" and status == 200:
+            self.scales = body
         if path == "/models/unload" and status == 200:
             eventually(lambda: self.states()[body["model"]] == "unloaded", every=0.1)
         return status, events

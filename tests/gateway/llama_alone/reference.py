@@ -39,6 +39,9 @@ def run_alone(files, settings, steps):
                 asked = [ask(each) for each in step.get("asks", [step]) if "id" in each]
                 if any(turn.alone.status == NO_REPLY for turn in asked):
                     print("the engine alone has crashed:", engine.log()[-1000:])
+                    # It may crash at any generation, and then also at the gateway's trial.
+                    while done and not any(turn.alone.generated for turn in done[-1][1]):
+                        done.pop()
                     engine.restart()
                     break
                 if step["do"] == "sleep":

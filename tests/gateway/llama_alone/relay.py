@@ -6,7 +6,6 @@ import re
 import select
 import socket
 import threading
-import time
 from dataclasses import dataclass
 
 from testbed import own_host
@@ -39,7 +38,7 @@ class Relay:
     def __init__(self, host, port):
         self.target, self.listener = (host, port), socket.create_server((own_host(), 0))
         self.url = "http://{}:{}".format(*self.listener.getsockname())
-        self.exchanges, self.last_use = [], 0
+        self.exchanges = []
         self.gate = threading.Lock()
         """Whoever holds it delays the requests that give the engine a task."""
         self.stall_after, self.has_stalled = None, False
@@ -59,7 +58,6 @@ class Relay:
             for each in (gateway, engine):
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := (source := select.select([gateway, engine], [], [])[0][0]).recv(1 << 16):
-                self.last_use = time.monotonic()
                 if source is gateway:
                     if not exchange or exchange.reply:
                         exchange, limit = Exchange(), self.stall_after
@@ -68,10 +66,12 @@ class Relay:
                     exchange.request += data
                     engine.sendall(data)
                     continue
-                sent = len(exchange.reply)
                 exchange.reply += data
-                if limit is not None and exchange.is_forwarded and len(exchange.reply) > limit:
-                    gateway.sendall(exchange.reply[sent:limit])
+                if limit is not None and exchange.is_forwarded:
+                    # The engine finishes, so that its slot does not depend on when it notices the cancellation.
+                    while data := engine.recv(1 << 16):
+                        exchange.reply += data
+                    gateway.sendall(exchange.reply[: min(limit, exchange.reply.rfind(b"data: {"))])
                     self.has_stalled = True
                     gateway.recv(1)
                     break
@@ -79,9 +79,8 @@ class Relay:
         if exchange:
             exchange.is_closed = True
 
-    def is_quiet(self, seconds):
-        is_answered = all(each.reply or each.is_closed for each in self.exchanges)
-        return is_answered and time.monotonic() > self.last_use + seconds
+    def is_idle(self):
+        return all(each.reply or each.is_closed for each in self.exchanges)
 
     def close(self):
         self.listener.shutdown(socket.SHUT_RDWR)

@@ -22,7 +22,7 @@ def shared(*prompts):
 
 def tolerance(turn):
     """Returns how far other batches move a log probability by rounding, which flash attention does in 16 bits."""
-    if turn.model.startswith(("hybrid", "recurrent")):
+    if is_recurrent(turn):
         return 0.02
     is_exact = turn.settings.get("--flash-attn") == "off" and not {"q8_0", "bf16"} & set(flags.words(turn.settings))
     return 0.04 if is_exact else 0.12
@@ -42,8 +42,8 @@ def distance(choice, right):
     return max(changes)
 
 
-def is_right(reply, turn, reference=None):
-    """Tokens may differ from the reference, by default those without a cache, only if rounding has tipped the choice."""
+def is_right(reply, turn):
+    """Tokens may differ from those without a cache only if rounding has tipped the choice."""
     limit = tolerance(turn)
     is_greedy = "temperature" not in turn.options and not flags.SAMPLING.keys() & turn.settings
 
@@ -58,7 +58,7 @@ def is_right(reply, turn, reference=None):
         is_clear = is_greedy and likeliest and likeliest[-1] - likeliest[-2] > 2 * limit
         return choice.text == right.text or not is_clear
 
-    expected = (reference or turn.uncached).choices
+    expected = turn.uncached.choices
     return reply.choices.keys() == expected.keys() and all(agrees(reply.choices[i], expected[i]) for i in expected)
 
 
@@ -70,8 +70,10 @@ def is_storable(turn):
         and turn.behind.status == 200
         and not unfit & turn.settings.keys()
         and turn.options.get("cache_prompt", "--no-cache-prompt" not in turn.settings)
-        # The engine does not say which slots hold such a request, or how much of it.
-        and not (turn.is_multiple or turn.is_cancelled)
+        # The engine does not say which slots hold such a request.
+        and not turn.is_multiple
+        # In a unified KV cache, it empties a slot as soon as another request begins.
+        and not turn.was_displaced
         # A shifted context is not the KV cache of its tokens.
         and not turn.is_shifted
     )
@@ -94,18 +96,22 @@ def longest(turn, earlier):
     return max(prefixes, default=0)
 
 
+def is_recurrent(turn):
+    return turn.model.startswith(("hybrid", "recurrent"))
+
+
 def has_state(turn):
     return not turn.model.startswith(("plain", "mrope"))
 
 
-def may_swap_unseen(turn):
+def may_swap_unseen(turn, is_private):
     """Tells whether the engine could load another tenant's prompt, or a window that it has cut, from its RAM.
 
     Only a slot file reveals that, and there is none between the prompts of a list, or with images.
     """
     if IS_OLDEST:
-        return {"tenants", "--mmproj"} <= turn.settings.keys()
-    return ("tenants" in turn.settings or cuts_windows(turn)) and (turn.has_image or turn.step.get("form") == "list")
+        return is_private and "--mmproj" in turn.settings
+    return (is_private or cuts_windows(turn)) and (turn.has_image or turn.step.get("form") == "list")
 
 
 def cuts_windows(turn):
@@ -120,7 +126,8 @@ class Judge:
         """The turns since the engine has started, and the tokens that KVKeep has saved them."""
 
     def observe(self, step, turns):
-        precedes_probe = not any(each.generates for each in self.in_engine + turns)
+        is_unused = not any(each.generates for each in self.in_engine)
+        precedes_probe = is_unused and any(turn.may_precede_probe for turn in turns)
         if step["do"] == "restart engine":
             self.in_engine, self.saved = [], 0
         elif step["do"] in ("ask together", "restart gateway") or precedes_probe:
@@ -129,11 +136,9 @@ class Judge:
             self.incomparable.update(self.in_engine, turns)
         for turn in turns:
             self.check_answer(turn)
-        if len(turns) == 1 and turn.generates and not turn.is_cancelled and turn.behind.status == 200:
+        if len(turns) == 1 and turn.generates and turn.behind.status == 200:
             self.check_work(turn)
             self.check_hit(turn)
-        # The engine does not report what it has computed for a cancelled request.
-        self.saved += sum(turn.alone.computed for turn in turns if turn.is_cancelled)
         self.earlier += turns
         self.in_engine += turns
 
@@ -147,12 +152,10 @@ class Judge:
         self.counts[f"{turn.route} {'served' if alone.status == 200 else 'refused'}"] += 1
         is_as_good = ours.status in (200, alone.status) or alone.status >= 500
         self.require(is_as_good, "fails", turn, f"{ours.status} instead of {alone.status}: {ours.error}")
-        if turn.is_direct or turn.is_cancelled or {ours.status, turn.uncached.status} != {200}:
+        if turn.is_direct or {ours.status, turn.uncached.status} != {200}:
             return
-        # The engine keeps its slots when a client changes the scale of an adapter.
-        is_as_alone = flags.ADAPTERS & turn.settings.keys() and is_right(ours, turn, alone)
         details = f"with {ours.cached} cached, {ours.choices} instead of {turn.uncached.choices}"
-        self.require(is_as_alone or is_right(ours, turn), "wrong tokens", turn, details)
+        self.require(is_right(ours, turn), "wrong tokens", turn, details)
         self.counts["answers tipped by rounding"] += ours.text != turn.uncached.text
         if alone.embedding:
             change = math.dist(ours.embedding, alone.embedding) / math.hypot(*alone.embedding)
@@ -160,7 +163,7 @@ class Judge:
 
     def check_hit(self, turn):
         ours = turn.behind
-        is_true = set(ours.claims.values()) == {ours.cached}
+        is_true = turn.is_cancelled or set(ours.claims.values()) == {ours.cached}
         self.require(is_true, "untrue cached_tokens", turn, f"{ours.claims}, but {ours.computed} were computed")
         if "tenants" in turn.settings:
             known = longest(turn, [each for each in self.earlier if each.tenant in (turn.tenant, "direct")])
@@ -172,22 +175,27 @@ class Judge:
         """The engine's hit counts if it is right, on a prefix that both sides have had, and not from another tenant."""
         hit = turn.alone.cached
         own = [each for each in self.in_engine if each.tenant == turn.tenant and each not in self.incomparable]
-        # How much of its answer a cancelled request leaves in the slot is a matter of timing.
-        own = [each for each in own if not each.is_cancelled or hit <= len(each.prompt)]
+        # The engine also reuses what it has computed with other scales of its adapters.
+        own = [each for each in own if each.scales == turn.scales]
         # A slot with an image does not reveal its tokens.
         own = [each for each in own if turn.has_image or not each.has_image]
-        if "tenants" in turn.settings or cuts_windows(turn) or (IS_OLDEST and has_state(turn)):
-            # Embeddings and lists take any slots, whose tenants, windows and checkpoints are then unknown.
+        is_private = "tenants" in turn.settings or any(each.scales for each in (turn, *self.in_engine))
+        if is_private or cuts_windows(turn) or (IS_OLDEST and is_recurrent(turn)):
+            # Embeddings and lists take any slots, whose owners, windows and checkpoints are then unknown.
             own = [each for each in own if each.generates and each.step.get("form") != "list"]
-        if (
-            hit
-            and cuts_windows(turn)
-            and distance(turn.alone.choices[0], turn.uncached.choices[0]) > CUT_WINDOW_DISTANCE
-        ):
+        if hit and cuts_windows(turn) and self.has_cut_window(turn):
             return False
         others = [each for each in self.in_engine if each not in own]
         is_own = longest(turn, others) < hit <= longest(turn, own)
-        return is_own and is_right(turn.alone, turn) and not may_swap_unseen(turn)
+        return is_own and is_right(turn.alone, turn) and not may_swap_unseen(turn, is_private)
+
+    def has_cut_window(self, turn):
+        """Tells whether the engine alone has gone back within a prompt from its RAM, or the answer shows that."""
+        hit, served = turn.alone.cached, [each for each in self.in_engine if each.alone.generated]
+        keeps_one = turn.settings.get("--parallel", "1") == "1" and "--no-cache-idle-slots" not in turn.settings
+        is_from_ram = keeps_one and turn.settings.get("--cache-ram") != "0" and longest(turn, served[-1:]) < hit
+        is_cut = is_from_ram and all(len(each.prompt) + each.alone.generated - 1 != hit for each in served)
+        return is_cut or distance(turn.alone.choices[0], turn.uncached.choices[0]) > CUT_WINDOW_DISTANCE
 
     def allowed_excess(self, turn):
         # The engine cuts a slot only for a request, which computes at least one token.
@@ -196,7 +204,8 @@ class Judge:
             # It makes checkpoints only while it computes, so it has none among the tokens that a restore has saved.
             allowed += self.saved
             # The oldest build makes one before each stop, and then none for a while.
-            distances = [turn.alone.cached - stop for each in self.in_engine for stop in each.stops]
+            stops = [at for each in self.in_engine for at in each.stops if at <= shared(each.prompt, turn.prompt)]
+            distances = [turn.alone.cached - stop for stop in stops]
             allowed += CHECKPOINT_SPACING * (IS_OLDEST and any(0 < each <= CHECKPOINT_SPACING for each in distances))
         return allowed
 
@@ -217,7 +226,7 @@ class Judge:
         if not has_state(turn):
             return max((shared(turn.prompt, end) for end in ends), default=0) - BLOCK
         branches = set(map(commonprefix, itertools.combinations(prompts, 2))) - prompts
-        if IS_OLDEST:
+        if IS_OLDEST and is_recurrent(turn):
             # It aborts if a stop falls on a checkpoint, and does not reveal those that other requests have made.
             unwatched = [each.prompt for each in self.earlier if not is_storable(each)]
             branches = {branch for branch in branches if not any(each.startswith(branch) for each in unwatched)}

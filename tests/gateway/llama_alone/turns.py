@@ -9,6 +9,7 @@ from programs import LLAMA_BUILD
 
 from . import api
 from .client import NO_REPLY, Reply, call
+from .flags import ADAPTERS
 
 ANSWER_TOKENS, LOGPROBS = 6, 4
 GREEDY = {"temperature": 0, "seed": 1}
@@ -63,7 +64,8 @@ class Turn:
     def __init__(self, step, parent, engine):
         self.step, self.parent = step, parent
         self.alone = self.uncached = self.behind = Reply(NO_REPLY, [])
-        self.is_shifted, self.stops = False, {}
+        self.is_shifted = self.was_displaced = self.may_precede_probe = False
+        self.stops = {}
         """Where the gateway has had the engine stop within the prompt, and the tokens computed to get there."""
         self.settings, self.model = engine.settings, engine.model(self.step.get("model", 0))
         self.messages, self.options = messages_of(self.step, self.parent), self.step.get("options", {})
@@ -80,6 +82,7 @@ class Turn:
         self.tenant = ("direct" if self.is_direct else self.step.get("tenant", 0)) if "tenants" in self.settings else 0
         self.is_multiple = bool(self.step.get("form") == "list" or {"n", "n_cmpl"} & set(self.options))
         self.stream = self.is_cancelled or ("stream" in self.step and not self.is_multiple)
+        self.scales = self.options.get("lora", engine.scales) if ADAPTERS & self.settings.keys() else None
         self.text = ""
         if self.route not in api.WITHOUT_CHAT:
             self.text = call(engine, "/apply-template", self.chat())[1][0].get("prompt", "refused")

@@ -1,7 +1,7 @@
 //! `encryption`: the commands for master keys and data keys.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
 use kvkeep_client::ErrorKind;
@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::confirm::confirm;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
-use crate::server::Server;
+use crate::server::{LONG_CALL, Server};
 use crate::show;
 
 /// Time between two calls while the server reads the data keys.
@@ -77,12 +77,16 @@ pub async fn run(server: &Server, command: &EncryptionCommand) -> Outcome {
         return server.out.line(&format!("other nodes and the archive delete their keys in the background{pending}"));
     }
     let rotate = matches!(command, EncryptionCommand::Rotate);
+    let mut answered = Instant::now();
     let keys = loop {
         match server.client.admin().master_keys(rotate, &server.long_call()).await {
             // The server goes on with the keys between the calls.
-            Err(e) if e.kind() == ErrorKind::Refused(CoreKind::Throttled) => tokio::time::sleep(PAUSE).await,
+            Err(e) if e.kind() == ErrorKind::Refused(CoreKind::Throttled) => answered = Instant::now(),
+            // The server's limit for deadlines can be far shorter than this command's patience.
+            Err(e) if e.kind() == ErrorKind::Late && answered.elapsed() < LONG_CALL => {}
             keys => break keys?,
         }
+        tokio::time::sleep(PAUSE).await;
     };
     let list = show::list(&keys, |key| fields!(key => master_key: key.id, state, nvme_keys, archive_keys));
     server.out.print("encryption_status", json!({ "master_keys": list }))?;

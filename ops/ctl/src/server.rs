@@ -20,7 +20,7 @@ use crate::output::Output;
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Time for a call that lists the whole archive.
-const LONG_CALL: Duration = Duration::from_secs(120);
+pub const LONG_CALL: Duration = Duration::from_secs(120);
 
 /// A connected server, and the output for its results.
 #[derive(Clone)]

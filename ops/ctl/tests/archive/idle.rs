@@ -186,7 +186,7 @@ async fn the_next_turn_does_not_download_the_blocks_that_its_engine_has_loaded()
     let (ns, read_bytes) = (engine(&node).await, || ask(&node, "archive status")["read_bytes"].as_u64().unwrap());
     ns.sessions().get("a", &call).await.unwrap();
     let items: Vec<_> = keys(1, 0..400).into_iter().map(GetItem::of).collect();
-    assert!(ns.get(&items, None, &call).await.unwrap().iter().all(|part| part.tier == Some(Tier::Archive)));
+    assert!(ns.get(&items, None, &patient()).await.unwrap().iter().all(|part| part.tier == Some(Tier::Archive)));
     let loaded = read_bytes();
     extend(&ns, "a", 1, 400..401).await.unwrap();
     assert!(read_bytes() < loaded * 5 / 4, "{loaded} bytes for the engine, {} in all", read_bytes());

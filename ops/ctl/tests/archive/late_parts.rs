@@ -63,7 +63,7 @@ impl Chat {
         let items: Vec<_> = parts()
             .map(|(key, part)| GetItem { group: part.group, rank: part.rank, ..GetItem::of(key.clone()) })
             .collect();
-        let got = ns.get(&items, None, &Call::default()).await.unwrap();
+        let got = ns.get(&items, None, &patient()).await.unwrap();
         assert!(got.iter().map(|part| &part.data).eq(parts().map(|(_, part)| &part.data)), "{:?}", self.0);
     }
 

@@ -170,8 +170,8 @@ pub fn token_ids(prefix: u64, blocks: Range<u64>) -> Vec<u32> {
     (blocks.start * tokens..blocks.end * tokens).map(|n| payload::mix(prefix << 32 | n) as u32).collect()
 }
 
-/// For calls that wait for many blocks to reach a disk, which other tests use too.
-fn patient() -> Call {
+/// For calls that wait for many blocks on a disk, which other tests use too.
+pub fn patient() -> Call {
     Call::default().within(Duration::from_secs(60))
 }
 

@@ -183,7 +183,7 @@ def test_the_answers_of_a_large_batch_are_saved_once_however_they_end(gpu_tokens
 
 
 @forked
-def test_a_load_that_ends_within_a_step_delays_its_request_by_at_most_two():
+def test_a_load_that_ends_within_a_step_delays_its_request_by_at_most_one():
     rig, prompt = start(), new_text(8001)
     engine = rig.engine(80_000, always_load=True)
     store(engine, [prompt])
@@ -195,7 +195,7 @@ def test_a_load_that_ends_within_a_step_delays_its_request_by_at_most_two():
         engine.step()
     check_end(engine, [hit])
     expect(engine, "loaded tokens", cached(engine, [hit]), [8000])
-    assert (delay := workers.starts[hit.name].step - step_of_a_miss) <= 2, f"{delay} steps later than a miss"
+    assert (delay := workers.starts[hit.name].step - step_of_a_miss) <= 1, f"{delay} steps later than a miss"
 
 
 @forked

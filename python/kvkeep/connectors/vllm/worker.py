@@ -204,9 +204,9 @@ class WorkerSide:
         if step.fail_loads:
             for get in self._gets.values():
                 get.is_stale = True
+        if self._memory is not None and self._has_given_up:
+            self._fenced, self._has_given_up = self._memory.order(), False
         if self._memory is not None and step.loads:
-            if self._has_given_up:
-                self._fenced, self._has_given_up = self._memory.order(), False
             at_once = step.loads_at_once and (self._fenced is None or self._fenced.is_due())
             orders = {load.request_id: self._memory.order() for load in step.loads}
             self._load_orders = {name: order.at_once() if at_once else order for name, order in orders.items()}

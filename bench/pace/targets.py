@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import statistics
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
@@ -19,6 +20,7 @@ from .workloads import BUSY_TOKENS, CLIENTS, NO_REUSE, WORKING_SETS, Point, Trac
 IN_DRAM, _, ON_DISK = WORKING_SETS
 PEERS = (Store.OFFLOADING, Store.LMCACHE)
 MIDDLE = len(CLIENTS) // 2
+CPU_PAIRS = 5
 
 
 @dataclass(frozen=True)
@@ -121,10 +123,13 @@ class Targets:
         yield Row(f"bytes from the GPU for each distinct one, {ON_DISK} x DRAM", f"{ratio:.3f}", "1.05", ratio <= 1.05)
 
     def cpu(self) -> Iterator[Row]:
-        direct = self.hardware.cpu_per_byte[Way.LOAD]
-        staged, _ = self._cases.start(measurements.cpu_per_byte, self.model, False, direct_copies=False).result()
-        result = f"{direct * 1e9:.3f} s, {direct / staged:.2f} of that with `direct_copies=false`"
-        yield Row("CPU time for each GB from DRAM to the GPU", result, "0.4", direct <= 0.4 * staged)
+        def cost(is_direct: bool) -> float:
+            return self._cases.start(measurements.cpu_per_byte, self.model, False, direct_copies=is_direct).result()[0]
+
+        ratios = [cost(True) / cost(False) for _ in range(CPU_PAIRS)]
+        ratio = statistics.median(ratios)
+        result = f"{ratio:.2f} ({min(ratios):.2f} to {max(ratios):.2f}) of that with `direct_copies=false`"
+        yield Row("CPU time for each GB from DRAM to the GPU", result, "0.4", ratio <= 0.4)
 
     def steps(self) -> Iterator[Row]:
         ours, theirs = (

@@ -174,6 +174,17 @@ def test_an_ambiguous_pass_is_refused_until_a_mask_explains_it(stored):
         assert engine.is_close(logits, kept.model(whole).logits[:, -len(IDS) :])
 
 
+@pytest.mark.parametrize("ending", [[], [IDS[35] + 1] * 9])
+def test_a_pass_over_an_edited_prompt_is_refused_until_a_mask_explains_it(stored, ending):
+    kept, store = stored()
+    cache, edited = store.restore(IDS)[0], torch.tensor([IDS[:35] + ending])
+    kept.model(PROMPT[:, HIT:], past_key_values=cache)
+    with pytest.raises(Unsupported, match="begins with the 35 tokens"):
+        kept.model(edited, past_key_values=cache)
+    logits = kept.model(edited, attention_mask=torch.ones_like(edited), past_key_values=cache).logits
+    assert engine.is_close(logits, kept.model(edited).logits)
+
+
 def test_an_interrupted_pass_can_be_repeated(stored):
     kept, store = stored()
     cache, call = store.restore(IDS)[0], engine.Call("forward the rest", [IDS], {"input_ids": PROMPT}, {})

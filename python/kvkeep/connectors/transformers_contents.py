@@ -168,9 +168,9 @@ class Contents:
             # Later, a generated token can equal the first one of the prompt.
             if fed == prompt[: len(fed)] and (self._notes["pass"] is None or len(fed) >= _NO_COINCIDENCE):
                 return 0
-        if _NO_COINCIDENCE <= end <= len(fed) and self.matching(fed) == end:
+        if len(fed) >= _NO_COINCIDENCE and (same := self.matching(fed)) >= _NO_COINCIDENCE:
             raise Unsupported(
-                f"input_ids begins with the {end} tokens that the cache holds: feed only the new ones, or pass an "
+                f"input_ids begins with the {same} tokens that open the cache: feed only the new ones, or pass an "
                 "attention_mask for the whole sequence, which shows whether they are meant to be repeated"
             )
         return end

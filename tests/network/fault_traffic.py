@@ -27,7 +27,10 @@ class KvKeep:
         from host_engine import Engine
 
         self.engine = Engine(endpoint, token, BLOCK_BYTES, TOKENS_PER_BLOCK)
-        self.put, self.get, self.sessions = self.engine.put, self.engine.get, self.engine.namespace.sessions
+        self.get, self.sessions = self.engine.get, self.engine.namespace.sessions
+
+    def put(self, keys, first=0):
+        return self.engine.put(keys, first).all_kept
 
     def look_up(self, keys):
         return self.engine.namespace.lookup(keys).prefix_blocks
@@ -100,16 +103,18 @@ class Traffic:
             time.sleep(every_s - (time.monotonic() - self.start) % every_s)
 
     def prompt(self, host, age_s):
-        return keys_of(f"prompt-{host}-{int((time.monotonic() - self.start - age_s) / STORE_EVERY_S)}")
+        return f"prompt-{host}-{int((time.monotonic() - self.start - age_s) / STORE_EVERY_S)}"
 
     def store_prompt(self):
-        self.store.put(self.prompt(self.host, 0))
+        name = self.prompt(self.host, 0)
+        self.timed("put", self.store.put, keys_of(name), name=name)
 
     def load_prompt(self):
         source = self.draw.choice([host for host in HOSTS if host != self.host])
-        keys = self.prompt(source, self.draw.uniform(NEWEST_S, OLDEST_S))
-        if found := self.timed("lookup", self.store.look_up, keys, source=source):
-            self.timed("get", self.store.get, keys[:found], source=source)
+        name = self.prompt(source, self.draw.uniform(NEWEST_S, OLDEST_S))
+        keys = keys_of(name)
+        if found := self.timed("lookup", self.store.look_up, keys, source=source, name=name):
+            self.timed("get", self.store.get, keys[:found], source=source, name=name)
 
     def converse(self):
         name, blocks = f"chat-{self.host}-{self.conversation}", self.blocks + BLOCKS

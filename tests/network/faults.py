@@ -16,7 +16,9 @@ from nodes import Nodes
 FAULTS = ("kill", "stop", "partition", "nothing arrives", "no connection arrives", "full disk")
 CONNECT_S, HEALTHY_S, FAULT_S, LAST_CALLS_S = 2, 10, 10, 20
 MIN_LOADED = 0.75
-"""The share of a healthy host's prompts that must be hits. On a busy machine, its engine leaves out some of them."""
+"""The share of a healthy host's prompts that must be hits. On a busy machine, some lookups are late."""
+MIN_STORED = 0.5
+"""The share of its rate of puts that a healthy host must keep during the fault."""
 
 
 def begin_fault(fault, hosts, host, processes, folder):
@@ -72,13 +74,21 @@ def check_service(calls, faulty_since, healthy):
     """No turn fails, and each healthy host makes progress that it cannot owe to the time before the fault."""
     failed = [call for call in calls if call["kind"] == "turn" and not call["result"]]
     assert not failed, f"{len(failed)} turns have failed, the first of them: {failed[0]}"
+    # On a busy machine, an engine leaves out some of its prompts.
+    sent = {call["name"] for call in calls if call["kind"] == "put"}
+    first, *_, last = sorted(call["at"] for call in calls)
     for host in healthy:
+        puts = [call["at"] for call in calls if (call["host"], call["kind"]) == (host, "put") and call["result"]]
+        before = sum(at < faulty_since for at in puts) / (faulty_since - first)
+        during = sum(at >= faulty_since for at in puts) / (last - faulty_since)
+        print(f"; host {host} stored {before:.0f} -> {during:.0f} a second", end="")
+        assert during > MIN_STORED * before, f"the fault holds up the puts of host {host}"
         own = [call for call in calls if call["host"] == host and call["at"] >= faulty_since]
         assert any(call["kind"] == "turn" for call in own), f"host {host} has completed no turn during the fault"
-        new = [call for call in own if call.get("source") in healthy and call["at"] >= faulty_since + OLDEST_S]
+        new = [call for call in own if call["name"] in sent and call["at"] >= faulty_since + OLDEST_S]
         wanted = sum(call["kind"] == "lookup" for call in new)
         loaded = sum(call["kind"] == "get" and call["result"] == BLOCKS for call in new)
-        print(f"; host {host} loaded {loaded} of {wanted} new prompts", end="")
+        print(f" and loaded {loaded} of {wanted} new prompts", end="")
         assert loaded > MIN_LOADED * wanted, f"host {host} has loaded {loaded} of {wanted} prompts of a healthy host"
 
 

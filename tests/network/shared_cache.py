@@ -20,7 +20,9 @@ MIN_FOUND = 0.99
 def start(places, delays_ms, block_bytes=BLOCK_BYTES, **sizes):
     nodes = Nodes(Hosts(places[1], delays_ms), *places)
     nodes.start_all(**sizes)
-    return nodes, [Engine(nodes.endpoint(host), nodes.token, block_bytes, TOKENS_PER_BLOCK) for host in nodes.hosts.all]
+    # These engines only use nodes that run, and on a busy machine those can be silent for longer than the default.
+    settings = nodes.token, block_bytes, TOKENS_PER_BLOCK
+    return nodes, [Engine(nodes.endpoint(host), *settings, liveness_timeout=10) for host in nodes.hosts.all]
 
 
 def spread(places, delay_ms):
@@ -31,7 +33,8 @@ def spread(places, delay_ms):
         keys = keys_of(number, draw.randint(MAX_PIECES, MAX_BLOCKS))
         cuts = [0, *sorted(draw.sample(range(1, len(keys)), draw.randrange(MAX_PIECES))), len(keys)]
         for first, end in itertools.pairwise(cuts):
-            assert draw.choice(engines).put(keys[:end], first).all_kept
+            put = draw.choice(engines).put(keys[:end], first)
+            assert put.all_kept, put.error
         prompts.append(keys[draw.randrange(len(keys)) :])
     time.sleep(ADVERTISED_S)
     found, loaded, seconds = 0, 0, []

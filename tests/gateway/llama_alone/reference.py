@@ -15,7 +15,9 @@ def run_alone(files, settings, steps):
         """Repeats requests without the cache, once it no longer matters that this changes the slots."""
         for turn in sorted(unverified, key=lambda turn: turn.model):
             path, body = turn.for_engine()
-            turn.uncached = Reply(*call(engine, path, body | {"cache_prompt": False}))
+            # In a unified KV cache, prompts that run together can come out differently. In one slot, they take turns.
+            in_turns = {"id_slot": 0} if turn.step.get("form") == "list" else {}
+            turn.uncached = Reply(*call(engine, path, body | in_turns | {"cache_prompt": False}))
         unverified.clear()
 
     def ask(step):

@@ -25,13 +25,18 @@ class Exchange:
         return json.loads(self.request.partition(b"\r\n\r\n")[2])
 
     @property
+    def answer(self):
+        """The body of the reply. A router ends its chunks anywhere, and JSON contains no raw line break."""
+        return re.sub(rb"(?:^|\r\n)[0-9a-f]+\r\n", b"", self.reply.partition(b"\r\n\r\n")[2])
+
+    @property
     def is_forwarded(self):
         return self.request.startswith(b"POST /v1/")
 
     @property
     def computed(self):
         """The prompt tokens that the engine has computed for this request."""
-        return int([0, *re.findall(rb'"prompt_n":(\d+)', self.reply)][-1])
+        return int([0, *re.findall(rb'"prompt_n":(\d+)', self.answer)][-1])
 
 
 class Relay:

@@ -230,6 +230,8 @@ class Judge:
             # It aborts if a stop falls on a checkpoint, and does not reveal those that other requests have made.
             unwatched = [each.prompt for each in self.earlier if not is_storable(each)]
             branches = {branch for branch in branches if not any(each.startswith(branch) for each in unwatched)}
+        # A reply leaves out stop words and what the parser of the chat drops, but the state lies behind them.
+        ends = [held(each)[0].ljust(len(each.prompt) + each.behind.generated, "\0")[:-1] for each in earlier]
         hits = [len(each) - BLOCK for each in (*ends, *branches) if turn.prompt[:-1].startswith(each)]
         # The state before an answer may exist only while the prompt is computed, and the client waits for its file.
         repeated = [each for each in earlier if turn.prompt.startswith(each.prompt)]

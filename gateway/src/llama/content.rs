@@ -52,6 +52,27 @@ impl Reuse {
     }
 }
 
+/// The cells that the windows of other slots occupy during a request.
+#[derive(Clone, Copy, Default)]
+pub struct Crowd {
+    pub least: usize,
+    pub most: usize,
+}
+
+/// What decides where the engine makes hidden checkpoints, and how large they are.
+#[derive(Clone, Copy, Default)]
+pub struct Room {
+    /// The engine's `--ubatch-size`.
+    pub batch: usize,
+    pub crowd: Crowd,
+}
+
+impl Room {
+    fn window_cells(self, size: usize, traits: &Traits) -> usize {
+        (size * traits.unified_slots + self.batch).next_multiple_of(MIN_WINDOW_CELLS)
+    }
+}
+
 impl Content {
     /// Takes over what a file shows, and keeps what is known of its past.
     pub fn showing(self, saved: &Dissection, traits: &Traits) -> Self {
@@ -80,28 +101,29 @@ impl Content {
     }
 
     /// Adds the hidden checkpoints of a prompt of `length` tokens, whose batches began at `starts`. A wrong guess costs only hits.
-    pub fn infer_checkpoints(&mut self, starts: &[usize], length: usize, batch: usize, traits: &Traits) {
+    pub fn infer_checkpoints(&mut self, starts: &[usize], length: usize, room: Room, traits: &Traits) {
         let ends = starts.iter().copied().skip(1).chain([length]);
         for (start, end) in starts.iter().copied().zip(ends).filter(|_| traits.hides_checkpoints()) {
             let last = self.checkpoints.last().map(|last| last.tokens);
-            let is_due = length < end + batch || start >= last.unwrap_or(0) + CHECKPOINT_EVERY;
+            let is_due = length < end + room.batch || start >= last.unwrap_or(0) + CHECKPOINT_EVERY;
             if is_due && end >= CHECKPOINT_SPACING && start > last.map_or(0, |last| last + CHECKPOINT_SPACING) {
                 let oldest = traits.window.map_or(start - 1, |window| {
                     let size = window.size.unwrap_or(start);
-                    let cells = (size * traits.unified_slots + batch).next_multiple_of(MIN_WINDOW_CELLS);
+                    let cells = room.window_cells(size, traits).saturating_sub(room.crowd.least);
                     start.saturating_sub(cells).max(self.floor.saturating_sub(size + 1))
                 });
                 self.checkpoints.push(Checkpoint { tokens: start, oldest, newest: start - 1, is_incomplete: false });
             }
         }
-        self.checkpoints.drain(..self.checkpoints.len().saturating_sub(MAX_CHECKPOINTS));
+        let limit = if traits.keeps_one_checkpoint { 1 } else { MAX_CHECKPOINTS };
+        self.checkpoints.drain(..self.checkpoints.len().saturating_sub(limit));
     }
 
     /// The same for a request that has not reported its batches.
-    pub fn infer_request(&mut self, cached: usize, length: usize, batch: usize, traits: &Traits) {
+    pub fn infer_request(&mut self, cached: usize, length: usize, room: Room, traits: &Traits) {
         let starts =
-            [length, OPENING_TOKENS + batch, OPENING_TOKENS].map(|rest| length.saturating_sub(rest).max(cached));
-        self.infer_checkpoints(&starts, length, batch, traits);
+            [length, OPENING_TOKENS + room.batch, OPENING_TOKENS].map(|rest| length.saturating_sub(rest).max(cached));
+        self.infer_checkpoints(&starts, length, room, traits);
     }
 
     pub fn may_have_checkpoint(&self, tokens: usize) -> bool {
@@ -142,6 +164,18 @@ impl Content {
         self.spoiled_from.is_none() && (is_continued || (traits.swaps == Swaps::Never && !has_gap))
     }
 
+    /// Whether the engine may return to a checkpoint for which the other slots leave too few cells. It would abort.
+    pub fn may_overflow(&self, prompt: &[u32], room: Room, traits: &Traits) -> bool {
+        let size = traits.window.and_then(|window| window.size).filter(|_| traits.hides_checkpoints());
+        let Some(size) = size else { return false };
+        let (common, cells) = (common_length(&self.tokens, prompt), room.window_cells(size, traits));
+        let checkpoint = self.checkpoints.iter().rfind(|each| each.reaches_back(common, size));
+        let needed = checkpoint.map_or(self.obscure_below, |each| each.tokens - each.oldest).min(cells);
+        (1..self.tokens.len()).contains(&common)
+            && common <= self.window_first + size
+            && needed + room.crowd.most > cells
+    }
+
     /// `None`: the engine could compute wrong tokens from this content, or abort.
     pub fn reuse(&self, prompt: &[u32], traits: &Traits) -> Option<Reuse> {
         let (matching, length) = (common_length(&self.tokens, prompt), self.tokens.len());
@@ -179,10 +213,13 @@ impl Content {
             let is_covered = self.window_first == 0 || is_in_file || (window.is_trimmed && is_above_floor);
             return is_covered.then_some(Reuse::exactly(common));
         }
-        let reaches_back = |each: &Checkpoint| each.oldest == 0 || each.oldest + size < common;
         if !window.is_trimmed {
-            let earlier = from_checkpoint(self.checkpoints.iter().rposition(reaches_back), |each| each.newest);
-            return Some(if is_in_file { Reuse::exactly(common) } else { earlier });
+            // These builds look for the window before they give up the last token of a prompt.
+            let index = self.checkpoints.iter().rposition(|each| each.reaches_back(matching, size));
+            let is_kept = is_in_file || matching > self.window_first + size;
+            let reuse = if is_kept { Reuse::exactly(common) } else { from_checkpoint(index, |each| each.newest) };
+            // Only restores reveal the size of a window.
+            return Some(if traits.obstacle.is_some() { Reuse { most: common, ..reuse } } else { reuse });
         }
         // The file shows less than the slot has, but each checkpoint tells how far back the cells went at its time.
         let oldest = self.checkpoints.last().map_or(0, |checkpoint| checkpoint.oldest);
@@ -192,7 +229,7 @@ impl Content {
         if may_be_covered && length - common + size < cells {
             return Some(Reuse::exactly(common));
         }
-        let fits = |each: &&Checkpoint| each.newest <= matching && reaches_back(each);
+        let fits = |each: &&Checkpoint| each.newest <= matching && each.reaches_back(common, size);
         let least = match self.checkpoints.iter().rfind(fits) {
             // For a prompt that ends within a checkpoint, the engine goes back one token further than its cells allow.
             Some(checkpoint) if checkpoint.is_incomplete || checkpoint.newest > common.max(size) => return None,

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::adapters::scales_of;
-use super::content::common_length;
+use super::content::{Crowd, Room, common_length};
 use super::folder::{Folder, number_of};
 use super::identity::{Identity, Probe, check_engine};
 use super::ledger::Ledger;
@@ -58,6 +58,8 @@ pub struct Instance {
     tried_at: watch::Sender<Option<Instant>>,
     traits: Mutex<Option<Arc<Traits>>>,
     requested: Notify,
+    /// Cancelled once the engine may be tried. One that serves embeddings can crash at any generation, so a client must ask first.
+    pub go_ahead: CancellationToken,
     shortfalls: AtomicU64,
     stranger_at: Mutex<Option<Instant>>,
     identified: watch::Sender<Identified>,
@@ -82,6 +84,7 @@ impl Instance {
             tried_at: watch::Sender::new(None),
             traits: Mutex::default(),
             requested: Notify::new(),
+            go_ahead: CancellationToken::new(),
             shortfalls: AtomicU64::new(0),
             stranger_at: Mutex::default(),
             identified: watch::Sender::new(None),
@@ -94,6 +97,10 @@ impl Instance {
     }
 
     async fn identify(self: Arc<Self>) {
+        if !self.go_ahead.is_cancelled() && !self.server.embeds().await {
+            self.go_ahead.cancel();
+        }
+        self.go_ahead.cancelled().await;
         let (mut pause, mut files) = (PAUSES.0, None);
         let identity = loop {
             let attempt = self.attempt(&mut files).await;
@@ -155,19 +162,19 @@ impl Instance {
         // An attempt that cannot succeed must not take slots from requests.
         known.as_deref().map(admitted).transpose()?;
         self.is_probing.store(true, Ordering::Relaxed);
-        // No request starts meanwhile. The slot is the one that the engine would give to a new prompt.
+        // No request starts meanwhile. The slot is the oldest, or of unused ones the engine's last choice, which keeps their order.
         let (first, mut others) =
             self.table.reserve(self.shared.only_tenant.as_deref().map_or(u128::MAX, owner_of)).await;
         let statuses = server.slots().await;
-        others.sort_by_key(|slot| (statuses.get(slot.id).map(|status| status.task), std::cmp::Reverse(slot.id)));
-        let mut slot = others.swap_remove(0);
+        others.sort_by_key(|slot| (statuses.get(slot.id).map(|status| status.task), slot.id));
+        let mut slot = others.remove(0);
         slot.known.used_at = Some(Instant::now().into_std());
 
         let traits = match known {
             Some(traits) => traits,
             None => {
                 slot.disown();
-                let traits = Arc::new(Trial { server, folder, props, slot: &slot }.run().await?);
+                let traits = Arc::new(Trial { server, folder, props, slot: &slot, others: &others }.run().await?);
                 self.batch_tokens.store(traits.batch_tokens.unwrap_or(BATCH_TOKENS), Ordering::Relaxed);
                 let Traits { swaps, checkpoints, window, .. } = *traits;
                 tracing::info!(model = props.alias, ?swaps, ?checkpoints, ?window, "tried the engine's slots");
@@ -197,6 +204,7 @@ impl Instance {
 
     /// Waits for the trial, which needs only the engine. `None`: it has failed, which is logged.
     pub async fn traits(&self) -> Option<Arc<Traits>> {
+        self.go_ahead.cancel();
         self.requested.notify_waiters();
         self.replaced.run_until_cancelled(self.tried_at()).await;
         self.traits.lock().clone()
@@ -233,6 +241,10 @@ impl Instance {
         self.is_private()
             || traits.spoils_recalled_windows()
             || self.ledger.any(|it| it.spoiled_from.is_some_and(|from| from < common_length(&it.tokens, prompt)))
+    }
+
+    pub fn room(&self, crowd: Crowd) -> Room {
+        Room { batch: self.batch_tokens.load(Ordering::Relaxed), crowd }
     }
 
     pub fn note_stranger(&self) {

@@ -195,16 +195,20 @@ impl Slots {
     pub async fn begin(&self, turn: &Turn, route: &str, body: &mut Map<String, Value>) -> Option<SlotTurn> {
         // Chunks that the engine moves to other positions are not the KV cache of their token ids.
         body.insert("n_cache_reuse".to_owned(), 0.into());
-        body.remove("id_slot");
+        let wish = body.remove("id_slot").and_then(|id| id.as_u64()).map(|id| id as usize);
         let instance = self.instance(body).await.inspect_err(|error| self.pass_blindly(body, error)).ok()?;
-        let tokens = prompt::tokens_of(&instance.server, body, route.ends_with("/chat/completions"));
-        let (traits, tokens) = tokio::join!(instance.traits(), tokens);
-        let traits = traits.unwrap_or_default();
+        let tokens = prompt::tokens_of(&instance.server, body, route.ends_with("/chat/completions")).await;
+        let is_too_long = matches!(&tokens, Tokens::Whole(ids) if ids.len() >= instance.props.context);
+        if is_too_long && !instance.go_ahead.is_cancelled() {
+            self.pass_blindly(body, &anyhow::anyhow!("its prompt exceeds the context"));
+            return None;
+        }
+        let traits = instance.traits().await.unwrap_or_default();
         let owner = instance.owner(&turn.tenant, body.get("lora")).await;
         let owner = owner.inspect_err(|error| self.pass_blindly(body, error)).ok()?;
         let (prompt, opening, guide) = match tokens {
             // The engine refuses the request.
-            Tokens::Whole(ids) if ids.len() >= instance.props.context => Default::default(),
+            _ if is_too_long => Default::default(),
             Tokens::Whole(ids) => (ids.clone(), Vec::new(), ids),
             // The engine could swap the slot between two prompts.
             Tokens::Common(ids) if traits.swaps != Swaps::Never => (Vec::new(), Vec::new(), ids),
@@ -224,7 +228,7 @@ impl Slots {
         }
         let declines_cache = body.get("cache_prompt") == Some(&false.into());
         let (first, slot) =
-            Seating { instance: &instance, traits: &traits, owner, prompt: &guide, declines_cache }.take().await;
+            Seating { instance: &instance, traits: &traits, owner, prompt: &guide, declines_cache, wish }.take().await;
         body.insert("id_slot".to_owned(), slot.id.into());
         // In a unified KV cache, the next request would empty this slot unless the engine has begun with it.
         let launch = (traits.unified_slots > 1).then_some((first, instance.server.clone(), slot.id));

@@ -108,15 +108,18 @@ impl Visit {
             .and_then(Value::as_bool)
             .unwrap_or(request.binding.is_some() || !traits.caches_on_request);
         let content = &self.slot.known.content;
+        let known = if prompt.is_empty() { &request.opening } else { prompt };
+        let is_usable =
+            wants_cache && self.slot.is_own() && !content.may_overflow(known, instance.room(self.slot.crowd), traits);
         if prompt.is_empty() {
-            return wants_cache && self.slot.is_own() && content.suits_unknown_prompt(&request.opening, traits);
+            return is_usable && content.suits_unknown_prompt(&request.opening, traits);
         }
         let common = if self.slot.is_own() { common_length(&content.tokens, prompt) } else { 0 };
         // The state after an answer is stored, or on its way.
         self.stored = if common == content.length() { common } else { 0 };
         let reuse = content.reuse(&prompt[..self.cut().unwrap_or(prompt.len())], traits);
         let is_useful = |reuse: &Reuse| reuse.most > 0 || !instance.fears_swaps(traits, prompt);
-        match reuse.filter(|reuse| self.slot.is_own() && wants_cache && is_useful(reuse)) {
+        match reuse.filter(|reuse| is_usable && is_useful(reuse)) {
             Some(reuse) => self.reuse = reuse,
             None => self.empty().await,
         }
@@ -215,14 +218,17 @@ impl Visit {
         let (Request { traits, prompt, .. }, Reuse { least, most }) = (&*self.request, self.reuse);
         // A restore that drops checkpoints is left out as long as the hit stays within a block of what is known.
         let margin = match traits.has_state() && least > 0 && !self.keeps_checkpoints(stored) {
-            true if branch < least + BLOCK_TOKENS => BLOCK_TOKENS,
+            true if (stored..least + BLOCK_TOKENS).contains(&branch) => BLOCK_TOKENS,
             true => BLOCK_TOKENS - BRANCH_MARGIN,
             false => 0,
         };
         let seconds = (stored * store.identity.geometry.token_bytes()) as f64 / RESTORE_BYTES_PER_SECOND;
         let is_faster = seconds < (store.compute_time(stored.saturating_sub(least)) + NEGLIGIBLE).as_secs_f64();
         let is_other = least == 0 || (stored > least + 1 && !self.slot.known.content.is_similar(prompt));
-        stored > least + margin && stored >= most && (is_faster || is_other)
+        // Checkpoints lie far apart, so the hope for an unknown one just behind a stored state is not worth the whole hit.
+        let is_hope = traits.window.is_none() && most <= self.slot.known.content.obscure_below;
+        let is_best = stored >= most || (is_hope && most < stored + BLOCK_TOKENS);
+        stored > least + margin && is_best && (is_faster || is_other)
     }
 
     /// A restore leaves hidden checkpoints in place, and the engine then drops those beyond it. Returns whether the others are right.
@@ -330,7 +336,7 @@ impl Visit {
         self.usage.add_ahead(length.saturating_sub(done.cached), done.time);
         let mut content = content.continued(&prompt[..length], done.cached);
         content.add_places(done.batches.iter().map(|start| *start..=*start));
-        content.infer_checkpoints(&done.batches, length, instance.batch_tokens.load(Ordering::Relaxed), traits);
+        content.infer_checkpoints(&done.batches, length, instance.room(self.slot.crowd), traits);
         self.slot.claim(content);
         self.reuse = Reuse::exactly(length);
         Ok(())

@@ -142,13 +142,14 @@ impl Visit {
                 self.slot.disown();
                 return Ok(None);
             } else {
-                let (least, most) = self.usage.cached.map_or((0, self.reuse.most), |cached| (cached, cached));
+                // A cancelled request has not reported its hit, which is certain only if it has continued the slot.
+                let certain = if self.reuse.least == before.length() { self.reuse.least } else { 0 };
+                let (least, most) = self.usage.cached.map_or((certain, self.reuse.most), |cached| (cached, cached));
                 let end = if prompt.is_empty() { tokens.len() } else { common.saturating_sub(OPENING_TOKENS) };
                 let mut content = before.continued(tokens, most);
                 content.add_places([least..=end.max(least)].into_iter());
                 if self.usage.cached.is_some() || self.reuse.least == most {
-                    let batch = instance.batch_tokens.load(Ordering::Relaxed);
-                    content.infer_request(most, end + OPENING_TOKENS, batch, traits);
+                    content.infer_request(most, end + OPENING_TOKENS, instance.room(self.slot.crowd), traits);
                 } else {
                     content.obscure_below = end;
                 }

@@ -1,13 +1,13 @@
 //! Chooses the slot of a request as the engine would, and learns from the engine what it contains.
 
 use std::cmp::Reverse;
-use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 use anyhow::Result;
 use tokio::sync::OwnedMutexGuard;
 use tokio::task::spawn_blocking;
 
-use super::content::{Content, common_length};
+use super::content::{Content, Crowd, common_length};
 use super::format::state::Dissection;
 use super::identity::saved_file;
 use super::instance::Instance;
@@ -27,6 +27,8 @@ pub struct Seating<'a> {
     pub prompt: &'a [u32],
     /// The request gains nothing from a similar slot, so it spares that if another one is empty.
     pub declines_cache: bool,
+    /// The client's `id_slot`, which counts if that slot is idle.
+    pub wish: Option<usize>,
 }
 
 /// Has the engine write a slot. `None`: it is empty.
@@ -51,7 +53,8 @@ impl Seating<'_> {
             common > 0 && (common == content.length() || (content.is_similar(prompt) && remembered <= common));
         let named = (traits.swaps != Swaps::Never && content.length() > 0).then_some(slots[best].id);
         // If the engine chooses, it must not take a slot that another request has prepared.
-        let may_recall = named.is_some() || slots.len() == instance.props.slots;
+        let is_pinned = self.wish == Some(slots[best].id) && slots.len() > 1;
+        let may_recall = named.is_some() || (slots.len() == instance.props.slots && !is_pinned);
         if !is_kept && may_recall && traits.files.is_some() && !prompt.is_empty() {
             if named.is_none() && slots.len() > 1 {
                 self.choose(&mut slots, known, true).await;
@@ -65,8 +68,12 @@ impl Seating<'_> {
             }
             best = self.choose(&mut slots, known, named.is_none()).await;
         }
-        let chosen = slots.swap_remove(best);
-        if traits.unified_slots > 1 && traits.window.is_some_and(|window| !window.is_trimmed) {
+        let mut chosen = slots.swap_remove(best);
+        if traits.shares_window_cells() {
+            let window = traits.window.and_then(|window| window.size).map_or(0, |size| size - 1);
+            let kept = slots.iter().filter(|_| traits.keeps_idle_windows);
+            let least = kept.map(|slot| slot.known.content.length().min(window)).sum();
+            chosen.crowd = Crowd { least, most: least + window * (instance.props.slots - 1 - slots.len()) };
             // The request can take the cells before the windows of the other slots, which only their files show.
             slots.iter_mut().for_each(|slot| slot.known.is_confirmed = false);
         }
@@ -88,15 +95,20 @@ impl Seating<'_> {
             let differs = |length| length != slot.known.content.length();
             statuses.get(slot.id).is_some_and(|now| now.task != slot.known.task || now.length.is_some_and(differs))
         };
+        // Of two slots that unwatched requests have filled alike, only one has inherited the checkpoints.
+        let heir = slots.iter().max_by_key(|slot| (common_length(&slot.known.content.tokens, known), Reverse(slot.id)));
+        let heir = heir.map(|slot| slot.id).filter(|_| self.traits.hides_checkpoints() && self.traits.window.is_none());
         let rank = |slot: &Reservation| {
             let Knowledge { content, task, used_at, .. } = &slot.known;
             let common = common_length(&content.tokens, if slot.is_own() { self.prompt } else { known });
-            let is_spared = self.declines_cache && content.length() > 0;
+            let is_spared = (self.wish != Some(slot.id), self.declines_cache && content.length() > 0);
             if common * SIMILAR_FRACTION <= self.prompt.len() {
-                return (is_spared, Reverse((0, false, None)), *task, *used_at, usize::MAX - slot.id);
+                return (is_spared, Reverse((0, false, None, false)), *task, *used_at, usize::MAX - slot.id);
             }
             let checkpoint = content.checkpoints.iter().map(|each| each.tokens).filter(|at| *at <= common).max();
-            (is_spared, Reverse((common, slot.is_own(), checkpoint)), None, None, slot.id)
+            // A window may need none.
+            let checkpoint = checkpoint.filter(|_| self.traits.window.is_none());
+            (is_spared, Reverse((common, slot.is_own(), checkpoint, heir == Some(slot.id))), None, None, slot.id)
         };
         let mut open: Vec<_> = (0..slots.len()).collect();
         loop {
@@ -135,6 +147,11 @@ impl Seating<'_> {
         match saved {
             Ok(None) => slot.disown(),
             Ok(Some(saved)) => {
+                // Without the list of slots, only a new content shows that another client has used one.
+                let is_new = |content: &Content| *content.tokens != *saved.file.tokens;
+                if status.is_none() && is_new(&slot.known.content) && !instance.ledger.any(|it| !is_new(it)) {
+                    slot.known.used_at = Some(Instant::now());
+                }
                 let (owner, mut content) = self.recognize(slot, &saved, was_used);
                 let generated = status.and_then(|status| status.generated).filter(|count| was_used && *count > 0);
                 if let Some(generated) = generated.filter(|_| traits.hides_checkpoints()) {
@@ -162,7 +179,7 @@ impl Seating<'_> {
         let (_, former) = instance.ledger.closest(owner, prompt).unwrap_or_default();
         let cached = former.reuse(prompt, traits).unwrap_or_default().most;
         let mut likely = former.continued(tokens, cached);
-        likely.infer_request(cached, prompt.len(), instance.batch_tokens.load(Ordering::Relaxed), traits);
+        likely.infer_request(cached, prompt.len(), instance.room(Crowd::default()), traits);
         // The slot stays worth a try even if none of them fits.
         (content.checkpoints, content.obscure_below) = (likely.checkpoints, likely.obscure_below.max(1));
     }

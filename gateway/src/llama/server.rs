@@ -142,6 +142,12 @@ impl Server {
         Ok(serde_json::from_value(self.get("/lora-adapters").await?)?)
     }
 
+    /// Only an engine that serves embeddings looks at their input.
+    pub async fn embeds(&self) -> bool {
+        let reply = within("/embedding", CALL_TIMEOUT, self.send("/embedding", json!({}))).await;
+        reply.is_ok_and(|reply| reply.status() == reqwest::StatusCode::BAD_REQUEST)
+    }
+
     /// Returns the token ids that the engine will compute for the body of a Chat Completion.
     pub async fn tokenize_chat(&self, body: &Map<String, Value>) -> Result<Vec<u32>> {
         self.tokenize(&self.post("/apply-template", body.clone().into()).await?["prompt"]).await

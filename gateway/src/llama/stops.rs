@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::content::{CHECKPOINT_SPACING, Content, OPENING_TOKENS, Reuse, common_length};
+use super::content::{Content, OPENING_TOKENS, Reuse, Room, common_length};
 use super::format::state::Checkpoint;
 use super::keys::BLOCK_TOKENS;
 use super::traits::{Checkpoints, Traits};
@@ -61,6 +61,7 @@ impl Itinerary {
         };
         let is_free = |length: usize| length > reuse.most && can_stop(length);
         let is_visible = traits.checkpoints == Checkpoints::Visible;
+        let hides_states = traits.hides_checkpoints() && traits.window.is_none();
 
         let branch = at.branch.max(at.blocks);
         let mut former = at.stored;
@@ -103,15 +104,10 @@ impl Itinerary {
             let is_due = mark == end && distance + OPENING_TOKENS >= BLOCK_TOKENS;
             // The engine makes checkpoints at both, if it computes them as a part of the client's request.
             let needs_stop = !is_visible || plan.stops.range(mark..).next().is_some();
-            let hides_states = traits.hides_checkpoints() && traits.window.is_none();
-            // The checkpoint of a stop just before it would keep the engine from making one here.
-            let is_crowded = mark == end
-                && hides_states
-                && plan.stops.keys().any(|stop| stop + CHECKPOINT_SPACING >= mark + OPENING_TOKENS);
             // No later stop may fall on a hidden checkpoint, so the gateway must see the batches between which one is made.
             let is_split = hides_states && at.last_batch > reuse.most + OPENING_TOKENS;
             let is_worth = is_due && (branch >= end || end >= at.stored + STATE_EVERY || is_split);
-            if needs_stop && (distance >= STATE_EVERY || is_crowded || is_worth) && is_free(mark) {
+            if needs_stop && (distance >= STATE_EVERY || is_worth) && is_free(mark) {
                 plan.stops.insert(mark, true);
                 former = former.max(mark);
             }
@@ -130,6 +126,29 @@ impl Itinerary {
                 plan.marks.push(length);
             }
         }
+        if hides_states && !plan.stops.is_empty() {
+            let room = Room { batch: prompt.len() - at.last_batch, ..Room::default() };
+            let before = content.continued(prompt, reuse.most);
+            let wanted = Self::default().checkpoints(&before, reuse.most, room, traits);
+            // A checkpoint keeps the engine from making another soon after it. A stop at the lost one may bring it back, or else stores it.
+            loop {
+                let made = plan.checkpoints(&before, reuse.most, room, traits);
+                let is_lost = |at: &usize| !made.contains(at) && plan.stops.get(at) != Some(&true) && is_free(*at);
+                let Some(lost) = wanted.iter().copied().find(is_lost) else { break };
+                plan.stops.retain(|stop, is_saved| *is_saved || *stop != lost + OPENING_TOKENS);
+                plan.stops.entry(lost).and_modify(|is_saved| *is_saved = true).or_insert(false);
+            }
+        }
         plan
+    }
+
+    /// Returns where the hidden checkpoints are after the engine has computed a content from `cached` on, with these stops.
+    fn checkpoints(&self, content: &Content, mut cached: usize, room: Room, traits: &Traits) -> Vec<usize> {
+        let mut content = content.clone();
+        for stop in self.stops.keys().copied().chain([content.length()]) {
+            content.infer_request(cached, stop, room, traits);
+            cached = stop;
+        }
+        content.checkpoints.iter().map(|checkpoint| checkpoint.tokens).collect()
     }
 }

@@ -8,7 +8,7 @@ use anyhow::{Context as _, Result, ensure};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard};
 
-use super::content::Content;
+use super::content::{Content, Crowd};
 use super::folder::{Folder, LockFile, Record};
 
 /// Time between two attempts to lock a slot that another gateway uses.
@@ -108,7 +108,7 @@ impl Table {
             if record.and_then(|record| record.owner).is_some_and(|other| other != owner) {
                 self.note_several_owners();
             }
-            Reservation { table: Arc::clone(self), id, owner, access, known }
+            Reservation { table: Arc::clone(self), id, owner, access, known, crowd: Crowd::default() }
         };
         idle.into_iter().map(hand_out).collect()
     }
@@ -136,6 +136,7 @@ pub struct Reservation {
     pub owner: u128,
     access: Access,
     pub known: Knowledge,
+    pub crowd: Crowd,
 }
 
 impl Reservation {

@@ -18,6 +18,10 @@ pub struct Traits {
     pub caches_on_request: bool,
     /// The slots that may share one KV cache, in which each request empties the idle ones.
     pub unified_slots: usize,
+    /// Idle slots keep their windows in such a cache (`--cache-ram 0`, `--no-cache-idle-slots`).
+    pub keeps_idle_windows: bool,
+    /// Each hidden checkpoint of a recurrent state replaces the former one (`--ctx-checkpoints 1`).
+    pub keeps_one_checkpoint: bool,
     /// The engine's `--ubatch-size`, if it is small and decides where hidden checkpoints are.
     pub batch_tokens: Option<usize>,
     /// A save that cannot be written still reports the length of the slot.
@@ -76,6 +80,11 @@ impl Traits {
 
     pub fn hides_checkpoints(&self) -> bool {
         matches!(self.checkpoints, Checkpoints::Hidden | Checkpoints::Essential)
+    }
+
+    /// Whether the windows of all slots compete for cells, of which files and checkpoints contain as many as a slot has.
+    pub fn shares_window_cells(&self) -> bool {
+        self.unified_slots > 1 && self.window.is_some_and(|window| !window.is_trimmed)
     }
 
     pub fn cuts_blindly(&self) -> bool {

@@ -6,6 +6,7 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use bytes::Bytes;
 use tokio::task::block_in_place;
 
+use super::content::{CHECKPOINT_SPACING, OPENING_TOKENS};
 use super::folder::Folder;
 use super::format::SlotFile;
 use super::format::state::{Dissection, StateLayout};
@@ -26,6 +27,8 @@ pub struct Trial<'a> {
     pub folder: &'a Folder,
     pub props: &'a Props,
     pub slot: &'a Reservation,
+    /// The other idle slots, whose contents stay.
+    pub others: &'a [Reservation],
 }
 
 /// Returns ids that every vocabulary has. They are random, because the engine's prompt cache may still have those of an earlier trial.
@@ -73,6 +76,7 @@ impl Trial<'_> {
             }
         };
         traits.obstacle = outcome.err().map(Arc::new);
+        traits.keeps_idle_windows = traits.shares_window_cells() && self.keeps_idle_slots().await?;
         if traits.files.is_some() {
             server.erase(id).await?;
         }
@@ -121,6 +125,20 @@ impl Trial<'_> {
         Ok(if cached > half + 1 { Swaps::Always } else { Swaps::IfDissimilar })
     }
 
+    async fn keeps_idle_slots(&self) -> Result<bool> {
+        for other in self.others {
+            if self.server.length(other.id, self.folder).await != Some(0) {
+                return Ok(true);
+            }
+        }
+        let Some(other) = self.others.first() else { return Ok(true) };
+        self.server.compute(other.id, &[128], false).await?;
+        self.cached(&[129]).await?;
+        let is_kept = self.server.length(other.id, self.folder).await != Some(0);
+        self.server.erase(other.id).await?;
+        Ok(is_kept)
+    }
+
     async fn examine_states(
         &self,
         traits: &mut Traits,
@@ -148,6 +166,11 @@ impl Trial<'_> {
         if traits.checkpoints == Checkpoints::Hidden {
             let tokens = random_tokens(BATCH_SAMPLE_TOKENS.min(self.props.context.saturating_sub(2)));
             traits.batch_tokens = self.server.prefill(self.slot.id, &tokens, &watched).await?.batch_tokens();
+            let longer = [&tokens[..], &random_tokens(CHECKPOINT_SPACING + OPENING_TOKENS)].concat();
+            if !is_window && longer.len() + 2 < self.props.context {
+                self.cached(&longer).await?;
+                traits.keeps_one_checkpoint = self.cached(&[&tokens[..tokens.len() - 2], &[128]].concat()).await? == 0;
+            }
         }
         Ok(())
     }

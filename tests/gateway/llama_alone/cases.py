@@ -1,5 +1,7 @@
 """Short sequences for situations that few seeds draw. Each has its settings and its steps."""
 
+from .flags import DRAWN
+
 
 def ask(move, length=10, **fields):
     return {"do": move, "length": length} | fields
@@ -23,6 +25,8 @@ UNSENT = {"route": "/v1/models"}
 """Only later steps use the messages."""
 ADAPTER = {"--lora": "KIND.lora"}
 CHAT, AGAIN = opening(50, 300, 40), ask("regenerate", parent=0)
+LIST = {"route": "/v1/completions", "form": "list"}
+NEW_GATEWAY = {"do": "restart gateway", "kill": True}
 
 # fmt: off
 ANY_BUILD = {
@@ -30,7 +34,9 @@ ANY_BUILD = {
         "plain", ADAPTER, CHAT, ask("continue", route="/lora-adapters"), AGAIN, ask("continue")),
     "other scales in a request, and another gateway": case(
         "plain", ADAPTER | {"--parallel": "1"}, CHAT | {"options": {"lora": [{"id": 0, "scale": 0.5}]}},
-        opening(20, 100, 10), {"do": "restart gateway", "kill": True}, AGAIN),
+        opening(20, 100, 10), NEW_GATEWAY, AGAIN),
+    "a request that names its slot": case(
+        "plain", {"--parallel": "3"}, CHAT | {"route": "/completion"}, ask("edit end", 40, options={"id_slot": 0}), AGAIN),
 }
 OLDEST = {
     "a branch between a window and its restored continuation": case(
@@ -54,6 +60,29 @@ OLDEST = {
     "batches of 256 tokens": case("hybrid", {"--batch-size": "256"}, CHAT, ask("edit end", 3)),
     "a long prompt that ends soon after its system message": case(
         "recurrent", {}, opening(300, 100, 10), RESTART, AGAIN),
+    "a checkpoint for which another slot leaves no room": case(
+        "window", {"tenants": True, "--ubatch-size": "128", "--cache-ram": "0"}, opening(50, 600, 40),
+        ask("regenerate", tenant=1), ask("edit end", 40, parent=0)),
+    "a checkpoint that a stop suppresses": case("hybrid", {"--ubatch-size": "64"}, CHAT, ask("edit end", 54)),
+    "a checkpoint soon after the hit": case(
+        "recurrent", {"--ubatch-size": "64"}, CHAT | {"options": {"max_tokens": 70}}, ask("continue", 88),
+        ask("edit end", 9)),
+    "a branch before the only checkpoint": case(
+        "hybrid", {"--ctx-checkpoints": "1"}, opening(140, 500, 40), opening(140, 560, 40), ask("edit end", 4)),
+    "a branch within a cancelled request": case(
+        "hybrid", {}, opening(50, 600, 40, cancel="within the reply"), opening(50, 600, 50), opening(50, 600, 9)),
+    "a repeated prompt one token longer than the window": case(
+        "window", {}, opening(10, 5, 5), AGAIN),
+    "a branch behind a list of prompts": case(
+        "recurrent", {}, opening(50, 600, 40), RESTART, ask("continue", 15), ask("edit end", 33, **LIST), ask("edit end", 30)),
+    "a stored state within tokens whose checkpoints are unknown": case(
+        "recurrent", {"--no-slots": ""}, CHAT, RESTART, ask("continue", 22, **LIST), ask("continue", 3, parent=0)),
+    "a request to an engine that does not list its slots": case(
+        "window", {"--parallel": "2", "--no-slots": ""}, CHAT, opening(20, 310, 9), ask("continue", route="/infill"),
+        opening(30, 200, 9)),
+    "a tenant's window with a draft model": case(
+        "window", {"tenants": True, "--ctx-checkpoints": "0", "--spec-draft-model": DRAWN["--spec-draft-model"][0]},
+        CHAT, ask("edit end", 40)),
 }
 NEWEST = {
     "a branch one token before the only checkpoint": case(
@@ -73,6 +102,12 @@ NEWEST = {
         "hybrid", {"--ubatch-size": "128"}, opening(21, 4, 6), RESTART, opening(21, 113, 23), ask("edit end", 127)),
     "a stored state almost a block beyond a checkpoint": case(
         "window", {}, opening(7, 148, 99), ask("edit end", 19), opening(6, 148, 9), AGAIN),
+    "a stored state of a prompt that another gateway has served": case(
+        "window", {}, CHAT, ask("edit end", 22), NEW_GATEWAY, AGAIN),
+    "two slots with the same prefix": case(
+        "window", {"--ubatch-size": "128"}, opening(200, 560, 40), ask("continue", 58, **LIST), ask("continue", 97, parent=0)),
+    "a model for embeddings, which crashes at any generation": case(
+        "hybrid", {"--embeddings": "--pooling last", "--ctx-size": "256 --parallel 1"}, CHAT),
 }
 # fmt: on
 CASES = {"oldest": ANY_BUILD | OLDEST, "newest": ANY_BUILD | NEWEST}

@@ -51,7 +51,8 @@ class Deployment(contextlib.ExitStack):
             return False
         props = call(self.engine, "/props")[1][0]
         line = f"examined the engine {props['media_marker']}"
-        eventually(lambda: props["is_sleeping"] or line in self.gateway.log(), what=line)
+        waits_for_a_client = props["is_sleeping"] or {"--embeddings", "--rerank"} & self.engine.settings.keys()
+        eventually(lambda: waits_for_a_client or line in self.gateway.log(), what=line)
         return line in self.gateway.log()
 
     def disturb(self, step):
@@ -102,7 +103,7 @@ class Deployment(contextlib.ExitStack):
             eventually(lambda: self.relay.has_stalled, what="the engine replies")
         self.relay.stall_after = None
         forwarded = next(each for each in reversed(self.relay.exchanges) if each.is_forwarded)
-        return Reply(int(forwarded.reply.split()[1]), events_of(forwarded.reply.decode()))
+        return Reply(int(forwarded.reply.split()[1]), events_of(forwarded.answer.decode()))
 
     def restores(self):
         """Returns how many slot files the engine has loaded for clients."""

@@ -105,7 +105,7 @@ class Engine(Process):
         """Returns when the request has had its effect."""
         status, events = call(self, path, body)
         if path.startswith("/slots/0"):
-            # The two sides number their slots differently, because the probe has taken one.
+            # The two sides can have a prompt in different slots.
             for slot in "123":
                 call(self, path.replace("0", slot), body)
         if path == "/lora-adapters" and status == 200:

@@ -51,6 +51,13 @@ pub struct Checkpoint {
     pub is_incomplete: bool,
 }
 
+impl Checkpoint {
+    /// Whether it begins early enough for the window of this size before `position`.
+    pub fn reaches_back(&self, position: usize, size: usize) -> bool {
+        self.oldest == 0 || self.oldest + size < position
+    }
+}
+
 /// A slot file with its states.
 pub struct Dissection {
     pub file: SlotFile,

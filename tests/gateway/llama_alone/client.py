@@ -25,6 +25,8 @@ def call(program, path, body=None, key=ENGINE_KEY):
             text = reply.read().decode()
     except (OSError, HTTPException) as error:
         return NO_REPLY, [{"error": repr(error)}]
+    if text.startswith("proxy error"):  # The process of a router's model has ended.
+        return NO_REPLY, [{"error": text}]
     return reply.status, events_of(text)
 
 

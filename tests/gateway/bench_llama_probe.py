@@ -31,7 +31,7 @@ SERIES = [
 def distances(stack):
     """Returns the namespace, and the distances of the short probe and of the worst late one."""
     stack.wait_for_log("the KV cache is in namespace")
-    return re.search(r"in namespace (\S+), whose probe differs by (\S+), and by (\S+)", stack.gateway.log()).groups()
+    return re.search(r"in namespace (\S+), .* within (\S+), and within (\S+)", stack.gateway.log()).groups()
 
 
 def main():

@@ -56,3 +56,14 @@ def test_a_window_without_checkpoints_is_probed_beyond_its_size(tmp_path):
         stack.wait_for_log(CONNECTED)
         restart(stack, f"--ctx-checkpoints 0 {WINDOW}512")
         assert len(stack.namespaces()) == 2
+
+
+def test_each_change_of_the_probe_gets_one_warning(tmp_path):
+    with Stack(write_model(tmp_path, "plain"), FLAGS.split()) as stack:
+        stack.wait_for_log(CONNECTED)
+        for changes, base in enumerate((500, 50), 1):
+            stack.engine.flags = f"{FLAGS} --rope-freq-base {base}".split()
+            stack.engine.restart()
+            ask(stack.gateway, QUESTION)
+            stack.wait_for_log(CONNECTED, 1 + changes)
+            assert stack.gateway.log().count("gets a namespace of its own") == changes

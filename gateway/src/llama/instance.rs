@@ -177,7 +177,7 @@ impl Instance {
                 let traits = Arc::new(Trial { server, folder, props, slot: &slot, others: &others }.run().await?);
                 self.batch_tokens.store(traits.batch_tokens.unwrap_or(BATCH_TOKENS), Ordering::Relaxed);
                 let Traits { swaps, checkpoints, window, .. } = *traits;
-                tracing::info!(model = props.alias, ?swaps, ?checkpoints, ?window, "tried the engine's slots");
+                tracing::debug!(model = props.alias, ?swaps, ?checkpoints, ?window, "tried the engine's slots");
                 Arc::clone(self.traits.lock().insert(traits))
             }
         };

@@ -109,6 +109,7 @@ impl Binding {
         let Self { tenant, identity, tolerance, .. } = self;
         let (layout, call) = (layout_of(identity), Call::default());
         let stem = &identity.name[..identity.name.floor_char_boundary(MAX_STEM_BYTES)];
+        let mut mismatch = None;
         for variant in 0..MAX_VARIANTS {
             let configuration = digest_of(&[identity.configuration.as_bytes(), &[variant]]);
             let suffix = digest_of(&[configuration.as_bytes(), &layout.fingerprint().0]);
@@ -123,17 +124,22 @@ impl Binding {
             else {
                 let (early, late) =
                     (results[0].distance, results[1..].iter().map(|each| each.distance).reduce(f64::max));
-                let late = late.map(|late| format!(", and by {late:.4} at late positions")).unwrap_or_default();
+                let late = late.map(|late| format!(", and within {late:.4} at late positions")).unwrap_or_default();
                 let tenant = tenant.name.as_deref();
-                tracing::info!(tenant, "the KV cache is in namespace {name}, whose probe differs by {early:.4}{late}");
+                if let Some(cause) = mismatch {
+                    tracing::warn!(tenant, "the engine gets a namespace of its own: {cause}");
+                }
+                tracing::info!(
+                    tenant,
+                    "the KV cache is in namespace {name}, whose probe matches within {early:.4}{late}"
+                );
                 return Ok(Store::new(namespace, Arc::clone(identity), &chosen.owner, self.lookup_timeout));
             };
             let near = length.map(|length| format!(" near position {length}")).unwrap_or_default();
-            let cause = anyhow::anyhow!(
+            mismatch.get_or_insert(format!(
                 "its probe differs from that of namespace {name} by {distance:.3}{near}, and the tolerance is {tolerance:.3}. If its \
                  settings are the same and this is only rounding, raise --probe-tolerance"
-            );
-            self.warnings.warn("the engine gets a namespace of its own", &cause);
+            ));
         }
         bail!("the probe matches none of {MAX_VARIANTS} namespaces: remove unused ones, or pass another --namespace")
     }

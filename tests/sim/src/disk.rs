@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::lock::{Mutex as AsyncMutex, OwnedMutexGuard};
-use kvkeep_core::directory::{Directory, DirectoryLimits, Marks, Placed};
+use kvkeep_core::directory::{Directory, DirectoryLimits, Marks, PartDurability, Placed};
 use kvkeep_core::layout::{Group, KvLayout, Rule, SizeRule, Topology};
 use kvkeep_core::{
     ChunkSums, Digest, Durability, Error, ErrorKind, GroupId, Handle, Instant, Key, Lifetime, MissReason, NamespaceId,
@@ -153,7 +153,7 @@ impl Blocks {
 
     /// Whether the block is durable as long as a session refers to it.
     pub fn keeps(&self, digest: &Digest) -> bool {
-        self.directory().is_complete_with(digest, |part| part.lasts)
+        self.directory().durability(digest).is_some_and(|parts| PartDurability::suffice(parts, |part| part.lasts))
     }
 
     async fn claim(&self, digest: &Digest) -> OwnedMutexGuard<()> {

@@ -18,6 +18,20 @@ pub struct PartDurability {
     pub durability: Durability,
     /// The part stays durable as long as a session refers to it, even if other promises end.
     pub lasts: bool,
+    /// Its block is incomplete without it, which does not hold for windows and states.
+    pub is_essential: bool,
+}
+
+impl PartDurability {
+    /// Whether a block is complete with only those of its `parts` that `counts` selects.
+    pub fn suffice(mut parts: impl Iterator<Item = Self>, counts: impl Fn(&Self) -> bool) -> bool {
+        let mut has_any = false;
+        let has_all = parts.all(|part| {
+            has_any |= counts(&part);
+            counts(&part) || !part.is_essential
+        });
+        has_all && has_any
+    }
 }
 
 impl Directory {
@@ -25,27 +39,17 @@ impl Directory {
     /// group. `None`: a manifest cannot refer to it.
     pub fn durability(&self, digest: &Digest) -> Option<impl Iterator<Item = PartDurability> + '_> {
         let e = self.slab.peek(digest)?;
-        let parts = e.parts.as_slice();
-        let whole = self.layouts.get(e.layout).rules.whole(e.index, parts, |need| need == Need::All);
+        let (parts, rules) = (e.parts.as_slice(), &self.layouts.get(e.layout).rules);
+        let whole = rules.whole(e.index, parts, |need| need == Need::All);
         // A promise to a client is not enough if it has a time to live.
         let callers = self.lifetime(&e).durable_ends_ms == Lifetime::NEVER;
         let durability = |p: &TrackedPart| PartDurability {
             id: PartId { digest: e.digest, group: p.group(), rank: p.rank() },
             durability: p.durability,
             lasts: p.durability == Durability::Durable && (callers || p.retained_by == RetainedBy::Sessions),
+            is_essential: rules.groups[usize::from(p.group().0)].need == Need::All,
         };
         (whole && !parts.is_empty()).then(|| parts.iter().map(durability).collect::<Vec<_>>().into_iter())
-    }
-
-    /// Whether a block is complete with only those parts that `counts` selects.
-    pub fn is_complete_with(&self, digest: &Digest, counts: impl Fn(&PartDurability) -> bool) -> bool {
-        let (Some(e), Some(mut parts)) = (self.slab.peek(digest), self.durability(digest)) else { return false };
-        let (groups, mut has_any) = (&self.layouts.get(e.layout).rules.groups, false);
-        let has_all = parts.all(|part| {
-            has_any |= counts(&part);
-            counts(&part) || groups[usize::from(part.id.group.0)].need != Need::All
-        });
-        has_all && has_any
     }
 
     /// Pins a block on `level` for one more session. It is not evicted from there, even if it is stored later, until `unpin`

@@ -27,7 +27,7 @@ use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
-use super::part_search::PartSearch;
+use super::part_search::likeliest;
 use crate::tasks::cut_short;
 use crate::telemetry::counters::NodeCounters;
 
@@ -74,17 +74,44 @@ impl LoadState {
     }
 }
 
-pub(super) type Load = watch::Receiver<LoadState>;
+type Load = watch::Receiver<LoadState>;
 
 /// Finds blocks in the archive, and loads them.
 pub(crate) struct Loads {
-    pub(super) archive: Arc<Archive>,
-    pub(super) blocks: Arc<BlockStore>,
+    archive: Arc<Archive>,
+    blocks: Arc<BlockStore>,
     counters: Arc<NodeCounters>,
     running: Mutex<HashMap<(ObjectName, Handle), Load>>,
     turns: Semaphore,
     paused_until: Mutex<Option<Instant>>,
     measured: Mutex<Option<(ReadSpeed, Instant)>>,
+}
+
+/// The objects that one call has read in search of windows and states. It reads none twice.
+pub(crate) struct PartSearch {
+    handle: Handle,
+    begun: Mutex<HashMap<ObjectName, Load>>,
+}
+
+impl PartSearch {
+    pub fn new(handle: Handle) -> Self {
+        Self { handle, begun: Mutex::default() }
+    }
+
+    /// Loads objects with the block of a part, except `tried`, until this node has the part.
+    pub async fn load(&self, loads: &Arc<Loads>, tenant: TenantId, id: PartId, tried: Option<ObjectName>) {
+        let mut candidates: Vec<_> = loads.archive.block_index().find(self.handle, &id.digest).collect();
+        candidates.retain(|block| Some(block.object.name) != tried);
+        for ArchivedBlock { object, offset } in likeliest(candidates) {
+            if loads.blocks.has_part(&id) || loads.is_paused() {
+                return;
+            }
+            let begin = || loads.begin_load(&object, tenant, self.handle, TransferReason::Get);
+            let load = self.begun.lock().entry(object.name).or_insert_with(begin).clone();
+            // After a failure, the caller finds that the part is missing.
+            let _ = loads.wait_for_offset(load, offset).await;
+        }
+    }
 }
 
 impl Loads {
@@ -283,7 +310,7 @@ impl Loads {
         self.wait_for_offset(load, offset).await
     }
 
-    pub(super) async fn wait_for_offset(&self, mut load: Load, offset: u32) -> Result<(), MissReason> {
+    async fn wait_for_offset(&self, mut load: Load, offset: u32) -> Result<(), MissReason> {
         let (timeout, arrived) =
             (Duration::from_millis(self.archive.config.get_timeout_ms.into()), &self.archive.bucket.traffic.read_bytes);
         loop {
@@ -327,7 +354,7 @@ impl Loads {
     }
 
     /// Joins the running load of an object, or starts it. It continues if its callers go away.
-    pub(super) fn begin_load(
+    fn begin_load(
         self: &Arc<Self>,
         object: &Arc<ArchivedObject>,
         tenant: TenantId,

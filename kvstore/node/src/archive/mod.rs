@@ -77,8 +77,7 @@ use view::ArchiveView;
 
 pub(crate) use better_copies::BetterCopy;
 pub(crate) use departures::WantedSpace;
-pub(crate) use loads::{ArchiveReads, Loads};
-pub(crate) use part_search::PartSearch;
+pub(crate) use loads::{ArchiveReads, Loads, PartSearch};
 pub use removals::Removals;
 pub(crate) use restores::{Needed, OnDamage, RunningRestore, id_in_use};
 pub(crate) use view::is_shared;

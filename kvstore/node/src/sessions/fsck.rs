@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use kvkeep_cluster::sessions::losses::report_missing;
 use kvkeep_cluster::sessions::{Members, OtherNodes as _};
-use kvkeep_core::directory::Marks;
+use kvkeep_core::directory::{Marks, PartDurability};
 use kvkeep_core::session::{SeenRuns, Session, SessionName, TokenBlock};
 use kvkeep_core::{Digest, Durability, Result};
 use kvkeep_proto::v1;
@@ -98,8 +98,11 @@ impl SessionChecks {
     fn check_run(&self, name: &SessionName, first: u64, run: &[Digest], reply: &mut v1::FsckReply) {
         let missing: Vec<_> = {
             let directory = self.blocks.directory();
-            let is_durable =
-                |digest: &Digest| directory.is_complete_with(digest, |part| part.durability == Durability::Durable);
+            let is_durable = |digest: &Digest| {
+                directory
+                    .durability(digest)
+                    .is_some_and(|parts| PartDurability::suffice(parts, |part| part.durability == Durability::Durable))
+            };
             (first..).zip(run).filter(|(_, digest)| !is_durable(digest)).collect()
         };
         reply.missing_blocks += missing.len() as u64;

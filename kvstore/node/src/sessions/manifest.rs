@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use kvkeep_cluster::sessions::LocalBlocks as _;
+use kvkeep_core::directory::PartDurability;
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{Digest, Key, MissReason, PartStatus, Tier};
 use kvkeep_proto::v1;
@@ -41,7 +42,12 @@ impl Sessions {
         let slowest = parts.iter().map(|p| if p.slot.is_some() { Tier::Dram } else { Tier::Nvme }).max();
         let (in_dram, on_nvme) = (parts.iter().all(|p| p.slot.is_some()), parts.iter().all(|p| p.place.is_some()));
         let complete = [(in_dram, Tier::Dram), (on_nvme, Tier::Nvme)].into_iter().filter(|(has_all, _)| *has_all);
-        let suffices = |least: &_| self.blocks.directory().is_complete_with(digest, |part| part.durability >= *least);
+        let suffices = |least: &_| {
+            self.blocks
+                .directory()
+                .durability(digest)
+                .is_some_and(|parts| PartDurability::suffice(parts, |part| part.durability >= *least))
+        };
         v1::ManifestBlock {
             status: convert::status_to_proto(PartStatus::Hit),
             tier: convert::tier_opt_to_proto(slowest),

@@ -255,7 +255,10 @@ impl LocalBlocks for Replicas {
     }
 
     fn keeps(&self, digest: &Digest) -> bool {
-        self.blocks.directory().is_complete_with(digest, |part| part.lasts)
+        self.blocks
+            .directory()
+            .durability(digest)
+            .is_some_and(|parts| PartDurability::suffice(parts, |part| part.lasts))
     }
 
     async fn make_durable(self: &Arc<Self>, handle: Handle, id: PartId) -> Result<()> {

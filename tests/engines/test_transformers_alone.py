@@ -77,6 +77,12 @@ def test_random_sequences_are_never_wrong_and_never_worse(server, monkeypatch, c
         assert counts["invalid"] + counts["takes no cache"] < counts["compared"] / 4
 
 
+def test_the_answer_to_a_prompt_that_ends_with_an_image_is_not_saved_with_other_positions(server):
+    request = generator.Request("generate", "again", seed=849, tenant=1, batch="", cache="restored", cancel=0)
+    assert generator.rows_of(request, [], True)[0][-1] == models.IMAGE
+    rules.run(server, Counter(), [("model", "m-rope")], [request])
+
+
 def test_the_newest_release_passes_too():
     source = source_of("transformers", versions.TESTED["transformers"][-1]) / "src"
     path = os.pathsep.join([str(source), os.environ["PYTHONPATH"]])

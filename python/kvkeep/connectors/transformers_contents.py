@@ -126,6 +126,9 @@ class Contents:
         self.spread(rows)
         if start <= len(self.ids):
             self.ids[start:] = model.computed_ids(inputs, start)
+            is_answer = self._notes["is_generating"] and start >= len(self._notes["prompt"])
+            if is_answer and model.misplaces_answer(self.ids[start - 1 : start]):
+                self.ids[start] = UNKNOWN
         self._notes["pass"] = start, fed
         self._notes["had_media"] |= has_media(inputs)
         if model.positioned and inputs.get("position_ids") is None:

@@ -98,11 +98,17 @@ class Inputs:
             return Prompt(0, f"a prompt with {', '.join(further)} but without placeholder tokens is not shared")
         shared = next((n for n in places if n >= described), len(ids))
         why = "nothing from a placeholder token on that `inputs` does not describe is shared"
+        if described < shared and self.misplaces_answer(ids[:described]):
+            shared, why = described, "with M-RoPE, the answer to a prompt that ends with media is not shared"
         return Prompt(shared, why if shared < len(ids) else "", media, bytes.fromhex(digest_of(further)))
 
     def places(self, ids: list[int]) -> list[int]:
         """Returns the positions of the placeholders."""
         return [n for n, token in enumerate(ids) if token in self._placeholders] if self._placeholders else []
+
+    def misplaces_answer(self, prompt: list[int]) -> bool:
+        """`generate` continues each axis of M-RoPE from the last token, but text in a prompt follows the largest."""
+        return bool(self.positioned and self.places(prompt[-1:]))
 
     def regular_ids(self, inputs: Mapping[str, Any], past: int, *, check_positions: bool = False) -> list[int]:
         """Returns the token ids, with UNKNOWN from the first irregular one on. `past`: tokens before these.

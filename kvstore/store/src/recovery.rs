@@ -174,7 +174,14 @@ impl<'a> Recovery<'a> {
         let (disk, io_engine) = drives::open(config, &mut report.warnings)?;
         report.io_engine = io_engine;
         let disk = Arc::new(disk);
-        let index = Arc::new(open_index(&index_dir(&folder))?);
+        let name_drives = |error: Error| {
+            let folders = config.nvme.growing_folders(&config.data_dir);
+            error.with(
+                "segment_folders",
+                Vec::from_iter(folders.iter().map(|folder| folder.to_string_lossy())).join(" "),
+            )
+        };
+        let index = Arc::new(open_index(&index_dir(&folder)).map_err(name_drives)?);
         let nvme_config = NvmeConfig {
             keep_free_bytes: config.nvme.keep_free_bytes.0,
             segment_bytes: config.nvme.segment_bytes.0,
@@ -225,7 +232,8 @@ impl<'a> Recovery<'a> {
                     if forget || updated == Some(true) { EntryDecision::Drop } else { EntryDecision::Yes }
                 }
             }
-        })?;
+        })
+        .map_err(name_drives)?;
         if nameless > 0 && (forget || updated == Some(true)) {
             report
                 .warnings

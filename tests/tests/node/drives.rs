@@ -124,3 +124,17 @@ async fn durable_puts_succeed_although_one_drive_fails_its_writes_or_flushes() {
         assert_eq!(super::found(&namespace(&node).await, &keys, BYTES).await, keys.len());
     }
 }
+
+#[tokio::test]
+async fn after_the_loss_of_the_data_folder_the_error_names_what_to_remove_from_each_drive() {
+    let (mut node, _) = with_blocks().await;
+    fs::remove_dir_all(node.data_dir()).unwrap();
+    node.options_mut().arguments = vec!["--forget-lost-blocks".into()];
+    let error = node.try_restart().unwrap_err();
+    for segments in (0..4).map(|drive| folder(&node, drive).join("kvkeep-segments")) {
+        assert!(error.contains(segments.to_str().unwrap()), "{error}");
+        fs::remove_dir_all(segments).unwrap();
+    }
+    fs::remove_dir_all(node.data_dir().join("nvme")).unwrap();
+    node.restart();
+}

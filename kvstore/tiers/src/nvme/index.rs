@@ -50,7 +50,8 @@ pub fn open_index(folder: &Path) -> Result<RocksIndex> {
             kvkeep_rocks::ErrorKind::Busy => "another process has this nvme index open",
             _ => {
                 "the nvme index cannot be opened: do what the cause says. Where it names no way out, restore the folder from a \
-                 backup; the last resort is to remove the folder `nvme` and to start once with --forget-lost-blocks"
+                 backup; the last resort is to remove the folder `nvme`, and `kvkeep-segments` in each folder of nvme.dirs, and to \
+                 start once with --forget-lost-blocks"
             }
         };
         error(message)(e).with("folder", folder.display())

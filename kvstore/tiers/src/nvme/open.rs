@@ -191,8 +191,8 @@ fn new_device(disk: &dyn Disk) -> Result<DeviceRecord> {
     if let Some((name, _)) = disk.list()?.into_iter().find(|(name, _)| is_segment(name)) {
         return Err(Error::new(
             ErrorKind::Corrupt,
-            "the folder `nvme` has segments and no index: put its folder `index` back, or remove `nvme` and start once with \
-             --forget-lost-blocks to begin with an empty device",
+            "the NVMe tier has segments and no index: put `index` back into `nvme`, or begin with an empty device: remove \
+             `nvme`, and `kvkeep-segments` in each folder of nvme.dirs, and start once with --forget-lost-blocks",
         )
         .with("segment", name));
     }

@@ -38,6 +38,7 @@ impl BlockStore {
             nvme: self.storage.nvme.as_ref().map(|nvme| nvme.usage()),
             dram_refused_bytes: self.dram_refused.get(),
             nvme_refused_bytes: self.nvme_writer.refused.get(),
+            is_durable_full: self.nvme_writer.durable_space.is_full(),
             nvme_gap_bytes: self.nvme_evictor.gap_bytes(),
         }
     }
@@ -45,7 +46,7 @@ impl BlockStore {
     /// Deletes blocks; returns how many were stored and how many were not. They are unreadable at once. Their memory returns
     /// when leases and reads end.
     pub async fn remove(&self, digests: &[Digest]) -> (u32, u32) {
-        self.remover.remove(digests).await
+        self.remover.remove_if(digests, |_, _| true).await
     }
 
     /// Makes a stored part durable: from its NVMe copy if it has one, otherwise from DRAM.

@@ -21,7 +21,7 @@
 //! | `Promises`, `Leases` | keep blocks from being evicted |
 //! | `DramEvictor`, `NvmeEvictor` | free space in their tier, and enforce quotas there |
 //! | `Remover` | removes blocks that were deleted, have expired or have old weights |
-//! | `QuotaAccounts`, `WriteQueue`, `Claims`, `Compression` | state and decisions that several of the above share |
+//! | `QuotaAccounts`, `DurableSpace`, `WriteQueue`, `Claims`, `Compression` | state and decisions that several of the above share |
 //! | `Storage` | holds the directory, the arena and the device, which `Recovery` opens and fills at the start |
 //!
 //! Read in this order: `storage` -> [`put`] -> [`upload`] -> [`get`] -> [`lookup`] -> `dram_eviction` -> `write_behind` ->
@@ -42,6 +42,7 @@ pub mod counters;
 mod dram_eviction;
 pub mod dram_hold;
 mod drives;
+mod durable_space;
 pub mod failpoint;
 pub mod files;
 pub mod get;
@@ -58,7 +59,7 @@ pub mod mapped;
 mod mapped_slots;
 pub mod namespaces;
 mod nvme_eviction;
-mod nvme_writer;
+pub mod nvme_writer;
 mod policy_state;
 mod prefetch;
 mod promises;
@@ -69,7 +70,7 @@ mod quotas;
 mod rates;
 pub mod read_coalescing;
 pub mod recovery;
-mod removal;
+pub mod removal;
 pub mod reservations;
 pub mod scrub;
 pub mod snapshot;
@@ -136,12 +137,14 @@ pub struct BlockStore {
     write_queue: Arc<write_queue::WriteQueue>,
     claims: Arc<claims::Claims>,
     quotas: Arc<quotas::QuotaAccounts>,
-    remover: Arc<removal::Remover>,
+    /// Removes blocks.
+    pub remover: Arc<removal::Remover>,
     compression: Arc<compression::Compression>,
     dram_evictor: Arc<dram_eviction::DramEvictor>,
     nvme_evictor: Arc<nvme_eviction::NvmeEvictor>,
     quota_enforcer: Arc<quota_enforcement::QuotaEnforcer>,
-    nvme_writer: Arc<nvme_writer::NvmeWriter>,
+    /// Writes and flushes blocks.
+    pub nvme_writer: Arc<nvme_writer::NvmeWriter>,
     write_behind: Arc<write_behind::WriteBehind>,
     promises: Arc<promises::Promises>,
     promoter: Arc<promotion::Promoter>,

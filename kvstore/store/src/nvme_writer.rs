@@ -1,16 +1,19 @@
-//! Writes parts from DRAM to NVMe, for write-behind and for durable puts, and makes stored parts durable.
+//! Writes parts from DRAM to NVMe, for write-behind and for durable puts, and flushes stored parts or makes them durable.
 
 use std::sync::Arc;
 
+use futures_util::{StreamExt as _, stream};
 use kvkeep_codec::Encoding;
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::{
-    Durability, Error, ErrorKind, Handle, MissReason, NvmePlace, PartId, PartMeta, Promise, Result, SlotRef,
+    Digest, Durability, Error, ErrorKind, Handle, MissReason, NvmePlace, PartId, PartMeta, Promise, Result, SlotRef,
 };
 use kvkeep_tiers::nvme::{Admission, PartCopy};
 
+use super::SLICE_KEYS;
 use super::claims::{Claim, Claims};
 use super::compression::Compression;
+use super::durable_space::{DurableGrant, DurableSpace};
 use super::namespaces::Views;
 use super::nvme_eviction::{MadeRoom, NvmeEvictor};
 use super::quotas::QuotaAccounts;
@@ -19,6 +22,10 @@ use super::usage::RefusedBytes;
 
 /// How often to evict and retry before NVMe counts as full. Other writers may take the free space first.
 const MAX_NVME_TRIES: usize = 8;
+/// The same for token ids, which must not lose against a stream of KV cache.
+const MAX_TOKEN_TRIES: usize = 256;
+/// Most parts of one flush that are written at the same time.
+const MAX_FLUSH_WRITES: usize = 64;
 
 /// How important it is that a part is written to NVMe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,11 +39,11 @@ pub(super) enum WriteGoal {
 }
 
 /// Writes parts to NVMe, and evicts others if there is no space for them.
-pub(super) struct NvmeWriter {
+pub struct NvmeWriter {
     storage: Arc<Storage>,
     views: Arc<Views>,
     claims: Arc<Claims>,
-    quotas: Arc<QuotaAccounts>,
+    pub(super) durable_space: DurableSpace,
     evictor: Arc<NvmeEvictor>,
     compression: Arc<Compression>,
     /// Size of the NVMe tier.
@@ -58,7 +65,7 @@ impl NvmeWriter {
             storage: Arc::clone(storage),
             views: Arc::clone(views),
             claims: Arc::clone(claims),
-            quotas: Arc::clone(quotas),
+            durable_space: DurableSpace::new(storage, quotas),
             evictor: Arc::clone(evictor),
             compression: Arc::clone(compression),
             nvme_bytes,
@@ -78,7 +85,7 @@ impl NvmeWriter {
         let promised = self.storage.directory.lock().promised(&meta.id);
         let promise = promised.map_or(meta.promise(), |known| known.promise.join(meta.promise()));
         let meta = &meta.clone().promised(promise);
-        let place = self.put_nvme(claim, meta, slot, wanted).await?;
+        let (place, _grant) = self.put_nvme(claim, meta, slot, wanted).await?;
         {
             let mut directory = self.storage.directory.lock();
             // Set copy and durability under one lock. Otherwise the copy could be evicted in between.
@@ -92,25 +99,26 @@ impl NvmeWriter {
     }
 
     /// Writes a published slot to NVMe. With the goal `Durable`, the part is on the device and in the synced index when this
-    /// returns. The directory is not updated yet: the caller keeps the claim until it is.
+    /// returns. The directory is not updated yet: the caller keeps the claim and the grant until it is.
     pub(super) async fn put_nvme(
         &self,
         claim: &Claim<'_>,
         meta: &PartMeta,
         slot: SlotRef,
         wanted: WriteGoal,
-    ) -> Result<NvmePlace> {
+    ) -> Result<(NvmePlace, Option<DurableGrant<'_>>)> {
         debug_assert_eq!(claim.id, meta.id, "the claim is for another part");
         let durable = wanted == WriteGoal::Durable;
         let nvme = self.storage.nvme.clone().ok_or_else(no_tier)?;
-        if durable {
-            self.quotas.keep_durable_share(meta.tenant, meta.len)?;
-        }
+        let is_token_ids = durable && self.views.is_system(meta.handle.namespace);
+        let grant =
+            if durable { Some(self.durable_space.grant(meta.tenant, meta.len, is_token_ids).await?) } else { None };
         self.evictor.keep_nvme_quota(meta.tenant, meta.len).await?;
         let encoding = self.compression.encoding_of(meta);
         let least_bytes = if encoding == Encoding::RAW { meta.len } else { meta.len / 2 };
         let (mut tries, mut failed_drives) = (0, 0);
-        while tries < MAX_NVME_TRIES {
+        let max_tries = if is_token_ids { MAX_TOKEN_TRIES } else { MAX_NVME_TRIES };
+        while tries < max_tries {
             let made = self.evictor.made();
             match nvme.admit(least_bytes, if durable { Durability::Durable } else { meta.durability }) {
                 Admission::OverBudget if wanted == WriteGoal::BestEffort => {
@@ -138,7 +146,7 @@ impl NvmeWriter {
                             self.refused.set(0);
                             self.storage.counters.nvme_written_parts.one();
                             self.storage.counters.nvme_written_bytes.add(u64::from(meta.len));
-                            return Ok(place);
+                            return Ok((place, grant));
                         }
                         Err(e) if e.kind() == ErrorKind::Full => {}
                         // The drive has failed, and the next attempt goes to another one.
@@ -164,6 +172,44 @@ impl NvmeWriter {
         )
             .with("bytes", meta.len)
             .retry_after(super::NO_ROOM_RETRY))
+    }
+
+    /// Lets the parts of these blocks survive a power cut, as far as NVMe has room for them. They stay evictable.
+    ///
+    /// # Errors
+    /// `Io` if the device or the index failed.
+    pub async fn flush_blocks(&self, digests: &[Digest]) -> Result<()> {
+        let Some(nvme) = &self.storage.nvme else { return Ok(()) };
+        let (mut copies, mut unwritten) = (Vec::new(), Vec::new());
+        for slice in digests.chunks(SLICE_KEYS) {
+            tokio::task::yield_now().await;
+            let directory = self.storage.directory.lock();
+            for part in slice.iter().flat_map(|digest| directory.parts(digest)) {
+                match part.place {
+                    Some(place) => copies.push(PartCopy { handle: part.handle, id: part.id, place }),
+                    None => unwritten.push(part.id),
+                }
+            }
+        }
+        let writes = stream::iter(unwritten).map(|id| self.write_now(id)).buffer_unordered(MAX_FLUSH_WRITES);
+        for written in writes.collect::<Vec<_>>().await {
+            match written {
+                Err(error) if error.kind() == ErrorKind::Io => return Err(error),
+                written => copies.extend(written.ok().flatten()),
+            }
+        }
+        if copies.is_empty() { Ok(()) } else { nvme.flush(&copies).await }
+    }
+
+    /// Writes a part ahead of its turn in the queue, and returns its copy. `None`: it was evicted.
+    async fn write_now(&self, id: PartId) -> Result<Option<PartCopy>> {
+        let (claim, found) = self.claims.claim(id).await;
+        if let Some(slot) = found.filter(|found| found.place.is_none()).and_then(|found| found.slot)
+            && let Some(pinned) = self.storage.arena.pin(slot)
+        {
+            self.write_down(&claim, &pinned.meta()?, slot, WriteGoal::Kept).await?;
+        }
+        Ok(self.storage.locate(&id).and_then(|part| Some(PartCopy { handle: part.handle, id, place: part.place? })))
     }
 
     /// Makes a stored part durable: from its NVMe copy if it has one, otherwise from DRAM.
@@ -192,10 +238,12 @@ impl NvmeWriter {
         let (claim, found) = self.claims.claim(id).await;
         let found = found.ok_or_else(gone)?;
         if let Some(place) = found.place {
-            if found.durability != Durability::Durable {
+            let _grant = if found.durability == Durability::Durable {
+                None
+            } else {
                 let tenant = self.views.any(handle.namespace).map(|namespace| namespace.tenant).ok_or_else(gone)?;
-                self.quotas.keep_durable_share(tenant, found.len)?;
-            }
+                Some(self.durable_space.grant(tenant, found.len, self.views.is_system(handle.namespace)).await?)
+            };
             let copy = PartCopy { handle, id, place };
             let promise = self.storage.directory.lock().promised(&id).ok_or_else(gone)?.promise.join(promise);
             nvme.set_promise(&[copy], promise).await?;

@@ -453,13 +453,12 @@ impl BlockStore {
                 return self.give_way(reservation, at, None).await;
             }
             match self.nvme_writer.put_nvme(&ours, meta, at, WriteGoal::Durable).await {
-                Ok(p) => place = Some(p),
+                Ok((written, grant)) => (place, claim) = (Some(written), Some((ours, grant))),
                 Err(e) => {
                     self.storage.arena.free(at);
                     return Err(e);
                 }
             }
-            claim = Some(ours);
         } else if self.storage.nvme.is_some() {
             self.write_queue.note_transfer();
             dirty = Some(self.write_queue.keep_in_dram(meta));

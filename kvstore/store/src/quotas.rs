@@ -2,7 +2,7 @@
 //!
 //! A tenant that stores more than its quota evicts its own blocks first. If it cannot evict any, because they are leased, pinned,
 //! durable, or not on NVMe yet, the put waits and is then refused. Reads are never refused: they can exceed the quota in DRAM.
-//! [`QuotaAccounts`] keeps the accounts and refuses durable writes beyond them. The evictors of the two tiers do the rest.
+//! [`QuotaAccounts`] keeps the accounts. `DurableSpace` and the evictors of the two tiers enforce them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -125,25 +125,19 @@ impl QuotaAccounts {
         quotas.iter().filter(|q| is_within(q)).map(|(quota, _)| quota.tenant).collect()
     }
 
-    /// Checks that another durable part leaves the tenants with a quota on NVMe what they can use. It is never evicted.
-    ///
-    /// # Errors
-    /// `Full`.
-    pub(super) fn keep_durable_share(&self, tenant: TenantId, len: u32) -> Result<()> {
-        if !self.any.load(Ordering::Relaxed) || self.quota(tenant, Level::Lower).is_some() {
-            return Ok(());
+    /// The durable bytes in a tenant's share of NVMe, and its size: the quota, or what the quotas leave to all other tenants. `None`: no
+    /// tenant has a quota there.
+    pub(super) fn durable_share(&self, tenant: TenantId) -> Option<(u64, u64)> {
+        if !self.any.load(Ordering::Relaxed) {
+            return None;
         }
-        let (used, share) = {
-            let directory = self.storage.directory.lock();
-            (directory.common_durable_bytes(), directory.share(tenant, Level::Lower, self.nvme_bytes))
-        };
-        if used + u64::from(len) <= share {
-            return Ok(());
+        let directory = self.storage.directory.lock();
+        if let Some((_, bytes)) = directory.quota(tenant, Level::Lower) {
+            let (_, usage) = directory.quotas().into_iter().find(|(quota, _)| quota.tenant == tenant)?;
+            return Some((usage.durable_bytes, bytes));
         }
-        self.note_refused(tenant);
-        let message = "durable blocks of the tenants without a quota fill the part of NVMe that the quotas of others leave: remove \
-                       some, or change the quotas (kvkeepctl tenant set-quota)";
-        Err(quota_error(ErrorKind::Full, message, used, share))
+        let share = directory.common_share(Level::Lower, self.nvme_bytes);
+        (share < self.nvme_bytes).then(|| (directory.common_durable_bytes(), share))
     }
 
     pub(super) fn count_evicted(&self, tenant: TenantId, level: Level, bytes: u64) {

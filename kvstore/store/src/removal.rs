@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use kvkeep_core::catalogue::WeightsAge;
-use kvkeep_core::directory::Located;
+use kvkeep_core::directory::{Directory, Located};
 use kvkeep_core::{Digest, HistoryEvent, MissReason, Tier};
 use kvkeep_tiers::nvme::PartCopy;
 
@@ -25,8 +25,11 @@ const EXPIRE_BLOCKS: usize = 1024;
 /// A part whose copies must be freed, with its event, which must be published.
 pub(super) type DroppedPart<'a> = (Located, Option<PendingEvent<'a>>);
 
+/// Decides under the lock of the directory whether a block is removed.
+pub type RemovalCondition = fn(&Directory, &Digest) -> bool;
+
 /// Removes blocks from both tiers.
-pub(super) struct Remover {
+pub struct Remover {
     storage: Arc<Storage>,
     clock: Arc<Clock>,
     views: Arc<Views>,
@@ -53,12 +56,12 @@ impl Remover {
         tasks.spawn(Arc::clone(self).remove_expired(tasks.clone()));
     }
 
-    /// Deletes blocks; returns how many were stored and how many were not.
-    pub(super) async fn remove(self: &Arc<Self>, digests: &[Digest]) -> (u32, u32) {
+    /// Deletes the blocks that meet a condition; returns how many were deleted and how many were not.
+    pub async fn remove_if(self: &Arc<Self>, digests: &[Digest], condition: RemovalCondition) -> (u32, u32) {
         let (remover, all) = (Arc::clone(self), digests.to_vec());
         // This continues even if the caller is cancelled. If a block were removed from the directory but not from the NVMe
         // index, it would return after a restart.
-        let removing = tokio::spawn(async move { remover.remove_blocks(&all, MissReason::Removed).await });
+        let removing = tokio::spawn(async move { remover.remove_blocks(&all, MissReason::Removed, condition).await });
         // Only the end of the process can interrupt it.
         let removed = removing.await.unwrap_or_default();
         (removed as u32, (digests.len() - removed) as u32)
@@ -66,13 +69,16 @@ impl Remover {
 
     /// Removes blocks from the directory and frees their copies, in slices with one sync of the index each. Returns how many
     /// were stored.
-    async fn remove_blocks(&self, digests: &[Digest], reason: MissReason) -> usize {
+    async fn remove_blocks(&self, digests: &[Digest], reason: MissReason, condition: RemovalCondition) -> usize {
         let mut count = 0;
         for slice in digests.chunks(SLICE_KEYS) {
             let mut removed = Vec::new();
             {
                 let mut directory = self.storage.directory.lock();
-                for parts in slice.iter().filter_map(|digest| directory.remove(digest, reason)) {
+                for parts in slice
+                    .iter()
+                    .filter_map(|digest| condition(&directory, digest).then(|| directory.remove(digest, reason))?)
+                {
                     removed.extend(self.taken_out(parts, reason));
                     count += 1;
                 }
@@ -145,6 +151,6 @@ impl Remover {
         let is_old = |handle| self.views.weights_age(handle) == WeightsAge::Old;
         let slice = self.storage.directory.lock().sweep_stale(is_old, *cursor, SWEEP_BLOCKS);
         *cursor = slice.next.unwrap_or(u32::MAX);
-        self.remove_blocks(&slice.stale, MissReason::Weights).await;
+        self.remove_blocks(&slice.stale, MissReason::Weights, |_, _| true).await;
     }
 }

@@ -43,6 +43,8 @@ pub struct StoreUsage {
     pub dram_refused_bytes: u64,
     /// The same for NVMe.
     pub nvme_refused_bytes: u64,
+    /// NVMe refuses durable KV cache, because its remaining space is for token ids.
+    pub is_durable_full: bool,
     /// Free bytes on NVMe that were in gaps too short for a part when it last had to evict.
     pub nvme_gap_bytes: u64,
 }
@@ -81,7 +83,7 @@ pub struct TierUsage {
     pub parts: u64,
     /// A flush of the device has failed, and it takes no more writes.
     pub read_only: bool,
-    /// It has no space for further parts and nothing that it can evict.
+    /// It has no space for further parts and nothing that it can evict, or none for durable KV cache.
     pub full: bool,
 }
 
@@ -107,7 +109,8 @@ impl StoreUsage {
             parts: nvme.entries,
             read_only: nvme.poisoned,
             full: nvme.segment_bytes + nvme.growable_bytes == 0
-                || nvme.largest_free_bytes.max(nvme.growable_bytes) < self.nvme_refused_bytes,
+                || nvme.largest_free_bytes.max(nvme.growable_bytes) < self.nvme_refused_bytes
+                || self.is_durable_full,
         });
         [Some(dram), nvme].into_iter().flatten()
     }

@@ -70,3 +70,21 @@ async fn a_restore_into_full_dram_loads_the_whole_session() {
     }
     leaks::eventually(ns.client(), "no block stays pinned", |stats| stats.counters["kvkeep_pinned_blocks"] == 0).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_durable_appends_leave_the_space_for_token_ids() {
+    let node = Node::start(Options { nvme_bytes: 64 << 20, ..Options::default() });
+    let (ns, call) = (namespace(&node).await, Call::default());
+    for n in (0..).step_by(2) {
+        if let (Err(error), Err(_)) = tokio::join!(add_session(&ns, n, 64), add_session(&ns, n + 1, 64)) {
+            is_refused::<()>(Err(error), ErrorKind::Full);
+            break;
+        }
+    }
+    // These are 2 MiB that do not compress.
+    for from_token in (0..512 << 10).step_by(8 << 10) {
+        let token_ids = (0..8 << 10).map(|_| rand::random()).collect();
+        let tokens = Append { from_block: 64, from_token, token_ids, ..Append::default() };
+        ns.sessions().append("0", &tokens, &call).await.unwrap();
+    }
+}

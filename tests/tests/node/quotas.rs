@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use kvkeep_client::convert::Retention;
+use kvkeep_client::sessions::{Append, OpenSession};
 use kvkeep_client::{Call, Client, LookupQuery, Namespace, Put};
 use kvkeep_core::{Durability, ErrorKind};
 use kvkeep_proto::v1;
@@ -132,10 +133,13 @@ async fn durable_blocks_beyond_a_quota_are_refused_with_its_name() {
             Ok(outcome) => panic!("{outcome:?}"),
         }
     }
-    assert_eq!(kept.len(), 8);
+    assert_eq!(kept.len(), 7, "the eighth block would take the space for token ids");
     let refusal = refusal.expect("12 MiB do not fit into 8 MiB");
     assert!(refusal.contains("quota on NVMe") && refusal.contains("kvkeepctl tenant set-quota"), "{refusal}");
-    assert_eq!(super::found(&zeno, &kept, MIB as usize).await, 8);
+    assert_eq!(super::found(&zeno, &kept, MIB as usize).await, 7);
+    zeno.sessions().open("chat", &OpenSession::default(), &call).await.unwrap();
+    let tokens = Append { token_ids: (0..10_000).collect(), ..Append::default() };
+    zeno.sessions().append("chat", &tokens, &call).await.unwrap();
     // Other tenants can still store durable blocks.
     super::store(&open(&node, ACME).await, &payload::prefix(100, 8), MIB as usize, Durability::Durable).await;
 }

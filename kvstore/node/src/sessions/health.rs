@@ -285,7 +285,9 @@ impl SessionChecks {
             let next_step = match answering().count() < required {
                 true => "start the nodes that are away, or remove those that are lost for good",
                 false => {
-                    "delete sessions and run `kvkeepctl fsck --collect-garbage` on each full node, or free disk space, or raise nvme.bytes"
+                    "run engines with --persistent instead of --durable, so that old KV cache gives way. `kvkeepctl namespace drop-blocks \
+                     NAME` frees the stored KV cache and keeps all token ids. Or delete sessions and run `kvkeepctl fsck \
+                     --collect-garbage` on each full node, add an archive, free disk space, or raise nvme.bytes"
                 }
             };
             let what = match self.cluster {
@@ -334,7 +336,8 @@ impl SessionChecks {
                     "tenant {}: durable blocks were refused, because its part of NVMe is full of blocks that cannot be evicted",
                     self.catalogue.tenant_name(tenant)
                 ),
-                "remove some, or raise the quota (kvkeepctl tenant set-quota)",
+                "run its engines with --persistent instead of --durable, free its KV cache with `kvkeepctl namespace drop-blocks NAME`, \
+                 which keeps all token ids, or raise the quota (kvkeepctl tenant set-quota)",
             )
         });
         // A recovered cluster refuses its former nodes on purpose.

@@ -187,13 +187,27 @@ impl NvmeStore {
         if promise.durability == Durability::Durable
             && self.shared.config.skipped_sync != Some(SyncReason::DurableFlush)
         {
-            let segments: BTreeSet<SegmentNo> =
-                copies.iter().filter_map(|c| super::place::PlaceFields::unpack(c.place)).map(|p| p.segment).collect();
-            for segment in segments {
-                self.flush_segment(segment).await?;
-            }
+            self.flush_segments_of(copies).await?;
         }
         self.writer.ask(|done| IndexOp::Promise { copies: copies.to_vec(), promise, done }).await
+    }
+
+    /// Lets these copies survive a power cut, whatever their durability.
+    ///
+    /// # Errors
+    /// `Io` if the device or the index failed.
+    pub async fn flush(&self, copies: &[PartCopy]) -> Result<()> {
+        self.flush_segments_of(copies).await?;
+        self.writer.ask(|done| IndexOp::Sync { clean: false, done }).await
+    }
+
+    async fn flush_segments_of(&self, copies: &[PartCopy]) -> Result<()> {
+        let segments: BTreeSet<SegmentNo> =
+            copies.iter().filter_map(|c| super::place::PlaceFields::unpack(c.place)).map(|p| p.segment).collect();
+        for segment in segments {
+            self.flush_segment(segment).await?;
+        }
+        Ok(())
     }
 
     /// Makes all acknowledged changes durable, whatever the durability of the parts.

@@ -105,6 +105,7 @@ BlockIds: TypeAlias = Sequence[int] | Buffer
 Time: TypeAlias = float | str
 Tier: TypeAlias = Literal["gpu", "dram", "nvme", "remote", "archive"]
 Durability: TypeAlias = Literal["cached", "durable"]
+SessionDurability: TypeAlias = Literal["cached", "persistent", "durable"]
 
 def _after_fork() -> None: ...
 def _close_all() -> None: ...
@@ -997,7 +998,7 @@ class SessionInfo:
     @property
     def state(self) -> Literal["open", "closed"]: ...
     @property
-    def durability(self) -> Durability: ...
+    def durability(self) -> SessionDurability: ...
     @property
     def blocks(self) -> int: ...
     @property
@@ -1112,7 +1113,7 @@ class Sessions:
         self,
         id: str,
         *,
-        durability: Durability | None = None,
+        durability: SessionDurability | None = None,
         ttl: Time | None = None,
         priority: int = 0,
         attributes: Mapping[str, str] | None = None,
@@ -1125,7 +1126,7 @@ class Sessions:
         self,
         id: str,
         *,
-        durability: Durability | None = None,
+        durability: SessionDurability | None = None,
         ttl: Time | None = None,
         priority: int = 0,
         attributes: Mapping[str, str] | None = None,
@@ -1155,12 +1156,12 @@ class Sessions:
         keys: Keys = (),
         *,
         key_len: int | None = None,
-        durability: Durability | None = None,
+        durability: SessionDurability | None = None,
         replace: bool = False,
         call: Call | None = None,
     ) -> Saved:
         """Stores a whole conversation: all its token ids, and the keys of its first blocks. Opens the session, and appends what it
-        does not have yet. If the conversation diverges from a durable session, the former one is kept as a branch, unless `replace`
+        does not have yet. If the conversation diverges from a durable or persistent session, the former one is kept as a branch, unless `replace`
         is set. Several clients can save to one session at the same time. After an error, repeat the call."""
     def branches(self, id: str, *, call: Call | None = None) -> builtins.list[SessionInfo]:
         """The former branches of a session, the newest one first."""
@@ -1169,7 +1170,7 @@ class Sessions:
         self,
         prefix: str = "",
         *,
-        durability: Durability | None = None,
+        durability: SessionDurability | None = None,
         state: Literal["open", "closed"] | None = None,
         attributes: Mapping[str, str] | None = None,
         all_namespaces: bool = False,

@@ -23,7 +23,11 @@ from . import _native, _programs, _vllm
 ABOUT = """\
 Starts vLLM with KVKeep as its external KV cache. The model and all other flags go to `vllm serve`.
 
-example: kvkeep serve Qwen/Qwen3-0.6B --durable --port 8001"""
+example: kvkeep serve Qwen/Qwen3-0.6B --persistent --port 8001"""
+_SESSION_KINDS = {
+    "persistent": "sessions survive a power cut. On a full disk, the KV cache of rarely used ones gives way",
+    "durable": "sessions survive a power cut, and are never evicted",
+}
 _TRANSFER = "--kv-transfer-config"
 _GIB = 1 << 30
 _START_SECONDS = 120.0
@@ -53,7 +57,9 @@ class Launch:
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--durable", action="store_true", help="sessions survive a power cut, and are never evicted")
+    kinds = parser.add_mutually_exclusive_group()
+    for kind, promise in _SESSION_KINDS.items():
+        kinds.add_argument(f"--{kind}", dest="sessions", action="store_const", const=kind, help=promise)
     parser.add_argument("--data-dir", metavar="DIR", help="folder of the cache (default: ~/.local/share/kvkeep)")
     parser.add_argument("--dram", metavar="SIZE", help="memory for the cache (default: a quarter of what is available)")
     parser.add_argument(
@@ -79,7 +85,7 @@ def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
     if _is_for_cpus():
         _limit_cpu_cache(plain)
     if _names_kvkeep(for_vllm):
-        if flags.durable or flags.option or _names_server(flags):
+        if flags.sessions or flags.option or _names_server(flags):
             raise ServeError(f"{_TRANSFER} configures KVKeep already. Leave out either it or kvkeep's own flags")
         print(f"kvkeep: {_TRANSFER} configures KVKeep already, so vLLM starts with its flags unchanged")
     else:
@@ -106,7 +112,7 @@ def _serve_with_cache(flags: argparse.Namespace, for_vllm: Sequence[str], variab
     if replaced := _fix_segments(launch):
         why = f"vLLM refuses connectors with {_EXPANDABLE}, so it is off. --enable-cumem-allocator keeps it on"
         lines += [("allocator", why)]
-    sessions = "durable" if flags.durable else "cached, so they can be evicted (--durable keeps them)"
+    sessions = flags.sessions or "cached (with --persistent, their KV cache survives a power cut)"
     lines += [
         ("sessions", f"{sessions}. A request names its own in the header X-Session-ID"),
         ("engine", _masked(launch)),
@@ -164,7 +170,8 @@ def endpoint_of(flags: argparse.Namespace) -> str:
 
 
 def launch_of(flags: argparse.Namespace, endpoint: str, for_vllm: Sequence[str]) -> Launch:
-    options = {"endpoint": endpoint} | ({"durable_sessions": True} if flags.durable else {}) | _options(flags.option)
+    sessions = {f"{flags.sessions}_sessions": True} if flags.sessions else {}
+    options = {"endpoint": endpoint} | sessions | _options(flags.option)
     common = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
     transfer: dict[str, Any] = {"kv_connector": "KVKeepConnector", "kv_connector_module_path": "kvkeep.connectors.vllm"}
     transfer |= common | {"kv_connector_extra_config": options}
@@ -262,7 +269,7 @@ def _start(client: _native.Client, flags: argparse.Namespace) -> str:
         client.namespaces(timeout=_START_SECONDS if is_private else 2.0)
     except _native.Error as e:
         if is_private:
-            kind = ServeError if flags.durable or _names_server(flags) else _NoCache
+            kind = ServeError if flags.sessions or _names_server(flags) else _NoCache
             raise kind(f"the KVKeep server does not start: {e}") from None
         return f"none at the moment, so vLLM computes all prompts until the server answers: {e}"
     command = [_programs.find("kvkeepctl") or "kvkeepctl", "--json", "status"]
@@ -272,8 +279,8 @@ def _start(client: _native.Client, flags: argparse.Namespace) -> str:
     except (OSError, subprocess.SubprocessError):
         return "the server answers, but `kvkeepctl status` does not show its sizes"
     sizes = {tier["tier"]: tier["capacity_bytes"] for tier in json.loads(status.stdout)["tiers"]}
-    if flags.durable and not sizes.get("nvme"):
-        raise ServeError("--durable needs a server with disk space, and this one has none")
+    if flags.sessions and not sizes.get("nvme"):
+        raise ServeError(f"--{flags.sessions} needs a server with disk space, and this one has none")
     return ", ".join(f"{_size(size)} of {tier}" for tier, size in sizes.items() if size)
 
 

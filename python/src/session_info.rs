@@ -34,9 +34,9 @@ pub(crate) struct SessionInfo {
 impl From<sdk::SessionInfo> for SessionInfo {
     fn from(info: sdk::SessionInfo) -> Self {
         Self {
+            durability: info.kind().word(),
             id: info.id,
             state: info.state.word(),
-            durability: info.durability.word(),
             blocks: info.blocks,
             tokens: info.tokens,
             ttl: info.ttl.map(|t| t.as_secs_f64()),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use kvkeep_client::sessions::{
-    Append, ContentPart, Conversation, ForkOrigin, ListSessions, OpenSession, Restore, SaveOptions,
+    Append, ContentPart, Conversation, ForkOrigin, ListSessions, OpenSession, Restore, SaveOptions, SessionKind,
 };
 use kvkeep_client::{self as sdk, SessionHint, SessionState};
 use pyo3::exceptions::PyValueError;
@@ -24,6 +24,10 @@ fn state(value: &str) -> PyResult<SessionState> {
     args::word(value, &[SessionState::Open, SessionState::Closed], SessionState::word)
 }
 
+fn kind(durability: Option<&str>) -> PyResult<Option<SessionKind>> {
+    durability.map(|value| args::word(value, SessionKind::ALL, SessionKind::word)).transpose()
+}
+
 #[pymethods]
 impl Sessions {
     #[pyo3(signature = (id, *, durability = None, ttl = None, priority = 0, attributes = None, parent = None, call = None))]
@@ -38,12 +42,13 @@ impl Sessions {
         call: Option<&Call>,
     ) -> PyResult<(SessionInfo, bool)> {
         let open = OpenSession {
-            durability: args::durability(durability)?,
+            durability: None,
             ttl: opt_seconds(ttl)?,
             priority,
             attributes: attributes.unwrap_or_default(),
             parent: parent.map(|(id, blocks)| ForkOrigin { id, blocks }),
-        };
+        }
+        .with_kind(kind(durability)?);
         let (info, made) = self.0.get().run(call, async move |ns, call| ns.sessions().open(&id, &open, &call).await)?;
         Ok((info.into(), made))
     }
@@ -58,9 +63,9 @@ impl Sessions {
         attributes: Option<BTreeMap<String, String>>,
         call: Option<&Call>,
     ) -> PyResult<(String, SessionInfo, bool)> {
-        let (durability, ttl, attributes) =
-            (args::durability(durability)?, opt_seconds(ttl)?, attributes.unwrap_or_default());
-        let open = OpenSession { durability, ttl, priority, attributes, parent: None };
+        let (ttl, attributes) = (opt_seconds(ttl)?, attributes.unwrap_or_default());
+        let open =
+            OpenSession { durability: None, ttl, priority, attributes, parent: None }.with_kind(kind(durability)?);
         let (name, info, made) = self.0.get().run(call, async move |ns, call| {
             let (own, info, made) = ns.sessions().open_private(&id, &open, &call).await?;
             let all = own.client().admin().namespaces(&call).await?;
@@ -119,7 +124,7 @@ impl Sessions {
             self.0.get().layout.get().0.tokens_per_block,
         );
         let mut options = SaveOptions::default();
-        options.open.durability = args::durability(durability)?;
+        options.open = OpenSession::default().with_kind(kind(durability)?);
         options.replace = replace;
         let method = async move |ns: sdk::Namespace, call: sdk::Call| {
             ns.sessions().save(&id, &conversation, &options, &call).await
@@ -156,10 +161,11 @@ impl Sessions {
         let which = ListSessions {
             all_namespaces,
             id_prefix: prefix,
-            durability: args::durability(durability)?,
+            durability: None,
             state: state.map(self::state).transpose()?,
             attributes: attributes.unwrap_or_default(),
-        };
+        }
+        .with_kind(kind(durability)?);
         let (found, _) = self.0.get().run(call, async move |ns, call| match active_only {
             true => ns.sessions().list_active(&which, limit, &call).await,
             false => ns.sessions().list(&which, limit, &call).await,

@@ -58,12 +58,13 @@ def started(done):
     return json.loads(done.stdout.splitlines()[-1])
 
 
-def test_one_command_starts_a_server_and_an_engine_and_prints_their_settings(serve, tmp_path):
-    done = serve("model", "--dram", "128MiB", "--port", "8001", "--nvme=256MiB", "--durable", "--api-key", "s3cret")
+@pytest.mark.parametrize("kind", ["persistent", "durable"])
+def test_one_command_starts_a_server_and_an_engine_and_prints_their_settings(serve, tmp_path, kind):
+    done = serve("model", "--dram", "128MiB", "--port", "8001", "--nvme=256MiB", f"--{kind}", "--api-key", "s3cret")
     found = started(done)
     assert found["arguments"][:6] == ["serve", "model", "--port", "8001", "--api-key", "s3cret"]
     endpoint = f"local:{tmp_path}/kvkeep?dram=128MiB&nvme=256MiB"
-    assert found["transfer"]["kv_connector_extra_config"] == {"endpoint": endpoint, "durable_sessions": True}
+    assert found["transfer"]["kv_connector_extra_config"] == {"endpoint": endpoint, f"{kind}_sessions": True}
     printed = "\n".join(done.stdout.splitlines()[:-1])
     assert "128 MiB of dram, 256 MiB of nvme" in printed and "vllm serve model --port 8001" in printed
     assert "s3cret" not in printed

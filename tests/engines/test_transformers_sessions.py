@@ -52,14 +52,22 @@ def token_ids(store, session="ada"):
     return list(store.namespace.sessions.tokens(session).ids)
 
 
-@pytest.mark.parametrize("options", [{"durable_sessions": True}, {"durability": "durable"}], ids=["sessions", "all"])
-def test_a_durable_session_survives_a_power_cut_right_after_save(server, connect, model, options):
+@pytest.mark.parametrize(
+    ("options", "durability"),
+    [
+        ({"durable_sessions": True}, "durable"),
+        ({"durability": "durable"}, "durable"),
+        ({"persistent_sessions": True}, "persistent"),
+    ],
+    ids=["sessions", "all", "persistent"],
+)
+def test_a_session_survives_a_power_cut_right_after_save(server, connect, model, options, durability):
     store = connect(server, **options)
     out = model.generate(prompt(1, 250), min_new_tokens=20, max_new_tokens=20, return_dict_in_generate=True)
     assert store.save(out.sequences, out.past_key_values, session="ada") == 256
     server.lose_power()
     later = connect(server.start())
-    assert later.namespace.sessions.get("ada").durability == "durable"
+    assert later.namespace.sessions.get("ada").durability == durability
     assert lengths(server) == [(4, 270)]
     assert token_ids(later) == out.sequences[0].tolist()
     cache, tokens = later.restore(out.sequences)

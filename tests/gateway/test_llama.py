@@ -129,8 +129,11 @@ def test_completions_share_blocks_between_text_and_token_ids(plain):
         assert complete(list(f"{SYSTEM} Go on.".encode())) == len(SYSTEM)
 
 
-@pytest.mark.parametrize("kind", ["plain", "window", "hybrid"])
-def test_a_durable_conversation_survives_the_loss_of_all_memory_and_is_deleted_with_its_cache(tmp_path, kind):
+@pytest.mark.parametrize(
+    ("kind", "durability"),
+    [("plain", "durable"), ("window", "durable"), ("hybrid", "durable"), ("hybrid", "persistent")],
+)
+def test_a_conversation_survives_the_loss_of_all_memory_and_is_deleted_with_its_cache(tmp_path, kind, durability):
     def say(words):
         with stack.gateway.client() as client:
             fields = {"model": "m", "temperature": 0, "max_output_tokens": 16, "instructions": SYSTEM}
@@ -139,12 +142,12 @@ def test_a_durable_conversation_survives_the_loss_of_all_memory_and_is_deleted_w
     def sessions():
         return stack.server.ctl("session", "list", "--namespace", "model")["sessions"]
 
-    with Stack(write_model(tmp_path / "model.gguf", kind), gateway_flags=["--durable"]) as stack:
+    with Stack(write_model(tmp_path / "model.gguf", kind), gateway_flags=[f"--{durability}"]) as stack:
         conversation = stack.gateway.client().conversations.create().id
         say("Hello.")
         before = say("How are you?")
         stack.stop_gateway()
-        assert [(each["tokens"], each["durability"]) for each in sessions()] == [(before.total_tokens - 1, "durable")]
+        assert [(each["tokens"], each["durability"]) for each in sessions()] == [(before.total_tokens - 1, durability)]
         stack.server.lose_memory()
         stack.engine.restart()
         stack.server.start()

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::ValueHint;
 use clap::builder::NonEmptyStringValueParser;
+use kvkeep_client::sessions::SessionKind;
 use kvkeep_input::units;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -13,6 +14,9 @@ pub struct LlamaArgs {
     /// The --slot-save-path of llama-server, ideally on tmpfs. The gateway then keeps the engine's KV cache in KVKeep
     #[arg(long, value_name = "DIR", value_hint = ValueHint::DirPath)]
     pub slot_dir: Option<PathBuf>,
+    /// Let the KV cache of stored conversations survive a power cut. On a full disk, that of rarely used ones gives way
+    #[arg(long, requires = "slot_dir", conflicts_with = "durable")]
+    pub persistent: bool,
     /// Make the KV cache of stored conversations durable: it survives a power cut, and is never evicted
     #[arg(long, requires = "slot_dir")]
     pub durable: bool,
@@ -28,6 +32,13 @@ pub struct LlamaArgs {
     /// Time after which a request gives up a lookup in KVKeep, and computes its prompt. Its other waits for KVKeep grow with it
     #[arg(long, value_name = "TIME", default_value = "500ms", value_parser = lookup_timeout)]
     pub lookup_timeout: Duration,
+}
+
+impl LlamaArgs {
+    /// `None`: a new session is `cached`, and an existing one keeps its kind.
+    pub fn session_kind(&self) -> Option<SessionKind> {
+        self.durable.then_some(SessionKind::Durable).or(self.persistent.then_some(SessionKind::Persistent))
+    }
 }
 
 fn lookup_timeout(text: &str) -> Result<Duration, &'static str> {

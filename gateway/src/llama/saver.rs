@@ -9,8 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 use kvkeep_client::ErrorKind::Refused;
 use kvkeep_client::sessions::{Append, Conversation, SaveOptions};
 use kvkeep_client::{Call, SessionHint};
+use kvkeep_core::ErrorKind;
 use kvkeep_core::types::Hint;
-use kvkeep_core::{Durability, ErrorKind};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_util::sync::DropGuard;
 
@@ -246,7 +246,7 @@ impl Request {
         let mut options = SaveOptions::default();
         options.replace = true;
         options.open.ttl = session.ttl;
-        options.open.durability = self.instance.shared.args.durable.then_some(Durability::Durable);
+        options.open = options.open.with_kind(self.instance.shared.args.session_kind());
         let saved = match sessions.save(&session.id, &conversation, &options, &call).await {
             // A gateway with other flags has created the session, whose options cannot change.
             Err(error) if error.kind() == Refused(ErrorKind::Conflict) => {

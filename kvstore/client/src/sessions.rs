@@ -37,6 +37,7 @@ mod walk;
 use bytes::Bytes;
 use kvkeep_core::Tier;
 use kvkeep_proto::v1;
+use kvkeep_wire::session_kind::{PERSISTENT_ATTRIBUTE, PERSISTENT_FEATURE};
 
 use crate::call::Call;
 use crate::convert;
@@ -53,6 +54,7 @@ pub use walk::ManifestWalk;
 
 pub use crate::convert::{SessionHint, SessionState};
 pub use kvkeep_proto::v1::ContentPart;
+pub use kvkeep_wire::session_kind::SessionKind;
 
 /// The sessions of a namespace. Clones are cheap.
 #[derive(Clone)]
@@ -105,6 +107,13 @@ impl Sessions {
     }
 
     async fn open_as(&self, id: &str, open: &OpenSession, private: bool, call: &Call) -> Result<(SessionInfo, bool)> {
+        // An older server would store the attribute, and flush nothing.
+        if open.attributes.contains_key(PERSISTENT_ATTRIBUTE)
+            && !self.ns.client.hello().features.iter().any(|feature| feature == PERSISTENT_FEATURE)
+        {
+            let message = "this server has no persistent sessions: upgrade it, or use cached or durable ones";
+            return Err(kvkeep_core::Error::new(kvkeep_core::ErrorKind::Config, message).into());
+        }
         let request = |ctx| v1::OpenSessionRequest {
             private,
             ctx: Some(ctx),

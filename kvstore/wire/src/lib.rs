@@ -5,7 +5,7 @@
 //! [`reader`] (frames from a stream) -> [`calls`] (makes calls) -> [`peer_process`] (timeouts that distinguish a busy peer from a
 //! dead one).
 //! [`mapped_table`] encodes the locations of parts in memory that a client has mapped. [`branch_ids`] has the ids of the former
-//! branches of a session.
+//! branches of a session, and [`session_kind`] the kinds of sessions.
 
 pub mod branch_ids;
 pub mod calls;
@@ -14,4 +14,5 @@ pub mod frame;
 pub mod mapped_table;
 pub mod peer_process;
 pub mod reader;
+pub mod session_kind;
 pub mod stream;

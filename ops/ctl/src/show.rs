@@ -100,7 +100,7 @@ pub fn session(s: &SessionInfo, namespaces: &[proto::NamespaceInfo]) -> Value {
         weights_current,
         uid: id(s.uid),
         state: s.state.word(),
-        durability, blocks, tokens, appends,
+        durability: s.kind().word(), blocks, tokens, appends,
         ttl_ms: millis(s.ttl),
         expires_in_ms: millis(s.expires_in),
         priority, attributes,

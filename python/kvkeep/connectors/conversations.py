@@ -32,6 +32,16 @@ _CLOSING_BLOCK_SECONDS = 1.0
 _TEMPORARY = ("unreachable", "late", "expired")
 """Kinds of errors after which a save can be repeated, although other calls cannot."""
 
+RequestedDurability = Literal["persistent", "durable"] | None
+"""None: a new session is `cached`, and an existing one keeps its durability."""
+
+
+def session_durability(of_blocks: str, durable_sessions: bool, persistent_sessions: bool) -> RequestedDurability:
+    """Returns the strongest durability for which the options of a connector ask."""
+    if durable_sessions or of_blocks == "durable":
+        return "durable"
+    return "persistent" if persistent_sessions else None
+
 
 @dataclass(slots=True)
 class _Turn:
@@ -63,13 +73,13 @@ class Conversations:
         count: Callable[[str], None],
         log: logging.Logger,
         *,
-        durability: str,
+        durability: RequestedDurability,
         max_save_seconds: float,
     ):
         """`namespace` returns None while the engine has none. `count` increments a counter. `max_save_seconds`: the
         blocks of a request can arrive at the server until this long after its end."""
         self._namespace, self._count, self._log = namespace, count, log
-        self._is_durable, self._block_seconds = durability == "durable", max_save_seconds
+        self._durability, self._block_seconds = durability, max_save_seconds
         self._changed = threading.Condition()
         self._waiting: dict[str, deque[_Turn]] = {}
         self._running: set[str] = set()
@@ -180,17 +190,15 @@ class Conversations:
             if (before.uid, before.appends) != (now.uid, now.appends):
                 turn.problem = "another client has changed the session"
                 return True
-        # None: a new session is `cached`, and one that another program has made `durable` stays so.
-        durability: Literal["durable"] | None = "durable" if self._is_durable else None
         if turn.saved is None and turn.hints.ttl is not None:
-            sessions.open(session, durability=durability, ttl=turn.hints.ttl, call=call)
+            sessions.open(session, durability=self._durability, ttl=turn.hints.ttl, call=call)
         is_last_attempt = time.monotonic() - turn.ended > self._block_seconds
         turn.saved = saved = sessions.save(
             session,
             turn.token_ids,
             turn.keys,
             key_len=turn.key_len,
-            durability=durability,
+            durability=self._durability,
             replace=turn.hints.replace,
             call=call,
         )

@@ -26,6 +26,7 @@ import kvkeep
 from .. import _deprecated
 from . import gpu, guard
 from .comparison import Sketch, tolerance_of
+from .conversations import session_durability
 from .idle_sessions import stored_blocks
 from .option_values import microseconds, seconds
 from .store import Calls
@@ -85,6 +86,7 @@ class PrefixStore(metaclass=guard.Guarded):
         tolerance: float | None = None,
         prefill_us_per_token: int | str = 0,
         durable_sessions: bool = False,
+        persistent_sessions: bool = False,
         direct_copies: bool = True,
     ):
         """Times are seconds, or texts such as "500ms". `endpoint` None: `KVKEEP_ENDPOINT`, else a server on this host. `weights_id`: digest of the weights. None: computed
@@ -93,6 +95,7 @@ class PrefixStore(metaclass=guard.Guarded):
         unreachable. `tolerance`: by how much the KV cache may differ from the stored one. None: by the rounding of its type.
         `prefill_us_per_token`: the time to compute a token, for `kvkeepctl status`, until the store has measured it.
         `durable_sessions`: sessions and their blocks are durable. Unlike with `durability`, other blocks can be evicted.
+        `persistent_sessions`: the blocks of sessions survive a power cut, but can be evicted.
         `direct_copies`: a GPU copies straight from and to the server's memory, which it pins.
 
         Raises Unsupported if the cache of the model does not have keys and values of every token, and ValueError for a configuration without
@@ -109,7 +112,7 @@ class PrefixStore(metaclass=guard.Guarded):
         else:
             weights_id, dtype = weights_id or None, dtype or model.dtype
         self._dtype, self._block_tokens, self._durability = dtype, block_tokens, durability
-        self._durable_sessions = durable_sessions or durability == "durable"
+        self._session_durability = session_durability(durability, durable_sessions, persistent_sessions)
         self._layers, self._heads, self._dim = _shape(self._config)
         self._block_bytes = self._layers * 2 * self._heads * block_tokens * self._dim * dtype.itemsize
         self._seed = hashlib.sha256(b"kvkeep-transformers" + salt.encode()).digest()
@@ -254,7 +257,7 @@ class PrefixStore(metaclass=guard.Guarded):
                 self._put(namespace, keys[:stored], first, cache, session)
 
         if session:
-            conversation = Conversation(session, ids, keys, stored, self._durable_sessions, replace)
+            conversation = Conversation(session, ids, keys, stored, self._session_durability, replace)
             try:
                 conversation.save(namespace, lambda: self._call(session), put_from)
             except SessionNotSaved as e:
@@ -328,8 +331,8 @@ class PrefixStore(metaclass=guard.Guarded):
                 parent=keys[here - 1] if here else None,
                 first_block=here,
                 durability=self._durability,
-                # The blocks must last until the session names them, which makes them durable.
-                keep=bool(session) and self._durable_sessions,
+                # The blocks must last until the session names them, which writes them to disk.
+                keep=bool(session) and self._session_durability is not None,
                 call=self._call(session, staging.order()),
             )
             here += stored.kept

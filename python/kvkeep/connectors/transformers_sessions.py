@@ -12,6 +12,8 @@ from dataclasses import dataclass
 
 import kvkeep
 
+from .conversations import RequestedDurability
+
 log = logging.getLogger("kvkeep.transformers")
 
 _ANY_KEY = bytes(32)
@@ -31,7 +33,7 @@ class Conversation:
     """Of the whole blocks that may be shared."""
     stored_blocks: int
     """How many of them were found or put."""
-    is_durable: bool
+    durability: RequestedDurability
     replace: bool
 
     def save(
@@ -62,8 +64,7 @@ class Conversation:
             self.session,
             self.token_ids,
             self.keys[: self.stored_blocks],
-            # None: a new session is `cached`, and one that another program has made `durable` stays so.
-            durability="durable" if self.is_durable else None,
+            durability=self.durability,
             replace=self.replace,
             call=call,
         )

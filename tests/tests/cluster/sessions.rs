@@ -8,7 +8,7 @@ use kvkeep_client::{Call, Namespace};
 use kvkeep_core::Durability;
 use kvkeep_tests::blocks::{found, namespace, store};
 use kvkeep_tests::cluster::Cluster;
-use kvkeep_tests::{Options, layouts, payload};
+use kvkeep_tests::{Node, Options, layouts, payload};
 
 const BYTES: usize = 20_000;
 
@@ -111,5 +111,36 @@ async fn writers_on_all_nodes_agree_on_a_note() {
     for ns in &all {
         assert_eq!(ns.client().attach(new.handle).note("note-0", None, &call).await.unwrap(), None);
         assert!(ns.note("note-0", None, &call).await.is_err(), "every node knows the new weights at once");
+    }
+}
+
+#[tokio::test]
+async fn a_deleted_session_leaves_no_block_and_no_token_ids_on_any_node_even_one_that_was_away() {
+    let mut cluster = Cluster::start(3, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    let (all, call, keys) = (namespaces(&cluster).await, Call::default(), payload::prefix(1, 8));
+    let open = OpenSession { durability: Some(Durability::Durable), ..OpenSession::default() };
+    all[0].sessions().open("chat", &open, &call).await.unwrap();
+    append(&all[0], "chat", 0, &keys).await.unwrap();
+    let stored = async |node: &Node, collects| {
+        let client = node.client().await;
+        client.admin().fsck(collects, &call).await.unwrap();
+        client.admin().namespaces(&call).await.unwrap().iter().map(|namespace| namespace.blocks).sum::<u64>()
+    };
+    for (ns, node) in all.iter().zip(&cluster.nodes) {
+        restore(ns, "chat", 8).await;
+        assert!(!ns.sessions().tokens_all("chat", &call).await.unwrap().damaged);
+        assert_eq!(stored(node, true).await, 9);
+    }
+    cluster.nodes[2].terminate().await;
+    assert!(all[0].sessions().delete("chat", &call).await.unwrap());
+    for node in &cluster.nodes[..2] {
+        assert_eq!(stored(node, true).await, 0);
+    }
+    for collects in [true, false] {
+        cluster.nodes[2].restart();
+        cluster.wait_until_serving(3).await;
+        assert_eq!(stored(&cluster.nodes[2], collects).await, 0);
+        cluster.nodes[2].terminate().await;
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use kvkeep_core::{Digest, Durability, Handle, MissReason, PartStatus, Tier};
 use kvkeep_proto::v1;
+use kvkeep_wire::session_kind::SessionKind;
 
 use crate::convert::{self, SessionState};
 use crate::error::{Error, Result};
@@ -25,6 +26,16 @@ pub struct OpenSession {
     pub attributes: BTreeMap<String, String>,
     /// Starts the session with the first blocks of another one.
     pub parent: Option<ForkOrigin>,
+}
+
+impl OpenSession {
+    /// Asks for a kind of session. Call it after setting the attributes. `Persistent` upgrades a `cached` session, and leaves a durable
+    /// one as it is.
+    #[must_use]
+    pub fn with_kind(mut self, kind: impl Into<Option<SessionKind>>) -> Self {
+        self.durability = kind.into().map_or(self.durability, |kind| kind.request(&mut self.attributes));
+        self
+    }
 }
 
 /// Properties of a session.
@@ -80,6 +91,11 @@ pub struct ForkOrigin {
 }
 
 impl SessionInfo {
+    /// What the session promises for its blocks.
+    pub fn kind(&self) -> SessionKind {
+        SessionKind::of(self.durability, &self.attributes)
+    }
+
     /// Whether the session has durable blocks or token ids, and no node has all of them.
     pub fn is_damaged(&self) -> bool {
         self.replicas.is_empty() && (self.tokens > 0 || self.durability == Durability::Durable && self.blocks > 0)
@@ -194,6 +210,15 @@ pub struct ListSessions {
     pub state: Option<SessionState>,
     /// Attributes that the session must have.
     pub attributes: BTreeMap<String, String>,
+}
+
+impl ListSessions {
+    /// Selects a kind of session. Call it after setting the attributes. `Cached` includes persistent sessions.
+    #[must_use]
+    pub fn with_kind(mut self, kind: impl Into<Option<SessionKind>>) -> Self {
+        self.durability = kind.into().map_or(self.durability, |kind| kind.request(&mut self.attributes));
+        self
+    }
 }
 
 /// A page of sessions.

@@ -17,7 +17,7 @@ use kvkeep_wire::branch_ids;
 use crate::call::Call;
 use crate::error::{Error, ErrorKind, Result};
 use crate::sessions::branches::{BranchList, MAX_PENDING_MS, Transcript, common_length, if_exists};
-use crate::sessions::{Append, Appended, ManifestBlock, OpenSession, SessionHint, SessionInfo, Sessions};
+use crate::sessions::{Append, Appended, ManifestBlock, OpenSession, SessionHint, SessionInfo, SessionKind, Sessions};
 
 /// Maximum number of times that one call reads the session. It needs up to four unless other clients change the session.
 const MAX_READS: usize = 32;
@@ -94,8 +94,8 @@ struct Saving<'a> {
 
 impl Sessions {
     /// Stores a conversation in a session, which is opened or created first. It appends what the session does not have yet. If the
-    /// conversation diverges from a durable session, the former one is kept as a [branch](Self::branches), of which there are at most
-    /// [`super::MAX_BRANCHES`].
+    /// conversation diverges from a durable or persistent session, the former one is kept as a [branch](Self::branches), of which there
+    /// are at most [`super::MAX_BRANCHES`].
     ///
     /// Several clients can save to one session at the same time. After an error, repeat the call.
     pub async fn save(
@@ -208,7 +208,7 @@ impl Saving<'_> {
     async fn truncate(&mut self, session: &SessionInfo, blocks: u64, keep_tokens: bool) -> Result<()> {
         self.continues_from = None;
         let began = Instant::now();
-        let keeps_branch = session.durability == Durability::Durable && !self.replace;
+        let keeps_branch = session.kind() != SessionKind::Cached && !self.replace;
         let branch = if keeps_branch { Some(self.fork().await?) } else { None };
         if began.elapsed() < MAX_FORK_AGE {
             match self.sessions.truncate(self.id, blocks, keep_tokens, self.call).await {
@@ -235,6 +235,16 @@ impl Saving<'_> {
                     let stored = self.sessions.get(self.id, self.call).await?.blocks.max(append.from_block);
                     self.keys = &self.keys[..(stored as usize + index).min(self.keys.len().saturating_sub(1))];
                 }
+            }
+            // The server keeps space for token ids, from which the refused blocks can be computed again.
+            Err(error)
+                if error.kind() == ErrorKind::Refused(CoreKind::Full)
+                    && !append.keys.is_empty()
+                    && !append.token_ids.is_empty() =>
+            {
+                let tokens = Append { keys: Vec::new(), ..append.clone() };
+                drop(self.sessions.append(self.id, &tokens, self.call).await);
+                return Err(error);
             }
             Err(error) => return Err(error),
         }

@@ -8,6 +8,7 @@ use kvkeep_core::{Durability, Error, ErrorKind, Handle, Result};
 use kvkeep_proto::v1;
 use kvkeep_store::{Caller, failpoint};
 
+use super::persistent::persist;
 use super::{Sessions, unexpected_outcome};
 
 /// Blocks and token ids to append.
@@ -81,6 +82,7 @@ impl Sessions {
         };
         failpoint::at("session.append.applied");
         self.counters.session_appends.one();
+        persist(&self.blocks, name, &session, &digests).await;
         if session.pinned.is_some() {
             self.pins.settle_pins(name).await;
         }

@@ -12,6 +12,7 @@ use kvkeep_core::session::{SeenRuns, Session, SessionName, TokenBlock};
 use kvkeep_core::{Digest, Durability, Result};
 use kvkeep_proto::v1;
 
+use super::erasures::erased_uid;
 use super::health::{SessionChecks, is_lost};
 use super::manifest::why_missing;
 use super::token_blocks::part_of;
@@ -71,6 +72,9 @@ impl SessionChecks {
     }
 
     fn check_session(&self, name: &SessionName, session: &Session, members: &Members, check: &mut Check) {
+        if erased_uid(name).is_some() {
+            return;
+        }
         check.reply.sessions += u64::from(name.id.as_internal().is_none());
         for (_, run) in session.manifest.unseen(&mut check.seen) {
             check.absent += self.blocks.directory().mark(&mut check.named, run) as u64;

@@ -4,9 +4,10 @@
 //! about 12 bytes for each block that a session names, and 16 bytes for each run of a manifest.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
-use kvkeep_cluster::sessions::NamedSessions;
 use kvkeep_cluster::sessions::gc::{collect_garbage, for_needed_blocks};
+use kvkeep_cluster::sessions::{LocalBlocks as _, NamedSessions, OtherNodes as _};
 use kvkeep_core::Result;
 use kvkeep_core::directory::{Marks, SessionSlice};
 
@@ -37,13 +38,18 @@ impl Replicas {
         spawn_walk(self, find).await
     }
 
-    /// Runs a garbage collection, and returns the number of released blocks.
+    /// Runs a garbage collection, which also removes the cached blocks of deleted sessions. Returns the number of released blocks.
     ///
     /// # Errors
     /// Errors of the raft group.
     pub async fn collect_garbage(self: &Arc<Self>) -> Result<u64> {
         let collected = collect_garbage(self).await?;
         self.counters.gc_collected_blocks.add(collected);
-        Ok(collected)
+        let _running = self.gc.running.lock().await;
+        self.begin_gc();
+        self.erasings.fetch_add(1, Ordering::Release);
+        let erased = self.erasures.erase(&self.members()).await;
+        self.end_gc();
+        erased.map(|()| collected)
     }
 }

@@ -12,6 +12,7 @@ use kvkeep_store::Caller;
 use kvkeep_wire::branch_ids;
 use kvkeep_wire::convert::session_number;
 
+use super::persistent::declare_kind;
 use super::priority::NamedSession;
 use super::private::{is_owner, is_private};
 use super::{Sessions, branches, unexpected_outcome};
@@ -55,7 +56,7 @@ impl Sessions {
         caller: Caller,
         handle: Handle,
         id: SessionId,
-        declared: Declared,
+        mut declared: Declared,
         from: Option<(SessionId, Option<u64>)>,
         since: u64,
     ) -> Result<Option<bool>> {
@@ -75,6 +76,8 @@ impl Sessions {
             (id, SessionCut { blocks, tokens })
         });
         let (name, ttl_ms) = (SessionName { namespace: handle.namespace, id }, declared.ttl_ms);
+        let parent = from.as_ref().map(|(parent, _)| parent);
+        declare_kind(&self.group, || self.replicas.has_disks(), &name, parent, &mut declared).await?;
         let open = SessionCommand::Open {
             name: name.clone(),
             tenant: caller.tenant,
@@ -112,13 +115,18 @@ impl Sessions {
         }
     }
 
-    /// Applies a command that deletes a session, and ends its pins and its priority.
+    /// Applies a command that deletes a session, and ends its pins and its priority. The garbage collection removes its blocks.
     pub(crate) async fn remove(
         self: &Arc<Self>,
         name: &SessionName,
         command: SessionCommand,
     ) -> Result<SessionOutcome> {
         let before = self.group.get(name).await?;
+        if let Some(before) = &before
+            && !matches!(command, SessionCommand::Erase { only_if_idle: true, .. })
+        {
+            self.erasures.record_session(name, before).await?;
+        }
         let outcome = self.change_with_pins(name, command).await?;
         if let Some(before) = before.filter(|s| s.priority != 0 && outcome != SessionOutcome::Moved) {
             self.hints.apply_priority(name, &Session { priority: 0, ..Session::clone(&before) }, 0).await;

@@ -29,7 +29,9 @@ impl Sessions {
             tracing::warn!(%error, "cannot read the sessions: pins and priorities have no effect until the session changes");
         }
         let every = self.gc_interval;
-        let mut next_gc = tokio::time::Instant::now() + every;
+        // A server that only runs briefly would otherwise never finish a deletion.
+        let first = if self.erasures.due().is_empty() { every } else { Duration::ZERO };
+        let mut next_gc = tokio::time::Instant::now() + first;
         loop {
             tokio::select! {
                 () = self.blocks.stopping().cancelled() => return,
@@ -73,8 +75,8 @@ impl Sessions {
         }
     }
 
-    /// Keeps outdated copies of the sessions that expire next from returning. Returns the uids of these sessions.
-    async fn before_expiry(&self, due_ms: u64) -> HashMap<SessionName, u64> {
+    /// Keeps outdated copies of the sessions that expire next from returning, and records their erasure. Returns their uids.
+    async fn before_expiry(&self, due_ms: u64) -> Result<HashMap<SessionName, u64>> {
         let due: Vec<_> = {
             let table = self.group.stored();
             let due = table.due(due_ms).take(EXPIRE_MOST as usize).filter(|(name, _)| name.id.as_internal().is_none());
@@ -85,14 +87,16 @@ impl Sessions {
         if let Err(error) = futures_util::future::try_join_all(records).await {
             tracing::debug!(%error, "an outdated copy of an expired session can return until it is deleted");
         }
-        due.into_iter().map(|(name, session)| (name, session.uid)).collect()
+        let erasures = due.iter().map(|(name, session)| self.erasures.record_session(name, session));
+        futures_util::future::try_join_all(erasures).await?;
+        Ok(due.into_iter().map(|(name, session)| (name, session.uid)).collect())
     }
 
     /// Deletes expired sessions, if this node leads the group.
     async fn expire_sessions(&self, on_expired: &OnExpired) -> Result<()> {
         let due_ms = self.blocks.clock.trusted_unix_ms();
         while self.group.led().is_some_and(|sessions| sessions.any_due(due_ms)) {
-            let uids = self.before_expiry(due_ms).await;
+            let uids = self.before_expiry(due_ms).await?;
             let SessionOutcome::Expired(names) =
                 self.group.change(&SessionCommand::Expire { due_ms, most: EXPIRE_MOST }).await?
             else {
@@ -101,7 +105,9 @@ impl Sessions {
             if names.is_empty() {
                 return Ok(());
             }
-            self.counters.sessions_expired.add(names.len() as u64);
+            self.counters
+                .sessions_expired
+                .add(names.iter().filter(|name| name.id.as_internal().is_none()).count() as u64);
             for name in &names {
                 self.pins.settle_pins(name).await;
             }

@@ -13,11 +13,12 @@
 //! |---|---|---|
 //! | `TokenStore` | `token_blocks` | the token ids |
 //! | `Replicas` | `replicate`, `gc` | the durable blocks on this node and on others |
+//! | `Erasures` | `erasures` | removes the cached blocks of deleted sessions |
 //! | `Pins` | `pins` | keeps blocks in a tier |
 //! | `SessionHints` | `priority`, `due`, `prompts` | tells the eviction policy what to expect |
 //! | `SessionChecks` | `health`, `fsck`, `repair_rate` | finds promises that are not kept |
 //!
-//! `private` and `branches` define special sessions. `notes`, `dropped_blocks` and `outdated_copies` keep other facts in the same group. A
+//! `persistent`, `private` and `branches` define special sessions. `notes`, `dropped_blocks` and `outdated_copies` keep other facts in the same group. A
 //! deletion also concerns the archive, so it is in `archive::Removals`.
 //!
 //! `kvkeep_cluster::sessions` has the steps of an append, a garbage collection and a repair, which involve several nodes.
@@ -28,6 +29,7 @@ mod append;
 pub(crate) mod branches;
 pub(crate) mod dropped_blocks;
 mod due;
+mod erasures;
 mod fsck;
 mod gc;
 pub(crate) mod group;
@@ -39,6 +41,7 @@ pub(crate) mod manifest;
 pub(crate) mod notes;
 mod orphans;
 pub(crate) mod outdated_copies;
+mod persistent;
 mod pins;
 mod priority;
 pub(crate) mod private;
@@ -58,6 +61,7 @@ use crate::catalogue::namespaces::Namespaces;
 use crate::cluster::RemoteBlocks;
 use crate::config::Config;
 use crate::telemetry::counters::NodeCounters;
+use erasures::Erasures;
 use group::SessionGroup;
 use health::SessionChecks;
 
@@ -78,6 +82,7 @@ pub struct Sessions {
     pub replicas: Arc<Replicas>,
     pub(crate) hints: SessionHints,
     pub(crate) checks: Arc<SessionChecks>,
+    pub(crate) erasures: Arc<Erasures>,
     pins: Pins,
     blocks: Arc<BlockStore>,
     catalogue: Arc<Registry>,
@@ -100,12 +105,13 @@ impl Sessions {
         counters: &Arc<NodeCounters>,
     ) -> Arc<Self> {
         let tokens = TokenStore::new(blocks, catalogue, namespaces, remote);
-        let replicas = Replicas::new(&config.cluster, &group, blocks, catalogue, &tokens, remote, counters);
+        let replicas = Replicas::new(config, &group, blocks, catalogue, &tokens, remote, counters);
         let (cluster, has_archive) = (remote.map(|remote| &remote.cluster), config.archive.url.is_some());
         Arc::new(Self {
             hints: SessionHints::new(&group, blocks, config.policy_clock),
             checks: SessionChecks::new(&group, blocks, catalogue, &replicas, cluster, counters, has_archive),
             pins: Pins::new(&group, blocks),
+            erasures: Arc::clone(&replicas.erasures),
             group,
             tokens,
             replicas,

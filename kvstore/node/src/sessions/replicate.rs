@@ -26,12 +26,13 @@ use kvkeep_rate::RateBudget;
 use kvkeep_store::get::Fetched;
 use kvkeep_store::{BlockStore, Caller, SLICE_KEYS};
 
+use super::erasures::Erasures;
 use super::group::SessionGroup;
 use super::token_blocks::{TokenStore, part_of};
 use super::unexpected_outcome;
 use crate::catalogue::Registry;
 use crate::cluster::{Cluster, RemoteBlocks, parts_from_proto, room_for_sessions, session_from_proto};
-use crate::config::ClusterSection;
+use crate::config::{ClusterSection, Config};
 use crate::tasks::spawn_walk;
 use crate::telemetry::counters::NodeCounters;
 
@@ -40,6 +41,7 @@ pub struct Replicas {
     pub(super) blocks: Arc<BlockStore>,
     pub(super) counters: Arc<NodeCounters>,
     pub(super) gc: GcState,
+    pub(super) erasures: Arc<Erasures>,
     group: SessionGroup,
     catalogue: Arc<Registry>,
     tokens: Arc<TokenStore>,
@@ -50,11 +52,13 @@ pub struct Replicas {
     repair_budget: RateBudget,
     /// Number of calls that have removed durable blocks.
     removals: AtomicU64,
+    /// How often this node has begun to remove the blocks of deleted sessions.
+    pub(super) erasings: AtomicU64,
 }
 
 impl Replicas {
     pub(super) fn new(
-        config: &ClusterSection,
+        config: &Config,
         group: &SessionGroup,
         blocks: &Arc<BlockStore>,
         catalogue: &Arc<Registry>,
@@ -66,13 +70,15 @@ impl Replicas {
             blocks: Arc::clone(blocks),
             counters: Arc::clone(counters),
             gc: GcState::default(),
+            erasures: Erasures::new(group, blocks, config.sessions.gc_interval_ms),
             group: group.clone(),
             catalogue: Arc::clone(catalogue),
             tokens: Arc::clone(tokens),
             remote: remote.cloned(),
-            config: config.clone(),
-            repair_budget: RateBudget::new(config.repair_bytes_per_s.0),
+            config: config.cluster.clone(),
+            repair_budget: RateBudget::new(config.cluster.repair_bytes_per_s.0),
             removals: AtomicU64::new(0),
+            erasings: AtomicU64::new(0),
         })
     }
 
@@ -275,14 +281,23 @@ impl LocalBlocks for Replicas {
         if self.keeps_part(&id) {
             return Ok(0);
         }
-        // The copy stays in memory until it is durable.
-        let copied = self.copy_for_replica(tenant, handle, id, source).await;
-        if copied.is_none() && !self.blocks.has_part(&id) {
-            return Err(Error::new(ErrorKind::Unavailable, "the other node does not have the part any more")
-                .with("node", source));
+        let copy = || async move {
+            self.protect(&[id.digest]);
+            // The copy stays in memory until it is durable.
+            let copied = self.copy_for_replica(tenant, handle, id, source).await;
+            if copied.is_none() && !self.blocks.has_part(&id) {
+                return Err(Error::new(ErrorKind::Unavailable, "the other node does not have the part any more")
+                    .with("node", source));
+            }
+            self.blocks.make_durable(handle, id, Promise::SESSION).await?;
+            Ok(if let Some(Fetched::Hit { range, .. }) = copied { range.len() as u64 } else { 0 })
+        };
+        let erasings = self.erasings.load(Ordering::Acquire);
+        match copy().await {
+            // No session names the copy yet, so it may have been taken for that of a deleted one.
+            Err(_) if self.erasings.load(Ordering::Acquire) != erasings => copy().await,
+            copied => copied,
         }
-        self.blocks.make_durable(handle, id, Promise::SESSION).await?;
-        Ok(if let Some(Fetched::Hit { range, .. }) = copied { range.len() as u64 } else { 0 })
     }
 
     fn needs_blocks(&self, name: &SessionName, session: &Session) -> bool {

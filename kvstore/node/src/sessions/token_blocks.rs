@@ -30,7 +30,7 @@ const PUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two attempts while another writer stores the same block.
 const RETRY_AFTER: Duration = Duration::from_millis(5);
 /// Time for which a full node keeps token ids in DRAM, so that other nodes can copy them, in milliseconds.
-const HAND_OVER_MS: u64 = 60_000;
+pub(super) const HAND_OVER_MS: u64 = 60_000;
 /// Maximum number of blocks of token ids that are read for one reply.
 const MAX_TEXTS_READ: usize = 256;
 /// Maximum number of token ids in one reply.

@@ -50,7 +50,7 @@ async fn first_sessions(server: &Server) -> Outcome<(Vec<Value>, bool)> {
         fields!(s =>
             session_id: s.id,
             namespace: show::namespace_label(&namespaces, s.handle.namespace.0),
-            durability, blocks, tokens, changed_unix_ms,
+            durability: s.kind().word(), blocks, tokens, changed_unix_ms,
         )
     });
     Ok((sessions.collect(), more))

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use clap::builder::NonEmptyStringValueParser;
 use clap::{ArgGroup, Args, Subcommand};
+use kvkeep_client::sessions::SessionKind;
 use kvkeep_client::{SessionHint, SessionState};
-use kvkeep_core::{Durability, Tier};
+use kvkeep_core::Tier;
 use kvkeep_help::examples;
 
 use crate::common_args::{NamespaceArg, one_of, tier};
@@ -129,9 +130,9 @@ pub struct ListArgs {
     /// List only sessions whose id begins with this text
     #[arg(long, help_heading = "Filters")]
     pub prefix: Option<String>,
-    /// List only sessions with this durability. Blocks of durable sessions stay on disk until the session is deleted
-    #[arg(long, help_heading = "Filters", value_parser = one_of(&[Durability::Cached, Durability::Durable], Durability::word))]
-    pub durability: Option<Durability>,
+    /// List only sessions with this durability. `cached` includes persistent sessions, whose blocks can also be evicted
+    #[arg(long, help_heading = "Filters", value_parser = one_of(SessionKind::ALL, SessionKind::word))]
+    pub durability: Option<SessionKind>,
     /// List only sessions in this state. Appends to closed sessions fail until a client opens them again
     #[arg(long, help_heading = "Filters", value_parser = one_of(&[SessionState::Open, SessionState::Closed], SessionState::word))]
     pub state: Option<SessionState>,

@@ -81,7 +81,7 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
                 Ok(info) => {
                     let (blocks, tokens) =
                         (counted(info.blocks, "block", "blocks"), counted(info.tokens, "token", "tokens"));
-                    (format!("{}, {blocks}, {tokens}", info.durability), None)
+                    (format!("{}, {blocks}, {tokens}", info.kind().word()), None)
                 }
                 Err(e) if e.kind() == ErrorKind::Refused(CoreKind::UnknownSession) => {
                     ("only the archive can have it".to_owned(), Some(e))
@@ -127,10 +127,11 @@ async fn list(server: &Server, args: &ListArgs) -> Outcome {
     let which = ListSessions {
         all_namespaces: name.is_none(),
         id_prefix: args.prefix.clone().unwrap_or_default(),
-        durability: args.durability,
+        durability: None,
         state: args.state,
         attributes: args.attribute.iter().cloned().collect(),
-    };
+    }
+    .with_kind(args.durability);
     let sessions = server.client.attach(handle).sessions();
     let (found, more) = match args.active {
         true => sessions.list_active(&which, args.limit as usize, &server.call).await?,

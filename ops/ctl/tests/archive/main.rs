@@ -13,6 +13,7 @@ mod late_parts;
 mod lookups;
 mod lost_cluster;
 mod lying_storage;
+mod persistent;
 mod repairs;
 mod s3;
 mod sessions;

@@ -30,6 +30,8 @@ class Options(ConnectorOptions):
     """Load every hit, even if computing it would be faster."""
     direct_copies: bool = True
     """A GPU copies straight from and to the server's memory, if possible. False: blocks pass through a buffer."""
+    persistent_sessions: bool = False
+    """The blocks of sessions survive a power cut, but can be evicted."""
 
     def __post_init__(self) -> None:
         residence_of(self.locality)

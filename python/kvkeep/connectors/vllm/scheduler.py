@@ -11,7 +11,7 @@ import time
 from .. import weights
 from ..binding import Binding
 from ..comparison import Sketch
-from ..conversations import Conversations
+from ..conversations import Conversations, session_durability
 from ..hints import HintReader, in_envelope
 from ..loads import Loads
 from ..option_values import Default
@@ -51,7 +51,7 @@ class SchedulerSide:
     """Used by vLLM's scheduler thread only."""
 
     def __init__(self, options: Options, shape: Shape, binding: Binding, engine: Engine | None, vllm_config):
-        durability = "durable" if options.durable_sessions else options.durability
+        durability = session_durability(options.durability, options.durable_sessions, options.persistent_sessions)
         self._options, self._shape, self._binding = options, shape, binding
         self.stats = Stats()
         self._lookups = Lookups(binding, self.stats, options.lease_seconds)

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use kvkeep_client::Call;
 use kvkeep_client::sessions::{Append, OpenSession};
 use kvkeep_core::{Durability, ErrorKind};
-use kvkeep_tests::{Node, Options, payload};
+use kvkeep_tests::{Node, Options, leaks, payload};
 
 use super::super::{found, is_refused, store};
 use super::{BYTES, append, filled, namespace, open, sweep};
@@ -35,24 +35,24 @@ async fn a_garbage_collection_after_a_deletion_takes_only_the_blocks_of_the_sess
     assert_eq!((after.unreferenced_parts, after.collected_blocks), (0, 15), "{after:?}");
     assert_eq!((after.durable_parts, after.missing_blocks, after.missing_token_blocks), (36, 0, 0), "{after:?}");
     assert_eq!(found(&ns, &keys[..25], BYTES).await, 25, "the fork must keep the shared blocks");
-    assert_eq!(found(&ns, &keys[25..], BYTES).await, 15, "the other blocks must be cached again, as they were put");
+    assert_eq!(found(&ns, &keys[25..], BYTES).await, 0, "the other blocks must be gone");
     assert_eq!(found(&ns, &other, BYTES).await, 10);
     assert_eq!(sessions.tokens_all("b", &call).await.unwrap().ids, (0..400).collect::<Vec<_>>());
 
-    // After the deletion of the fork, the other blocks are not durable any more, and the token ids are deleted.
+    // After the deletion of the fork, the other blocks and the token ids are gone too.
     sessions.delete("b", &call).await.unwrap();
     let last = sweep(&client).await;
     assert_eq!((last.sessions, last.durable_parts, last.unreferenced_parts), (1, 10, 0), "{last:?}");
-    assert_eq!(found(&ns, &keys, BYTES).await, 40);
+    assert_eq!(found(&ns, &keys, BYTES).await, 0);
 }
 
 /// An engine without sessions has cached a prompt. The session of another engine refers to the same blocks for some time.
 #[tokio::test]
-async fn a_deleted_session_leaves_others_their_cache_and_no_durable_block() {
+async fn a_truncated_session_leaves_others_their_cache_and_no_durable_block() {
     let mut node = Node::start(Options::default());
     let ns = namespace(&node).await;
     let prompt = filled(&ns, "a", Durability::Durable, 1, 8).await;
-    ns.sessions().delete("a", &Call::default()).await.unwrap();
+    ns.sessions().truncate("a", 0, false, &Call::default()).await.unwrap();
     for _ in 0..2 {
         sweep(&node.client().await).await;
     }
@@ -93,7 +93,7 @@ async fn blocks_that_a_caller_put_as_durable_stay_whatever_sessions_do() {
     for _ in 0..3 {
         sweep(&client).await;
     }
-    for (keys, stay) in [(&alone, 10), (&named, 10), (&both, 10), (&only, 10)] {
+    for (keys, stay) in [(&alone, 10), (&named, 10), (&both, 10), (&only, 0)] {
         assert_eq!(found(&ns, keys, BYTES).await, stay);
     }
     let last = sweep(&client).await;
@@ -134,7 +134,7 @@ async fn a_garbage_collection_keeps_leased_blocks() {
     ns.release(&[lease.id], &[], &call).await.unwrap();
     sweep(&client).await;
     assert_eq!(sweep(&client).await.durable_parts, 0);
-    assert_eq!(found(&ns, &keys, BYTES).await, 8);
+    assert_eq!(found(&ns, &keys, BYTES).await, 0);
 }
 
 #[tokio::test]
@@ -199,4 +199,37 @@ async fn fsck_names_what_a_durable_session_has_lost() {
     let fsck = client.admin().fsck(false, &call).await.unwrap();
     assert_eq!((fsck.missing_blocks, fsck.blocks), (1, 10), "{fsck:?}");
     assert_eq!((&*fsck.missing[0].session_id, fsck.missing[0].index), ("b-durable", 4));
+}
+
+#[tokio::test]
+async fn the_unshared_blocks_of_deleted_and_expired_sessions_go_although_the_server_crashes() {
+    let mut node = Node::start(Options::default());
+    let (ns, call) = (namespace(&node).await, Call::default());
+    let durable = filled(&ns, "durable", Durability::Durable, 1, 8).await;
+    filled(&ns, "cached", Durability::Cached, 2, 8).await;
+    filled(&ns, "expiring", Durability::Durable, 3, 8).await;
+    open(&ns, "sharing", Durability::Cached).await;
+    append(&ns, "sharing", 0, &durable[..3]).await.unwrap();
+    let brief = OpenSession { ttl: Some(Duration::from_secs(1)), ..OpenSession::default() };
+    ns.sessions().open("expiring", &brief, &call).await.unwrap();
+    leaks::eventually(ns.client(), "it expires", |stats| stats.counters["kvkeep_sessions_expired_total"] > 0).await;
+    for id in ["durable", "cached"] {
+        ns.sessions().delete(id, &call).await.unwrap();
+    }
+    node.kill();
+    node.restart();
+    leaks::eventually(&node.client().await, "the start ends the deletions", |stats| {
+        stats.counters["kvkeep_session_blocks"] == 3
+    })
+    .await;
+    node.kill();
+    node.restart();
+    let ns = namespace(&node).await;
+    for (prefix, left) in [(1, 3), (2, 0), (3, 0)] {
+        assert_eq!(found(&ns, &payload::prefix(prefix, 8), BYTES).await, left);
+    }
+    // The same prompt can be cached again.
+    store(&ns, &durable[3..], BYTES, Durability::Cached).await;
+    sweep(ns.client()).await;
+    assert_eq!(found(&ns, &durable, BYTES).await, 8);
 }

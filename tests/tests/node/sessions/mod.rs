@@ -1,10 +1,11 @@
-//! Sessions: their lists of blocks (`appends`, `tokens`, `names`), the tiers of their blocks (`tiers`), garbage collection
+//! Sessions: their lists of blocks (`appends`, `tokens`, `names`), the tiers of their blocks (`tiers`, `persistent`), garbage collection
 //! (`garbage_collection`), and limits (`bounds`).
 
 mod appends;
 mod bounds;
 mod garbage_collection;
 mod names;
+mod persistent;
 mod tiers;
 mod tokens;
 

@@ -24,6 +24,9 @@ const FIRST_HAZARD: f64 = 0.02;
 /// Assumed probability that a session comes back after its announced end, as a share of that of any block. Its blocks are
 /// evicted before all others until one session was seen to come back.
 const ENDED_BELIEF: f64 = 1e-3;
+/// Hazards cannot rise from this many buckets after the longest observed gap. Few blocks have reached the highest ages, so the assumption
+/// for the first minutes prevails there, and would keep the oldest blocks for good at the expense of all new ones.
+const QUIET_BUCKETS: usize = 8;
 /// Half-life of observations, in milliseconds.
 const HALF_LIFE_MS: f64 = 24.0 * 3600.0 * 1000.0;
 /// Per noise level, the number of buckets around the estimate in which the next use is expected at first.
@@ -178,14 +181,19 @@ impl Observations {
                 ClassKind::Due { noise, due } => off[noise].add(BUCKETS - due, seen),
             }
         }
+        let quiet_from = whole.used.iter().rposition(|uses| *uses > 0.0).unwrap_or(0) + QUIET_BUCKETS;
+        let level_off = |mut hazards: PerBucket| {
+            (quiet_from..BUCKETS).for_each(|k| hazards[k] = hazards[k].min(hazards[k - 1]));
+            hazards
+        };
         let whole = whole.hazards(first_prior, |k| if k == 0 { 6.0 * FIRST_HAZARD } else { FIRST_HAZARD });
         let coarse = coarse.map(|seen| seen.hazards(coarse_prior, |k| whole[k]));
         let ended = ended.map(|seen| seen.hazards(coarse_prior, |k| whole[k] * ENDED_BELIEF));
         let mut index: HitRates = Box::new([[0.0; BUCKETS]; CLASSES]);
         for (class, seen) in observed.iter().enumerate() {
             let hazards = match ClassId(class as u8).sort() {
-                ClassKind::History { coarse: c } => seen.hazards(class_prior, |k| coarse[c][k]),
-                ClassKind::Ended { trust } => seen.hazards(class_prior, |k| ended[trust][k]),
+                ClassKind::History { coarse: c } => level_off(seen.hazards(class_prior, |k| coarse[c][k])),
+                ClassKind::Ended { trust } => level_off(seen.hazards(class_prior, |k| ended[trust][k])),
                 ClassKind::Due { noise, due } => seen.hazards(class_prior, |k| {
                     let (off, at) = (&off[noise], BUCKETS - due + k);
                     let belief = believed(BELIEVED_SPREAD[noise], k, due, whole[k]);
@@ -276,6 +284,14 @@ mod tests {
         }
         let index = hazards.seen(&Calendar::new(), Instant(0)).learn(&ages);
         (before, index[class.index()].to_vec())
+    }
+
+    #[test]
+    fn if_no_block_returns_the_oldest_ones_are_evicted_first() {
+        let (ages, class, mut hazards) = (Ages::new(), ClassId(0), Hazards::new());
+        (0..1000).for_each(|seconds| hazards.lost(class, ages.since(Instant(seconds * 1000), Instant(0)), 1));
+        let index = hazards.seen(&Calendar::new(), Instant(0)).learn(&ages)[class.index()];
+        assert!(index.is_sorted_by(|younger, older| younger >= older), "{index:?}");
     }
 
     #[test]

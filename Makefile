@@ -157,7 +157,7 @@ dist-check: dist debug ## Install the packages of `make dist`, and from git with
 	@tests/packages/installs
 
 .PHONY: docs-check
-docs-check: build wheel ## Run the commands of README.md and docs/, and compare their output (installs 7 GB, takes 10 minutes)
+docs-check: build wheel ## Run the commands of README.md and docs/, and compare their output (installs 7 GB, takes 25 minutes)
 	@tests/docs
 
 .PHONY: test-engines

@@ -10,6 +10,7 @@ import yaml
 CHART = sys.argv.pop(1)
 STORAGE = {"mode": "storage", "cluster": {"secret": "cluster"}}
 GPU = {"key": "nvidia.com/gpu", "operator": "Exists", "effect": "NoSchedule"}
+CLAIM = {"persistentVolumeClaim": {"claimName": "shared"}}
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
 
@@ -38,7 +39,54 @@ def zones(values):
     return [each for each in pod(STORAGE | values)["containers"][0]["env"] if each["name"] == "KVKEEP_NODE_ZONE"]
 
 
+def archive(url, *before):
+    return {"env": [*before, {"name": "KVKEEP_ARCHIVE", "value": url}]}
+
+
+def folder_archive(source, path="/archive", **mount):
+    mounts = [{"name": "archive", "mountPath": path} | mount]
+    return archive(f"file://{path}/kv") | {"volumes": [{"name": "archive"} | source], "volumeMounts": mounts}
+
+
 class Chart(unittest.TestCase):
+    def test_only_one_cluster_gets_an_archive_path(self):
+        for values in [
+            archive("s3://bucket/path"),
+            archive("s3://bucket/path") | {"cluster": {"secret": "cluster"}},
+            archive("s3://bucket/path") | {"cluster": {"join": ["ignored-without-a-secret:7073"]}},
+            archive("s3://$(BUCKET)/path", {"name": "BUCKET", "value": "bucket"}),
+            {"env": [{"name": "KVKEEP_ARCHIVE", "valueFrom": {"secretKeyRef": {"name": "s3", "key": "url"}}}]},
+            {"config": "[archive]\r\n  url='gs://bucket/$(KVKEEP_NODE_NAME)'"},
+            {"config": 'archive = {"url" = "az://container"}'},
+            folder_archive(CLAIM),
+            folder_archive(CLAIM, "/var/lib/kvkeep/archive"),
+        ]:
+            with self.subTest(values=values):
+                result = helm(values)
+                self.assertNotEqual(result.returncode, 0)
+                self.assertIn("s3://BUCKET/PATH/$(KVKEEP_NODE_NAME)", result.stderr)
+                render(values | STORAGE)
+                render(values | {"cluster": {"secret": "cluster", "join": ["storage-0:7073"]}})
+                render(values | {"allowSharedArchive": True})
+
+    def test_one_cluster_gets_only_one_archive_path(self):
+        self.assertIn("need the same archive", helm(STORAGE | archive("s3://bucket/$(KVKEEP_NODE_NAME)")).stderr)
+
+    def test_an_archive_that_no_other_cluster_gets_keeps_its_path(self):
+        host = {"name": "HOST", "valueFrom": {"fieldRef": {"fieldPath": "spec.nodeName"}}}
+        for values in [
+            archive("s3://bucket/$(KVKEEP_NODE_NAME)") | {"config": "archive.url = 's3://overridden'"},
+            archive("s3://bucket/$(HOST)", host),
+            archive("s3://bucket/path", {"name": "KVKEEP_JOIN", "value": "a:7073"})
+            | {"cluster": {"secret": "cluster"}},
+            archive("/var/lib/kvkeep/archive"),
+            folder_archive({"hostPath": {"path": "/mnt/disk"}}),
+            folder_archive(CLAIM, subPathExpr="$(KVKEEP_NODE_NAME)"),
+        ]:
+            with self.subTest(values=values):
+                self.assertEqual(pod(values)["containers"][0]["env"][-1], values["env"][-1])
+        render({"config": "[archive]\n# url = 's3://bucket/path'"})
+
     def test_variables_volumes_and_labels_reach_the_pod(self):
         values = {
             "env": [{"name": "AWS_REGION", "value": "eu-west-1"}],
@@ -108,6 +156,7 @@ class Chart(unittest.TestCase):
             "spread",
             "zone",
             "tolerateGpuHosts",
+            "allowSharedArchive",
             "labels",
         ]
         for mode in ({}, STORAGE):
@@ -127,6 +176,7 @@ class Chart(unittest.TestCase):
             ({"volumeMounts": [{"name": "data", "mountPath": "/dev/shm/"}]}, "mounted at /dev/shm"),
             ({"tolerations": {"key": "a"}}, "tolerations must be a list"),
             ({"tolerateGpuHosts": "no"}, "must be true or false"),
+            ({"allowSharedArchive": "no"}, "must be true or false"),
             ({"serviceAccount": "ours"}, "serviceAccount must be a map"),
             ({"serviceAccount": {"nmae": "ours"}}, "serviceAccount.nmae is unknown"),
             ({"serviceAccount": {"annotations": {"a": "b"}}}, "needs serviceAccount.create"),

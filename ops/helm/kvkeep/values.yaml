@@ -17,6 +17,9 @@ envFrom: []             # [{secretRef: {name: s3-keys}}]
 volumes: []             # [{name: key, secret: {secretName: kvkeep-key, defaultMode: 0400}}]
 volumeMounts: []        # [{name: key, mountPath: /etc/kvkeep/key, readOnly: true}]
 
+# For the mode node without cluster.join: accept one archive path for all hosts, although only one of them can write to it.
+allowSharedArchive: false
+
 # The account of the pods, through which a cloud can grant access to the archive. The server does not use the API of Kubernetes.
 serviceAccount:
   create: false

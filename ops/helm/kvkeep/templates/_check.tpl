@@ -36,7 +36,8 @@
 {{- if and $account.annotations (not $account.create) }}
   {{- fail "serviceAccount.annotations needs serviceAccount.create=true. Annotate an existing account with kubectl" }}
 {{- end }}
-{{- range $name, $value := dict "serviceAccount.create" $account.create "tolerateGpuHosts" .Values.tolerateGpuHosts }}
+{{- range $name, $value := dict "serviceAccount.create" $account.create "tolerateGpuHosts" .Values.tolerateGpuHosts
+      "allowSharedArchive" .Values.allowSharedArchive }}
   {{- if not (has (kindOf $value) (list "bool" "invalid")) }}
     {{- fail (printf "%s must be true or false, and it is %s" $name (toJson $value)) }}
   {{- end }}
@@ -81,4 +82,5 @@
   {{- if has $path $paths }}{{ fail (printf "volumeMounts: another volume is mounted at %s. Choose another path" $path) }}{{ end }}
   {{- $paths = append $paths $path }}
 {{- end }}
+{{- include "kvkeep.checkArchive" . }}
 {{- end }}

@@ -27,8 +27,9 @@ use crate::key::KeyArg;
 const VERSIONS: FormatVersions<u32> = FormatVersions { name: "session file", oldest: 1, current: 1 };
 /// Maximum number of blocks in a file.
 pub const MAX_BLOCKS: u64 = 1 << 20;
-/// Maximum number of token ids in a file.
-pub const MAX_TOKENS: u64 = 1 << 24;
+/// Maximum number of token ids in a file. The gateway stores conversations as token ids, and these 4 GiB are twice what it buffers by
+/// default for all requests together.
+pub const MAX_TOKENS: u64 = 1 << 30;
 /// Maximum size of the manifest.
 const MAX_MANIFEST_BYTES: u64 = 1 << 30;
 /// Size of the write buffer.
@@ -234,7 +235,7 @@ impl Writer {
 
     /// Writes the token ids and returns their checksum.
     pub fn tokens(&mut self, ids: &[u32]) -> io::Result<u32> {
-        self.add(TOKENS, &ids.iter().flat_map(|id| id.to_le_bytes()).collect::<Vec<_>>())
+        self.add(TOKENS, ids.iter().map(|id| id.to_le_bytes()).collect::<Vec<_>>().as_flattened())
     }
 
     /// Writes one part of a block.

@@ -143,6 +143,8 @@ fn other_files_versions_and_contradictions_are_refused_by_name() {
     other.layout.groups.truncate(1);
     other.blocks[3].parts = write(manifest(), |_, _| true).1.blocks[0].parts.clone();
     assert!(refused(other).contains("no such group"));
+    // The gateway's longest history, after a last turn with its largest request and answer.
+    assert!(within_limits(0, ((256 + 64 + 64) << 20) / 4).is_ok());
     assert_eq!(within_limits(MAX_BLOCKS + 1, 0).unwrap_err().kind(), ErrorKind::TooLarge);
 
     let mut file = tempfile::tempfile().unwrap();

@@ -1,6 +1,6 @@
 //! `archive`: the commands for the sessions in object storage.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::{ArgGroup, Args, Subcommand};
 use futures_util::{StreamExt as _, stream};
@@ -16,7 +16,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::Server;
 use crate::units::counted;
-use crate::{show, units};
+use crate::{session_count, show, units};
 
 /// Number of sessions that are restored at the same time.
 const RESTORES: usize = 8;
@@ -355,6 +355,7 @@ async fn prune(
     let before =
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(older_than.unwrap_or_default());
     let mut spared = 0;
+    pass.batch_until = id.is_none().then(|| Instant::now() + session_count::time_limit(server));
     while (id.is_some() || older_than.is_some()) && !pass.token().starts_with(ORPHANS) {
         let at_least = if yes && id.is_none() { 1 } else { BATCH_SESSIONS };
         let Some(mut found) = pass.next_sessions(at_least).await? else { break };
@@ -376,9 +377,14 @@ async fn prune(
         if !found.is_empty() && !std::mem::replace(&mut yes, true) {
             let bytes = BinaryBytes(found.iter().map(|session| session.bytes).sum());
             let sessions = counted(found.len(), "session that exists", "sessions that exist");
-            let further = if pass.has_ended() { "" } else { ", and all further ones in the rest of the archive" };
+            let idle = found.iter().filter(|session| session.idle).count();
+            let (at_least, further) = match pass.has_ended() {
+                false => ("at least ", ", and all further ones in the rest of the archive"),
+                true if check_readable(server).await.is_err() => ("", session_count::UNREADABLE),
+                true => ("", ""),
+            };
             pass.hide_progress();
-            confirm(&format!("delete {sessions} only in the archive ({bytes}){further}?"))?;
+            confirm(&format!("delete {at_least}{sessions} only in the archive ({idle} idle, {bytes}){further}?"))?;
         }
         let ids: Vec<_> = found.into_iter().map(|session| session.copy_id).collect();
         for ids in ids.chunks(PRUNED_PER_CALL) {

@@ -28,6 +28,8 @@ pub struct ArchivePass<'a> {
     pub server: &'a Server,
     /// Only the sessions with this id.
     pub id: Option<&'a str>,
+    /// After this time, a batch ends with its next page.
+    pub batch_until: Option<Instant>,
     namespace: Option<&'a str>,
     /// Everything before this token was handled.
     token: String,
@@ -47,7 +49,19 @@ impl<'a> ArchivePass<'a> {
         let bar = if server.out.json { ProgressBar::hidden() } else { ProgressBar::new_spinner() };
         let (token, is_resumable) = (resume.unwrap_or_default().to_owned(), resume.is_some());
         let next_report = Instant::now() + FIRST_REPORT;
-        Self { server, id, namespace, token, next: None, objects: 0, done: None, is_resumable, bar, next_report }
+        Self {
+            server,
+            id,
+            batch_until: None,
+            namespace,
+            token,
+            next: None,
+            objects: 0,
+            done: None,
+            is_resumable,
+            bar,
+            next_report,
+        }
     }
 
     pub fn token(&self) -> &str {
@@ -128,7 +142,7 @@ impl<'a> ArchivePass<'a> {
                     && self.namespace.is_none_or(|name| name == s.namespace || name == label(s))
             }));
             token = page.next_page_token;
-            if token.is_empty() || all.len() >= at_least {
+            if token.is_empty() || all.len() >= at_least || self.batch_until.is_some_and(|at| Instant::now() >= at) {
                 break;
             }
         }

@@ -273,7 +273,14 @@ pub async fn remove(server: &Server, node: u64, yes: bool, force: bool) -> Outco
         )));
     }
     if !yes {
-        confirm(&format!("remove node {node} ({}, {}) from the cluster for ever?", known.name, known.state))?;
+        let loss = match server.client.admin().node(node, &server.call).await.map(|reply| reply.only_copies) {
+            Ok(0) => String::new(),
+            Ok(count) => {
+                format!(", with the cluster's only complete copy of {}", counted(count, "session", "sessions"))
+            }
+            Err(_) => ", although the sessions that only it has cannot be counted".to_owned(),
+        };
+        confirm(&format!("remove node {node} ({}, {}) from the cluster for ever{loss}?", known.name, known.state))?;
     }
     server.client.admin().remove_node(node, &server.call).await?;
     server.out.print("node_remove", fields!(known => node, name, removed: true))

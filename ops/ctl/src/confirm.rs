@@ -6,15 +6,21 @@ use kvkeep_input::printable;
 
 use crate::failure::{Failure, Outcome};
 
-/// Asks the user on the terminal. Fails if the answer is not yes, or if there is no terminal.
-pub fn confirm(question: &str) -> Outcome {
-    let (stdin, mut stderr) = (std::io::stdin(), std::io::stderr());
-    if !stdin.is_terminal() || !stderr.is_terminal() {
+/// Fails if there is no terminal for a question.
+pub fn check_terminal() -> Outcome {
+    if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Err(Failure::usage(
             "this command asks before it deletes data, and there is no terminal for the question",
         )
         .advise("add --yes to delete without the question"));
     }
+    Ok(())
+}
+
+/// Asks the user on the terminal. Fails if the answer is not yes, or if there is no terminal.
+pub fn confirm(question: &str) -> Outcome {
+    check_terminal()?;
+    let (stdin, mut stderr) = (std::io::stdin(), std::io::stderr());
     write!(stderr, "{} [y/N] ", printable(question))?;
     stderr.flush()?;
     let mut line = String::new();

@@ -13,7 +13,7 @@ use crate::confirm::confirm;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::{LONG_CALL, Server};
-use crate::show;
+use crate::{session_count, show};
 
 /// Time between two calls while the server reads the data keys.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -68,7 +68,8 @@ impl MasterKeyArgs {
 pub async fn run(server: &Server, command: &EncryptionCommand) -> Outcome {
     if let EncryptionCommand::DeleteKeys { name, yes } = command {
         if !yes {
-            confirm(&format!("destroy all blocks and sessions of the tenant {name}, also in the archive?"))?;
+            let sessions = session_count::of_tenant(server, name, None).await?;
+            confirm(&format!("destroy all blocks of the tenant {name} and {sessions}, also in the archive?"))?;
         }
         let namespaces = server.client.admin().delete_keys(name, &server.long_call()).await?;
         server.out.print("encryption_delete_keys", json!({ "tenant": name, "namespaces": namespaces }))?;

@@ -5,8 +5,8 @@
 //! The commands are in `status`, `node`, `cluster`, `namespaces`, `tenants`, `codecs`, `archive`,
 //! `encryption`, `blocks` and `sessions`; `demo`, `doctor` (with
 //! `checks`) and `tokens` need no running server. `live` has the live views `top` and `console`. `show` converts messages of the server to
-//! JSON, and `output` prints it. `confirm` asks before a deletion, `failure` has the exit codes, `probe` explains failed
-//! connections, and `key` reads and writes keys.
+//! JSON, and `output` prints it. `confirm` asks before a deletion, for which `session_count` counts. `failure` has the exit codes,
+//! `probe` explains failed connections, and `key` reads and writes keys.
 
 mod archive;
 mod archive_pages;
@@ -30,6 +30,7 @@ mod node;
 mod output;
 mod probe;
 mod server;
+mod session_count;
 mod sessions;
 mod show;
 mod status;

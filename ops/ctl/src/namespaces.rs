@@ -2,7 +2,7 @@
 
 use indicatif::BinaryBytes;
 use kvkeep_client::proto::NamespaceInfo;
-use kvkeep_client::{Call, Client, ClientConfig, ErrorKind};
+use kvkeep_client::{Call, Client, ErrorKind};
 use kvkeep_core::reserved_names::{PRIVATE_PREFIX, RETIRED_WEIGHTS, SYSTEM_PREFIX, is_private};
 use kvkeep_core::{ErrorKind as CoreKind, Handle, NamespaceId, WeightsVersion};
 use kvkeep_crypto::hash_of_names;
@@ -12,8 +12,8 @@ use crate::confirm::confirm;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::{Server, label, pick};
-use crate::show;
 use crate::units::counted;
+use crate::{session_count, show};
 
 /// `namespace list`
 pub async fn list(server: &Server) -> Outcome {
@@ -38,7 +38,8 @@ pub async fn remove(server: &Server, name: &str, yes: bool, force: bool) -> Outc
         let (dram, nvme) = (BinaryBytes(n.dram_bytes), BinaryBytes(n.nvme_bytes));
         let label = format!("{} ({})", label(&n), n.namespace_id);
         let blocks = counted(n.blocks, "block", "blocks");
-        confirm(&format!("remove namespace {label} with {blocks} ({dram} in dram, {nvme} on nvme)?"))?;
+        let sessions = session_count::of_tenant(server, &n.tenant, Some(&n)).await?;
+        confirm(&format!("remove namespace {label} with {blocks} ({dram} in dram, {nvme} on nvme) and {sessions}?"))?;
     }
     server.client.remove_namespace(NamespaceId(n.namespace_id), force, &server.call).await.map_err(|e| {
         let is_conflict = e.kind() == ErrorKind::Refused(CoreKind::Conflict);
@@ -67,19 +68,13 @@ pub async fn drop_blocks(server: &Server, name: Option<&str>, yes: bool) -> Outc
         let (blocks, dram, nvme) =
             (sum(|n| n.blocks), BinaryBytes(sum(|n| n.dram_bytes)), BinaryBytes(sum(|n| n.nvme_bytes)));
         let blocks = counted(blocks, "block", "blocks");
-        confirm(&format!("drop {blocks} ({dram} in dram, {nvme} on nvme) of {what}?"))?;
+        confirm(&format!("drop {blocks} ({dram} in dram, {nvme} on nvme) of {what}, and keep all sessions?"))?;
     }
     // Private sessions come last, because opening one gives it the weights of its namespace.
     all.sort_by_key(|n| (n.tenant.clone(), is_private(&n.name)));
     let mut dropped = Vec::new();
     for namespaces in all.chunk_by(|a, b| a.tenant == b.tenant) {
-        let client = if namespaces[0].tenant == own_tenant {
-            server.client.clone()
-        } else {
-            let tenant = Some(namespaces[0].tenant.clone());
-            let instance = ClientConfig::default().instance;
-            Client::connect_control(ClientConfig { tenant, instance, ..server.client.config().clone() }).await?
-        };
+        let client = server.client_of(&namespaces[0].tenant).await?;
         for n in namespaces {
             match retire(&client, n, &server.call).await {
                 Ok(handle) => dropped.push(fields!(n =>

@@ -66,6 +66,15 @@ impl Server {
         }
     }
 
+    /// Returns a client that acts for a tenant. Only an administrator gets one for another tenant.
+    pub async fn client_of(&self, tenant: &str) -> Outcome<Client> {
+        if tenant == self.client.hello().tenant {
+            return Ok(self.client.clone());
+        }
+        let (tenant, instance) = (Some(tenant.to_owned()), ClientConfig::default().instance);
+        Ok(Client::connect_control(ClientConfig { tenant, instance, ..self.client.config().clone() }).await?)
+    }
+
     /// Returns whether the server has a feature, such as `archive`.
     pub fn has(&self, feature: &str) -> bool {
         self.client.hello().features.iter().any(|own| own == feature)

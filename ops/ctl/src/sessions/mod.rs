@@ -23,8 +23,8 @@ use crate::confirm::confirm;
 use crate::failure::Outcome;
 use crate::output::fields;
 use crate::server::{Server, label};
-use crate::show;
 use crate::units::counted;
+use crate::{session_count, show};
 pub use file::rotate_file;
 
 use args::{ExportArgs, HintArgs, ListArgs, RestoreArgs, SessionSubcommand as Sub};
@@ -90,7 +90,9 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
             };
             let may_exist = unknown.is_none() || server.has("archive");
             if may_exist && !yes {
-                confirm(&format!("delete session {id} of {} ({size})?", label(&namespace)))?;
+                let holder = unknown.is_none().then_some(&sessions);
+                let branches = session_count::of_branches(server, &namespace, id, holder).await?;
+                confirm(&format!("delete session {id} of {} ({size}){branches}?", label(&namespace)))?;
             }
             let deleted = may_exist && sessions.delete(id, call).await?;
             if let Some(unknown) = unknown.filter(|_| !deleted && !ignore_not_found) {

@@ -180,10 +180,10 @@ impl ArchiveBucket {
     }
 
     /// Writes an object. After a failure, it may exist all the same.
-    pub(crate) async fn put(&self, path: &str, pieces: Vec<Vec<u8>>) -> Result<()> {
+    pub(crate) async fn put(&self, path: &str, pieces: Vec<impl Into<Bytes>>) -> Result<()> {
         self.wait_for_budget().await;
         self.check_mounted().await?;
-        let payload: PutPayload = pieces.into_iter().map(Bytes::from).collect();
+        let payload: PutPayload = pieces.into_iter().map(Into::<Bytes>::into).collect();
         let (store, path, bytes) = (Arc::clone(&self.writer), Path::from(path), payload.content_length());
         let mut put = Box::pin(async move { store.put(&path, payload).await });
         // The first step of a request to S3 hashes the payload. That would stop a thread of the runtime for 20 ms.

@@ -28,7 +28,7 @@ impl IdleMark {
     /// If the request fails.
     pub async fn write(&self) -> Result<()> {
         if !self.is_seen.load(Ordering::Relaxed) {
-            self.bucket.put(PATH, vec![TEXT.into()]).await?;
+            self.bucket.put(PATH, vec![TEXT]).await?;
             self.is_seen.store(true, Ordering::Relaxed);
         }
         Ok(())

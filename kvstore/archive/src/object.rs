@@ -269,6 +269,7 @@ impl ObjectBuilder {
 
     fn add_section(&mut self, encoding: Encoding, bytes: &[u8], sums: &ChunkSums) -> Section {
         let start = self.sections.len();
+        reserve_huge_pages(&mut self.sections, kvkeep_codec::max_encoded_len(bytes.len()));
         if kvkeep_codec::shrinks(encoding, bytes) {
             self.sections.resize(start + kvkeep_codec::max_encoded_len(bytes.len()), 0);
             let len = kvkeep_codec::encode(encoding, bytes, &mut self.sections[start..]);
@@ -296,6 +297,23 @@ impl ObjectBuilder {
         head[CRC_AT..FIXED_BYTES].copy_from_slice(&crc);
         head
     }
+}
+
+/// Gives an object that outgrows one huge page room for its full size, in huge pages. Growing step by step in small pages costs more CPU
+/// time than compressing, signing and sending it. Pages that are never written take no memory.
+fn reserve_huge_pages(sections: &mut Vec<u8>, more: usize) {
+    const HUGE_PAGE_BYTES: usize = 2 << 20;
+    /// More than a full object with its last block.
+    const RESERVED_BYTES: usize = 48 << 20;
+    if sections.len() + more <= sections.capacity().max(HUGE_PAGE_BYTES) {
+        return;
+    }
+    sections.reserve(more.max(RESERVED_BYTES));
+    let spare = sections.spare_capacity_mut();
+    let unaligned = spare.as_ptr().addr().wrapping_neg() % HUGE_PAGE_BYTES;
+    let pages = spare[unaligned..].as_chunks_mut::<HUGE_PAGE_BYTES>().0.as_flattened_mut();
+    // SAFETY: the vector owns these pages, and the advice changes none of their bytes. If it is refused, they stay small.
+    let _ = unsafe { rustix::mm::madvise(pages.as_mut_ptr().cast(), pages.len(), rustix::mm::Advice::LinuxHugepage) };
 }
 
 fn head_checksum(head: &[u8]) -> [u8; 4] {
@@ -444,6 +462,13 @@ pub(crate) mod tests {
             // A frame can have unused bits.
             prop_assert!(decode(object, head_bytes, key.as_deref()).map_or(true, |read| read == parts && !is_encrypted));
         }
+    }
+
+    #[test]
+    fn parts_survive_the_move_of_their_object_to_huge_pages() {
+        let parts: Vec<_> = (0..4).map(|seed| kvkeep_codec::synthetic::kv_cache(1 << 20, seed)).collect();
+        let (head_bytes, object) = encode(&parts, None);
+        assert!(decode(object, head_bytes, None).is_ok_and(|read| read == parts));
     }
 
     /// Archives outlive releases, so these bytes must stay readable.

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use kvkeep_codec::Encoding;
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::{Digest, Error, ErrorKind, Handle, Key, PartMeta, Result};
@@ -205,7 +206,11 @@ impl ArchiveUpload<'_> {
         let (head_bytes, bytes) = (head.len() as u32, (head.len() + builder.sections.len()) as u64);
         let written_ms = self.written_ms.take().unwrap_or(now_ms.max(after_ms));
         let name = ObjectName { copy: self.id, written_ms, random: rand::random(), head_bytes, bytes };
-        archive.bucket.put(&name.to_string(), vec![head, builder.sections]).await?;
+        let sections = Bytes::from(builder.sections);
+        archive.bucket.put(&name.to_string(), vec![head.into(), sections.clone()]).await?;
+        // The next object takes over this memory, because the kernel would have to clear new pages.
+        self.builder.sections = sections.try_into_mut().map(Vec::from).unwrap_or_default();
+        self.builder.sections.clear();
         let object = Arc::new(ArchivedObject::new(name, self.description.clone(), &builder.index, self.key));
         archive.add(&object, Some(self.handle), &builder.index);
         self.description.first_block += object.blocks;

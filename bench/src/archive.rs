@@ -1,13 +1,17 @@
 //! `archive`: what the archive costs, and how fast it is read.
 //!
-//! 1. A node archives sessions. Its requests are counted.
-//! 2. New, empty nodes get all their blocks. A plain client of the same library reads the same objects, as many at a time, and discards
-//!    the bytes. Other new nodes know no block, as in a large archive, and bring the sessions back: as an engine does, or with `open`, which
-//!    also makes them durable. All speeds count the bytes of the objects.
+//! 1. New nodes archive sessions whose blocks they have stored. A plain client of the same library puts as many bytes from memory.
+//! 2. New, empty nodes get all their blocks. The plain client reads the same objects, as many at a time, and discards the bytes, or keeps
+//!    them in memory or in files. Other new nodes know no block, as in a large archive, and bring the sessions back: as an engine does, or
+//!    with `open`, which also makes them durable.
 //! 3. Two nodes get the same puts and gets, and one of them archives sessions meanwhile. While one is measured, the other is stopped.
+//!
+//! All speeds count the bytes of the objects. CPU time is that of the client and the node, until the node has finished its work in the
+//! background, and without that of the S3 server.
 //!
 //! Lower bounds: 32 requests for each GiB of objects, and the speed of the plain client.
 
+use std::io::Write as _;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,13 +25,13 @@ use kvkeep_core::size::ByteSize;
 use kvkeep_core::{Durability, Tier};
 use object_store::aws::AmazonS3Builder;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt as _};
+use object_store::{ObjectStore, ObjectStoreExt as _, PutPayload};
 use rustix::process::Signal;
 use serde::Serialize;
 
 use crate::blocks::{block, key, keys, namespace, put_prefix, store, wrong_bytes};
 use crate::compare::{Case, Report, RoundArgs};
-use crate::measure::{Latencies, Sample, gb_per_s, median};
+use crate::measure::{Latencies, Sample, gb_per_s, median, own_cpu_seconds};
 use crate::node::{Node, NodeArgs};
 
 /// Size of a part of a session.
@@ -38,12 +42,16 @@ const CALL_BYTES: u64 = 256 << 10;
 const CALL_PAUSE: Duration = Duration::from_millis(1);
 /// `archive.max_reads`, and the reads of the plain client at a time.
 const READS: usize = 8;
+/// Size of the objects that the plain client puts, which is that of a node.
+const OBJECT_BYTES: u64 = 32 << 20;
 /// The measurement beside the uploads lasts at least as long as the upload of an object at the default budget.
 const MIN_WINDOW: Duration = Duration::from_millis(3300);
 /// Settings with which a node treats any archive as large, and reads next to nothing of it by itself.
 const AS_LARGE: &str = "listed_objects = 1\nscan_objects = 1";
 /// Time between two looks at the state of a node.
 const POLL: Duration = Duration::from_millis(100);
+/// A node is calm when it has hardly used the CPU for this long.
+const CALM: Duration = Duration::from_millis(500);
 
 /// Flags of `kvkeep-bench archive`.
 #[derive(Args, Clone, Debug, Serialize)]
@@ -74,20 +82,52 @@ pub async fn command(command: ArchiveCommand) -> anyhow::Result<bool> {
     let store = Arc::new(AmazonS3Builder::from_env().with_bucket_name(&command.bucket).build()?);
     let run = ArchiveRun { folder: format!("kvkeep-bench-{:08x}", rand::random::<u32>()), store, command };
     let result = run.measure().await;
-    let paths = run.store.list(Some(&Path::from(&*run.folder))).map_ok(|object| object.location).boxed();
-    run.store.delete_stream(paths).try_collect::<Vec<_>>().await.context("cannot delete the objects of this run")?;
+    run.delete("").await?;
     result.map(|()| true)
 }
 
 /// How the archived sessions are read.
 enum Reader {
-    Plain,
+    Plain(PlainTarget),
     Get {
         has_nvme: bool,
     },
     /// Asks for the records of idle sessions, and then gets their blocks.
     Return,
     Open,
+}
+
+/// Where the plain client leaves the bytes.
+#[derive(Clone, Copy, PartialEq)]
+enum PlainTarget {
+    Nowhere,
+    Memory,
+    Files,
+}
+
+/// Measures one transfer, by a node or by this process alone.
+struct TransferWatch<'a> {
+    node: Option<&'a Node>,
+    began: Instant,
+    cpu_seconds: f64,
+}
+
+impl<'a> TransferWatch<'a> {
+    async fn start(node: Option<&'a Node>) -> Self {
+        Self { node, cpu_seconds: Self::cpu_seconds_when_calm(node).await, began: Instant::now() }
+    }
+
+    async fn stop(self, bytes: u64) -> Sample {
+        let (took, cpu_seconds) =
+            (self.began.elapsed(), Self::cpu_seconds_when_calm(self.node).await - self.cpu_seconds);
+        Sample::from([("gb_per_s", gb_per_s(bytes, took)), ("gb_per_cpu_s", bytes as f64 / 1e9 / cpu_seconds)])
+    }
+
+    async fn cpu_seconds_when_calm(node: Option<&Node>) -> f64 {
+        let Some(node) = node else { return own_cpu_seconds() };
+        wait_until_calm(node).await;
+        own_cpu_seconds() + node.cpu_seconds()
+    }
 }
 
 struct ArchiveRun {
@@ -100,37 +140,52 @@ struct ArchiveRun {
 impl ArchiveRun {
     async fn measure(&self) -> anyhow::Result<()> {
         let (command, mut report) = (&self.command, Report::new("archive", &self.command)?);
-        let (requests, stored_bytes) = self.upload().await?;
+        eprintln!("archiving {} sessions of {} MiB", command.sessions, command.session_mib);
+        let (first_upload, bytes) = self.upload("read").await?;
+        let mut writes = [Case::new("plain upload", true), Case::new("upload", false)];
+        let write = async |is_plain: &mut bool, _| {
+            let sample = if *is_plain { self.put_objects(bytes).await? } else { self.upload("write").await?.0 };
+            self.delete("write").await.map(|()| sample)
+        };
+        report.measure(&command.rounds, &mut writes, write).await;
+
         let mut reads = [
-            Case::new("plain client", Reader::Plain),
+            Case::new("plain client", Reader::Plain(PlainTarget::Nowhere)),
+            Case::new("plain to memory", Reader::Plain(PlainTarget::Memory)),
+            Case::new("plain to files", Reader::Plain(PlainTarget::Files)),
             Case::new("get", Reader::Get { has_nvme: true }),
             Case::new("get without NVMe", Reader::Get { has_nvme: false }),
             Case::new("return", Reader::Return),
             Case::new("open", Reader::Open),
         ];
         let read = async |reader: &mut Reader, _| {
-            let requests_per_gib = requests as f64 / (stored_bytes as f64 / f64::from(1 << 30));
-            let (mut sample, mut records) = (Sample::from([("upload_requests_per_gib", requests_per_gib)]), Vec::new());
-            let took = match reader {
-                Reader::Plain => self.read_objects().await?,
-                Reader::Get { has_nvme } => self.get_sessions(*has_nvme, None).await?,
-                Reader::Return => self.get_sessions(true, Some(&mut records)).await?,
-                Reader::Open => self.open_sessions().await?,
+            let mut records = Vec::new();
+            let mut sample = match reader {
+                Reader::Plain(target) => self.read_objects(bytes, *target).await?,
+                Reader::Get { has_nvme } => self.get_sessions(bytes, *has_nvme, None).await?,
+                Reader::Return => self.get_sessions(bytes, true, Some(&mut records)).await?,
+                Reader::Open => self.open_sessions(bytes).await?,
             };
-            sample.insert("gb_per_s", gb_per_s(stored_bytes, took));
+            sample.insert("upload_requests_per_gib", first_upload["upload_requests_per_gib"]);
             sample.extend((!records.is_empty()).then(|| ("record_ms", median(&records))));
             Ok(sample)
         };
         report.measure(&command.rounds, &mut reads, read).await;
-        report.ratio("get", "plain client", "gb_per_s");
-        report.ratio("get without NVMe", "plain client", "gb_per_s");
-        report.ratio("return", "get", "gb_per_s");
-        report.ratio("open", "get", "gb_per_s");
+        for number in ["gb_per_s", "gb_per_cpu_s"] {
+            report.ratio("get", "plain client", number);
+            report.ratio("get without NVMe", "plain client", number);
+            report.ratio("return", "get", number);
+            report.ratio("open", "get", number);
+            report.ratio("get", "plain to files", number);
+            report.ratio("get without NVMe", "plain to memory", number);
+            report.ratio("upload", "plain upload", number);
+        }
 
         let budget = format!("write_bytes_per_s = {}", command.budget.0);
         let mut nodes = Vec::new();
         for (name, archive) in [("off", String::new()), ("on", self.settings("beside", &budget))] {
             let (node, namespace) = self.start(name, true, &archive).await?;
+            self.store_blocks(&namespace).await?;
             self.store_sessions(&namespace).await?;
             node.signal(Signal::STOP)?;
             nodes.push((node, namespace));
@@ -150,6 +205,16 @@ impl ArchiveRun {
         }
         ensure!(is_valid, "no object was uploaded during most measurements: increase --session-mib or --budget");
         Ok(())
+    }
+
+    fn path(&self, path: &str) -> Path {
+        Path::from(format!("{}/{path}", self.folder))
+    }
+
+    async fn delete(&self, path: &str) -> anyhow::Result<()> {
+        let paths = self.store.list(Some(&self.path(path))).map_ok(|object| object.location).boxed();
+        let deleted = self.store.delete_stream(paths).try_collect::<Vec<_>>().await;
+        deleted.map(drop).context("cannot delete the objects of this run")
     }
 
     fn settings(&self, path: &str, more: &str) -> String {
@@ -176,11 +241,15 @@ impl ArchiveRun {
         (0..self.command.sessions).map(move |session| session * blocks..(session + 1) * blocks)
     }
 
+    async fn store_blocks(&self, namespace: &Namespace) -> anyhow::Result<()> {
+        for ids in self.session_ids() {
+            put_prefix(namespace, ids, PART_BYTES, Durability::Durable).await?;
+        }
+        Ok(())
+    }
+
     async fn store_sessions(&self, namespace: &Namespace) -> anyhow::Result<()> {
         let (sessions, call) = (namespace.sessions(), Call::default());
-        for ids in self.session_ids() {
-            put_prefix(namespace, ids.clone(), PART_BYTES, Durability::Durable).await?;
-        }
         for ids in self.session_ids() {
             let (id, token_ids) = (ids.start.to_string(), (0..16 * (ids.end - ids.start) as u32).collect());
             sessions
@@ -197,58 +266,84 @@ impl ArchiveRun {
         Ok(())
     }
 
-    /// Archives all sessions. Returns the number of requests, and the bytes of the objects.
-    async fn upload(&self) -> anyhow::Result<(u64, u64)> {
-        eprintln!("archiving {} sessions of {} MiB", self.command.sessions, self.command.session_mib);
+    /// Archives all sessions. Also returns the bytes of the objects.
+    async fn upload(&self, path: &str) -> anyhow::Result<(Sample, u64)> {
         let (node, namespace) =
-            self.start("upload", true, &self.settings("read", "write_bytes_per_s = \"4GiB\"")).await?;
-        let began = Instant::now();
+            self.start("upload", true, &self.settings(path, "write_bytes_per_s = \"4GiB\"")).await?;
+        self.store_blocks(&namespace).await?;
+        let watch = TransferWatch::start(Some(&node)).await;
         self.store_sessions(&namespace).await?;
         loop {
             let status = namespace.client().admin().archive(&Call::default()).await?;
             ensure!(status.problems.is_empty(), "{}", status.problems.join("; "));
             if status.pending_sessions == 0 {
-                eprintln!("stored and archived {:.2} GB/s of KV cache", gb_per_s(status.part_bytes, began.elapsed()));
-                return node.stop().await.map(|()| (status.requests, status.bytes));
+                let (mut sample, gib) =
+                    (watch.stop(status.written_bytes).await, status.written_bytes as f64 / f64::from(1 << 30));
+                sample.insert("upload_requests_per_gib", status.requests as f64 / gib);
+                return node.stop().await.map(|()| (sample, status.written_bytes));
             }
             tokio::time::sleep(POLL).await;
         }
     }
 
-    async fn read_objects(&self) -> anyhow::Result<Duration> {
-        let objects: Vec<_> = self.store.list(Some(&Path::from(format!("{}/read", self.folder)))).try_collect().await?;
-        let read = |object: object_store::ObjectMeta| {
-            let store = Arc::clone(&self.store);
-            tokio::spawn(async move {
-                store.get(&object.location).await?.into_stream().try_for_each(|_| async { Ok(()) }).await
-            })
+    /// Puts objects of this size together, one at a time for each session.
+    async fn put_objects(&self, bytes: u64) -> anyhow::Result<Sample> {
+        let object = |at: u64| (at, PutPayload::from(vec![1u8; OBJECT_BYTES.min(bytes - at) as usize]));
+        let objects: Vec<_> = (0..bytes).step_by(OBJECT_BYTES as usize).map(object).collect();
+        let put = |(at, payload): (u64, PutPayload)| {
+            let (store, path) = (Arc::clone(&self.store), self.path(&format!("write/{at}")));
+            tokio::spawn(async move { store.put(&path, payload).await })
         };
-        let began = Instant::now();
-        for result in stream::iter(objects).map(read).buffer_unordered(READS).collect::<Vec<_>>().await {
+        let watch = TransferWatch::start(None).await;
+        // The clones share the memory, which is freed after the measurement.
+        let puts = stream::iter(objects.clone()).map(put).buffer_unordered(self.command.sessions as usize);
+        for result in puts.collect::<Vec<_>>().await {
             result??;
         }
-        Ok(began.elapsed())
+        Ok(watch.stop(bytes).await)
+    }
+
+    async fn read_objects(&self, bytes: u64, target: PlainTarget) -> anyhow::Result<Sample> {
+        let mut reads = Vec::new();
+        for object in self.store.list(Some(&self.path("read"))).try_collect::<Vec<_>>().await? {
+            // Like the memory of an engine, this has its pages before the measurement.
+            let mut memory =
+                (target == PlainTarget::Memory).then(|| std::io::Cursor::new(vec![1u8; object.size as usize]));
+            let mut file = (target == PlainTarget::Files).then(|| self.command.node.temporary_file()).transpose()?;
+            let store = Arc::clone(&self.store);
+            reads.push(async move {
+                let mut chunks = store.get(&object.location).await?.into_stream();
+                while let Some(chunk) = chunks.try_next().await? {
+                    memory.iter_mut().try_for_each(|memory| memory.write_all(&chunk))?;
+                    file.iter_mut().try_for_each(|file| file.write_all(&chunk))?;
+                }
+                anyhow::Ok((memory, file))
+            });
+        }
+        let watch = TransferWatch::start(None).await;
+        let kept: Vec<_> = stream::iter(reads).map(tokio::spawn).buffer_unordered(READS).try_collect().await?;
+        let sample = watch.stop(bytes).await;
+        kept.into_iter().try_for_each(|result| result.map(drop)).map(|()| sample)
     }
 
     /// Opens all sessions on a new node, two at a time.
-    async fn open_sessions(&self) -> anyhow::Result<Duration> {
+    async fn open_sessions(&self, bytes: u64) -> anyhow::Result<Sample> {
         let (node, namespace) = self.start("open", true, &self.settings("read", AS_LARGE)).await?;
-        wait_until_calm(&node).await;
         let open = async |ids: Range<u64>| {
             let (session, _) =
                 namespace.sessions().open(&ids.start.to_string(), &OpenSession::default(), &Call::default()).await?;
             ensure!(session.blocks == ids.end - ids.start, "a session has returned without its blocks");
             Ok(())
         };
-        let began = Instant::now();
+        let watch = TransferWatch::start(Some(&node)).await;
         stream::iter(self.session_ids()).map(open).buffer_unordered(2).try_collect::<()>().await?;
-        let took = began.elapsed();
-        node.kill().await.map(|()| took)
+        let sample = watch.stop(bytes).await;
+        node.kill().await.map(|()| sample)
     }
 
     /// Gets all sessions from a new node into registered memory, two at a time. With `records`, the sessions are idle, and it receives
     /// the milliseconds until a lookup finds each one.
-    async fn get_sessions(&self, has_nvme: bool, records: Option<&mut Vec<f64>>) -> anyhow::Result<Duration> {
+    async fn get_sessions(&self, bytes: u64, has_nvme: bool, records: Option<&mut Vec<f64>>) -> anyhow::Result<Sample> {
         let are_idle = records.is_some();
         let settings = self.settings("read", if are_idle { AS_LARGE } else { "" });
         let (node, namespace) = self.start("read", has_nvme, &settings).await?;
@@ -276,8 +371,8 @@ impl ArchiveRun {
             );
             Ok(())
         };
-        wait_until_calm(&node).await;
         if let Some(records) = records {
+            wait_until_calm(&node).await;
             for ids in self.session_ids() {
                 let (query, began) = (LookupQuery::of(keys(ids.clone())), Instant::now());
                 namespace.sessions().get(&ids.start.to_string(), &call).await?;
@@ -286,24 +381,24 @@ impl ArchiveRun {
                 ensure!(found as usize == query.keys.len(), "a lookup misses blocks of an idle session");
             }
         }
-        let began = Instant::now();
+        let watch = TransferWatch::start(Some(&node)).await;
         stream::iter(&regions).map(get).buffer_unordered(2).try_collect::<()>().await?;
-        let (took, mut landed) = (began.elapsed(), vec![0; part_bytes]);
+        let (sample, mut landed) = (watch.stop(bytes).await, vec![0; part_bytes]);
         for (ids, region) in &regions {
             for (n, id) in ids.clone().enumerate() {
                 region.read(n * part_bytes, &mut landed);
                 ensure!(wrong_bytes(id, PART_BYTES, &landed) == 0, "wrong bytes in block {id}");
             }
         }
-        node.kill().await.map(|()| took)
+        node.kill().await.map(|()| sample)
     }
 }
 
-/// Waits until a new node has prepared its memory.
+/// Waits until a node has prepared its memory and written its blocks to NVMe.
 async fn wait_until_calm(node: &Node) {
     let mut cpu_seconds = -1.0;
-    while node.cpu_seconds() - std::mem::replace(&mut cpu_seconds, node.cpu_seconds()) > POLL.as_secs_f64() / 5.0 {
-        tokio::time::sleep(POLL).await;
+    while node.cpu_seconds() - std::mem::replace(&mut cpu_seconds, node.cpu_seconds()) > CALM.as_secs_f64() / 20.0 {
+        tokio::time::sleep(CALM).await;
     }
 }
 

@@ -76,6 +76,12 @@ impl NodeArgs {
         self.start_with(part, settings, &[]).await
     }
 
+    /// Makes a nameless file on the disk that the nodes use.
+    pub fn temporary_file(&self) -> std::io::Result<std::fs::File> {
+        let beside = std::env::current_exe()?.with_file_name("");
+        tempfile::tempfile_in(self.data_dir.as_ref().unwrap_or(&beside)).or_else(|_| tempfile::tempfile())
+    }
+
     /// As [`Self::start`], with further arguments.
     pub async fn start_with(&self, part: &str, settings: &str, arguments: &[&str]) -> anyhow::Result<Node> {
         let own = std::env::current_exe().context("cannot find the path of this program")?;

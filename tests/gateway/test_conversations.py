@@ -7,14 +7,7 @@ import openai
 import pytest
 from programs import Gateway, Server, eventually
 from scripted_engine import MODEL, WAIT
-
-
-def say(client, conversation, text, **options):
-    return client.responses.create(model=MODEL, conversation=conversation, input=text, **options)
-
-
-def texts(client, conversation):
-    return [item.content[0].text for item in client.conversations.items.list(conversation, order="asc")]
+from turns import say, texts
 
 
 def user(*texts):

@@ -1,56 +1,23 @@
 """What the gateway does for an engine with a KVKeep connector. The tests play the connector, with its own modules."""
 
-import hashlib
 import logging
 from concurrent.futures import ThreadPoolExecutor
 
 import kvkeep
 import openai
 import pytest
-from kvkeep.connectors.conversations import Conversations
 from kvkeep.connectors.hints import HintReader, SessionHints
 from programs import Gateway, Server, eventually
+from scripted_connector import connect, keys_of, save, stored
 from scripted_engine import MODEL, WAIT, call
 from test_safety import CHAT, token
 
-BLOCKS, BLOCK_BYTES, TOKENS = 4, 16 << 10, 16
-LAYOUT = kvkeep.KvLayout(
-    MODEL,
-    [kvkeep.Group(TOKENS, BLOCK_BYTES)],
-    dtype="bf16",
-    memory_layout="test",
-    hash_algorithm="test",
-    tokens_per_block=TOKENS,
-)
 TOOL = {"type": "function", "name": "ls", "parameters": {"type": "object"}}
 IN_DRAM, ON_NVME = {"dram"}, {"nvme"}
 
 
-def connect(server, name, key=None):
-    namespace = kvkeep.Client(server.endpoint, token=key).namespace(name, LAYOUT, "weights")
-    namespace.ready(30)
-    return namespace
-
-
 def hints_of(request):
     return HintReader(logging.getLogger()).read(request["kv_transfer_params"]["kvkeep"])
-
-
-def keys_of(session):
-    return [hashlib.sha256(f"{session} {n}".encode()).digest() for n in range(BLOCKS)]
-
-
-def save(namespace, hints):
-    """Does what the connector does at the end of a request."""
-    keys = keys_of(hints.session)
-    namespace.put_from(keys, [bytes(BLOCK_BYTES)] * BLOCKS)
-    queue = Conversations(lambda: namespace, print, logging.getLogger(), durability="durable", max_save_seconds=30)
-    queue.append(hints, range(BLOCKS * TOKENS), b"".join(keys), len(keys[0]))
-    queue.close()
-
-
-def stored(namespace):
-    return {session.id: session.ttl for session in namespace.sessions.list()}
 
 
 def tiers(namespace, session):

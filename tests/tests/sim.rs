@@ -69,24 +69,51 @@ fn the_simulation_notices_each_broken_rule() {
     }
 }
 
-#[test]
-fn no_session_is_lost_or_resurrected_while_sessions_leave_and_return() {
-    let seeds = std::env::var("KVKEEP_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(100);
-    if let Some(SeedReport { seed, broken, .. }) = first_broken(seeds, Scenario::Archive, None) {
-        panic!("{broken:?}; repeat it with: kvkeep-sim --archive --first-seed {seed} --seeds 1 --verbose");
+fn assert_unbroken(scenario: Scenario, flag: &str, seeds: u64) {
+    if let Some(SeedReport { seed, broken, .. }) = first_broken(kvkeep_tests::rounds(seeds), scenario, None) {
+        panic!("{broken:?}; repeat it with: kvkeep-sim {flag} --first-seed {seed} --seeds 1 --verbose");
     }
-    assert!((1..=5).any(|seed| run(seed, Scenario::Archive, None, false).returns > 10));
+    let busy = (1..=5)
+        .map(|seed| run(seed, scenario, None, false))
+        .find(|report| report.returns > 10)
+        .expect("sessions return");
+    assert_eq!(run(busy.seed, scenario, None, false), busy, "a seed always gives the same simulation");
 }
 
-#[test]
-fn the_simulation_notices_each_broken_rule_for_idle_sessions() {
-    for bug in [Bug::OldLookup, Bug::UnreadIsMissing, Bug::LastUploadWins, Bug::LeaveChanged] {
-        let found = first_broken(500, Scenario::Archive, Some(bug)).unwrap_or_else(|| panic!("{bug:?} is not noticed"));
+fn assert_noticed(scenario: Scenario, bugs: &[Bug], seeds: u64) {
+    for &bug in bugs {
+        let found = first_broken(seeds, scenario, Some(bug)).unwrap_or_else(|| panic!("{bug:?} is not noticed"));
         assert_eq!(
-            run(found.seed, Scenario::Archive, None, false).broken,
+            run(found.seed, scenario, None, false).broken,
             None,
             "seed {} fails without {bug:?}, too",
             found.seed
         );
     }
+}
+
+#[test]
+fn no_session_is_lost_or_resurrected_while_sessions_leave_and_return() {
+    assert_unbroken(Scenario::Archive, "--archive", 30);
+}
+
+#[test]
+fn the_simulation_notices_each_broken_rule_for_idle_sessions() {
+    assert_noticed(
+        Scenario::Archive,
+        &[Bug::OldLookup, Bug::UnreadIsMissing, Bug::LastUploadWins, Bug::LeaveChanged],
+        500,
+    );
+}
+
+#[test]
+fn no_disaster_loses_a_turn_silently_or_resurrects_a_conversation() {
+    assert_unbroken(Scenario::Disasters, "--disasters", 100);
+}
+
+#[test]
+fn the_simulation_notices_each_missing_precaution() {
+    use Bug::*;
+    let bugs = [OneObservation, OneClock, SharedArchive, ImpatientCalls, ShorteningReads, ForgetfulPrune, BlindFsck];
+    assert_noticed(Scenario::Disasters, &bugs, 200);
 }

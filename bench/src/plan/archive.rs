@@ -245,16 +245,17 @@ fn choice(figures: &Sheet, keep_blocks: f64) -> Sheet {
     s.compute("recomputed", Share, "returns that find only token ids", |s| {
         (later(s, "keep_blocks") - later(s, "retention")) / (Term::from(1.0) - later(s, "retention"))
     });
-    // A listing when it is opened and when it leaves, and for each turn at worst. A return has three. Dropping the blocks is a put and a deletion.
+    // A look at a folder takes four listings. A session needs four looks, two marks, eight requests for its deletion, and one for each turn
+    // at worst. A return adds four looks and two marks, and dropping the blocks five looks and four puts.
     s.compute("puts_per_s", Number, "puts and listings per second", |s| {
         s.term("sessions_per_s")
-            * (s.term("objects") + s.term("turns") + s.term("returning") * 3.0 + (2.0 + 2.0 * drops))
+            * (s.term("objects") + s.term("turns") + s.term("returning") * 18.0 + (26.0 + 24.0 * drops))
     });
-    // Each object is read back before its blocks leave, and the scan reads its head. A return reads its head and the whole object.
+    // Each object is read back before its blocks leave, and its expiry reads its head. A return reads its head, its token ids and the whole object.
     s.compute("gets_per_s", Number, "gets per second", |s| {
         s.term("sessions_per_s")
             * s.term("objects")
-            * (s.term("returning") * (Term::from(1.0) - s.term("recomputed")) * 2.0 + 2.0)
+            * (s.term("returning") * (Term::from(1.0) - s.term("recomputed")) * 3.0 + 2.0)
     });
     s.compute("cost.storage", Dollars, "storage", |s| s.term("stored_bytes") / GIB * s.term("storage_price"));
     s.compute("cost.requests", Dollars, "requests", |s| {

@@ -89,7 +89,7 @@ impl Deletion {
             let (found, _) = self.client.attach(*any).sessions().list_active(&which, usize::MAX, &call).await?;
             handles.retain(|handle| found.iter().any(|session| session.handle.namespace == handle.namespace));
         }
-        let delete = async |handle| self.client.attach(handle).sessions().delete(&self.session, &call).await;
+        let delete = async |handle| self.client.attach(handle).sessions().erase(&self.session, &call).await;
         // One namespace that refuses must not spare the others.
         let results: Vec<_> = stream::iter(handles).map(delete).buffer_unordered(MAX_RUNNING).collect().await;
         results.into_iter().try_for_each(|result| result.map(drop))?;

@@ -59,7 +59,13 @@ impl Logs {
         let (name, call) = (id.to_string(), Call::default().within(MAX_WAIT).uncounted());
         // Unlike `get`, this brings a session back from the archive, and unlike `open`, it creates none.
         let restoring = async { self.sessions.restore(&name, &Restore::default(), &call).await?.finish().await };
-        let Some(restored) = if_known(restoring.await)? else { return Ok(None) };
+        let restored = match restoring.await {
+            Err(error) if error.kind() == Refused(ErrorKind::Corrupt) => {
+                return Err(unreadable(id, "has lost data in the archive. Run `kvkeepctl archive fsck`"));
+            }
+            restored => if_known(restored)?,
+        };
+        let Some(restored) = restored else { return Ok(None) };
         if restored.late {
             let message = "The conversation is still being restored from the archive. Try again.";
             return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", message));
@@ -87,7 +93,7 @@ impl Logs {
         uninterrupted(async move {
             let (name, call) = (id.to_string(), Call::default());
             let open = OpenSession { durability: Some(Durability::Durable), ttl, ..OpenSession::default() };
-            let (session, _) = logs.sessions.open(&name, &open, &call).await?;
+            let session = logs.sessions.open_unused(&name, &open, &call).await?;
             let written = logs.write(id, 0, &record).await;
             if written.is_err() {
                 let _ = logs.sessions.undo_creation(&session, &call).await;
@@ -104,7 +110,7 @@ impl Logs {
     }
 
     pub async fn delete(&self, id: LogId) -> Result<()> {
-        self.sessions.delete(&id.to_string(), &Call::default()).await?;
+        self.sessions.erase(&id.to_string(), &Call::default()).await?;
         Ok(())
     }
 

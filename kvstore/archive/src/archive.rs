@@ -1,6 +1,6 @@
 //! Joins bucket, keys, inventory and block index, and keeps the last two in step with the bucket.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -10,18 +10,21 @@ use kvkeep_core::{ChunkSums, Digest, Error, ErrorKind, Handle, NamespaceId, Resu
 use kvkeep_crypto::{DataKey, MasterKeys};
 use kvkeep_rate::RateBudget;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use crate::block_index::BlockIndex;
 use crate::bucket::{ArchiveBucket, Download, LIST_PAGE, Urgency};
 use crate::config::ArchiveSection;
+use crate::heartbeat::Heartbeats;
 use crate::idle_mark::IdleMark;
 use crate::inventory::{ArchivedObject, CurrentBlocks, Inventory, SessionCopy, is_locked};
 use crate::keyring::{Keyring, MasterKeyCounts};
 use crate::known_folders::{FolderHold, KnownFolders, ObjectIndexes};
-use crate::names::{KeyName, NameHash, ObjectName, Scope};
+use crate::marks::ArchiveMarks;
+use crate::names::{CopyId, KeyName, NameHash, ObjectName, Scope};
 use crate::object::{MAX_HEAD_BYTES, ObjectDescription, ObjectIndex, Section, StoredHead, damaged};
 use crate::pages::Listing;
+use crate::runtime::Runtime;
 
 /// Maximum number of heads that one listing in the background reads at the same time.
 const MAX_HEAD_READS: usize = 16;
@@ -37,10 +40,20 @@ pub type DigestsOfKeys = Box<dyn Fn(Handle, &[&[u8]]) -> Vec<Digest> + Send + Sy
 pub struct Archive {
     /// The settings.
     pub config: ArchiveSection,
+    /// An object is written when it has this many bytes.
+    pub object_bytes: usize,
     /// The storage.
     pub bucket: Arc<ArchiveBucket>,
     /// Shows that sessions have left for it.
     pub idle_mark: IdleMark,
+    /// The records beside its objects.
+    pub marks: ArchiveMarks,
+    /// Show who owns it.
+    pub heartbeats: Heartbeats,
+    /// Time, threads and random numbers.
+    pub runtime: Runtime,
+    /// Token ids wait only for each other, but blocks for them too.
+    pub(crate) token_budget: RateBudget,
     pub(crate) keyring: Keyring,
     pub(crate) write_budget: RateBudget,
     /// Held by the upload that fills its next object. If all filled theirs together, they would send them in one burst.
@@ -56,6 +69,8 @@ pub struct Archive {
     /// Folders that are being deleted. They count as empty.
     deleted: RwLock<HashSet<Scope>>,
     client_head_reads: Semaphore,
+    /// Signals that [`Self::index_blocks`] may have work.
+    pub needs_indexing: Notify,
 }
 
 impl Archive {
@@ -69,7 +84,12 @@ impl Archive {
         let bucket = Arc::new(bucket);
         Self {
             config: config.clone(),
+            object_bytes: 32 << 20,
             idle_mark: IdleMark::new(Arc::clone(&bucket)),
+            marks: ArchiveMarks(Arc::clone(&bucket)),
+            heartbeats: Heartbeats(Arc::clone(&bucket)),
+            runtime: bucket.runtime.clone(),
+            token_budget: RateBudget::new(config.write_bytes_per_s.0),
             keyring: Keyring::new(Arc::clone(&bucket), masters),
             bucket,
             write_budget: RateBudget::new(config.write_bytes_per_s.0),
@@ -79,6 +99,7 @@ impl Archive {
             block_index: RwLock::default(),
             namespaces: RwLock::default(),
             deleted: RwLock::default(),
+            needs_indexing: Notify::new(),
             known: Mutex::default(),
             client_head_reads: Semaphore::new(MAX_CLIENT_HEAD_READS),
         }
@@ -92,6 +113,11 @@ impl Archive {
     /// Locks the block index for reading.
     pub fn block_index(&self) -> RwLockReadGuard<'_, BlockIndex> {
         self.block_index.read()
+    }
+
+    /// Returns whether lookups can find a block.
+    pub fn has_block(&self, handle: Handle, digest: &Digest) -> bool {
+        self.block_index().find(handle, digest).next().is_some()
     }
 
     /// Returns whether a folder, or that of its namespace, is being deleted.
@@ -119,12 +145,18 @@ impl Archive {
         }
     }
 
-    /// Sets the namespaces of the cluster. If they have changed, this returns true, and [`Self::index_blocks`] has work.
-    pub fn set_namespaces(&self, namespaces: HashMap<NameHash, CurrentBlocks>) -> bool {
+    /// Sets the namespaces of the cluster.
+    pub fn set_namespaces(&self, namespaces: HashMap<NameHash, CurrentBlocks>) {
         let mut known = self.namespaces.write();
-        let has_changed = *known != namespaces;
+        if *known != namespaces {
+            self.needs_indexing.notify_one();
+        }
         *known = namespaces;
-        has_changed
+    }
+
+    /// Returns whether the master keys of this node fit any key of the archive.
+    pub fn has_keys(&self) -> bool {
+        self.keyring.has_keys()
     }
 
     /// Returns the number that a namespace has in the cluster.
@@ -258,7 +290,7 @@ impl Archive {
             handle.filter(|_| self.has_space(index.blocks.len())).map(|handle| (handle, self.hashes(handle, index)));
         let mut inventory = self.inventory.write();
         if !self.is_deleted(object.name.copy.scope()) {
-            inventory.insert(object.name, Ok(Arc::clone(object)));
+            inventory.insert(object.name, Ok(Arc::clone(object)), self.runtime.now());
             if let Some((handle, hashes)) = hashes {
                 self.block_index.write().insert(object, handle, hashes);
             }
@@ -269,7 +301,7 @@ impl Archive {
         let mut inventory = self.inventory.write();
         if !self.is_deleted(name.copy.scope()) {
             self.block_index.write().remove(&name);
-            inventory.insert(name, Err(why));
+            inventory.insert(name, Err(why), self.runtime.now());
         }
     }
 
@@ -357,7 +389,7 @@ impl Archive {
         })
     }
 
-    /// Reads the token ids in the last object of a session.
+    /// Reads the token ids in an object.
     ///
     /// # Errors
     /// As [`Self::read`].
@@ -399,7 +431,11 @@ impl Archive {
     }
 
     /// Records that an object is damaged. Lookups do not find its blocks any more, and the next upload of its session replaces it.
-    pub fn set_damaged(&self, object: &ArchivedObject) {
+    pub fn set_damaged(&self, object: &ArchivedObject, error: &Error) {
+        if !object.is_damaged() {
+            tracing::error!(object = %object.name, %error, "an object in the archive is damaged, so its blocks are misses");
+            self.bucket.traffic.damaged_objects.fetch_add(1, Ordering::Relaxed);
+        }
         object.set_damaged();
         self.block_index.write().remove(&object.name);
     }
@@ -425,26 +461,23 @@ impl Archive {
     /// Returns the first paths in a folder, which begin with its keys, and whether there are more.
     async fn first_paths(&self, scope: Scope) -> Result<(Vec<String>, bool)> {
         let first = Listing::new(None, LIST_PAGE - LIST_PAGE / 10);
-        let page = self.bucket.list_page(&scope.to_string(), first, Urgency::Background).await?;
-        match page.unlisted.first() {
-            Some((path, cause)) => Err(crate::bucket::unlisted(path, cause)),
-            None => Ok((page.objects.into_iter().map(|(path, _)| path).collect(), page.is_full)),
-        }
+        let page = self.bucket.list_page(&scope.to_string(), first, Urgency::Background).await?.whole()?;
+        Ok((page.objects.into_iter().map(|object| object.path).collect(), page.is_full))
     }
 
-    /// Deletes the first pages of a folder, the keys first. Returns whether the folder is empty then. `is_wanted` is asked after
-    /// each listing, because a node that was suspended before it could otherwise delete the objects of a later session.
+    /// Deletes the first pages of a folder, the keys first. Returns whether the folder is empty then. `is_wanted` gets the copies
+    /// in each listing before their deletion, because a node that was suspended before it could otherwise delete the objects of a later session.
     ///
     /// # Errors
     /// If a request fails.
     pub async fn delete_folder<F: Future<Output = Result<bool>>>(
         &self,
         scope: Scope,
-        is_wanted: impl Fn() -> F,
+        is_wanted: impl Fn(BTreeSet<CopyId>) -> F,
     ) -> Result<bool> {
         for _ in 0..MAX_DELETED_PAGES {
             let (paths, has_more) = self.first_paths(scope).await?;
-            if !is_wanted().await? {
+            if !is_wanted(paths.iter().filter_map(|path| Some(ObjectName::parse(path)?.copy)).collect()).await? {
                 return Ok(false);
             }
             let (keys, objects): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| KeyName::parse(path).is_some());

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{BoxStream, FuturesUnordered};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_rate::RateBudget;
@@ -17,14 +17,15 @@ use object_store::local::LocalFileSystem;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
 use object_store::{
-    ClientConfigKey, GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutPayload, RetryConfig,
+    ClientConfigKey, GetOptions, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload, RetryConfig,
 };
 use parking_lot::Mutex;
 
 use crate::checked_listings::CheckedListings;
 use crate::folder::ArchiveFolder;
 use crate::names::{NameHash, ObjectName, ROOT, Scope};
-use crate::pages::Listing;
+use crate::pages::{ListedObject, Listing};
+use crate::runtime::{Precaution, Runtime};
 
 /// How often a failed request is repeated. The pauses grow from 100 ms on.
 const MAX_RETRIES: usize = 5;
@@ -38,6 +39,12 @@ const READ_TIMEOUT: (ClientConfigKey, &str) = (ClientConfigKey::ReadTimeout, "30
 const PUT_TIMEOUT: Duration = Duration::from_secs(30);
 /// At this speed, the put of a full object still ends within the default grace time.
 const MIN_PUT_BYTES_PER_S: u64 = 64 << 10;
+/// A small request without an answer is sent again after each of these times, and the first answer counts.
+const STALLED_AFTER: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(4)];
+/// Maximum size of a small request or of its answer.
+const SMALL_BYTES: u64 = 256 << 10;
+/// The directory buckets of S3 Express have this suffix.
+const EXPRESS_SUFFIX: &str = "--x-s3";
 /// Object stores return this many names for one request.
 pub(crate) const LIST_PAGE: usize = 1000;
 /// Bytes that are read from a file at a time.
@@ -98,6 +105,8 @@ pub struct BucketTraffic {
     pub read_bytes: AtomicU64,
     /// Objects that were deleted.
     pub deleted_objects: AtomicU64,
+    /// Objects in which a read has found damage.
+    pub damaged_objects: AtomicU64,
 }
 
 /// The storage of the archive: a path in a bucket, or a folder.
@@ -109,6 +118,8 @@ pub struct ArchiveBucket {
     /// Listings are sorted, and can begin at any path.
     lists_ranges: bool,
     budget: RateBudget,
+    pub(crate) runtime: Runtime,
+    is_read_only: AtomicBool,
     /// Counters since the start.
     pub traffic: BucketTraffic,
     failure: Mutex<Option<Error>>,
@@ -134,16 +145,50 @@ impl ArchiveBucket {
             let store = store.map_err(|e| bad(&first_cause(&e)))?;
             Ok(Arc::new(PrefixStore::new(store, Path::parse(path).map_err(|e| bad(&e))?)))
         };
-        Ok(Self {
-            store: connect(&[NO_TIMEOUT, READ_TIMEOUT])?,
-            writer: connect(&[NO_TIMEOUT])?,
-            // The directory buckets of S3 Express have this suffix.
-            lists_ranges: !url.contains("--x-s3"),
-            folder,
+        let plain = Self::of_store(connect(&[NO_TIMEOUT, READ_TIMEOUT])?, requests_per_s, Runtime::default());
+        Ok(Self { writer: connect(&[NO_TIMEOUT])?, lists_ranges: !url.contains(EXPRESS_SUFFIX), folder, ..plain })
+    }
+
+    /// Uses any object store.
+    pub fn of_store(store: Arc<dyn ObjectStore>, requests_per_s: u32, runtime: Runtime) -> Self {
+        Self {
+            writer: Arc::clone(&store),
+            store,
+            lists_ranges: true,
+            folder: None,
             budget: RateBudget::new(requests_per_s.into()),
+            runtime,
+            is_read_only: AtomicBool::new(false),
             traffic: BucketTraffic::default(),
             failure: Mutex::default(),
-        })
+        }
+    }
+
+    /// Refuses all puts and deletions but those of heartbeats, or allows them again.
+    pub fn set_read_only(&self, is_read_only: bool) {
+        self.is_read_only.store(is_read_only, Ordering::Relaxed);
+    }
+
+    pub(crate) async fn begin_write(&self, urgency: Urgency) -> Result<()> {
+        self.wait_unless_urgent(urgency).await;
+        let message = "this cluster does not own the archive, so it only reads: see `kvkeepctl archive status`";
+        if self.is_read_only.load(Ordering::Relaxed) {
+            Err(Error::new(ErrorKind::Unavailable, message))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Sends a small request, and again if it stalls. A file system gains nothing from that.
+    async fn insisting<T, F: Future<Output = T>>(&self, request: impl Fn() -> F) -> T {
+        let mut attempts = FuturesUnordered::from_iter([request()]);
+        for patience in if self.folder.is_none() { &STALLED_AFTER[..] } else { &[] } {
+            if let Some(Some(answer)) = self.runtime.timeout(*patience, attempts.next()).await {
+                return answer;
+            }
+            attempts.push(request());
+        }
+        attempts.next().await.expect("a request is running")
     }
 
     async fn check_mounted(&self) -> Result<()> {
@@ -154,7 +199,11 @@ impl ArchiveBucket {
     /// Decides whose fault a failed read is. If the storage answers another request, the result is a refusal of that one object,
     /// with the kind `Unavailable`. Stores have too many ways to say that an object is cold or forbidden for a list of their codes.
     pub(crate) async fn blame(&self, error: Error) -> Error {
-        if error.kind() != ErrorKind::Io || self.list(&format!("{ROOT}/probe"), Urgency::Background).await.is_err() {
+        let is_overload = error.context().iter().any(|(_, value)| ["SlowDown", "ServerBusy"].contains(&&**value));
+        if error.kind() != ErrorKind::Io
+            || is_overload
+            || self.list(&format!("{ROOT}/probe"), Urgency::Background).await.is_err()
+        {
             return error;
         }
         let message =
@@ -170,7 +219,7 @@ impl ArchiveBucket {
 
     /// Waits until the budget allows one more request.
     pub(crate) async fn wait_for_budget(&self) {
-        self.budget.spend(1).await;
+        self.runtime.spend(&self.budget, 1).await;
     }
 
     pub(crate) async fn wait_unless_urgent(&self, urgency: Urgency) {
@@ -181,27 +230,67 @@ impl ArchiveBucket {
 
     /// Writes an object. After a failure, it may exist all the same.
     pub(crate) async fn put(&self, path: &str, pieces: Vec<impl Into<Bytes>>) -> Result<()> {
-        self.wait_for_budget().await;
+        self.begin_write(Urgency::Background).await?;
+        self.traffic.written_bytes.fetch_add(self.put_at_once(path, pieces).await?, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// As [`Self::put`], whatever the budget and the owner. Returns the size, which does not count as traffic.
+    pub(crate) async fn put_at_once(&self, path: &str, pieces: Vec<impl Into<Bytes>>) -> Result<u64> {
         self.check_mounted().await?;
         let payload: PutPayload = pieces.into_iter().map(Into::<Bytes>::into).collect();
-        let (store, path, bytes) = (Arc::clone(&self.writer), Path::from(path), payload.content_length());
-        let mut put = Box::pin(async move { store.put(&path, payload).await });
-        // The first step of a request to S3 hashes the payload. That would stop a thread of the runtime for 20 ms.
-        let first_step = tokio::task::spawn_blocking(move || ((&mut put).now_or_never(), put));
-        let result = match first_step.await.map_err(|_| stopping())? {
-            (Some(result), _) => result,
-            (None, put) => {
-                let limit = PUT_TIMEOUT + Duration::from_secs(bytes as u64 / MIN_PUT_BYTES_PER_S);
-                let late = |_| object_store::Error::Generic {
-                    store: "archive",
-                    source: format!("a put of {bytes} bytes took longer than {} s", limit.as_secs()).into(),
-                };
-                tokio::time::timeout(limit, put).await.map_err(late).and_then(|result| result)
+        let (store, path, bytes) = (Arc::clone(&self.writer), Path::from(path), payload.content_length() as u64);
+        let result = if bytes <= SMALL_BYTES {
+            self.in_time(bytes, self.insisting(|| store.put(&path, payload.clone()))).await
+        } else {
+            let mut put = Box::pin(async move { store.put(&path, payload).await });
+            // The first step of a request to S3 hashes the payload. That would stop a thread of the runtime for 20 ms.
+            match self.runtime.blocking(move || ((&mut put).now_or_never(), put)).await? {
+                (Some(result), _) => result,
+                (None, put) => self.in_time(bytes, put).await,
             }
         };
         self.count(result)?;
-        self.traffic.written_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        Ok(())
+        Ok(bytes)
+    }
+
+    async fn in_time<T>(
+        &self,
+        bytes: u64,
+        put: impl Future<Output = object_store::Result<T>>,
+    ) -> object_store::Result<T> {
+        let limit = PUT_TIMEOUT + Duration::from_secs(bytes / MIN_PUT_BYTES_PER_S);
+        let why = || format!("a put of {bytes} bytes took longer than {} s", limit.as_secs());
+        let late = || Err(object_store::Error::Generic { store: "archive", source: why().into() });
+        self.runtime.timeout(limit, put).await.unwrap_or_else(late)
+    }
+
+    /// Writes an object unless it exists, and returns whether it did. A store without conditional writes always does.
+    pub(crate) async fn create(&self, path: &str, bytes: Vec<u8>) -> Result<bool> {
+        use object_store::Error::{AlreadyExists, NotImplemented};
+        self.check_mounted().await?;
+        // File systems without hard links refuse it in many ways.
+        let is_unsupported = |error: &object_store::Error| {
+            self.folder.is_some()
+                || matches!(error, NotImplemented { .. })
+                || error.to_string().contains("501 Not Implemented")
+        };
+        let location = Path::from(path);
+        match self.in_time(0, self.writer.put_opts(&location, bytes.clone().into(), PutMode::Create.into())).await {
+            Err(AlreadyExists { .. }) => self.count(Ok(false)),
+            Err(error) if is_unsupported(&error) => self.put_at_once(path, vec![bytes]).await.map(|_| true),
+            result => self.count(result).map(|_| true),
+        }
+    }
+
+    /// Asks once whether an empty object exists.
+    pub(crate) async fn exists(&self, path: &str, urgency: Urgency) -> Result<bool> {
+        self.wait_unless_urgent(urgency).await;
+        let location = Path::from(path);
+        match self.insisting(|| self.store.get(&location)).await {
+            Err(e) if is_missing(&e) => self.check_mounted().await.and_then(|()| self.count(Ok(false))),
+            found => self.count(found).map(|_| true),
+        }
     }
 
     /// Begins to read an object, or a range of it. The error is `Expired` if the object does not exist, which a listing must
@@ -209,16 +298,26 @@ impl ArchiveBucket {
     pub(crate) async fn get(self: &Arc<Self>, path: &str, range: Option<Range<u64>>) -> Result<Download> {
         let options = GetOptions { range: range.map(Into::into), ..GetOptions::default() };
         let location = Path::from(path);
-        let got = match self.store.get_opts(&location, options.clone()).await {
+        let request = || async {
+            let mut got = self.store.get_opts(&location, options.clone()).await?;
+            // An answer can also stall after its headers.
+            if let GetResultPayload::Stream(chunks) = &mut got.payload
+                && got.range.end - got.range.start <= SMALL_BYTES
+            {
+                *chunks = futures_util::stream::iter(chunks.by_ref().try_collect::<Vec<_>>().await?).map(Ok).boxed();
+            }
+            Ok(got)
+        };
+        let got = match self.insisting(request).await {
             Err(e) if is_missing(&e) => {
                 self.check_mounted().await?;
                 // Prefixes can be computed again, and their folder is too large to list for each of them.
                 let is_prefix = ObjectName::parse(path).is_some_and(|name| name.copy.is_prefixes());
-                if is_prefix || !self.is_listed(path).await? {
+                if is_prefix || self.runtime.omits(Precaution::SecondObservation) || !self.is_listed(path).await? {
                     Ok(None)
                 } else {
                     self.traffic.requests.fetch_add(1, Ordering::Relaxed);
-                    self.store.get_opts(&location, options).await.map(Some)
+                    self.insisting(request).await.map(Some)
                 }
             }
             got => got.map(Some),
@@ -238,14 +337,20 @@ impl ArchiveBucket {
             return tokio::fs::try_exists(folder.path.join(path)).await.map_err(|e| self.failed(&e));
         }
         let folder = path.rsplit_once('/').map(|(folder, _)| Path::from(folder));
-        let listing = self.count(self.store.list_with_delimiter(folder.as_ref()).await)?;
+        let listing = self.count(self.insisting(|| self.store.list_with_delimiter(folder.as_ref())).await)?;
         Ok(listing.objects.iter().any(|object| object.location.as_ref() == path))
     }
 
-    /// Returns path and size of all objects in a folder.
-    pub(crate) async fn list(&self, folder: &str, urgency: Urgency) -> Result<Vec<(String, u64)>> {
-        let listing = self.list_page(folder, Listing::new(None, usize::MAX), urgency).await?;
-        listing.unlisted.first().map_or(Ok(listing.objects), |(path, cause)| Err(unlisted(path, cause)))
+    /// Returns all objects in a folder.
+    pub(crate) async fn list(&self, folder: &str, urgency: Urgency) -> Result<Vec<ListedObject>> {
+        Ok(self.list_page(folder, Listing::new(None, usize::MAX), urgency).await?.whole()?.objects)
+    }
+
+    /// Returns the objects that either of two listings has, in order. Nothing else reveals a listing that is incomplete.
+    pub(crate) async fn list_twice(&self, folder: &str, urgency: Urgency) -> Result<Vec<ListedObject>> {
+        let (first, second) =
+            futures_util::future::try_join(self.list(folder, urgency), self.list(folder, urgency)).await?;
+        Ok(if self.runtime.omits(Precaution::SecondObservation) { first } else { ListedObject::union(first, second) })
     }
 
     /// Fills a page with the objects in a folder. It goes on after an unreadable subfolder.
@@ -254,44 +359,60 @@ impl ArchiveBucket {
             self.wait_unless_urgent(urgency).await;
             self.check_mounted().await?;
             let (file, path) = (root.path.join(folder), folder.to_owned());
-            let walk = tokio::task::spawn_blocking(move || {
+            let walk = self.runtime.blocking(move || {
                 page.walk(&file, path);
                 page
             });
-            let page = walk.await.map_err(|_| stopping())?;
+            let page = walk.await?;
             if let Some((_, cause)) = page.unlisted.iter().find(|(path, _)| path == ROOT) {
                 return Err(self.failed(cause));
             }
             self.check_mounted().await?;
             return self.count(Ok(page));
         }
-        let (folder, mut unsorted) = (Path::from(folder), Vec::new());
-        let mut objects = match page.start() {
-            Some(start) => self.store.list_with_offset(Some(&folder), &Path::from(start)),
-            None => self.store.list(Some(&folder)),
+        let (folder, start, mut unsorted) = (Path::from(folder), page.start.as_deref().map(Path::from), Vec::new());
+        let begin = || async {
+            let mut objects = match &start {
+                Some(start) => self.store.list_with_offset(Some(&folder), start),
+                None => self.store.list(Some(&folder)),
+            };
+            Ok((objects.try_next().await?, objects))
         };
-        for count in 0usize.. {
-            let next = if count.is_multiple_of(LIST_PAGE) {
+        self.wait_unless_urgent(urgency).await;
+        let (mut next, mut objects) = self.count(self.insisting(begin).await)?;
+        let invalid = |why| Err(self.failed(&std::io::Error::other(why)));
+        for count in 1usize.. {
+            let Some(object) = next else { break };
+            if !object.location.prefix_matches(&folder) {
+                return invalid("the storage has answered a listing with objects of another folder");
+            }
+            let stored_ms = object.last_modified.timestamp_millis().max(0) as u64;
+            let object = ListedObject { path: object.location.into(), bytes: object.size, stored_ms };
+            if self.lists_ranges {
+                page.push(object)
+            } else {
+                unsorted.push(object)
+            }
+            if page.is_full {
+                break;
+            }
+            next = if count.is_multiple_of(LIST_PAGE) {
                 self.wait_unless_urgent(urgency).await;
                 self.count(objects.try_next().await)?
             } else {
                 objects.try_next().await.map_err(|e| self.failed(&e))?
             };
-            match next {
-                Some(object) if self.lists_ranges => page.push(object.location.into(), object.size),
-                Some(object) => unsorted.push((String::from(object.location), object.size)),
-                None => break,
-            }
-            if page.is_full {
-                break;
-            }
         }
         unsorted.sort_unstable();
-        for (path, bytes) in unsorted {
+        for object in unsorted {
             if !page.is_full {
-                page.push(path, bytes);
+                page.push(object);
             }
         }
+        if page.is_unsorted && (page.is_full || start.is_some()) {
+            return invalid("the storage does not sort its listings, so they cannot be read in pages");
+        }
+        page.objects.sort();
         Ok(page)
     }
 
@@ -319,7 +440,7 @@ impl ArchiveBucket {
         let mut result = Ok(());
         // S3 deletes a page with one request.
         for page in paths.chunks(LIST_PAGE) {
-            self.wait_for_budget().await;
+            self.begin_write(Urgency::Background).await?;
             self.check_mounted().await?;
             let page: Vec<_> = page.iter().map(|path| Ok(Path::from(&**path))).collect();
             let results: Vec<_> = self.store.delete_stream(futures_util::stream::iter(page).boxed()).collect().await;
@@ -412,6 +533,7 @@ fn cloud_store(
             let builder = timeouts.fold(AmazonS3Builder::from_env(), |builder, (key, value)| {
                 builder.with_config(AmazonS3ConfigKey::Client(key), value)
             });
+            let builder = if bucket.ends_with(EXPRESS_SUFFIX) { builder.with_s3_express(true) } else { builder };
             check_endpoint(&builder)
                 .and_then(|()| {
                     builder.with_bucket_name(bucket).with_retry(retry).with_http_connector(CheckedListings).build()
@@ -458,6 +580,7 @@ fn check_endpoint(builder: &AmazonS3Builder) -> object_store::Result<()> {
 }
 
 /// Reads a range of a file. `object_store` would switch threads for each 8 KiB.
+#[expect(clippy::disallowed_methods, reason = "the simulation has no files")]
 fn file_chunks(file: std::fs::File, range: Range<u64>) -> BoxStream<'static, object_store::Result<Bytes>> {
     let file = Arc::new(file);
     let read = move |at: u64| {
@@ -472,16 +595,6 @@ fn file_chunks(file: std::fs::File, range: Range<u64>) -> BoxStream<'static, obj
 
 fn is_missing(error: &object_store::Error) -> bool {
     matches!(error, object_store::Error::NotFound { .. })
-}
-
-/// The error for a subfolder that cannot be listed.
-pub(crate) fn unlisted(path: &str, cause: &std::io::Error) -> Error {
-    let message = "a folder of the archive cannot be listed: check its access rights";
-    Error::new(ErrorKind::Unavailable, message).with("path", path).with("cause", cause)
-}
-
-pub(crate) fn stopping() -> Error {
-    Error::new(ErrorKind::Unavailable, "this node is stopping")
 }
 
 /// Describes a failed request with its most useful fact first: the error code of the server, or else the first cause.

@@ -32,8 +32,8 @@ pub struct ArchiveSection {
     /// Every node lists an archive of up to this many objects completely, so that lookups find all its blocks. Of a larger one, it lists
     /// only the prefixes and the sessions that it works with.
     pub listed_objects: u32,
-    /// Number of objects of a larger archive that the leader scans in each `archive.list_interval_ms`, to delete expired sessions and
-    /// orphans. Each takes one request, and those that the leader knows already do not count.
+    /// Number of objects that the leader scans in each `archive.list_interval_ms`, to find lost sessions and orphans. Each takes one
+    /// request, and those that the leader knows already do not count.
     pub scan_objects: u32,
     /// The blocks of a durable session leave NVMe after this time without a use, in milliseconds. A session that was used often stays
     /// up to four times as long. 0: they leave only for space.
@@ -49,11 +49,22 @@ pub struct ArchiveSection {
     /// An idle session keeps only its token ids in the archive once its last change is this old, in milliseconds. It must be at
     /// least `archive.idle_ms`. 0: it keeps its blocks.
     pub keep_blocks_ms: u64,
+    /// Whether the blocks of sessions are archived. Without them, a session keeps only its token ids once it is idle, even a durable one.
+    pub session_blocks: bool,
+    /// The blocks of a session are archived only if they cover at least this many tokens.
+    pub blocks_from_tokens: u64,
+    /// The blocks of a session are archived only once it was used this often.
+    pub blocks_from_uses: u64,
+    /// The archive remembers the deletion of a session for this long, in milliseconds. An older backup brings it back. 0: forever.
+    pub keep_deletions_ms: u64,
+    /// Time between two heartbeats of the owner, in milliseconds. A new cluster takes over after three without a change. 0: 2 s, or less if
+    /// `archive.list_interval_ms` is below a second.
+    pub heartbeat_ms: u32,
     /// Longest time that a get waits while nothing arrives from the archive, in milliseconds. Then its parts are misses.
     pub get_timeout_ms: u32,
     /// Maximum number of objects whose blocks this node reads at the same time.
     pub max_reads: u32,
-    /// Maximum number of sessions that this node uploads at the same time. Each takes up to 32 MiB of memory.
+    /// Maximum number of sessions whose blocks this node uploads at the same time. Each takes up to 32 MiB of memory.
     pub max_writes: u32,
     /// Maximum number of archived objects of prefixes and active sessions that a node keeps track of, at about 1 KB of memory each. Near the
     /// limit, idle sessions leave the cluster, and at the limit no more prefixes are archived.
@@ -80,6 +91,11 @@ impl Default for ArchiveSection {
             max_active_sessions: 800_000,
             nvme_percent: 80,
             keep_blocks_ms: 0,
+            session_blocks: true,
+            blocks_from_tokens: 0,
+            blocks_from_uses: 0,
+            keep_deletions_ms: 400 * 86_400_000,
+            heartbeat_ms: 0,
             get_timeout_ms: 1000,
             max_reads: 8,
             max_writes: 4,
@@ -112,6 +128,16 @@ impl ArchiveSection {
     /// Returns the time after which every node has seen a change of the archive, and has ended the uploads that it began before.
     pub fn grace_ms(&self) -> u64 {
         10 * u64::from(self.list_interval_ms)
+    }
+
+    /// Returns [`Self::grace_ms`] as a duration.
+    pub fn grace(&self) -> Duration {
+        Duration::from_millis(self.grace_ms())
+    }
+
+    /// Returns `archive.get_timeout_ms` as a duration.
+    pub fn get_timeout(&self) -> Duration {
+        Duration::from_millis(self.get_timeout_ms.into())
     }
 }
 

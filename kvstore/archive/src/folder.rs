@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use kvkeep_core::{Error, ErrorKind, Result};
 
-use crate::names::{CopyId, ObjectName, ROOT};
-use crate::pages::Listing;
+use crate::names::ROOT;
+use crate::pages::{ListedObject, Listing};
 
 /// The folder of an archive. Its subfolder [`ROOT`] shows that it is mounted.
 pub(crate) struct ArchiveFolder {
@@ -32,9 +32,14 @@ impl Listing {
         // `object_store` writes to `NAME#NUMBER`, and renames that file when it is complete.
         let is_unfinished = path.rsplit_once('#').is_some_and(|(_, number)| number.parse::<u64>().is_ok());
         if metadata.is_file() && !is_unfinished {
-            self.push(path.to_owned(), metadata.len());
+            let stored = metadata.modified()?.duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+            self.push(ListedObject {
+                path: path.to_owned(),
+                bytes: metadata.len(),
+                stored_ms: stored.as_millis() as u64,
+            });
         } else if metadata.is_dir() && path.split('/').count() < MAX_DEPTH {
-            let (start, mut entries) = (self.start().unwrap_or_default(), Vec::new());
+            let (start, mut entries) = (self.start.clone().unwrap_or_default(), Vec::new());
             for entry in fs::read_dir(file)? {
                 let name = entry?.file_name();
                 let path = format!("{path}/{}", name.to_string_lossy().escape_debug());
@@ -68,14 +73,15 @@ impl ArchiveFolder {
         Ok(Self { path: path.canonicalize().unwrap_or(path) })
     }
 
-    /// Deletes the folders of sessions whose last objects these were. Every listing would have to read them.
+    /// Deletes the folders of sessions and marks whose last objects these were. Every listing would have to read them.
     pub async fn delete_emptied(&self, deleted: &[String]) {
-        let copies = deleted.iter().filter_map(|path| Some(ObjectName::parse(path)?.copy));
-        let mut folders: Vec<_> = copies.filter(|copy| !copy.is_prefixes()).map(CopyId::scope).collect();
+        let folders = deleted.iter().filter_map(|path| Some(path.rsplit_once('/')?.0));
+        let is_temporary = |folder: &&str| folder.contains(if folder.starts_with(ROOT) { "/sessions/" } else { "/" });
+        let mut folders: Vec<_> = folders.filter(is_temporary).collect();
         folders.dedup();
         for folder in folders {
             // This fails if it has further objects.
-            let _ = tokio::fs::remove_dir(self.path.join(folder.to_string())).await;
+            let _ = tokio::fs::remove_dir(self.path.join(folder)).await;
         }
     }
 

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvkeep_core::{Error, ErrorKind, Result};
 
-use crate::bucket::ArchiveBucket;
+use crate::bucket::{ArchiveBucket, Urgency};
 
 /// It lies outside of the listed objects.
 const PATH: &str = "has-idle-sessions";
@@ -44,15 +44,10 @@ impl IdleMark {
     /// # Errors
     /// If a request fails.
     pub async fn look(&self) -> Result<()> {
-        match self.check().await {
-            Err(error) if error.kind() == ErrorKind::Config => Ok(()),
-            // A mark in a cold storage class cannot be read.
-            Err(_) if self.bucket.is_listed(PATH).await? => {
-                self.is_seen.store(true, Ordering::Relaxed);
-                Ok(())
-            }
-            checked => checked,
+        if !self.is_seen() && (self.bucket.exists(PATH, Urgency::Client).await? || self.bucket.is_listed(PATH).await?) {
+            self.is_seen.store(true, Ordering::Relaxed);
         }
+        Ok(())
     }
 
     /// Looks for the mark, until it has been found once.
@@ -60,17 +55,9 @@ impl IdleMark {
     /// # Errors
     /// `Config` if the archive lacks it; `Io` if the request fails.
     pub async fn check(&self) -> Result<()> {
-        if !self.is_seen.load(Ordering::Relaxed) {
-            self.bucket.get(PATH, None).await.map_err(|error| match error.kind() {
-                ErrorKind::Expired => {
-                    let message = "idle sessions have left for another archive: correct archive.url. If they are lost for good, create this \
-                                   object in the archive, with any content";
-                    Error::new(ErrorKind::Config, message).with("object", PATH)
-                }
-                _ => error,
-            })?;
-            self.is_seen.store(true, Ordering::Relaxed);
-        }
-        Ok(())
+        self.look().await?;
+        let message = "idle sessions have left for another archive: correct archive.url. If they are lost for good, create this \
+                       object in the archive, with any content";
+        if self.is_seen() { Ok(()) } else { Err(Error::new(ErrorKind::Config, message).with("object", PATH)) }
     }
 }

@@ -1,14 +1,17 @@
 //! The objects that the archive has, as this node has last seen them. No I/O.
 //!
 //! ```text
-//! upload 1     A ── B*                      * has the properties and the token ids of the session
+//! upload 1     A ── B*                      * has the properties and the new token ids of the session
 //! upload 2          └── C ── D*             each object names the one with the block before its first one
 //! upload 3     └─────────────── E*          after a truncation within A: the copy is A and E now. B, C and D become orphans
 //! ```
+//! Token ids form a second chain in the same way.
+//!
 //! The copy of a session is the chain of the `*` with the newest state in which no object is missing. So an interrupted upload leaves
 //! the former copy valid, and neither two uploads at the same time nor one that arrives late can damage it.
 
 use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -36,6 +39,7 @@ pub struct ArchivedObject {
     /// The sections with the token ids of its session.
     pub(crate) tokens: Vec<Section>,
     previous: Option<ObjectName>,
+    previous_text: Option<ObjectName>,
     is_damaged: AtomicBool,
 }
 
@@ -53,6 +57,7 @@ impl ArchivedObject {
             key,
             tokens: index.tokens.clone(),
             previous: description.previous.as_deref().and_then(ObjectName::parse),
+            previous_text: description.text.as_ref().and_then(|text| ObjectName::parse(text.previous.as_deref()?)),
             description,
             is_damaged: AtomicBool::new(false),
         }
@@ -65,6 +70,12 @@ impl ArchivedObject {
 
     pub(crate) fn set_damaged(&self) {
         self.is_damaged.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the indexes of its token ids in their session.
+    pub fn token_range(&self) -> Range<u64> {
+        let ObjectDescription { text, session, .. } = &self.description;
+        text.as_ref().map_or(0..session.as_ref().map_or(0, |session| session.tokens), |text| text.first..text.end)
     }
 
     fn end(&self) -> u32 {
@@ -106,6 +117,8 @@ pub struct SessionCopy {
     pub links: Vec<ChainLink>,
     /// The last one of them.
     pub last: Arc<ArchivedObject>,
+    /// The objects with its token ids, in order.
+    pub text: Vec<Arc<ArchivedObject>>,
     /// The properties of the session.
     pub session: ArchivedSession,
 }
@@ -118,7 +131,15 @@ impl SessionCopy {
 
     /// Returns whether this node has found damage in one of the objects.
     pub fn is_damaged(&self) -> bool {
-        self.links.iter().any(|link| link.object.is_damaged())
+        self.links.iter().any(|link| link.object.is_damaged()) || self.text.iter().any(|object| object.is_damaged())
+    }
+
+    /// Returns each of its objects once.
+    pub fn objects(&self) -> Vec<&Arc<ArchivedObject>> {
+        let mut all: Vec<_> = self.links.iter().map(|link| &link.object).chain(&self.text).collect();
+        all.sort_by_key(|object| object.name);
+        all.dedup_by_key(|object| object.name);
+        all
     }
 }
 
@@ -185,9 +206,7 @@ fn is_inaccessible(head: &ReadHead) -> bool {
 
 /// Returns the lowest name that an object in a folder can have.
 fn first_name(folder: Option<Scope>) -> ObjectName {
-    let copy =
-        |folder: Scope| CopyId { namespace: folder.namespace, session: folder.session.unwrap_or_default(), uid: 0 };
-    ObjectName::first_of(folder.map(copy).unwrap_or_default())
+    ObjectName::first_of(folder.map(|folder| folder.copy(0)).unwrap_or_default())
 }
 
 /// See the module.
@@ -196,6 +215,8 @@ pub struct Inventory {
     /// Each object, and the time since which it is known.
     objects: BTreeMap<ObjectName, (ReadHead, Instant)>,
     totals: InventoryTotals,
+    /// Only a simulation sets this.
+    pub(crate) prefers_last_upload: bool,
     /// The folders that their last listing could not read, and why. They may have any object.
     pub(crate) unlisted: BTreeMap<Scope, Error>,
 }
@@ -225,10 +246,21 @@ impl Inventory {
         self.objects.get(name).map(|(head, _)| head)
     }
 
-    pub(crate) fn insert(&mut self, name: ObjectName, head: ReadHead) {
+    pub(crate) fn insert(&mut self, name: ObjectName, head: ReadHead, now: Instant) {
         self.remove(&name);
         self.totals.count(&name, &head, u64::wrapping_add);
-        self.objects.insert(name, (head, Instant::now()));
+        self.objects.insert(name, (head, now));
+    }
+
+    /// Returns an inventory with some objects of one folder.
+    pub(crate) fn part(&self, folder: Scope, is_wanted: impl Fn(&ObjectName) -> bool) -> Self {
+        let mut part = Self::default();
+        part.unlisted.extend(self.why_unlisted(folder).map(|why| (folder, why.clone())));
+        let objects = self.objects.range(first_name(Some(folder))..).take_while(|(name, _)| folder.contains(name.copy));
+        objects
+            .filter(|(name, _)| is_wanted(name))
+            .for_each(|(name, (head, at))| part.insert(*name, head.clone(), *at));
+        part
     }
 
     pub(crate) fn remove(&mut self, name: &ObjectName) {
@@ -305,6 +337,8 @@ impl Inventory {
             Err(_) => name.written_ms > after_ms,
         });
         let Some((name, _)) = lost else { return Ok(newest) };
+        // An object that is only refused is not lost.
+        self.check_accessible(folder, Some(name.copy.uid), 0)?;
         let message = "the newest archived state of the session is damaged or incomplete: `kvkeepctl archive restore` restores an older one \
                        if there is one, or delete the session";
         Err(Error::new(ErrorKind::Corrupt, message).with("object", name))
@@ -338,11 +372,26 @@ impl Inventory {
         Some(links)
     }
 
+    /// Returns the objects with all token ids up to the last one of this object. `None`: one is missing.
+    fn text_chain(&self, last: &Arc<ArchivedObject>) -> Option<Vec<Arc<ArchivedObject>>> {
+        let (mut chain, mut object) =
+            (Vec::from_iter((!last.token_range().is_empty()).then(|| Arc::clone(last))), last);
+        while let end @ 1.. = object.token_range().start {
+            object = self.get(&object.previous_text.filter(|name| name.copy == last.name.copy)?)?.as_ref().ok()?;
+            let range = object.token_range();
+            chain.push((range.end == end && !range.is_empty()).then(|| Arc::clone(object))?);
+        }
+        chain.reverse();
+        Some(chain)
+    }
+
     /// Returns the last objects of the uploads of a session, that with the newest state first.
-    fn states(&self, id: CopyId) -> impl Iterator<Item = (&Arc<ArchivedObject>, &ArchivedSession)> {
+    pub fn states(&self, id: CopyId) -> impl Iterator<Item = (&Arc<ArchivedObject>, &ArchivedSession)> {
         let objects = self.newest_first(id).filter_map(|(_, head)| head.as_ref().ok());
         let mut states: Vec<_> = objects.filter_map(|last| Some((last, last.description.session.as_ref()?))).collect();
-        states.sort_by_key(|(_, session)| std::cmp::Reverse(session.order()));
+        states.sort_by_key(|(_, session)| {
+            std::cmp::Reverse((!self.prefers_last_upload).then_some((session.order(), !session.omits_blocks)))
+        });
         states.into_iter()
     }
 
@@ -353,7 +402,12 @@ impl Inventory {
 
     fn copies(&self, id: CopyId) -> impl Iterator<Item = SessionCopy> {
         self.states(id).filter_map(|(last, session)| {
-            Some(SessionCopy { links: self.chain(last)?, session: session.clone(), last: Arc::clone(last) })
+            Some(SessionCopy {
+                links: self.chain(last)?,
+                text: self.text_chain(last)?,
+                session: session.clone(),
+                last: Arc::clone(last),
+            })
         })
     }
 
@@ -365,7 +419,7 @@ impl Inventory {
     /// Returns the last object of the newest upload of a session, and the id of the session, if an object before it is missing.
     pub fn broken_upload(&self, id: CopyId) -> Option<(ObjectName, SessionId)> {
         let (last, session) = self.states(id).next()?;
-        self.chain(last).is_none().then(|| (last.name, session.id.clone()))
+        self.chain(last).and(self.text_chain(last)).is_none().then(|| (last.name, session.id.clone()))
     }
 
     /// Returns the chain that the next upload of a session continues. It includes the objects of an interrupted upload.
@@ -393,15 +447,23 @@ impl Inventory {
             let names = self.newest_first(id).map(|(name, _)| *name);
             return if self.newest_first(id).all(is_abandoned) { names.collect() } else { Vec::new() };
         };
-        let (newer, older): (Vec<_>, Vec<_>) = self.newest_first(id).partition(|(name, _)| **name >= settled.last.name);
+        let (newer, older): (Vec<_>, Vec<_>) = self.newest_first(id).partition(|(name, head)| {
+            // The name of a newer state can have the earlier time.
+            let state = head.as_ref().ok().and_then(|object| object.description.session.as_ref());
+            **name >= settled.last.name || state.is_some_and(|state| state.order() > settled.session.order())
+        });
         let hides_chain = newer.iter().any(|(_, head)| is_inaccessible(head));
-        let mut needed = HashSet::new();
-        for (_, head) in newer {
-            let mut next = head.as_ref().ok().and_then(|object| object.previous);
-            while let Some(name) = next.filter(|name| needed.insert(*name)) {
-                next = self.get(&name).and_then(|head| head.as_ref().ok()?.previous);
+        let reached = |previous: fn(&ArchivedObject) -> Option<ObjectName>| {
+            let mut needed = HashSet::new();
+            for (_, head) in &newer {
+                let mut next = head.as_deref().ok().and_then(previous);
+                while let Some(name) = next.filter(|name| needed.insert(*name)) {
+                    next = self.get(&name).and_then(|head| previous(head.as_ref().ok()?));
+                }
             }
-        }
+            needed
+        };
+        let needed = &reached(|object| object.previous) | &reached(|object| object.previous_text);
         let older = older.into_iter().filter(|_| !hides_chain).take_while(|(_, head)| !is_inaccessible(head));
         older.map(|(name, _)| *name).filter(|name| !needed.contains(name)).collect()
     }
@@ -442,6 +504,7 @@ mod tests {
             priority: 0,
             attributes: BTreeMap::new(),
             branches: Vec::new(),
+            omits_blocks: false,
             parent: None,
             created_ms: 0,
             changed_ms: written_ms,
@@ -484,7 +547,7 @@ mod tests {
                 let kept = view.iter().map(|link| link.blocks).sum::<u32>().saturating_sub(cut);
                 let new = object(view, kept, blocks, is_last, now_ms);
                 acknowledged = is_last.then_some((new.name, u64::from(kept + blocks))).or(acknowledged);
-                inventory.insert(new.name, Ok(new));
+                inventory.insert(new.name, Ok(new), Instant::now());
                 delete_orphans(&mut inventory, now_ms);
                 prop_assert_eq!(inventory.copy(ID).map(|copy| (copy.last.name, copy.blocks())), acknowledged);
                 views.push(inventory.newest_chain(ID));
@@ -502,7 +565,7 @@ mod tests {
         for (written_ms, kept, is_last) in [(1, 0, true), (2, 2, false), (3, 4, true)] {
             let new = object(&inventory.newest_chain(ID), kept, 2, is_last, written_ms);
             names.push(new.name);
-            inventory.insert(new.name, Ok(new));
+            inventory.insert(new.name, Ok(new), Instant::now());
         }
         inventory.remove(&names[1]);
         assert_eq!((inventory.copy(ID).unwrap().blocks(), inventory.orphans(ID, 100, false)), (2, Vec::new()));
@@ -516,13 +579,17 @@ mod tests {
         let (old, new) = (object(&[], 0, 2, true, 1), object(&[], 0, 4, true, 2));
         let late = ObjectName { written_ms: 3, ..old.name };
         let index = ObjectIndex::default();
-        inventory.insert(new.name, Ok(Arc::clone(&new)));
-        inventory.insert(late, Ok(Arc::new(ArchivedObject::new(late, old.description.clone(), &index, None))));
+        inventory.insert(new.name, Ok(Arc::clone(&new)), Instant::now());
+        inventory.insert(
+            late,
+            Ok(Arc::new(ArchivedObject::new(late, old.description.clone(), &index, None))),
+            Instant::now(),
+        );
         assert_eq!(inventory.certain_copy(ID.scope()).unwrap().unwrap().blocks(), 4);
         assert!(!inventory.orphans(ID, 100, false).contains(&new.name));
 
         let last = object(&inventory.copy(ID).unwrap().links, 4, 1, true, 4);
-        inventory.insert(last.name, Ok(last));
+        inventory.insert(last.name, Ok(last), Instant::now());
         inventory.remove(&new.name);
         assert_eq!(inventory.certain_copy(ID.scope()).unwrap_err().kind(), ErrorKind::Corrupt);
     }
@@ -534,9 +601,9 @@ mod tests {
         for (written_ms, kept) in [(1, 0), (2, 2), (3, 0), (4, 0)] {
             let new = object(&inventory.newest_chain(ID), kept, 2, true, written_ms);
             names.push(new.name);
-            inventory.insert(new.name, Ok(new));
+            inventory.insert(new.name, Ok(new), Instant::now());
         }
-        inventory.insert(names[1], Err(Error::new(ErrorKind::Unavailable, "refused")));
+        inventory.insert(names[1], Err(Error::new(ErrorKind::Unavailable, "refused")), Instant::now());
         assert_eq!(inventory.orphans(ID, 100, true), [names[2]]);
         assert_eq!(
             [1, 2].map(|after_ms| inventory.check_accessible(ID.scope(), None, after_ms).is_ok()),
@@ -547,7 +614,7 @@ mod tests {
     #[test]
     fn an_upload_that_never_ended_is_an_orphan_once_its_session_is_gone() {
         let (mut inventory, new) = (Inventory::default(), object(&[], 0, 2, false, 5));
-        inventory.insert(new.name, Ok(Arc::clone(&new)));
+        inventory.insert(new.name, Ok(Arc::clone(&new)), Instant::now());
         let orphans = [(100, true), (5, false), (100, false)]
             .map(|(young_ms, exists)| inventory.orphans(ID, young_ms, exists).len());
         assert_eq!(orphans, [0, 0, 1]);

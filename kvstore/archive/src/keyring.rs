@@ -12,7 +12,7 @@ use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_crypto::{DataKey, KeyId, MasterKeys, WRAPPED_KEY_BYTES, WrappedKey};
 use parking_lot::Mutex;
 
-use crate::bucket::{ArchiveBucket, Urgency, stopping};
+use crate::bucket::{ArchiveBucket, Urgency};
 use crate::names::{KeyName, NameHash, Scope};
 
 /// Maximum number of keys that a rotation reads or writes at the same time.
@@ -58,14 +58,14 @@ impl Keyring {
             return Ok(key);
         }
         let key = Arc::new(self.unwrap(self.read(name).await?).await?);
-        self.known.lock().insert(name, (Arc::clone(&key), Instant::now()));
+        self.known.lock().insert(name, (Arc::clone(&key), self.bucket.runtime.now()));
         Ok(key)
     }
 
     async fn list(&self, namespace: NameHash) -> Result<Vec<KeyName>> {
         let folder = format!("{}/keys", Scope { namespace, session: None });
         let listing = self.bucket.list(&folder, Urgency::Background).await?;
-        Ok(listing.iter().filter_map(|(path, _)| KeyName::parse(path)).collect())
+        Ok(listing.iter().filter_map(|key| KeyName::parse(&key.path)).collect())
     }
 
     /// Reads the keys of a namespace, once. Fails if they show that this node lacks the master key of the archive.
@@ -94,7 +94,7 @@ impl Keyring {
         let key = Arc::new(DataKey::generate());
         let name = KeyName { namespace, id: key.id() };
         self.bucket.put(&name.to_string(), vec![masters.wrap(&key).to_bytes()]).await?;
-        self.known.lock().insert(name, (Arc::clone(&key), Instant::now()));
+        self.known.lock().insert(name, (Arc::clone(&key), self.bucket.runtime.now()));
         Ok(Some(key))
     }
 
@@ -138,10 +138,12 @@ impl Keyring {
             {
                 // Writing a key that is being deleted could bring it back. The read fails once it is gone.
                 while is_deleted(name.namespace) {
-                    if Instant::now() >= *deadline.get_or_init(|| Instant::now() + MAX_DELETION_WAIT) {
+                    if self.bucket.runtime.now()
+                        >= *deadline.get_or_init(|| self.bucket.runtime.now() + MAX_DELETION_WAIT)
+                    {
                         return Ok(wrapped.master());
                     }
-                    tokio::time::sleep(DELETION_PAUSE).await;
+                    self.bucket.runtime.sleep(DELETION_PAUSE).await;
                     self.bucket.wait_for_budget().await;
                     self.read(name).await?;
                 }
@@ -186,7 +188,7 @@ impl Keyring {
             Error::new(ErrorKind::Config, "the archive is encrypted: start this node with its master key (--key-file)")
         };
         let masters = self.masters.clone().ok_or_else(off)?;
-        tokio::task::spawn_blocking(move || masters.unwrap(&wrapped)).await.map_err(|_| stopping())?
+        self.bucket.runtime.blocking(move || masters.unwrap(&wrapped)).await?
     }
 }
 

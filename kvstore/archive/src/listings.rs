@@ -1,6 +1,6 @@
 //! Lists folders and pages of the archive, and brings the inventory in step with them.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::{Duration, Instant};
 
 use kvkeep_core::Result;
@@ -10,7 +10,7 @@ use crate::archive::{Archive, torn};
 use crate::bucket::Urgency;
 use crate::known_folders::{FolderHold, ObjectIndexes};
 use crate::names::{CopyId, KeyName, NameHash, ObjectName, ROOT, Scope};
-use crate::pages::Listing;
+use crate::pages::{ListedObject, Listing};
 
 /// Maximum number of unreadable heads that a listing in the background tries again, unless one of them has become readable.
 const MAX_RETRIED_HEADS: usize = 64;
@@ -66,7 +66,7 @@ impl Archive {
     /// Returns whether uploads can rely on the inventory for a folder. With an old one, they could continue objects that another node deletes.
     pub fn knows_recently(&self, folder: Scope) -> bool {
         let listed = self.known.lock().listed(folder);
-        listed.is_some_and(|at| at.elapsed() < Duration::from_millis(self.config.grace_ms() / 2))
+        listed.is_some_and(|at| self.runtime.since(at) < Duration::from_millis(self.config.grace_ms() / 2))
     }
 
     /// Keeps the objects of a folder in the inventory, without listing it.
@@ -85,16 +85,27 @@ impl Archive {
     /// # Errors
     /// If a request fails. The heads that were read until then stay in the inventory.
     pub async fn refresh(&self, folder: Scope, urgency: Urgency) -> Result<FolderHold> {
-        let (mut hold, began) = (self.hold(folder), Instant::now());
+        let (mut hold, began) = (self.hold(folder), self.runtime.now());
         let listing = self.bucket.list(&folder.to_string(), urgency).await?;
+        self.follow_folder(&mut hold, &listing, began, urgency).await.map(|()| hold)
+    }
+
+    pub(crate) async fn follow_folder(
+        &self,
+        hold: &mut FolderHold,
+        listing: &[ListedObject],
+        began: Instant,
+        urgency: Urgency,
+    ) -> Result<()> {
+        let folder = hold.folder;
         let known: Vec<_> = {
             let mut inventory = self.inventory.write();
             inventory.unlisted.remove(&folder);
             inventory.known_before(folder, began).collect()
         };
-        (_, hold.indexes) = self.follow_listing(&listing, known, urgency).await?;
-        self.known.lock().set_listed(&hold, began);
-        Ok(hold)
+        (_, hold.indexes) = self.follow_listing(listing, known, urgency).await?;
+        self.known.lock().set_listed(hold, began);
+        Ok(())
     }
 
     /// As [`Self::refresh`], unless [`Self::knows_recently`].
@@ -106,14 +117,16 @@ impl Archive {
         if self.knows_recently(folder) { Ok(hold) } else { self.refresh(folder, Urgency::Background).await }
     }
 
-    /// Lists everything, unless the archive has more than `archive.listed_objects`.
+    /// Lists everything twice, unless the archive has more than `archive.listed_objects`.
     ///
     /// # Errors
     /// As [`Self::refresh`].
     pub async fn refresh_all(&self) -> Result<Option<ArchivePage>> {
-        let (began, objects, urgency) = (Instant::now(), self.config.listed_objects as usize, Urgency::Background);
-        let listing = self.bucket.list_page(ROOT, Listing::new(None, objects), urgency).await?;
-        if listing.is_full {
+        let (began, objects, urgency) = (self.runtime.now(), self.config.listed_objects as usize, Urgency::Background);
+        let list = || self.bucket.list_page(ROOT, Listing::new(None, objects), urgency);
+        let (mut listing, second) = futures_util::future::try_join(list(), list()).await?;
+        listing.objects = ListedObject::union(listing.objects, second.objects);
+        if listing.is_full || second.is_full {
             self.give_up_completeness();
             return Ok(None);
         }
@@ -138,7 +151,7 @@ impl Archive {
     /// # Errors
     /// As [`Self::refresh`].
     pub async fn read_page(&self, request: PageRequest) -> Result<ArchivePage> {
-        let began = Instant::now();
+        let began = self.runtime.now();
         let root = request.namespace.map_or(ROOT.into(), |namespace| Scope { namespace, session: None }.to_string());
         let listing =
             self.bucket.list_page(&root, Listing::new(request.after, request.objects), request.urgency).await?;
@@ -154,11 +167,11 @@ impl Archive {
         };
         let refused = listing.unlisted.iter();
         let unlisted: BTreeMap<_, _> = refused
-            .filter_map(|(path, cause)| Some((Scope::around(path)?, crate::bucket::unlisted(path, cause))))
+            .filter_map(|(path, cause)| Some((Scope::around(path)?, crate::pages::unlisted(path, cause))))
             .collect();
         let is_listed =
             |folder: Scope| !unlisted.contains_key(&folder) && !unlisted.contains_key(&folder.of_namespace());
-        let paths = || listing.objects.iter().map(|(path, _)| path);
+        let paths = || listing.objects.iter().map(|object| &object.path);
         let keys: HashSet<_> = paths().filter_map(|path| KeyName::parse(path)).collect();
         let is_gone = |key: KeyName| {
             let folder = Scope { namespace: key.namespace, session: None };
@@ -203,12 +216,12 @@ impl Archive {
     /// what [`Self::read_heads`] returns.
     async fn follow_listing(
         &self,
-        listing: &[(String, u64)],
+        listing: &[ListedObject],
         known: Vec<ObjectName>,
         urgency: Urgency,
     ) -> Result<(usize, ObjectIndexes)> {
-        let sizes: HashMap<_, _> =
-            listing.iter().filter_map(|(path, bytes)| Some((ObjectName::parse(path)?, *bytes))).collect();
+        let sizes: BTreeMap<_, _> =
+            listing.iter().filter_map(|object| Some((ObjectName::parse(&object.path)?, object.bytes))).collect();
         known.iter().filter(|name| !sizes.contains_key(name)).for_each(|name| self.forget(name));
         let (mut new, mut unreadable) = (Vec::new(), Vec::new());
         for (name, bytes) in sizes.iter().filter(|(name, _)| !self.is_deleted(name.copy.scope())) {
@@ -273,7 +286,8 @@ impl Archive {
         }
         if self.complete().is_none() {
             let grace = Duration::from_millis(self.config.grace_ms());
-            self.keyring.forget(|key, since| since.elapsed() > grace && self.namespace_id(key.namespace).is_none());
+            self.keyring
+                .forget(|key, since| self.runtime.since(since) > grace && self.namespace_id(key.namespace).is_none());
         }
     }
 }

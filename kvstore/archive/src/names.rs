@@ -80,6 +80,11 @@ impl Scope {
         Self { session: None, ..self }
     }
 
+    /// Returns the id of a copy in the folder of a session.
+    pub fn copy(self, uid: u64) -> CopyId {
+        CopyId { namespace: self.namespace, session: self.session.unwrap_or_default(), uid }
+    }
+
     /// Returns whether the objects of a copy are in this folder.
     pub fn contains(self, copy: CopyId) -> bool {
         self.namespace == copy.namespace && self.session.is_none_or(|session| session == copy.session)

@@ -2,11 +2,12 @@
 //!
 //! ```text
 //! head      "KVKARCH" | version 1 | encrypted 1 | seal 40 | crc32 of the other bytes of the head 4 | description | \n | index
-//! sections  one for each part, in the order of the index; in the last object of a session, then its token ids
+//! sections  one for each part, in the order of the index; in the last objects of an upload, then token ids
 //! ```
 //! The description is JSON, the index is postcard. Description and index together, and each section, are one encrypted message. A
 //! section has frames of `kvkeep_codec` if it is shorter than its part.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use crate::names::NameHash;
 
 const MAGIC: &[u8; 7] = b"KVKARCH";
-const VERSIONS: FormatVersions<u8> = FormatVersions { name: "object in the archive", oldest: 1, current: 1 };
+const VERSIONS: FormatVersions<u8> = FormatVersions { name: "object in the archive", oldest: 1, current: 2 };
 const SEAL_AT: usize = MAGIC.len() + 2;
 const CRC_AT: usize = SEAL_AT + Seal::BYTES;
 const FIXED_BYTES: usize = CRC_AT + 4;
@@ -69,6 +70,20 @@ pub struct ArchivedSession {
     /// The ids of its branches, whose folders cannot be derived from its own id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub branches: Vec<SessionId>,
+    /// The upload has left out blocks on purpose, so a later one can add them.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub omits_blocks: bool,
+}
+
+/// Grows with the changes of a session. Between two appends, it can only become shorter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct StateOrder(u64, u64, Reverse<(u64, u64)>);
+
+impl StateOrder {
+    /// Returns that of the current state.
+    pub fn of(session: &Session) -> Self {
+        Self(session.changed_ms, session.appends, Reverse((session.tokens, session.blocks())))
+    }
 }
 
 impl ArchivedSession {
@@ -92,12 +107,18 @@ impl ArchivedSession {
             blocks,
             tokens,
             branches: Vec::new(),
+            omits_blocks: false,
         }
     }
 
-    /// Returns a value that grows with the changes of a session. Two changes within a millisecond can have the same.
-    pub fn order(&self) -> (u64, u64) {
-        (self.changed_ms, self.appends)
+    /// Returns the end of its time to live. `None`: it has none.
+    pub fn expires_ms(&self) -> Option<u64> {
+        (self.ttl_ms != 0).then(|| self.changed_ms.saturating_add(self.ttl_ms))
+    }
+
+    /// Returns a value that grows with the changes of a session. Two changes of properties within a millisecond can have the same.
+    pub fn order(&self) -> StateOrder {
+        StateOrder(self.changed_ms, self.appends, Reverse((self.tokens, self.blocks)))
     }
 
     /// Returns a session with these properties, and with everything else from `built`.
@@ -120,12 +141,18 @@ impl ArchivedSession {
 
     /// Returns whether a session has lost changes that the archive has, because its cluster has continued from an older state.
     pub fn is_ahead_of(&self, session: &Session) -> bool {
-        self.changed_ms > session.changed_ms
+        self.order() > StateOrder::of(session)
     }
 
     /// Returns whether a session has not changed since the upload. A restore can give it fewer blocks, which is no change.
     pub fn is_state_of(&self, session: &Session) -> bool {
-        *self == Self { blocks: self.blocks, branches: self.branches.clone(), ..Self::of(&self.id, session) }
+        *self
+            == Self {
+                blocks: self.blocks,
+                branches: self.branches.clone(),
+                omits_blocks: self.omits_blocks,
+                ..Self::of(&self.id, session)
+            }
     }
 }
 
@@ -144,6 +171,26 @@ pub struct ObjectDescription {
     pub usable_blocks: u32,
     /// Only the last object of an upload has the session.
     pub session: Option<ArchivedSession>,
+    /// Its token ids. Without this, the last object of an upload has all of them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<TextSpan>,
+}
+
+/// The token ids in one object.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TextSpan {
+    /// The number of token ids before them.
+    pub first: u64,
+    /// The number of token ids up to their end.
+    pub end: u64,
+    /// Path of the object of the same session whose token ids end at `first`.
+    pub previous: Option<String>,
+    /// How often they were joined with those of other objects.
+    pub level: u8,
+    /// A hash of them and their content.
+    pub hash: String,
+    /// A hash of the session's appends up to `end`, by which the same cluster recognizes them without reading them.
+    pub appends: String,
 }
 
 /// The contents of the sections of an object.
@@ -285,7 +332,10 @@ impl ObjectBuilder {
 
     /// Returns the head for the sections.
     pub fn head(&self, description: &ObjectDescription) -> Vec<u8> {
-        let mut head = [&MAGIC[..], &[VERSIONS.current, u8::from(self.key.is_some())], &[0; Seal::BYTES + 4]].concat();
+        // A program that knows only version 1 would take these token ids for all.
+        let continues_text = description.text.as_ref().is_some_and(|text| text.first > 0);
+        let version = if continues_text { VERSIONS.current } else { VERSIONS.oldest };
+        let mut head = [&MAGIC[..], &[version, u8::from(self.key.is_some())], &[0; Seal::BYTES + 4]].concat();
         serde_json::to_writer(&mut head, description).expect("JSON can represent all fields");
         head.push(b'\n');
         let mut head = postcard::to_extend(&self.index, head).expect("postcard can represent all fields");
@@ -407,6 +457,7 @@ pub(crate) mod tests {
             previous: None,
             usable_blocks: 0,
             session: None,
+            text: None,
         }
     }
 

@@ -1,19 +1,43 @@
 //! Cuts a sorted listing into pages that end with a whole folder.
 
+use kvkeep_core::{Error, ErrorKind, Result};
+
 use crate::names::{KeyName, ObjectName, Scope};
 
 /// Maximum number of paths in a page that no node has written. Further ones are left out.
 const MAX_FOREIGN: usize = 10_000;
 
+/// An entry of a listing.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ListedObject {
+    pub path: String,
+    pub bytes: u64,
+    /// When it was stored, in milliseconds since 1970 on the storage's clock.
+    pub stored_ms: u64,
+}
+
+impl ListedObject {
+    /// Returns the entries of two listings in order, each once.
+    pub fn union(mut all: Vec<Self>, others: Vec<Self>) -> Vec<Self> {
+        all.extend(others);
+        all.sort();
+        all.dedup_by(|a, b| a.path == b.path);
+        all
+    }
+}
+
 /// A part of a listing.
 #[derive(Default)]
 pub(crate) struct Listing {
-    /// The folder after which it begins.
-    pub after: Option<Scope>,
+    /// The path after which it begins.
+    pub start: Option<String>,
+    /// It can end after any path.
+    has_marks: bool,
+    /// The storage has not sorted the paths, so that pages would miss some.
+    pub is_unsorted: bool,
     /// It ends with the folder that contains the object with this number.
     most: usize,
-    /// Path and size of each object.
-    pub objects: Vec<(String, u64)>,
+    pub objects: Vec<ListedObject>,
     /// The paths that could not be read, and why. Their contents are unknown.
     pub unlisted: Vec<(String, std::io::Error)>,
     last: Option<Scope>,
@@ -24,12 +48,22 @@ pub(crate) struct Listing {
 
 impl Listing {
     pub fn new(after: Option<Scope>, most: usize) -> Self {
-        Self { after, most, ..Self::default() }
+        // This path lies between those of the folder before the page and those of the next one. `0` follows `/` in ASCII.
+        let start =
+            after.map(|after| if after.session.is_some() { format!("{after}0") } else { format!("{after}/keys0") });
+        Self { start, most, ..Self::default() }
     }
 
-    /// Returns a path between those of the folder before the page and those of the next one. `0` follows `/` in ASCII.
-    pub fn start(&self) -> Option<String> {
-        self.after.map(|after| if after.session.is_some() { format!("{after}0") } else { format!("{after}/keys0") })
+    pub fn of_marks(start: Option<String>, most: usize) -> Self {
+        Self { start, most, has_marks: true, ..Self::default() }
+    }
+
+    /// Fails if a subfolder could not be read.
+    pub fn whole(self) -> Result<Self> {
+        match self.unlisted.first() {
+            Some((path, cause)) => Err(unlisted(path, cause)),
+            None => Ok(self),
+        }
     }
 
     /// Returns the folder after which the next page begins.
@@ -38,9 +72,20 @@ impl Listing {
     }
 
     /// Adds the next object, unless it belongs to the next page.
-    pub fn push(&mut self, path: String, bytes: u64) {
-        let key = || KeyName::parse(&path).map(|key| Scope { namespace: key.namespace, session: None });
-        let folder = ObjectName::parse(&path).map(|name| name.copy.scope()).or_else(key);
+    pub fn push(&mut self, object: ListedObject) {
+        let path = &object.path;
+        // Some stores ignore where a listing should begin.
+        if self.start.as_ref().is_some_and(|start| path <= start) {
+            return;
+        }
+        if self.has_marks {
+            self.is_unsorted |= self.objects.last().is_some_and(|last| last.path > *path);
+            self.is_full = self.objects.len() >= self.most;
+            return self.objects.extend((!self.is_full).then_some(object));
+        }
+        let key = || KeyName::parse(path).map(|key| Scope { namespace: key.namespace, session: None });
+        let folder = ObjectName::parse(path).map(|name| name.copy.scope()).or_else(key);
+        self.is_unsorted |= folder.is_some() && folder < self.last;
         if folder.is_some() && folder != self.last && self.objects.len() >= self.most && self.last.is_some() {
             self.is_full = true;
             return;
@@ -48,9 +93,15 @@ impl Listing {
         self.foreign += usize::from(folder.is_none());
         self.last = folder.or(self.last);
         if folder.is_some() || self.foreign <= MAX_FOREIGN {
-            self.objects.push((path, bytes));
+            self.objects.push(object);
         }
     }
+}
+
+/// The error for a subfolder that cannot be listed.
+pub(crate) fn unlisted(path: &str, cause: &std::io::Error) -> Error {
+    let message = "a folder of the archive cannot be listed: check its access rights";
+    Error::new(ErrorKind::Unavailable, message).with("path", path).with("cause", cause)
 }
 
 #[cfg(test)]
@@ -59,7 +110,7 @@ mod tests {
     use crate::names::{CopyId, NameHash};
 
     #[test]
-    fn pages_have_every_path_once_and_split_no_folder() {
+    fn pages_have_every_path_once_and_split_no_folder_even_if_the_store_ignores_their_start() {
         let mut paths = vec!["v1/foreign".to_owned()];
         for namespace in [1, 2].map(|n| NameHash([n; 16])) {
             paths.push(KeyName { namespace, id: kvkeep_crypto::KeyId([7; 8]) }.to_string());
@@ -73,20 +124,22 @@ mod tests {
             let (mut after, mut all) = (None, Vec::new());
             loop {
                 let mut page = Listing::new(after, most);
-                let start = page.start().unwrap_or_default();
-                for path in paths.iter().filter(|path| **path > start) {
+                for path in &paths {
                     if !page.is_full {
-                        page.push(path.clone(), 1);
+                        page.push(ListedObject { path: path.clone(), bytes: 1, stored_ms: 0 });
                     }
                 }
-                assert!(page.objects.len() <= most + 2);
+                assert!(page.objects.len() <= most + 2 && !page.is_unsorted);
                 after = page.next();
-                all.extend(page.objects.into_iter().map(|(path, _)| path));
+                all.extend(page.objects.into_iter().map(|object| object.path));
                 if after.is_none() {
                     break;
                 }
             }
             assert_eq!(all, paths, "pages of {most}");
         }
+        let mut reversed = Listing::new(None, usize::MAX);
+        paths.into_iter().rev().for_each(|path| reversed.push(ListedObject { path, bytes: 1, stored_ms: 0 }));
+        assert!(reversed.is_unsorted);
     }
 }

@@ -12,15 +12,12 @@ use kvkeep_crypto::KeyId;
 use tokio::sync::MutexGuard;
 
 use crate::archive::Archive;
-use crate::bucket::stopping;
 use crate::inventory::{ArchivedObject, ChainLink, CurrentBlocks};
 use crate::known_folders::FolderHold;
 use crate::names::{CopyId, ObjectName};
-use crate::object::{ArchivedSession, ObjectBuilder, ObjectDescription};
+use crate::object::{ArchivedSession, ObjectBuilder, ObjectDescription, TextSpan};
 
-/// An object is written when it has this many bytes.
-const OBJECT_BYTES: usize = 32 << 20;
-/// It is also written when it has this many parts, so that its head stays small.
+/// An object is written when it has this many parts, so that its head stays small.
 const MAX_OBJECT_PARTS: usize = 32_768;
 
 impl Archive {
@@ -90,9 +87,7 @@ impl Archive {
         // Without the right master key, this would add objects that are not encrypted, or that the other nodes cannot read.
         // One foreign key does not show that the master key is wrong.
         self.check_unlocked(self.keyring.has_keys().then_some(id.scope()))?;
-        if self.complete().is_none() {
-            self.keyring.read_keys(id.namespace).await?;
-        }
+        self.keyring.read_keys(id.namespace).await?;
         let key = self.keyring.for_upload(id.namespace).await?;
         let (key_id, parent_key) = (key.as_ref().map(|key| key.id()), parent_key.map(|key| key.as_bytes().to_vec()));
         let builder = ObjectBuilder::new(Encoding::Exact(self.config.codec), key, parent_key);
@@ -145,41 +140,56 @@ impl ArchiveUpload<'_> {
         has_parent: bool,
     ) -> Result<()> {
         self.parts += parts.len();
-        self.build(move |builder| builder.add_block(&parts, has_parent)).await
+        let bytes = self.build(move |builder| builder.add_block(&parts, has_parent)).await?;
+        self.archive.runtime.spend(&self.archive.write_budget, bytes).await;
+        Ok(())
     }
 
-    /// Adds sections outside of the threads of the runtime.
-    async fn build(&mut self, add: impl FnOnce(&mut ObjectBuilder) + Send + 'static) -> Result<()> {
+    /// Adds sections outside of the threads of the runtime, and returns their size.
+    async fn build(&mut self, add: impl FnOnce(&mut ObjectBuilder) + Send + 'static) -> Result<u64> {
         let (before, mut builder) = (self.builder.sections.len(), self.builder.take());
-        let adding = tokio::task::spawn_blocking(move || {
+        let adding = self.archive.runtime.blocking(move || {
             add(&mut builder);
             builder
         });
-        self.builder = adding.await.map_err(|_| stopping())?;
-        self.archive.write_budget.spend((self.builder.sections.len() - before) as u64).await;
-        Ok(())
+        self.builder = adding.await?;
+        Ok((self.builder.sections.len() - before) as u64)
+    }
+
+    /// Takes bytes from the budget ahead of all blocks.
+    async fn spend_first(&self, bytes: u64) {
+        let Archive { runtime, write_budget, token_budget, .. } = self.archive;
+        write_budget.book(runtime.now(), bytes);
+        runtime.spend(token_budget, bytes).await;
     }
 
     /// Returns whether [`Self::write_object`] must be called before the next block.
     pub fn is_object_full(&self) -> bool {
-        self.builder.sections.len() >= OBJECT_BYTES || self.parts >= MAX_OBJECT_PARTS
+        self.builder.sections.len() >= self.archive.object_bytes || self.parts >= MAX_OBJECT_PARTS
     }
 
-    /// Makes the next object the last one. See [`ObjectDescription`] for the arguments.
+    /// Adds the token ids of the next object, after all blocks.
     ///
     /// # Errors
     /// `Unavailable` if the node stops.
-    pub async fn end(
-        &mut self,
-        usable_blocks: u32,
-        session: Option<ArchivedSession>,
-        tokens: Vec<AppendedTokens>,
-    ) -> Result<()> {
-        (self.description.usable_blocks, self.description.session) = (usable_blocks, session);
-        self.build(move |builder| tokens.iter().for_each(|tokens| builder.add_tokens(tokens))).await
+    pub async fn add_tokens(&mut self, span: TextSpan, tokens: Vec<AppendedTokens>) -> Result<()> {
+        self.description.text = Some(span).filter(|span| span.end > 0);
+        let bytes = self.build(move |builder| tokens.iter().for_each(|tokens| builder.add_tokens(tokens))).await?;
+        self.spend_first(bytes).await;
+        Ok(())
     }
 
-    /// Sets the time in the name of the next object, so that its copy does not become the newest one with its id.
+    /// Ends the blocks, with the value for [`ObjectDescription::usable_blocks`].
+    pub fn end_blocks(&mut self, usable_blocks: u32) {
+        (self.description.usable_blocks, self.turn) = (usable_blocks, None);
+    }
+
+    /// Makes the next object the last one of a session.
+    pub fn end(&mut self, session: ArchivedSession) {
+        self.description.session = Some(session);
+    }
+
+    /// Sets the time in the names of the objects, so that their copy does not become the newest one with its id.
     pub fn backdate(&mut self, written_ms: u64) {
         self.written_ms = Some(written_ms);
     }
@@ -188,11 +198,18 @@ impl ArchiveUpload<'_> {
     ///
     /// # Errors
     /// `Conflict` if the folder is being deleted; errors of the request.
-    pub async fn write_object(&mut self, now_ms: u64) -> Result<()> {
+    pub async fn write_object(&mut self, now_ms: u64) -> Result<ObjectName> {
         let (archive, builder) = (self.archive, self.builder.take());
         self.turn = None;
+        // Token ids can overtake blocks. A state that follows a newer one would count whenever the head of that one cannot be read.
+        let is_overtaken = |state: &mut ArchivedSession| {
+            archive.inventory().copy(self.id).is_some_and(|copy| copy.session.order() > state.order())
+        };
+        if !builder.index.blocks.is_empty() && !archive.runtime.omits(crate::Precaution::NewestState) {
+            self.description.session.take_if(is_overtaken);
+        }
         let head = builder.head(&self.description);
-        archive.write_budget.spend(head.len() as u64).await;
+        self.spend_first(head.len() as u64).await;
         if archive.is_deleted(self.id.scope()) {
             return Err(Error::new(ErrorKind::Conflict, "the folder of an upload is being deleted"));
         }
@@ -204,8 +221,8 @@ impl ArchiveUpload<'_> {
             newest.map(|(name, _)| name.written_ms.saturating_add(1)).max().unwrap_or(0)
         };
         let (head_bytes, bytes) = (head.len() as u32, (head.len() + builder.sections.len()) as u64);
-        let written_ms = self.written_ms.take().unwrap_or(now_ms.max(after_ms));
-        let name = ObjectName { copy: self.id, written_ms, random: rand::random(), head_bytes, bytes };
+        let written_ms = self.written_ms.unwrap_or(now_ms.max(after_ms));
+        let name = ObjectName { copy: self.id, written_ms, random: archive.runtime.random() as u32, head_bytes, bytes };
         let sections = Bytes::from(builder.sections);
         archive.bucket.put(&name.to_string(), vec![head.into(), sections.clone()]).await?;
         // The next object takes over this memory, because the kernel would have to clear new pages.
@@ -214,7 +231,10 @@ impl ArchiveUpload<'_> {
         let object = Arc::new(ArchivedObject::new(name, self.description.clone(), &builder.index, self.key));
         archive.add(&object, Some(self.handle), &builder.index);
         self.description.first_block += object.blocks;
-        (self.description.previous, self.parts) = (Some(name.to_string()), 0);
-        Ok(())
+        if object.blocks > 0 {
+            self.description.previous = Some(name.to_string());
+        }
+        (self.description.text, self.parts) = (None, 0);
+        Ok(name)
     }
 }

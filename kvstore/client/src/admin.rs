@@ -183,6 +183,18 @@ impl Admin {
         self.client.shared.unary(call, request).await
     }
 
+    /// Gives up data that is reported as lost, for all sessions or for those with an id. Repeat it while the reply has `more`.
+    pub async fn accept_loss(&self, session_id: Option<&str>, call: &Call) -> Result<v1::AcceptLossReply> {
+        let request =
+            |ctx| v1::AcceptLossRequest { session_id: session_id.unwrap_or_default().into(), wait_ms: wait_ms(&ctx) };
+        self.client.shared.unary(call, request).await
+    }
+
+    /// Takes the archive from another cluster, and waits until that has stopped writing.
+    pub async fn take_over_archive(&self, call: &Call) -> Result<()> {
+        self.client.shared.unary(call, |ctx| v1::TakeOverArchiveRequest { wait_ms: wait_ms(&ctx) }).await.map(drop)
+    }
+
     /// Returns the master keys of the node. `rotate` first reads them again, and wraps all data keys with the current one.
     pub async fn master_keys(&self, rotate: bool, call: &Call) -> Result<Vec<v1::MasterKeyUse>> {
         Ok(self.client.shared.unary(call, |ctx| v1::MasterKeysRequest { rotate, wait_ms: wait_ms(&ctx) }).await?.keys)

@@ -69,6 +69,13 @@ impl Namespace {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Opening {
+    Shared,
+    Private,
+    Unused,
+}
+
 impl Sessions {
     /// Returns the namespace of these sessions.
     pub fn namespace(&self) -> &Namespace {
@@ -86,7 +93,13 @@ impl Sessions {
     /// Opens a session, and creates it if it is new. Returns it and whether it was created. Reopens a closed session.
     /// Fails with `conflict` if it exists with other options.
     pub async fn open(&self, id: &str, open: &OpenSession, call: &Call) -> Result<(SessionInfo, bool)> {
-        self.open_as(id, open, false, call).await
+        self.open_as(id, open, Opening::Shared, call).await
+    }
+
+    /// As [`Self::open`], for an id that was just drawn at random. The server does not ask its archive for it, so this also works while
+    /// that is down. An idle session with this id would be replaced.
+    pub async fn open_unused(&self, id: &str, open: &OpenSession, call: &Call) -> Result<SessionInfo> {
+        Ok(self.open_as(id, open, Opening::Unused, call).await?.0)
     }
 
     /// Opens a session that has a data key of its own, and shares no block with others. Deleting it destroys the key. Also returns the
@@ -102,11 +115,11 @@ impl Sessions {
             let message = "private sessions need a server with encryption (--key-file)";
             return Err(kvkeep_core::Error::new(kvkeep_core::ErrorKind::Config, message).into());
         }
-        let (session, created) = self.open_as(id, open, true, call).await?;
+        let (session, created) = self.open_as(id, open, Opening::Private, call).await?;
         Ok((self.ns.client.attach(session.handle), session, created))
     }
 
-    async fn open_as(&self, id: &str, open: &OpenSession, private: bool, call: &Call) -> Result<(SessionInfo, bool)> {
+    async fn open_as(&self, id: &str, open: &OpenSession, how: Opening, call: &Call) -> Result<(SessionInfo, bool)> {
         // An older server would store the attribute, and flush nothing.
         if open.attributes.contains_key(PERSISTENT_ATTRIBUTE)
             && !self.ns.client.hello().features.iter().any(|feature| feature == PERSISTENT_FEATURE)
@@ -115,7 +128,8 @@ impl Sessions {
             return Err(kvkeep_core::Error::new(kvkeep_core::ErrorKind::Config, message).into());
         }
         let request = |ctx| v1::OpenSessionRequest {
-            private,
+            private: how == Opening::Private,
+            unused_id: how == Opening::Unused,
             ctx: Some(ctx),
             name: self.name(id),
             durability: open.durability.map_or(0, convert::durability_to_proto),
@@ -274,6 +288,12 @@ impl Sessions {
     /// this can be `false` although the first attempt deleted it.
     pub async fn delete(&self, id: &str, call: &Call) -> Result<bool> {
         self.delete_as(id, v1::DeleteSessionRequest::default(), call).await
+    }
+
+    /// As [`Self::delete`], even if the archive could repair the session. It also deletes the sessions with this id in those namespaces of
+    /// the tenant that only the archive has, such as those of former weights in a rebuilt cluster.
+    pub async fn erase(&self, id: &str, call: &Call) -> Result<bool> {
+        self.delete_as(id, v1::DeleteSessionRequest { erase: true, ..Default::default() }, call).await
     }
 
     /// Deletes a session that the caller has just created, and nothing that was there before: branches with its id stay, and so do

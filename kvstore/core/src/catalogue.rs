@@ -187,9 +187,10 @@ pub enum CatalogueCommand {
 
 impl CatalogueCommand {
     /// Version of the list of commands that this program can apply. 1: with `SetQuota`. 2: with short digests and
-    /// `near_row_values`. 3: with `SessionCommand::Replace`. 4: with idle sessions. A node that receives an unknown command stops to apply commands.
+    /// `near_row_values`. 3: with `SessionCommand::Replace`. 4: with idle sessions. 5: with an owner of the archive, its marks and
+    /// its objects of version 2. A node that receives an unknown command stops to apply commands.
     /// So a new command is refused until all nodes have its version.
-    pub const VERSION: u32 = 4;
+    pub const VERSION: u32 = 5;
 }
 
 /// Result of a command.

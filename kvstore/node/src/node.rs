@@ -140,10 +140,8 @@ impl Node {
             let archive = ArchiveTier::open_archive(&config.archive, bucket, masters, &blocks);
             ArchiveTier::new(archive, &blocks, &catalogue, &namespaces, &sessions, remote, counters)
         });
-        let removals = match &archive {
-            Some(archive) => Arc::clone(&archive.removals),
-            None => Removals::new(&blocks, &namespaces, &sessions, None),
-        };
+        let removals =
+            Removals::new(&blocks, &namespaces, &sessions, archive.as_ref().map(|archive| &archive.lifecycle));
         let loads = archive.as_ref().map(|archive| &archive.loads);
         let api = Arc::new(Api {
             reads: ReadPath::new(&config, &blocks, remote, &sessions.replicas, loads, counters),
@@ -192,7 +190,7 @@ impl Node {
         self.blocks.spawn(record.keep(Arc::clone(&self.blocks.clock), self.blocks.stopping().clone()));
         self.telemetry.start();
         self.namespaces.start();
-        self.sessions.start(self.removals.on_expired());
+        self.sessions.start(self.removals.clone());
         if let Some(archive) = &self.archive {
             archive.start();
         }

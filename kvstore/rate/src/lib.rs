@@ -29,14 +29,17 @@ impl RateBudget {
 
     /// As [`Self::spend`], for work that has taken the time since `began`.
     pub async fn spend_since(&self, began: Instant, amount: u64) {
-        let until = {
-            let mut until = self.spent_until.lock();
-            *until = began.checked_sub(MAX_CREDIT).unwrap_or(began).max(*until)
-                + Duration::from_secs_f64(amount as f64 / self.per_s);
-            *until
-        };
+        let until = Instant::from_std(self.book(began.into_std(), amount));
         if until > Instant::now() {
             tokio::time::sleep_until(until).await;
         }
+    }
+
+    /// Takes an amount without waiting, and returns the time from which it is within the budget.
+    pub fn book(&self, began: std::time::Instant, amount: u64) -> std::time::Instant {
+        let mut until = self.spent_until.lock();
+        *until = Instant::from_std(began.checked_sub(MAX_CREDIT).unwrap_or(began)).max(*until)
+            + Duration::from_secs_f64(amount as f64 / self.per_s);
+        until.into_std()
     }
 }

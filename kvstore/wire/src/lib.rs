@@ -7,7 +7,7 @@
 //! [`mapped_table`] encodes the locations of parts in memory that a client has mapped. [`branch_ids`] has the ids of the former
 //! branches of a session, and [`session_kind`] the kinds of sessions.
 
-pub mod branch_ids;
+pub use kvkeep_branch_ids as branch_ids;
 pub mod calls;
 pub mod convert;
 pub mod frame;

@@ -16,7 +16,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::Server;
 use crate::units::counted;
-use crate::{session_count, show, units};
+use crate::{archive_decisions, session_count, show, units};
 
 /// Number of sessions that are restored at the same time.
 const RESTORES: usize = 8;
@@ -88,6 +88,25 @@ pub enum ArchiveCommand {
         #[command(flatten)]
         resume: Resume,
     },
+    /// Give up data that is reported as lost. Its sessions continue from what is left of them, or are deleted
+    #[command(group = ArgGroup::new("sessions").args(["id", "all"]).required(true))]
+    #[command(after_help = examples(&["kvkeepctl archive accept-loss bob", "kvkeepctl archive accept-loss --all --yes"]))]
+    AcceptLoss {
+        /// Id of the session, in any namespace
+        id: Option<String>,
+        /// Accept all reported losses
+        #[arg(long)]
+        all: bool,
+        /// Do not ask
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Take the archive from another cluster, which can only read it afterwards
+    TakeOver {
+        /// Do not ask
+        #[arg(long)]
+        yes: bool,
+    },
     /// Look for damaged, missing and orphaned objects
     Fsck {
         /// Also read and verify all bytes of the archive
@@ -138,6 +157,8 @@ pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
             let pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), Some(&resume.token));
             prune(server, pass, *older_than, *idle, *yes).await
         }
+        ArchiveCommand::AcceptLoss { id, yes, .. } => archive_decisions::accept_loss(server, id.as_deref(), *yes).await,
+        ArchiveCommand::TakeOver { yes } => archive_decisions::take_over(server, *yes).await,
         ArchiveCommand::Fsck { verify, resume } => {
             fsck(server, ArchivePass::new(server, None, None, Some(&resume.token)), *verify).await
         }
@@ -147,7 +168,7 @@ pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
 async fn status(server: &Server) -> Outcome {
     let s = server.client.admin().archive(&server.call).await?;
     let mut fields = fields!(s =>
-        url, is_read_completely: s.listed, sessions, active_sessions, pending_sessions, pending_deletions, objects, bytes,
+        url, role, is_read_completely: s.listed, sessions, active_sessions, lost_sessions, pending_sessions, pending_deletions, objects, bytes,
         uncompressed_bytes: s.part_bytes,
         prefix_bytes, unencrypted_objects, unreadable_objects, requests, failed_requests, written_bytes, read_bytes, deleted_objects, departures, returns,
         problems,
@@ -289,12 +310,15 @@ async fn restore_some(
                 let is_short = session.state != "needed"
                     && (reply.tokens < session.tokens || (reply.weights_current && reply.blocks < session.blocks));
                 let is_cut = reply.lost_blocks + reply.lost_tokens > 0;
-                all.is_damaged |= is_short || is_cut;
+                all.is_damaged |= is_short || is_cut || reply.lost_later_state;
                 match (is_short, reply.weights_current) {
                     _ if is_cut => Some(format!(
                         "its last {} blocks and {} token ids were lost, and the archive did not have them",
                         reply.lost_blocks, reply.lost_tokens
                     )),
+                    _ if reply.lost_later_state => {
+                        Some("its newest state is lost, so it continues from an older one".into())
+                    }
                     (true, _) => Some(format!(
                         "its copy is damaged: it has only {} blocks and {} token ids",
                         reply.blocks, reply.tokens
@@ -330,6 +354,7 @@ async fn restore(server: &Server, mut pass: ArchivePass<'_>, new_id: Option<&str
     )?;
     if id.is_none() {
         check_readable(server).await?;
+        archive_decisions::check_nothing_lost(server).await?;
     }
     match (is_complete, damaged) {
         (true, _) if attempts == 0 => {
@@ -451,6 +476,6 @@ async fn fsck(server: &Server, mut pass: ArchivePass<'_>, verify: bool) -> Outco
             counted(orphaned, "orphaned object", "orphaned objects")
         ))),
         _ => Err(Failure::damaged("the archive is damaged, or a key is missing")
-            .advise("sessions that the cluster has are archived again by themselves")),
+            .advise("sessions that the cluster has are archived again by themselves. For others, put the objects back, or run `kvkeepctl archive accept-loss`")),
     }
 }

@@ -9,6 +9,7 @@
 //! `probe` explains failed connections, and `key` reads and writes keys.
 
 mod archive;
+mod archive_decisions;
 mod archive_pages;
 mod args;
 mod blocks;

@@ -97,7 +97,7 @@ pub async fn fsck(server: &Server, collect_garbage: bool, wait: Duration) -> Out
         fields!(m => namespace: namespace, namespace_id, session_id, lost: lost, index, reason: show::reason(m.reason))
     };
     let result = fields!(reply =>
-        sessions, blocks, missing_blocks, missing_token_blocks,
+        sessions, blocks, missing_blocks, missing_token_blocks, lost_archived_sessions,
         missing: show::list(&reply.missing, missing),
         durable_parts, unreferenced_parts, unreferenced_bytes, collected_blocks, gc_runs, nvme_parts, unindexed_parts,
         problems: show::list(&reply.problems, |p| fields!(p => problem, next_step)),
@@ -117,11 +117,18 @@ fn verdict(reply: &proto::FsckReply) -> Option<(String, &'static str)> {
     if (blocks, tokens) != (0, 0) {
         bad.push(format!("sessions are incomplete (missing_blocks={blocks}, missing_token_blocks={tokens})"));
     }
+    if reply.lost_archived_sessions != 0 {
+        bad.push(format!(
+            "{} lost or diverged",
+            counted(reply.lost_archived_sessions, "archived session is", "archived sessions are")
+        ));
+    }
     if unindexed != 0 {
         let parts = counted(unindexed, "stored part", "stored parts");
         bad.push(format!("the NVMe index lacks {parts}, which a restart would lose"));
     }
     let advice = match unindexed {
+        0 if reply.lost_archived_sessions != 0 => "`kvkeepctl archive fsck` shows more",
         0 => {
             "`kvkeepctl archive restore --all` repairs sessions from the archive if the server has one, and `kvkeepctl session \
              import FILE` from a backup. Without a copy, delete the session, or let the engine compute its blocks again"

@@ -38,7 +38,26 @@ pub fn part(digest: Digest) -> PartId {
     PartId { digest, group: GroupId(0), rank: RankId(0) }
 }
 
-fn layout() -> KvLayout {
+/// Describes the only part of a cached block.
+pub fn cached_part(digest: Digest) -> PartMeta {
+    PartMeta {
+        id: part(digest),
+        tenant: TenantId(0),
+        handle: HANDLE,
+        key: Key::new(digest.as_bytes()).expect("a key may have 16 bytes"),
+        version: Version(1),
+        durability: Durability::Cached,
+        retained_by: RetainedBy::Caller,
+        lifetime: Lifetime::FOREVER,
+        index: 0,
+        parent: None,
+        len: 64,
+        sums: ChunkSums::default(),
+    }
+}
+
+/// The layout of all blocks.
+pub fn layout() -> KvLayout {
     KvLayout {
         model: "simulation".into(),
         dtype: "bf16".into(),
@@ -119,21 +138,7 @@ impl Blocks {
     }
 
     fn insert(&self, digest: Digest, promise: Promise) {
-        let meta = PartMeta {
-            id: part(digest),
-            tenant: TenantId(0),
-            handle: HANDLE,
-            key: Key::new(digest.as_bytes()).expect("a key may have 16 bytes"),
-            version: Version(1),
-            durability: Durability::Cached,
-            retained_by: RetainedBy::Caller,
-            lifetime: Lifetime::FOREVER,
-            index: 0,
-            parent: None,
-            len: 64,
-            sums: ChunkSums::default(),
-        }
-        .promised(promise);
+        let meta = cached_part(digest).promised(promise);
         let slot = Placed::Upper(SlotRef::from_raw(number(&digest) + 1).expect("not 0"));
         let inserted = self.directory().insert(&meta, &layout(), slot, &RequestInfo::NONE, Instant(1));
         inserted.expect("the part fits the layout");

@@ -8,21 +8,23 @@
 //! disk      blocks and raft log, which stay when a node crashes
 //! node      one node: connects the code of the product with the modules above
 //! peers     heartbeats and lookups, from which a node concludes whether the others answer
-//! store     object storage, which is slow and fails
-//! idle      sessions leave for it, and return
+//! store     object storage, which is slow, fails and gives wrong answers
+//! ports     runs the product's archive and lifecycle on it
 //! workload  clients and failures
 //! promises  after each step: every acknowledged block is on enough disks
 //! history   at the end: the results of all calls are linearizable
+//! disasters another scenario: backups, rebuilds, wrong clocks and a second cluster
 //! ```
 
+mod disasters;
 mod disk;
 mod history;
-mod idle;
 #[path = "../../../kvstore/node/src/sessions/machine.rs"]
 mod machine;
 mod network;
 mod node;
 mod peers;
+mod ports;
 mod promises;
 mod store;
 mod workload;
@@ -33,16 +35,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use kvkeep_archive::Precaution;
 use kvkeep_core::MemberId;
+use kvkeep_lifecycle::Needed;
 use kvkeep_raft::Journal;
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use crate::disasters::Disasters;
 use crate::disk::Disk;
 use crate::history::Call;
-use crate::idle::SimArchive;
 use crate::network::{Cluster, Links, Site};
 use crate::node::{GROUP, SimNode, raft_node};
+use crate::ports::SimArchive;
 use crate::promises::{COPIES, Promises, needed};
 use crate::workload::{Clients, fail_until};
 use crate::world::{Executor, World};
@@ -84,6 +89,36 @@ pub enum Bug {
     LastUploadWins,
     /// A session leaves although it has changed since its upload.
     LeaveChanged,
+    /// One answer of the storage proves that an object is missing.
+    OneObservation,
+    /// Sessions expire by the node's clock alone.
+    OneClock,
+    /// Every cluster writes to the archive.
+    SharedArchive,
+    /// After a second, a call continues with the state from a backup.
+    ImpatientCalls,
+    /// A read gives up the lost end of a session.
+    ShorteningReads,
+    /// `prune` asks only its cluster whether there are idle sessions.
+    ForgetfulPrune,
+    /// Nothing compares the archive with the sessions that have left for it.
+    BlindFsck,
+}
+
+impl Bug {
+    fn omits(self) -> Option<Precaution> {
+        Some(match self {
+            Self::LastUploadWins => Precaution::NewestState,
+            Self::OneObservation => Precaution::SecondObservation,
+            Self::OneClock => Precaution::SecondClock,
+            Self::SharedArchive => Precaution::OneOwner,
+            Self::ImpatientCalls => Precaution::WaitForComparison,
+            Self::ShorteningReads => Precaution::AcceptedLosses,
+            Self::ForgetfulPrune => Precaution::IdleMark,
+            Self::BlindFsck => Precaution::Receipts,
+            _ => return None,
+        })
+    }
 }
 
 /// What a simulated cluster has.
@@ -93,6 +128,8 @@ pub enum Scenario {
     Replicas,
     /// Also an archive, to which its sessions leave all the time.
     Archive,
+    /// One node and an archive, which outlives it.
+    Disasters,
 }
 
 /// The result of one seed.
@@ -121,57 +158,67 @@ pub struct SeedReport {
 /// Runs one seed. `is_verbose` prints all events.
 pub fn run(seed: u64, scenario: Scenario, bug: Option<Bug>, is_verbose: bool) -> SeedReport {
     let world = World::new(seed, is_verbose);
+    let texts = Arc::default();
+    let archive = (scenario != Scenario::Replicas).then(|| SimArchive::new(&world, &texts, bug.and_then(Bug::omits)));
+    archive.iter().for_each(|archive| archive.storage.bucket.lock().hides_failures = bug == Some(Bug::UnreadIsMissing));
+    let report = |nodes, calls, (steps, broken)| {
+        let (departures, returns) = archive.as_ref().map_or((0, 0), |archive| *archive.moves.lock());
+        let (simulated_ms, trace_hash) = (world.now().as_millis() as u64, world.trace_hash());
+        SeedReport { seed, nodes, simulated_ms, steps, calls, departures, returns, trace_hash, broken }
+    };
+    if let (Some(archive), Scenario::Disasters) = (&archive, scenario) {
+        let mut disasters = Disasters::new(&world, archive);
+        let calls = Arc::clone(&disasters.calls);
+        let result = execute(&world, async move { disasters.play().await.err() }, || None);
+        return report(1, *calls.lock(), result);
+    }
     let members: Vec<MemberId> = (1..=VOTERS + world.random(3)).map(MemberId).collect();
     let cluster = Arc::new(Cluster {
         world: Arc::clone(&world),
         bug,
-        store: (scenario == Scenario::Archive).then(Arc::default),
+        archive: archive.clone(),
+        texts,
         disks: members.iter().map(|node| (*node, Arc::new(Disk::default()))).collect(),
         sites: members.iter().map(|node| (*node, Site::draw(&world))).collect(),
         links: Mutex::new(Links::default()),
         nodes: Mutex::default(),
         leaving: Mutex::default(),
-        is_settling: false.into(),
         promises: Mutex::new(Promises::default()),
     });
     create_group(&cluster.disks);
     members.iter().for_each(|node| SimNode::start(&cluster, *node));
     let clients = Clients::new(Arc::clone(&cluster));
-    let result = Arc::new(Mutex::new(None));
-    let (script, end) = (play(Arc::clone(&cluster), Arc::clone(&clients)), Arc::clone(&result));
-    world.spawn(None, async move { *end.lock() = Some(script.await) });
-    let (mut executor, mut steps) = (Executor::new(Arc::clone(&world)), 0);
+    let check = || {
+        let mut promises = cluster.promises.lock();
+        promises.check(&cluster.disks);
+        promises.broken.take()
+    };
+    let result = execute(&world, play(Arc::clone(&cluster), Arc::clone(&clients)), check);
+    // Nodes and cluster refer to each other.
+    cluster.nodes.lock().clear();
+    report(members.len(), clients.history.lock().answered(), result)
+}
+
+/// Runs a script, and a check after each step. Returns the number of steps, and the first broken promise.
+fn execute(
+    world: &Arc<World>,
+    script: impl Future<Output = Option<String>> + Send + 'static,
+    check: impl Fn() -> Option<String>,
+) -> (u64, Option<String>) {
+    let (end, mut result) = tokio::sync::oneshot::channel();
+    world.spawn(None, async move { drop(end.send(script.await)) });
+    let (mut executor, mut steps) = (Executor::new(Arc::clone(world)), 0);
     let broken = loop {
         if !executor.step() {
             break Some("nothing happens any more".to_owned());
         }
         steps += 1;
-        let mut promises = cluster.promises.lock();
-        promises.check(&cluster.disks);
-        if let Some(broken) = promises.broken.take() {
-            break Some(broken);
-        }
-        if let Some(result) = result.lock().take() {
-            break result;
+        if let Some(broken) = check().map(Some).or_else(|| result.try_recv().ok()) {
+            break broken;
         }
     };
-    // Nodes and cluster refer to each other.
-    cluster.nodes.lock().clear();
     executor.end();
-    let calls = clients.history.lock().answered();
-    let simulated_ms = world.now().as_millis() as u64;
-    let Promises { departures, returns, .. } = *cluster.promises.lock();
-    SeedReport {
-        seed,
-        nodes: members.len(),
-        simulated_ms,
-        steps,
-        calls,
-        departures,
-        returns,
-        trace_hash: world.trace_hash(),
-        broken,
-    }
+    (steps, broken)
 }
 
 fn create_group(disks: &BTreeMap<MemberId, Arc<Disk>>) {
@@ -203,7 +250,6 @@ async fn play(cluster: Arc<Cluster>, clients: Arc<Clients>) -> Option<String> {
     // The clients notice how the cluster works again.
     world.sleep(Duration::from_secs(3)).await;
     clients.stop.store(true, std::sync::atomic::Ordering::Relaxed);
-    cluster.is_settling.store(true, std::sync::atomic::Ordering::Relaxed);
     // Changes without an answer can still be made much later. After them, everything must be in order.
     world.sleep(Duration::from_secs(20)).await;
     let healed = world.now();
@@ -220,11 +266,14 @@ async fn play(cluster: Arc<Cluster>, clients: Arc<Clients>) -> Option<String> {
             }
         }
     }
-    if let Some(archive) = nodes().first().and_then(SimArchive::of) {
+    if let Some((lifecycle, deadline)) = nodes().first().and_then(|node| node.lifecycle()) {
         for name in ["s0", "s1", "s2", "s3", "f4", "f5"].map(workload::name) {
-            if let Err(error) = archive.bring_back(&name, true).await {
+            if let Err(error) = lifecycle.calls.bring_back(&name, Needed::Blocks, deadline + REPAIR_TIME).await {
                 return Some(format!("session {} cannot return with its blocks: {error}", name.id));
             }
+        }
+        if lifecycle.census.lost() > 0 {
+            return Some(format!("a loss is reported: {:?}", lifecycle.census.lost_folders()));
         }
     }
     clients.history.lock().broken()

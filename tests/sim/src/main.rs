@@ -27,6 +27,9 @@ struct Args {
     /// Give the cluster a slow and failing archive, to which its sessions leave
     #[arg(long)]
     archive: bool,
+    /// Simulate single servers with such an archive through backups, rebuilds, wrong clocks and a second cluster
+    #[arg(long, conflicts_with = "archive")]
+    disasters: bool,
     /// Write the results of all seeds to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -41,6 +44,17 @@ struct Args {
     plant: Option<Bug>,
 }
 
+impl Args {
+    /// Returns the scenario, and its flag.
+    fn scenario(&self) -> (Scenario, &'static str) {
+        match self {
+            Self { archive: true, .. } => (Scenario::Archive, " --archive"),
+            Self { disasters: true, .. } => (Scenario::Disasters, " --disasters"),
+            _ => (Scenario::Replicas, ""),
+        }
+    }
+}
+
 fn main() -> ExitCode {
     let args = Args::parse();
     let threads = args.threads.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, usize::from));
@@ -51,12 +65,7 @@ fn main() -> ExitCode {
         for _ in 0..threads {
             scope.spawn(|| {
                 while let Some(seed) = next_seed(&next, &args) {
-                    let report = run(
-                        seed,
-                        if args.archive { Scenario::Archive } else { Scenario::Replicas },
-                        args.plant,
-                        args.verbose,
-                    );
+                    let report = run(seed, args.scenario().0, args.plant, args.verbose);
                     print_violation(&report, &args);
                     if args.plant.is_some() && report.broken.is_some() {
                         next.store(args.seeds, Ordering::Relaxed);
@@ -100,7 +109,7 @@ fn print_violation(report: &SeedReport, args: &Args) {
         }
         None => String::new(),
     };
-    let (seed, archive) = (report.seed, if args.archive { " --archive" } else { "" });
+    let (seed, archive) = (report.seed, args.scenario().1);
     println!("seed {seed}, after {} ms: {broken}", report.simulated_ms);
     println!("  repeat it with: kvkeep-sim --first-seed {seed} --seeds 1 --verbose{archive}{plant}");
 }
@@ -112,7 +121,11 @@ fn summary(reports: &[SeedReport], args: &Args, time: Duration) -> String {
     });
     let (departures, returns) =
         reports.iter().fold((0, 0), |(left, back), report| (left + report.departures, back + report.returns));
-    let moves = if args.archive { format!(", {departures} departures, {returns} returns") } else { String::new() };
+    let moves = if args.archive || args.disasters {
+        format!(", {departures} departures, {returns} returns")
+    } else {
+        String::new()
+    };
     format!(
         "{} of {} seeds in {:.0} s: {broken} violations, {calls} calls{moves}, {hours:.1} simulated hours",
         reports.len(),

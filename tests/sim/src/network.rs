@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use kvkeep_cluster::Location;
@@ -15,8 +14,8 @@ use tokio::sync::oneshot;
 use crate::Bug;
 use crate::disk::Disk;
 use crate::node::SimNode;
+use crate::ports::{SimArchive, Texts};
 use crate::promises::Promises;
-use crate::store::ObjectStorage;
 use crate::world::World;
 
 /// How the messages between nodes travel.
@@ -61,9 +60,9 @@ pub struct Cluster {
     /// The planted bug.
     pub bug: Option<Bug>,
     /// The archive, if the cluster has one.
-    pub store: Option<Arc<ObjectStorage>>,
-    /// The clients have ended, and no more sessions leave.
-    pub is_settling: AtomicBool,
+    pub archive: Option<Arc<SimArchive>>,
+    /// The token ids.
+    pub texts: Arc<Texts>,
     /// The disks, which stay when a node crashes.
     pub disks: BTreeMap<MemberId, Arc<Disk>>,
     /// Where the nodes are.

@@ -2,12 +2,13 @@
 
 use std::future::poll_fn;
 use std::ops::Bound;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use kvkeep_cluster::Patience;
+use kvkeep_cluster::sessions::append::{NewBlocks, append};
 use kvkeep_cluster::sessions::gc::{GcState, collect_garbage, for_needed_blocks};
 use kvkeep_cluster::sessions::losses::report_missing;
 use kvkeep_cluster::sessions::repair::{complete_replicas, place_replicas};
@@ -15,22 +16,24 @@ use kvkeep_cluster::sessions::replica::{complete_replica, store_replica};
 use kvkeep_cluster::sessions::{
     BlockParts, LocalBlocks, Members, NamedSessions, NotStored, OtherNodes, PartList, SessionLog,
 };
+use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::directory::{Marks, PartDurability};
-use kvkeep_core::session::{Session, SessionCommand, SessionName, SessionOutcome, SessionTable};
+use kvkeep_core::session::{Session, SessionCommand, SessionName, SessionOutcome, SessionTable, TokenBlock};
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Result, TenantId};
+use kvkeep_lifecycle::Lifecycle;
 use kvkeep_raft::settings::ELECTION_TICKS;
 use kvkeep_raft::{
     ApplyOutput, CommittedEntry, GroupHandle, Journal, Message, MessageType, MultiRaft, NodeId, Proposed, RaftGroupId,
     RaftSettings, RaftTransport, SnapshotReceiver, SnapshotSink, StateMachine, StateMachineError, StateWrites,
 };
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::Bug;
 use crate::disk::{Blocks, HANDLE, part};
-use crate::idle::SimArchive;
 use crate::machine::SessionMachine;
 use crate::network::Cluster;
 use crate::peers::Peers;
+use crate::ports::{SimMachine, namespace, wall_clock_ms};
 use crate::promises::COPIES;
 
 /// The raft group of the sessions.
@@ -65,6 +68,9 @@ pub struct SimNode {
     group: GroupHandle,
     sessions: Arc<RwLock<SessionTable>>,
     gc: GcState,
+    namespace: Arc<NamespaceRecord>,
+    /// Its scheduler keeps it until the node crashes.
+    lifecycle: OnceLock<Weak<Lifecycle>>,
     raft_events: Signal,
     /// Only for the bugs `unprotected-acks`, `unprotected-checks` and `old-list`.
     repairs: Mutex<u32>,
@@ -104,12 +110,12 @@ impl SimNode {
         let journal = Journal::open(disk.log.clone(), raft_node(member)).expect("the raft log can be opened");
         let journal = Arc::new(journal);
         // The clocks of the nodes differ.
-        let (clock, ahead_ms) = (Arc::clone(&world), 1_000_000 + member.0 * 700);
+        let (clock, ahead_ms) = (Arc::clone(&world), clock_error_ms(member));
         let settings = RaftSettings {
             tick: Duration::from_millis(TICK_MS),
             election_ticks: ELECTION_TICKS + 1,
             max_log_entries: MAX_LOG_ENTRIES,
-            ..RaftSettings::new(raft_node(member), Arc::new(move || ahead_ms + clock.now().as_millis() as u64))
+            ..RaftSettings::new(raft_node(member), Arc::new(move || wall_clock_ms(&clock, ahead_ms)))
         };
         let transport = Arc::new(Transport { cluster: Arc::clone(cluster), member });
         let mut engine = MultiRaft::new(Arc::clone(&journal), settings, transport);
@@ -128,11 +134,16 @@ impl SimNode {
             group,
             sessions,
             gc: GcState::default(),
+            namespace: namespace(HANDLE.namespace),
+            lifecycle: OnceLock::new(),
             peers: Peers::start(cluster, member),
             raft_events: Signal::default(),
             repairs: Mutex::default(),
             old_list: Mutex::default(),
         });
+        if let Some(archive) = &cluster.archive {
+            node.lifecycle.get_or_init(|| Arc::downgrade(&archive.start(node.clone())));
+        }
         cluster.nodes.lock().insert(member, Arc::clone(&node));
         world.spawn(Some(member), Arc::clone(&node).run_raft(engine, journal));
         world.spawn(Some(member), async move {
@@ -144,11 +155,12 @@ impl SimNode {
             world.spawn(Some(member), complete_replicas(Arc::clone(&node)));
             world.spawn(Some(member), place_replicas(Arc::clone(&node)));
             world.spawn(Some(member), Arc::clone(&node).collect_garbage());
-            if let Some((releasing, deleting)) = SimArchive::of(&node).zip(SimArchive::of(&node)) {
-                world.spawn(Some(member), releasing.release_sessions());
-                world.spawn(Some(member), deleting.apply_tombstones());
-            }
         });
+    }
+
+    /// Returns its lifecycle and the deadline for a call, if the cluster has an archive.
+    pub fn lifecycle(&self) -> Option<(Arc<Lifecycle>, std::time::Instant)> {
+        Some((self.lifecycle.get()?.upgrade()?, self.cluster.archive.as_ref()?.deadline()))
     }
 
     /// The raft group.
@@ -252,6 +264,88 @@ impl SimNode {
 fn raft_error(e: &kvkeep_raft::Error) -> Error {
     let kind = if e.kind() == kvkeep_raft::ErrorKind::Unknown { ErrorKind::Late } else { ErrorKind::Unavailable };
     Error::new(kind, "the change was not made, or its result is unknown").with("cause", e)
+}
+
+fn clock_error_ms(member: MemberId) -> i64 {
+    member.0 as i64 * 700
+}
+
+#[async_trait::async_trait]
+impl SimMachine for SimNode {
+    fn number(&self) -> MemberId {
+        self.member
+    }
+
+    fn clock_error_ms(&self) -> i64 {
+        clock_error_ms(self.member)
+    }
+
+    fn namespace(&self) -> Arc<NamespaceRecord> {
+        Arc::clone(&self.namespace)
+    }
+
+    fn leads(&self) -> bool {
+        self.group.leads()
+    }
+
+    fn answers(&self, member: MemberId) -> bool {
+        member == self.member || self.peers.is_verified(member)
+    }
+
+    fn table(&self) -> RwLockReadGuard<'_, SessionTable> {
+        self.sessions.read()
+    }
+
+    async fn catch_up(&self) -> Result<()> {
+        self.barrier().await
+    }
+
+    async fn commit(&self, command: SessionCommand) -> Result<SessionOutcome> {
+        self.change(&command).await
+    }
+
+    fn holds(&self, digest: &Digest) -> Option<bool> {
+        self.blocks.has(digest).then(|| self.blocks.keeps(digest))
+    }
+
+    fn put(&self, digest: Digest) {
+        self.blocks.put(digest);
+    }
+
+    async fn fetch(&self, digest: Digest) -> Option<bool> {
+        let mut is_certain = true;
+        for other in Vec::from_iter(self.cluster.disks.keys().copied()) {
+            if other != self.member && !self.blocks.has(&digest) {
+                let serve = move |node: Arc<Self>| async move { node.blocks.has(&digest) };
+                match self.cluster.call(self.member, other, Duration::from_secs(1), serve).await {
+                    Some(true) => self.blocks.put(digest),
+                    answer => is_certain &= answer.is_some(),
+                }
+            }
+        }
+        Some(self.blocks.has(&digest)).filter(|has| *has || is_certain)
+    }
+
+    async fn append(
+        self: Arc<Self>,
+        name: &SessionName,
+        session: &Session,
+        from_block: u64,
+        digests: &[Digest],
+        text: Option<TokenBlock>,
+    ) -> Result<SessionOutcome> {
+        let blocks = &self.blocks;
+        digests.iter().for_each(|digest| blocks.put(*digest));
+        let store_text = |durability| async move {
+            let Some(text) = text else { return Ok(None) };
+            blocks.put(text.digest);
+            if durability == Durability::Durable {
+                blocks.make_durable(&text.digest).await?;
+            }
+            Ok(Some(PartList { handle: HANDLE, ids: vec![part(text.digest)] }))
+        };
+        append(&self, NewBlocks { name, session, handle: HANDLE, from_block, digests, text }, store_text).await
+    }
 }
 
 impl SessionLog for SimNode {

@@ -43,10 +43,6 @@ pub struct Promises {
     pub broken: Option<String>,
     /// Whether disks or sessions have changed since the last check.
     pub is_changed: bool,
-    /// Times that a session or its blocks have left.
-    pub departures: u64,
-    /// Times that they have returned.
-    pub returns: u64,
 }
 
 /// The blocks that the replicas of a session must have.
@@ -135,7 +131,6 @@ impl Promises {
             ) => {
                 self.returned(&SessionName { id, ..name }, built_uid.unwrap_or_default());
             }
-            (SessionCommand::Leave(_), Ok(SessionOutcome::Left(left))) => self.departures += left.len() as u64,
             (
                 SessionCommand::Append { name, digests, text, .. },
                 Ok(SessionOutcome::Appended { repeated: false, .. }),
@@ -187,7 +182,6 @@ impl Promises {
     /// A session has the blocks and replicas of the one that was built from its copy.
     fn returned(&mut self, name: &SessionName, built_uid: u64) {
         let (moment, Some(session)) = (self.moment(), self.sessions.get(name)) else { return };
-        self.returns += 1;
         self.truncated.insert(session.uid, moment);
         for digest in needed(session) {
             let copies = self.copies.get(&(built_uid, digest)).copied().unwrap_or_default();

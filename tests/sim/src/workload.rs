@@ -5,25 +5,24 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use kvkeep_cluster::sessions::SessionLog as _;
-use kvkeep_cluster::sessions::idle::erase;
-use kvkeep_core::session::{Declared, SessionCommand, SessionCut, SessionId, SessionName, SessionOutcome, TokenBlock};
-use kvkeep_core::{Durability, Error, ErrorKind, MemberId, Result, TenantId};
+use kvkeep_core::session::text::AppendedTokens;
+use kvkeep_core::session::{Declared, SessionCommand, SessionCut, SessionId, SessionName, SessionOutcome};
+use kvkeep_core::{Durability, ErrorKind, MemberId, Result, TenantId};
+use kvkeep_lifecycle::{Intent, Needed};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::disk::{HANDLE, digest, number};
 use crate::history::{Answer, Call, History};
-use crate::idle::{SimArchive, append_to};
 use crate::network::{Cluster, Links};
 use crate::node::SimNode;
+use crate::ports::{SimMachine as _, unknown};
 use crate::store::StoreFaults;
 
 /// Number of different blocks. Sessions share them.
 const BLOCKS: u64 = 14;
 /// A session gets no more blocks.
 const MAX_LENGTH: usize = 10;
-/// Blocks with token ids have numbers from here on.
-const FIRST_TEXT: u64 = 1 << 32;
 /// A client waits for this long.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -56,10 +55,14 @@ impl Clients {
         let mut again: Option<(String, Call)> = None;
         while !self.stop.load(Ordering::Relaxed) {
             // With an archive, sessions must be idle for a moment, and their names are blocked for a while after a deletion.
-            let has_archive = self.cluster.store.is_some();
+            let has_archive = self.cluster.archive.is_some();
             world.sleep(world.random_ms(0, if has_archive { 600 } else { 300 })).await;
             self.any_node().inspect(|node| node.peers.look_up());
-            let id = match world.random(6) {
+            let id = match if has_archive && world.chance(85) {
+                (world.now().as_secs() / 2 * 2 + world.random(2)) % 6
+            } else {
+                world.random(6)
+            } {
                 n @ 0..4 => format!("s{n}"),
                 n => format!("f{n}"),
             };
@@ -112,7 +115,7 @@ impl Clients {
         let cut = SessionCut { blocks, tokens: if blocks.is_some() { 0 } else { u64::MAX } };
         let uid = 1 + world.random(u64::MAX - 1);
         self.on(&node, |node| async move { drop(open(&node, fork, uid, Some((parent, cut))).await) }).await;
-        if world.chance(if self.cluster.store.is_some() { 10 } else { 50 }) {
+        if world.chance(if self.cluster.archive.is_some() { 10 } else { 50 }) {
             self.call(id, Call::Delete).await;
         }
     }
@@ -145,7 +148,7 @@ impl Clients {
         let world = &self.cluster.world;
         let is_recorded = id.starts_with('s');
         let number = if is_recorded { self.history.lock().start(id, call.clone()) } else { 0 };
-        let text = world.chance(25).then(|| FIRST_TEXT + self.last_text.fetch_add(1, Ordering::Relaxed));
+        let text = world.chance(25).then(|| self.last_text.fetch_add(1, Ordering::Relaxed));
         let uid = 1 + world.random(u64::MAX - 1);
         let asked = format!("{call:?}");
         let name = name(id);
@@ -167,10 +170,8 @@ impl Clients {
 
 /// Brings back a session if the cluster has an archive, and returns the last departure before that.
 async fn bring_back(node: &Arc<SimNode>, name: &SessionName) -> Result<u64> {
-    match SimArchive::of(node) {
-        Some(archive) => Ok(archive.bring_back(name, true).await?.1),
-        None => Ok(0),
-    }
+    let Some((lifecycle, deadline)) = node.lifecycle() else { return Ok(0) };
+    Ok(lifecycle.calls.prepare_open(name, |_| true, deadline).await?.since)
 }
 
 async fn open(
@@ -202,8 +203,10 @@ async fn perform(node: &Arc<SimNode>, name: &SessionName, call: Call, uid: u64, 
     let weights_version = HANDLE.weights_version;
     let outcome = match call {
         Call::Open => open(node, name.clone(), uid, None).await?,
-        Call::Delete => match SimArchive::of(node) {
-            Some(archive) => SessionOutcome::Deleted(erase(&archive, name).await?),
+        Call::Delete => match node.lifecycle() {
+            Some((lifecycle, deadline)) => {
+                SessionOutcome::Deleted(lifecycle.deletions.delete(&lifecycle.ports.place(name)?, deadline).await?)
+            }
             None => node.change(&SessionCommand::Delete { name: name.clone() }).await?,
         },
         Call::Truncate(blocks) => {
@@ -212,8 +215,14 @@ async fn perform(node: &Arc<SimNode>, name: &SessionName, call: Call, uid: u64, 
             node.change(&SessionCommand::Truncate { name: name.clone(), weights_version, cut }).await?
         }
         Call::Read => {
-            let session = match SimArchive::of(node) {
-                Some(archive) => archive.bring_back(name, false).await?.0,
+            let session = match node.lifecycle() {
+                Some((lifecycle, deadline)) => {
+                    let step = || async { node.current(name).await?.ok_or_else(unknown) };
+                    match lifecycle.calls.with_session(name, (Intent::Read, Needed::Record), deadline, step).await {
+                        Err(error) if error == unknown() => None,
+                        session => Some(session?),
+                    }
+                }
                 None => node.current(name).await?,
             };
             return Ok(Answer::Blocks(session.map(|session| session.manifest.iter().map(|d| number(&d)).collect())));
@@ -222,12 +231,16 @@ async fn perform(node: &Arc<SimNode>, name: &SessionName, call: Call, uid: u64, 
             bring_back(node, name).await?;
             let began = node.cluster.promises.lock().moment();
             let session = node.current(name).await?;
-            let unknown = || Error::new(ErrorKind::UnknownSession, "the session does not exist");
             let session = session.ok_or_else(unknown)?;
             let digests: Vec<_> = blocks.into_iter().map(digest).collect();
-            let text =
-                text.map(|number| TokenBlock { digest: digest(number), first: session.tokens, in_block: 1, count: 1 });
-            let outcome = append_to(node, name, &session, from_block, &digests, text).await?;
+            let text = text.map(|number| {
+                node.cluster.texts.add(AppendedTokens {
+                    first: session.tokens,
+                    ids: vec![number as u32],
+                    content: Vec::new(),
+                })
+            });
+            let outcome = Arc::clone(node).append(name, &session, from_block, &digests, text).await?;
             // A session that is not durable keeps only token ids.
             if session.durability == Durability::Durable || text.is_some() {
                 let blocks = from_block as usize + digests.len();
@@ -253,12 +266,8 @@ pub async fn fail_until(cluster: Arc<Cluster>, end: Duration) {
     while world.now() < end {
         world.sleep(world.random_ms(50, 2500)).await;
         let node = world.pick(&members).expect("a cluster has members");
-        if let Some(store) = cluster.store.as_ref().filter(|_| world.chance(30)) {
-            let failure_percent = world.pick(&[0, 0, 10, 30, 100]).expect("not empty");
-            let faults =
-                StoreFaults { failure_percent, max_delay_ms: world.pick(&[5, 30, 30, 200, 1500]).expect("not empty") };
-            world.log(|| format!("the archive has {faults:?}"));
-            *store.faults.lock() = faults;
+        if let Some(archive) = cluster.archive.as_ref().filter(|_| world.chance(30)) {
+            archive.storage.set_faults(StoreFaults::draw(world));
         }
         match world.random(100) {
             0..35 => crash(&cluster, node),
@@ -293,7 +302,7 @@ pub async fn fail_until(cluster: Arc<Cluster>, end: Duration) {
     }
     *cluster.links.lock() = Links::default();
     cluster.leaving.lock().clear();
-    cluster.store.iter().for_each(|store| *store.faults.lock() = StoreFaults::default());
+    cluster.archive.iter().for_each(|archive| archive.storage.set_faults(StoreFaults::default()));
     cluster.disks.values().for_each(|disk| disk.is_full.store(false, Ordering::Relaxed));
     members.iter().for_each(|node| world.pause(*node, false));
     world.log(|| "no more failures".into());

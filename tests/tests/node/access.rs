@@ -93,6 +93,8 @@ const ROLES: [(Role, &[&str]); 3] = [
             "Admin/RestoreArchived",
             "Admin/PruneArchive",
             "Admin/CheckArchive",
+            "Admin/AcceptLoss",
+            "Admin/TakeOverArchive",
             "Admin/MasterKeys",
             "Admin/DeleteKeys",
         ],

@@ -79,6 +79,8 @@ calls! {
     "restore_archived", Repeatable: admin.restore_archived(RestoreArchivedRequest) -> RestoreArchivedReply;
     "prune_archive", Repeatable: admin.prune_archive(PruneArchiveRequest) -> PruneArchiveReply;
     "check_archive", Repeatable: admin.check_archive(CheckArchiveRequest) -> CheckArchiveReply;
+    "accept_loss", Repeatable: admin.accept_loss(AcceptLossRequest) -> AcceptLossReply;
+    "take_over_archive", Repeatable: admin.take_over_archive(TakeOverArchiveRequest) -> TakeOverArchiveReply;
     "master_keys", Repeatable: admin.master_keys(MasterKeysRequest) -> MasterKeysReply;
     "delete_keys", Repeatable: admin.delete_keys(DeleteKeysRequest) -> DeleteKeysReply;
 }

@@ -7,7 +7,7 @@
 //! repair   each replica copies what it has missed. The leader replaces lost replicas
 //! ```
 //! Read in this order: the traits of this module -> [`placement`] -> `copies` -> [`append`] -> [`replica`] -> [`gc`] ->
-//! [`losses`] -> [`repair`]. [`idle`] has the steps for sessions that move to the archive and back.
+//! [`losses`] -> [`repair`].
 //!
 //! `kvkeep_core::session::replicas` has the rules of the replicated state, and `kvkeep_core::directory` those of the blocks of one
 //! node. This module has the order of the steps between them. A server implements the traits with raft, disks and
@@ -16,7 +16,6 @@
 pub mod append;
 mod copies;
 pub mod gc;
-pub mod idle;
 pub mod losses;
 pub mod placement;
 pub mod repair;

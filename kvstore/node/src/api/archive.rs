@@ -1,19 +1,22 @@
 //! The archive, for operators.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use kvkeep_archive::{ArchivePage, CopyId, NameHash, ObjectName, Scope, SessionCopy, Urgency};
-use kvkeep_core::session::{Session, SessionId, SessionName};
+use kvkeep_core::session::{SessionId, SessionName};
 use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_lifecycle::{AcceptedLosses, ArchiveRole, CopyState, Lifecycle, LostEnd, Operator, Ports, in_cluster};
 use kvkeep_proto::v1;
 use kvkeep_wire::convert;
 use tokio::time::Instant;
 
 use super::{Api, ApiCall, continued, unknown_page};
-use crate::archive::{ArchiveTier, BetterCopy, Needed, OnDamage, id_in_use};
+use crate::archive::ArchiveTier;
 use crate::sessions::group::SessionGroup;
+use crate::sessions::private::namespace_for_copy;
 use crate::tasks::cut_short;
 
 /// Objects in one page. With the rest of its last folder, they usually fit into one listing of the storage.
@@ -45,17 +48,25 @@ impl Api {
     pub async fn archive_status(&self, _: &ApiCall, _: v1::ArchiveStatusRequest) -> Result<v1::ArchiveStatusReply> {
         self.walk_archive(|group, tier| {
             let (archive, traffic) = (&tier.archive, &tier.archive.bucket.traffic);
-            let (totals, scan) = (tier.scan.totals(), tier.scan.progress());
-            let of_sessions =
-                tier.view.session_problems().into_iter().map(|p| format!("{}: {}", p.problem, p.next_step));
+            let (totals, scan) = (tier.lifecycle.scan.totals(), tier.lifecycle.scan.progress());
+            let (lifecycle, pending_sessions) = (&tier.lifecycle, tier.lifecycle.count_sessions());
+            let role = lifecycle.ownership.role().map_or("", |role| match role {
+                ArchiveRole::Unowned => "unowned",
+                ArchiveRole::Owner => "owner",
+                ArchiveRole::Waiting => "waiting",
+                ArchiveRole::Reader => "reader",
+            });
+            let of_sessions = tier.session_problems().into_iter().map(|p| format!("{}: {}", p.problem, p.next_step));
             v1::ArchiveStatusReply {
                 url: archive.config.url.clone().unwrap_or_default(),
-                listed: tier.view.surveyed().is_some(),
-                problems: tier.problems().into_iter().chain(of_sessions).collect(),
+                listed: lifecycle.survey.has_listed(),
+                role: role.into(),
+                lost_sessions: lifecycle.census.lost(),
+                problems: lifecycle.problems().into_iter().chain(of_sessions).collect(),
                 sessions: totals.sessions,
                 active_sessions: group.usage().0 as u64,
-                pending_sessions: tier.uploads.count_pending(),
-                pending_deletions: tier.deletions.pending_deletions(),
+                pending_sessions,
+                pending_deletions: lifecycle.pending_deletions(),
                 objects: totals.objects,
                 bytes: totals.bytes,
                 part_bytes: totals.part_bytes,
@@ -82,10 +93,13 @@ impl Api {
         let (tier, until) = (self.archive()?, self.end_of_wait(call, request.wait_ms));
         let (after, mut holds) = (page_token(&request.page_token)?, Vec::new());
         let page = if request.session_id.is_empty() {
-            continued(until, tier.read_page(None, after, PAGE_OBJECTS, until)).await?
+            let page = continued(until, tier.read_page(None, after, PAGE_OBJECTS, until)).await?;
+            // A list cannot show a session that has vanished, so the status must.
+            let _ = continued(until, tier.lifecycle.scan.find_lost(&page, after)).await;
+            page
         } else {
             let Ok(id) = SessionId::new(&request.session_id) else { return Ok(v1::ListArchiveReply::default()) };
-            continued(until, tier.view.check_idle_mark()).await?;
+            continued(until, tier.lifecycle.ports.check_idle_mark()).await?;
             let session = Some(NameHash::of_session(&id));
             let namespaces = continued(until, tier.archive.bucket.namespaces()).await?;
             let mut rest = namespaces
@@ -100,12 +114,12 @@ impl Api {
             holds = continued(until, listings.buffer_unordered(MAX_FOLDERS).boxed().try_collect()).await?;
             page
         };
-        continued(until, tier.archive.idle_mark.look()).await?;
-        self.walk_archive(move |group, tier| {
-            tier.view.follow_namespaces();
+        let has_idle_sessions = continued(until, tier.lifecycle.operator.has_idle_sessions()).await?;
+        self.walk_archive(move |_, tier| {
+            tier.lifecycle.ports.follow_namespaces();
             let ids = page.folders.iter().flat_map(|folder| tier.archive.inventory().copy_ids(Some(*folder)));
             let copies = ids.filter_map(|id| tier.archive.inventory().copy(id));
-            let sessions = copies.map(|copy| copy_to_proto(group, tier, &copy)).collect();
+            let sessions = copies.map(|copy| copy_to_proto(&tier.lifecycle.ports, &copy, has_idle_sessions)).collect();
             let next_page_token = page.next.map(|next| next.to_string()).unwrap_or_default();
             drop((page, holds));
             v1::ListArchiveReply { sessions, next_page_token }
@@ -128,27 +142,41 @@ impl Api {
         let copy = tier.archive.inventory().copy(id).ok_or_else(|| unknown_copy(&request.copy_id))?;
         let as_id = Some(&request.session_id).filter(|id| !id.is_empty()).map(|id| SessionId::new(id)).transpose()?;
         let as_id = as_id.unwrap_or_else(|| copy.session.id.clone());
-        let namespace = tier.restores.register_archived_namespace(&copy, &as_id).await?;
+        let (Lifecycle { ports, restores, operator, .. }, archived) =
+            (&*tier.lifecycle, &copy.last.description.namespace.name);
+        let namespace = if as_id == copy.session.id { archived.clone() } else { namespace_for_copy(archived, &as_id) };
+        let namespace = restores.namespace_for(&copy, namespace).await?;
         let name = SessionName { namespace: namespace.id, id: as_id };
-        let weights_current = tier.view.current_blocks(&namespace).includes(&copy.last);
-        let better = tier.view.find_better_copy(&name).await.filter(|(_, better)| better.last.name.copy == id);
-        let lacks_blocks =
-            tier.view.stored(&name).is_some_and(|(_, session)| session.uid == id.uid && session.residence.blocks_left);
-        let restore = match better.is_some() || lacks_blocks {
-            true => tier.restores.begin_repair(namespace, name.clone(), id, Needed::Blocks, OnDamage::KeepRest)?,
-            false => tier.restores.begin_restore(namespace, name.clone(), &copy, OnDamage::KeepRest)?,
-        };
+        let (weights_current, restore) =
+            (ports.current_blocks(&namespace).includes(&copy.last), operator.restore(&name, &copy).await?);
         let reply = v1::RestoreArchivedReply { weights_current, ..Default::default() };
-        if !restore.wait(until).await? {
+        if !restore.wait(until.into_std()).await? {
             return Ok(v1::RestoreArchivedReply { blocks: restore.blocks(), ..reply });
         }
-        let (uid, blocks, tokens) =
-            self.sessions.group.get(&name).await?.map_or((id.uid, 0, 0), |s| (s.uid, s.blocks(), s.tokens));
-        if matches!(better, Some((BetterCopy::Ahead, _))) && uid != id.uid {
-            return Err(id_in_use(&name.id));
-        }
-        let (lost_blocks, lost_tokens) = (restore.lost().blocks, restore.lost().tokens);
-        Ok(v1::RestoreArchivedReply { done: true, blocks, tokens, lost_blocks, lost_tokens, ..reply })
+        let (blocks, tokens) = self.sessions.group.get(&name).await?.map_or((0, 0), |s| (s.blocks(), s.tokens));
+        let LostEnd { blocks: lost_blocks, tokens: lost_tokens, later_state: lost_later_state } = restore.lost();
+        Ok(v1::RestoreArchivedReply { done: true, blocks, tokens, lost_blocks, lost_tokens, lost_later_state, ..reply })
+    }
+
+    /// Gives up data that is reported as lost.
+    pub async fn accept_loss(&self, call: &ApiCall, request: v1::AcceptLossRequest) -> Result<v1::AcceptLossReply> {
+        let id = Some(&request.session_id).filter(|id| !id.is_empty()).map(|id| SessionId::new(id)).transpose()?;
+        let until = self.end_of_wait(call, request.wait_ms).into_std();
+        let AcceptedLosses { shortened, deleted, has_more } =
+            self.archive()?.lifecycle.operator.accept_losses(id, until).await?;
+        Ok(v1::AcceptLossReply { continued_sessions: shortened, deleted_sessions: deleted, more: has_more })
+    }
+
+    /// Takes the archive from another cluster.
+    pub async fn take_over_archive(
+        &self,
+        call: &ApiCall,
+        request: v1::TakeOverArchiveRequest,
+    ) -> Result<v1::TakeOverArchiveReply> {
+        let until = self.end_of_wait(call, request.wait_ms);
+        continued(until, self.archive()?.lifecycle.ownership.take_over(until.into_std()))
+            .await
+            .map(|()| v1::TakeOverArchiveReply {})
     }
 
     /// Deletes orphans, and the named copies of sessions that the cluster does not have, or has only in a worse state.
@@ -163,16 +191,16 @@ impl Api {
         let (mut after, until) = (page_token(&request.page_token)?, self.end_of_wait(call, request.wait_ms));
         let last_start = until - until.duration_since(Instant::now()) / 2;
         let pruning = async {
-            let (mut names, kept_sessions) = self.prune_copies(tier, &ids, request.delete_idle).await?;
+            tier.lifecycle.ownership.wait(until.into_std()).await?;
+            let (mut names, kept_sessions) = prune_copies(&tier.lifecycle.operator, &ids, request.delete_idle).await?;
+            tier.archive.delete(&names).await?;
             let mut reply = v1::PruneArchiveReply { kept_sessions, ..Default::default() };
             // Named copies do not make a pass over a large archive necessary.
-            while ids.is_empty() || tier.scan.progress().is_none() {
-                let (since, listed) = (self.sessions.group.stored().last_departure(), std::time::Instant::now());
+            while ids.is_empty() || tier.archive.complete().is_some() {
                 let page = tier.read_page(None, after, PAGE_OBJECTS, until).await?;
                 reply.checked_objects += tier.archive.inventory().totals_of(&page.folders).objects;
-                names.extend(tier.deletions.delete_unneeded(page.folders.clone(), since, listed).await?);
-                tier.scan.drop_old_blocks(&page.folders, since).await?;
-                tier.deletions.delete_unused_keys(page.only_keys).await?;
+                names.extend(tier.lifecycle.scan.tidy(&page, after, Urgency::Client).await?);
+                tier.lifecycle.scan.delete_unused_keys(page.only_keys).await?;
                 after = page.next;
                 if after.is_none() || Instant::now() >= last_start {
                     break;
@@ -186,123 +214,59 @@ impl Api {
         };
         continued(until, pruning).await
     }
+}
 
-    /// Deletes the named copies. Returns their objects, and the number of those that stay because their session has returned.
-    async fn prune_copies(
-        &self,
-        tier: &ArchiveTier,
-        ids: &[CopyId],
-        delete_idle: bool,
-    ) -> Result<(Vec<ObjectName>, u64)> {
-        let (since, mut folders) =
-            (self.sessions.group.stored().last_departure(), Vec::from_iter(ids.iter().map(|id| id.scope())));
-        folders.sort_unstable();
-        folders.dedup();
-        let listings = stream::iter(folders.clone()).map(|folder| tier.archive.refresh(folder, Urgency::Operator));
-        let _holds: Vec<_> = listings.buffer_unordered(MAX_FOLDERS).boxed().try_collect().await?;
-        self.sessions.group.consensus().barrier().await?;
-        if !ids.is_empty() {
-            tier.archive.idle_mark.look().await?;
-        }
-        let named = ids.to_vec();
-        let check = self.walk_archive(move |group, tier| {
-            let is_better = |id: CopyId| {
-                let copy = tier.archive.inventory().copy(id);
-                copy.is_some_and(|copy| matches!(state_of(group, tier, &copy), "needed" | "ahead"))
-            };
-            let stays_idle = |id: CopyId| {
-                let copy = tier.archive.inventory().copy(id);
-                !delete_idle && copy.is_some_and(|copy| is_idle(group, tier, &copy))
-            };
-            let is_in_use = |id: &CopyId| {
-                let has_uid = group.stored().has_uid(id.uid);
-                if has_uid { !is_better(*id) } else { stays_idle(*id) }
-            };
-            named.into_iter().filter(is_in_use).collect::<Vec<_>>()
-        });
-        let in_use = check.await?;
-        // A long run must not fail because a client has brought back one of its sessions.
-        if let ([id], [_]) = (&in_use[..], ids) {
-            let message = "the cluster has this session, or it is idle: `kvkeepctl session delete` deletes it there and in the archive";
-            return Err(Error::new(ErrorKind::Conflict, message).with("copy_id", id));
-        }
-        let in_use = &in_use;
-        let prune = |folder: Scope| async move {
-            let (all, newest, mut names) = {
-                let inventory = tier.archive.inventory();
-                let names = inventory.within(Some(folder)).map(|(name, _)| *name);
-                (inventory.copy_ids(Some(folder)), inventory.newest_copy(folder), names.collect::<Vec<_>>())
-            };
-            names.retain(|name| ids.contains(&name.copy) && !in_use.contains(&name.copy));
-            let is_all = all.iter().all(|id| ids.contains(id) && !in_use.contains(id));
-            let idle = newest.filter(|copy| is_all && in_cluster(&self.sessions.group, tier, copy).is_none());
-            Ok::<_, Error>(match idle {
-                Some(copy) if !tier.removals.prune(&copy, since).await? => None,
-                _ => Some(names),
-            })
-        };
-        let pruned: Vec<_> =
-            stream::iter(folders).map(prune).buffer_unordered(MAX_FOLDERS).boxed().try_collect().await?;
-        let kept = in_use.len() + pruned.iter().filter(|names| names.is_none()).count();
-        let names: Vec<_> = pruned.into_iter().flatten().flatten().collect();
-        tier.archive.delete(&names).await?;
-        Ok((names, kept as u64))
+/// Gives up the named copies. Returns their objects, and the number of those that stay because the cluster has their session, or it is idle.
+async fn prune_copies(operator: &Operator, ids: &[CopyId], delete_idle: bool) -> Result<(Vec<ObjectName>, u64)> {
+    let mut folders = BTreeMap::<Scope, BTreeSet<u64>>::new();
+    ids.iter().for_each(|id| folders.entry(id.scope()).or_default().extend([id.uid]));
+    let prune = |(folder, uids)| async move { operator.prune(folder, &uids, delete_idle).await };
+    let pruned: Vec<_> = stream::iter(folders).map(prune).buffer_unordered(MAX_FOLDERS).boxed().try_collect().await?;
+    let kept = pruned.iter().map(|(_, kept)| kept).sum();
+    // A long run must not fail because a client has brought back one of its sessions.
+    if let ([id], 1) = (ids, kept) {
+        let message = "the cluster has this session, or it is idle: `kvkeepctl session delete` deletes it there and in the archive";
+        return Err(Error::new(ErrorKind::Conflict, message).with("copy_id", id));
     }
+    Ok((pruned.into_iter().flat_map(|(names, _)| names).collect(), kept))
 }
 
-/// Returns whether a copy may be all that is left of an idle session. Only the mark can tell, because a cluster that was rebuilt or
-/// restored from a backup remembers neither the departure nor the namespace.
-fn is_idle(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -> bool {
-    let id = copy.last.name.copy;
-    let has_idle_sessions = group.stored().has_idle_sessions();
-    (has_idle_sessions || tier.archive.idle_mark.is_seen())
-        && in_cluster(group, tier, copy).is_none()
-        && tier.archive.inventory().newest_copy(id.scope()).is_some_and(|newest| newest.last.name.copy == id)
-}
-
-/// Returns the name of the session with the id of a copy, and that session, if the cluster has it.
-fn in_cluster(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -> Option<(SessionName, Arc<Session>)> {
-    let name = SessionName {
-        namespace: tier.archive.namespace_id(copy.last.name.copy.namespace)?,
-        id: copy.session.id.clone(),
-    };
-    let stored = group.stored().get(&name).cloned()?;
-    Some((name, stored))
-}
-
-/// Returns the value for `ArchivedSessionInfo::state`. Blocks.
-fn state_of(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -> &'static str {
-    let id = copy.last.name.copy;
-    let Some((name, stored)) = in_cluster(group, tier, copy) else { return "only_archived" };
-    match tier.view.better_copy(&name).filter(|(_, better)| better.last.name.copy == id) {
-        Some((BetterCopy::Needed, _)) => "needed",
-        Some((BetterCopy::Ahead, _)) => "ahead",
-        None if stored.uid != id.uid => "replaced",
-        None if copy.session.is_state_of(&stored) => "current",
-        None => "outdated",
-    }
-}
-
-fn copy_to_proto(group: &SessionGroup, tier: &ArchiveTier, copy: &SessionCopy) -> v1::ArchivedSessionInfo {
+/// Blocks.
+fn copy_to_proto(ports: &Ports, copy: &SessionCopy, has_idle_sessions: bool) -> v1::ArchivedSessionInfo {
     let (session, last, namespace) = (&copy.session, copy.last.name, &copy.last.description.namespace);
+    let (own, objects) = (in_cluster(ports, copy), copy.objects());
+    let is_newest = || {
+        ports
+            .archive
+            .inventory()
+            .newest_copy(last.copy.scope())
+            .is_some_and(|newest| newest.last.name.copy == last.copy)
+    };
+    let state = match CopyState::of(ports, copy) {
+        CopyState::Current => "current",
+        CopyState::Outdated => "outdated",
+        CopyState::OnlyArchived => "only_archived",
+        CopyState::Needed => "needed",
+        CopyState::Ahead => "ahead",
+        CopyState::Replaced => "replaced",
+    };
     v1::ArchivedSessionInfo {
         copy_id: last.copy.to_string(),
         tenant: namespace.tenant.clone(),
         namespace: namespace.name.clone(),
         session_id: session.id.to_string(),
-        state: state_of(group, tier, copy).into(),
+        state: state.into(),
         damaged: copy.is_damaged(),
         durability: convert::durability_to_proto(session.durability),
         blocks: copy.blocks(),
         missing_blocks: session.blocks.saturating_sub(copy.blocks()),
         tokens: session.tokens,
-        bytes: copy.links.iter().map(|link| link.object.name.bytes).sum(),
-        objects: copy.links.len() as u64,
+        bytes: objects.iter().map(|object| object.name.bytes).sum(),
+        objects: objects.len() as u64,
         changed_unix_ms: session.changed_ms,
         archived_unix_ms: last.written_ms,
-        idle: is_idle(group, tier, copy),
-        blocks_left: in_cluster(group, tier, copy)
-            .is_some_and(|(_, own)| own.uid == last.copy.uid && own.residence.blocks_left),
+        idle: has_idle_sessions && own.is_none() && is_newest(),
+        blocks_left: own.is_some_and(|(_, own)| own.uid == last.copy.uid && own.residence.blocks_left),
     }
 }
 

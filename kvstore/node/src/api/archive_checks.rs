@@ -27,10 +27,31 @@ impl Api {
         if let Some(after) = request.page_token.strip_prefix(VERIFY) {
             return verify_objects(tier, after, until).await;
         }
-        let (after, since) = (page_token(&request.page_token)?, self.sessions.group.stored().last_departure());
+        let (after, census) = (page_token(&request.page_token)?, &tier.lifecycle.census);
         let page = continued(until, tier.read_page(None, after, PAGE_OBJECTS, until)).await?;
+        let (lost, is_last) =
+            (continued(until, tier.lifecycle.scan.find_lost(&page, after)).await?, page.next.is_none());
+        if is_last {
+            continued(until, census.count()).await?;
+        }
         self.sessions.group.consensus().barrier().await?;
-        self.walk_archive(move |_, tier| check_page(tier, &page, since, request.verify)).await
+        let mut reply = self.walk_archive(move |_, tier| check_page(tier, &page, request.verify)).await?;
+        for (folder, why) in lost.into_iter().map(|(folder, why)| (folder.to_string(), why)) {
+            if !reply.problems.iter().any(|problem| problem.path.starts_with(&folder)) {
+                add_damage(&mut reply, &folder, why);
+            }
+        }
+        if let (true, vanished @ 1..) = (is_last, census.vanished()) {
+            reply.damaged += vanished;
+            add_problem(
+                &mut reply,
+                &"left",
+                format!(
+                    "{vanished} idle sessions have vanished with their receipts: check the bucket's lifecycle rules"
+                ),
+            );
+        }
+        Ok(reply)
     }
 }
 
@@ -54,7 +75,7 @@ async fn verify_objects(tier: &ArchiveTier, after: &str, until: Instant) -> Resu
             Ok(()) => reply.verified_bytes += object.name.bytes,
             Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::Unavailable) => {
                 if error.kind() == ErrorKind::Corrupt {
-                    tier.loads.note_damage(&object, &error);
+                    tier.archive.set_damaged(&object, &error);
                 }
                 add_damage(&mut reply, &object.name, error);
             }
@@ -73,11 +94,16 @@ async fn verify_objects(tier: &ArchiveTier, after: &str, until: Instant) -> Resu
 }
 
 /// Finds unreadable, missing and orphaned objects. `will_verify`: later pages report the damaged ones. Blocks.
-fn check_page(tier: &ArchiveTier, page: &ArchivePage, since: u64, will_verify: bool) -> v1::CheckArchiveReply {
-    let unneeded = |since_ms| tier.deletions.unneeded_objects(&page.folders, since, since_ms);
+fn check_page(tier: &ArchiveTier, page: &ArchivePage, will_verify: bool) -> v1::CheckArchiveReply {
+    let unneeded = |for_ms| {
+        page.folders.iter().flat_map(|folder| tier.lifecycle.upkeep.unneeded(*folder, for_ms)).collect::<Vec<_>>()
+    };
     // The leader has had much time to delete these, unless it must scan the archive.
-    let orphans =
-        if tier.scan.progress().is_none() { unneeded(2 * tier.archive.config.grace_ms()) } else { Vec::new() };
+    let orphans = if tier.lifecycle.scan.progress().is_none() && tier.lifecycle.ownership.is_owner() {
+        unneeded(3 * tier.archive.config.grace_ms())
+    } else {
+        Vec::new()
+    };
     let (expiring, inventory) = (unneeded(0).len().saturating_sub(orphans.len()), tier.archive.inventory());
     let mut reply = v1::CheckArchiveReply {
         objects: inventory.totals_of(&page.folders).objects,

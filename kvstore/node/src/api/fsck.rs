@@ -17,8 +17,18 @@ impl Api {
         let check = async move {
             let index = api.blocks.check_index().await;
             let reply = api.sessions.checks.fsck(request.collect_garbage).await?;
+            let lost_archived_sessions = match &api.archive {
+                Some(tier) => tier.lifecycle.scan.count_lost().await,
+                None => 0,
+            };
             let problems = api.session_health(false).await.problems();
-            Ok(v1::FsckReply { nvme_parts: index.copies, unindexed_parts: index.missing, problems, ..reply })
+            Ok(v1::FsckReply {
+                nvme_parts: index.copies,
+                unindexed_parts: index.missing,
+                problems,
+                lost_archived_sessions,
+                ..reply
+            })
         };
         let (check_id, mut result) = match request.check_id {
             0 => self.fsck_runs.begin(check)?,

@@ -5,19 +5,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use kvkeep_archive::{NameHash, Scope};
-use kvkeep_cluster::sessions::idle::{MAX_LOOKUPS, keeps_moving};
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::{SessionId, SessionName, needs_archived_blocks};
+use kvkeep_core::session::{Declared, Session, SessionId, SessionName};
 use kvkeep_core::{Error, ErrorKind, NamespaceId, Result};
+use kvkeep_lifecycle::{Intent, Lifecycle, Needed, branches, is_shared};
 use kvkeep_proto::v1;
 use kvkeep_store::BlockStore;
 use kvkeep_wire::convert;
 
 use super::{ApiCall, continued, unknown_page};
-use crate::archive::{ArchiveTier, Needed, is_shared};
+use crate::archive::ArchiveTier;
 use crate::config::Config;
+use crate::sessions::Sessions;
 use crate::sessions::group::SessionFilter;
-use crate::sessions::{Sessions, branches};
 
 /// Where a list of sessions continues.
 pub(super) enum ListCursor {
@@ -124,7 +124,7 @@ impl IdleSessions {
         &self,
         call: &ApiCall,
         name: &SessionName,
-        needed: Needed,
+        needs: (Intent, Needed),
         step: impl Fn() -> F,
     ) -> Result<T> {
         let Some(tier) = &self.archive else {
@@ -132,66 +132,49 @@ impl IdleSessions {
             return step().await;
         };
         self.blocks.views.get(call.caller.tenant, name.namespace)?;
-        tier.departures.note_use(name);
-        for _ in 0..MAX_LOOKUPS {
-            let error = match step().await {
-                Err(error) if error.kind() == ErrorKind::UnknownSession || needs_archived_blocks(&error) => error,
-                result => return result,
-            };
-            let arrival = tier.returns.bring_back(call.caller, name, needed, call.deadline).await?;
-            if arrival.session.is_none() && error.kind() == ErrorKind::UnknownSession {
-                return Err(error);
-            }
-        }
-        Err(keeps_moving(name))
+        tier.lifecycle.departures.note_use(name);
+        tier.lifecycle.calls.with_session(name, needs, call.deadline.into_std(), step).await
     }
 
-    /// Brings back and repairs what an open needs. Otherwise an empty session would take the place of an idle one. Returns the last
-    /// departure before that, and whether the parent exists.
+    /// Brings back and repairs what an open needs. `is_unused`: the client has just drawn the id at random, so the archive cannot have it.
+    /// Returns the last departure before that, and whether the parent exists.
     pub(super) async fn prepare_open(
         &self,
         call: &ApiCall,
         name: &SessionName,
         parent: Option<&SessionId>,
-        ttl_ms: u64,
+        declared: &Declared,
+        is_unused: bool,
     ) -> Result<(u64, bool)> {
-        let since = self.sessions.group.stored().last_departure();
-        let Some(tier) = &self.archive else {
+        let mut since = self.sessions.group.stored().last_departure();
+        let Some(Lifecycle { calls, departures, ports, .. }) = self.archive.as_ref().map(|tier| &*tier.lifecycle)
+        else {
             return self.check_without_archive(call, name).await.map(|()| (since, false));
         };
-        let (since, _) = self.prepare_one(tier, call, name, ttl_ms).await?;
-        let Some(parent) = parent else { return Ok((since, false)) };
-        let parent = SessionName { namespace: name.namespace, id: parent.clone() };
-        Ok((since, self.prepare_one(tier, call, &parent, 0).await?.1))
-    }
-
-    async fn prepare_one(
-        &self,
-        tier: &ArchiveTier,
-        call: &ApiCall,
-        name: &SessionName,
-        ttl_ms: u64,
-    ) -> Result<(u64, bool)> {
-        // The state machine refuses the open if this state is outdated.
-        let (mut session, mut since) = {
-            let table = self.sessions.group.stored();
-            (table.get(name).cloned(), table.last_departure())
-        };
-        if session.as_ref().is_none_or(|session| session.residence.blocks_left) {
-            let arrival = tier.returns.bring_back(call.caller, name, Needed::Blocks, call.deadline).await?;
-            (session, since) = (arrival.session, arrival.since);
-        }
-        let Some(session) = session else { return Ok((since, false)) };
         self.blocks.views.of_client(call.caller.tenant, name.namespace)?;
-        tier.departures.note_use(name);
-        if let Some(repair) = tier.returns.repair_if_better(name).await? {
-            repair.wait_for(&name.id, call.deadline).await?;
+        let (deadline, changes_ttl) =
+            (call.deadline.into_std(), |session: &Session| ![0, session.ttl_ms].contains(&declared.ttl_ms));
+        let changes = |session: &Session| {
+            !session.open
+                || changes_ttl(session)
+                || ![0, session.priority].contains(&declared.priority)
+                || !(declared.attributes.is_empty() || declared.attributes == session.attributes)
+        };
+        departures.note_use(name);
+        calls.admit(name, Intent::Read, deadline).await?;
+        if !is_unused || ports.stored(name).is_some() {
+            let arrival = Box::pin(calls.prepare_open(name, changes, deadline)).await?;
+            since = arrival.since;
+            // Its branches get its new time to live.
+            if arrival.session.as_deref().is_some_and(changes_ttl) {
+                Box::pin(calls.bring_back_branches(name, Intent::Change, deadline)).await?;
+            }
         }
-        // Its branches get its new time to live.
-        if ttl_ms != 0 && ttl_ms != session.ttl_ms && !session.residence.idle_branches.is_empty() {
-            tier.returns.bring_back_branches(call.caller, name, call.deadline).await?;
-        }
-        Ok((since, true))
+        let Some(parent) = parent.map(|id| SessionName { namespace: name.namespace, id: id.clone() }) else {
+            return Ok((since, false));
+        };
+        departures.note_use(&parent);
+        Ok((since, Box::pin(calls.prepare_open(&parent, |_| false, deadline)).await?.session.is_some()))
     }
 
     /// Brings back the branches whose ids have this prefix. Returns `false` if it is not the prefix of a session's branches.
@@ -209,7 +192,7 @@ impl IdleSessions {
             let Some(tier) = &self.archive else { break };
             let is_here = self.sessions.group.get(&name).await?.is_some();
             if is_here || self.sessions.group.stored().has_idle_sessions() {
-                tier.returns.bring_back_branches(call.caller, &name, call.deadline).await?;
+                tier.lifecycle.calls.bring_back_branches(&name, Intent::Read, call.deadline.into_std()).await?;
             }
         }
         Ok(is_prefix)
@@ -226,11 +209,12 @@ impl IdleSessions {
         let (Some(tier), [namespace, others @ ..]) = (&self.archive, namespaces) else {
             return Ok((Vec::new(), ListCursor::Active(None)));
         };
-        let hash = tier.view.namespace_hash(namespace);
+        let Lifecycle { ports, ownership, .. } = &*tier.lifecycle;
+        let hash = ports.folder_of(namespace).namespace;
         let after = Some(Scope { namespace: hash, session: Some(after) });
         let page = continued(call.deadline, tier.read_page(Some(hash), after, filter.most, call.deadline)).await?;
         self.sessions.group.consensus().barrier().await?;
-        let (now_ms, current) = (self.blocks.clock.steady_unix_ms(), tier.view.current_blocks(namespace));
+        let (now_ms, current) = (self.blocks.clock.steady_unix_ms(), ports.current_blocks(namespace));
         let info = |folder: &Scope| {
             let copy = tier.archive.inventory().newest_copy(*folder)?;
             let (s, name) = (&copy.session, SessionName { namespace: namespace.id, id: copy.session.id.clone() });
@@ -239,7 +223,7 @@ impl IdleSessions {
                 self.sessions.group.stored().get(&name).is_some_and(|here| here.residence.returned_ms <= began_ms);
             let is_wanted =
                 s.id.as_str().starts_with(&filter.id_prefix) && filter.selects(s.durability, s.open, &s.attributes);
-            if !is_wanted || was_listed || tier.view.has_expired(s, 0) || tier.view.has_tombstone(*folder) {
+            if !is_wanted || was_listed || ownership.has_expired(s) || ports.has_tombstone(*folder) {
                 return None;
             }
             let (parent_id, parent_blocks) = s.parent.as_ref().map_or(("", 0), |(id, blocks)| (id.as_str(), *blocks));

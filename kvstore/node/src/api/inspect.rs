@@ -124,8 +124,9 @@ impl Api {
         }
         warnings.extend(self.clients.reload_failures.warnings());
         warnings.extend(self.telemetry.planning_warnings());
-        warnings
-            .extend(self.archive.iter().flat_map(|tier| tier.problems()).map(|problem| format!("archive: {problem}")));
+        warnings.extend(
+            self.archive.iter().flat_map(|tier| tier.lifecycle.problems()).map(|problem| format!("archive: {problem}")),
+        );
         warnings.extend(self.idle.forgotten_archive().map(str::to_owned));
         let refusals = self.cluster.as_ref().map(|cluster| cluster.connections.refusals()).unwrap_or_default();
         let refused = refusals.iter().map(|r| format!("cluster: no connection to node {}: {}", r.node, r.reason));
@@ -162,7 +163,7 @@ impl Api {
 
     /// Returns the problems of the sessions. `may_reuse`: the count of a large store may be some seconds old.
     pub(super) async fn session_health(&self, may_reuse: bool) -> SessionHealth {
-        let of_archive = self.archive.as_ref().map(|tier| tier.view.session_problems()).unwrap_or_default();
+        let of_archive = self.archive.as_ref().map(|tier| tier.session_problems()).unwrap_or_default();
         self.sessions.checks.health(may_reuse, of_archive).await
     }
 

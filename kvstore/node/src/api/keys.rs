@@ -2,21 +2,14 @@
 
 use std::collections::BTreeSet;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use kvkeep_archive::{ArchivePage, MasterKeyCounts, PageRequest, Scope, Urgency};
+use kvkeep_archive::{MasterKeyCounts, Scope};
 use kvkeep_core::{Error, ErrorKind, Result};
 use kvkeep_proto::v1;
 use kvkeep_store::namespaces::SYSTEM_PREFIX;
 use tokio::time::Instant;
 
 use super::{Api, ApiCall, continued};
-use crate::archive::ArchiveTier;
 use crate::catalogue::keys::NodeKeys;
-
-/// Number of keys and objects of a namespace that are read to find its tenant.
-const SAMPLED_OBJECTS: usize = 32;
-/// Maximum number of namespaces that are read at the same time.
-const MAX_SAMPLES: usize = 16;
 
 impl Api {
     fn keys(&self) -> Result<&NodeKeys> {
@@ -32,6 +25,9 @@ impl Api {
         // The reply must arrive before the deadline of the call, also on a busy machine.
         let (now, end) = (Instant::now(), self.end_of_wait(call, request.wait_ms));
         let until = now + end.duration_since(now) / 2;
+        if let Some(tier) = self.archive.as_ref().filter(|_| request.rotate) {
+            tier.lifecycle.ownership.wait(end.into_std()).await?;
+        }
         let MasterKeyCounts { wrapped: in_archive, refused } =
             keys.count(&self.blocks, self.archive.as_ref().map(|tier| &tier.archive), request.rotate, until).await?;
         if let Some((count, cause)) = refused {
@@ -71,9 +67,12 @@ impl Api {
         if let Some(tier) = &self.archive {
             let advice =
                 "the namespaces of the cluster are removed. Repeat the command for those that only the archive has";
-            let sampling = continued(self.end_of_wait(call, request.wait_ms), sample_namespaces(tier));
+            let until = self.end_of_wait(call, request.wait_ms);
+            let sampling = continued(until, tier.lifecycle.survey.sample_namespaces());
             let mut pages = sampling.await.map_err(|error| error.with("next_step", advice))?;
-            tier.deletions
+            tier.lifecycle.ownership.wait(until.into_std()).await?;
+            tier.lifecycle
+                .scan
                 .delete_unused_keys(pages.iter_mut().flat_map(|page| std::mem::take(&mut page.only_keys)).collect())
                 .await?;
             let folders: BTreeSet<Scope> = {
@@ -85,7 +84,7 @@ impl Api {
                     .collect()
             };
             for folder in folders {
-                tier.view.add_tombstone(folder).await?;
+                tier.lifecycle.deletions.delete_namespace(folder, until.into_std()).await?;
                 namespaces += 1;
             }
             // Objects that this node cannot read may belong to the tenant, too.
@@ -97,20 +96,4 @@ impl Api {
         }
         Ok(v1::DeleteKeysReply { namespaces })
     }
-}
-
-/// Reads the first objects of each namespace that only the archive has, because they name its tenant.
-async fn sample_namespaces(tier: &ArchiveTier) -> Result<Vec<ArchivePage>> {
-    tier.view.follow_namespaces();
-    let mut namespaces = tier.archive.bucket.namespaces().await?;
-    namespaces.retain(|hash| {
-        tier.archive.namespace_id(*hash).is_none()
-            && !tier.archive.is_deleted(Scope { namespace: *hash, session: None })
-    });
-    let sample = |hash| {
-        let request =
-            PageRequest { namespace: Some(hash), after: None, objects: SAMPLED_OBJECTS, urgency: Urgency::Client };
-        tier.archive.read_page(request)
-    };
-    stream::iter(namespaces).map(sample).buffer_unordered(MAX_SAMPLES).boxed().try_collect().await
 }

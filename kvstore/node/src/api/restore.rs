@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use kvkeep_cluster::sessions::idle::{MAX_LOOKUPS, keeps_moving};
 use kvkeep_core::session::SessionName;
 use kvkeep_core::{Error, ErrorKind, MissReason, Result};
+use kvkeep_lifecycle::{Intent, MAX_LOOKUPS, Needed, RunningRestore, keeps_moving};
 use kvkeep_proto::v1;
 use kvkeep_store::lookup::Lookup;
 use kvkeep_wire::convert;
 
 use super::sessions::named;
 use super::{Api, ApiCall};
-use crate::archive::{Needed, RunningRestore};
 use crate::read::WantedSession;
 use crate::read::local::{DramLoad, MAX_RUNS, PROGRESS_EVERY, ProgressSender, Stop, missing_run, missing_runs};
 use crate::tasks::cut_short;
@@ -33,10 +32,12 @@ impl Api {
             Ok(lost_blocks) => lost_blocks,
             Err(so_far) => return Ok(v1::RestoreProgress { weights_current: true, late: true, done: true, ..so_far }),
         };
-        let (namespace, session) =
-            self.idle.with_session(call, &name, Needed::Blocks, || self.sessions.session(caller, &name)).await?;
+        let (namespace, session) = self
+            .idle
+            .with_session(call, &name, (Intent::Read, Needed::Blocks), || self.sessions.session(caller, &name))
+            .await?;
         if let Some(tier) = &self.archive {
-            tier.returns.find_blocks(&name, &session).await;
+            tier.find_blocks(&name, &session).await;
         }
         if session.priority != 0 {
             self.sessions.hints.apply_priority(&name, &session, 0).await;
@@ -103,8 +104,8 @@ impl Api {
         Ok(reply)
     }
 
-    /// Brings back a session or its blocks from the archive, and repairs it if its archived copy is better. Returns the number of blocks that
-    /// a repair has given up, or else the progress at the deadline.
+    /// Brings back a session or its blocks from the archive, and repairs it if it is damaged. Returns the number of lost blocks that the
+    /// settings keep out of the archive, or else the progress at the deadline.
     async fn bring_back_whole(
         &self,
         call: &ApiCall,
@@ -112,8 +113,11 @@ impl Api {
         progress: &ProgressSender,
     ) -> Result<Result<u64, v1::RestoreProgress>> {
         let Some(tier) = &self.archive else { return Ok(Ok(0)) };
+        self.blocks.views.of_client(call.caller.tenant, name.namespace)?;
+        let (calls, deadline) = (&tier.lifecycle.calls, call.deadline.into_std());
+        calls.admit(name, Intent::Read, deadline).await?;
         for _ in 0..MAX_LOOKUPS {
-            match tier.returns.begin(call.caller, name, Needed::Blocks, call.deadline).await? {
+            match calls.begin_return(name, Needed::Blocks, deadline).await? {
                 Err(running) => match follow(call, &running, progress).await? {
                     Some(so_far) => return Ok(Err(so_far)),
                     None => continue,
@@ -125,7 +129,7 @@ impl Api {
                 }
                 Ok(_) => {}
             }
-            let Some(repair) = tier.returns.repair_if_better(name).await? else { return Ok(Ok(0)) };
+            let Some(repair) = calls.repair_if_damaged(name).await? else { return Ok(Ok(0)) };
             return Ok(follow(call, &repair, progress).await?.map_or_else(|| Ok(repair.lost().blocks), Err));
         }
         Err(keeps_moving(name))
@@ -140,7 +144,7 @@ async fn follow(
 ) -> Result<Option<v1::RestoreProgress>> {
     let report =
         || v1::RestoreProgress { blocks: restore.blocks(), total_blocks: restore.total_blocks, ..Default::default() };
-    while !restore.wait(call.deadline.min(tokio::time::Instant::now() + PROGRESS_EVERY)).await? {
+    while !restore.wait(call.deadline.min(tokio::time::Instant::now() + PROGRESS_EVERY).into_std()).await? {
         if tokio::time::Instant::now() >= call.deadline {
             return Ok(Some(report()));
         }

@@ -109,6 +109,8 @@ roles! {
         RestoreArchived: RestoreArchivedRequest => |m, _| Some(format!("archive {}", m.copy_id)),
         PruneArchive: PruneArchiveRequest => |m, _| Some(format!("archive orphans {}", m.copy_ids.join(" "))),
         CheckArchive: CheckArchiveRequest,
+        AcceptLoss: AcceptLossRequest => |m, _| Some(format!("archive losses {}", m.session_id)),
+        TakeOverArchive: TakeOverArchiveRequest => |_, _| Some("archive".into()),
         MasterKeys: MasterKeysRequest => |m, _| m.rotate.then(|| "rotation".to_owned()),
         DeleteKeys: DeleteKeysRequest => |m, _| Some(format!("tenant {}", m.tenant)),
     }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_archive::NameHash;
-use kvkeep_cluster::sessions::idle::{MAX_LOOKUPS, keeps_moving};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::text::{AppendedTokens, Content};
 use kvkeep_core::session::{
@@ -12,13 +11,13 @@ use kvkeep_core::session::{
 };
 use kvkeep_core::types::Hint;
 use kvkeep_core::{Error, ErrorKind, Handle, RequestInfo, Result, Tier};
+use kvkeep_lifecycle::{Intent, MAX_LOOKUPS, Needed, WantedSpace, is_shared, keeps_moving};
 use kvkeep_proto::v1;
 use kvkeep_store::{Caller, SLICE_KEYS};
 use kvkeep_wire::convert;
 
 use super::idle_sessions::{ListCursor, SessionPageToken};
 use super::{Api, ApiCall, check_keys, finish, page_size};
-use crate::archive::{Needed, WantedSpace, is_shared};
 use crate::sessions::group::SessionFilter;
 use crate::sessions::private::private_namespace;
 use crate::sessions::{AppendRequest, is_private};
@@ -69,7 +68,7 @@ impl Api {
         }
         let mut opens = 1;
         loop {
-            let created = self.open(call, handle, &name, &declared, &from).await?;
+            let created = self.open(call, handle, &name, &declared, &from, request.unused_id).await?;
             match self.session_info(call, &name).await {
                 // Another client has deleted the session in between.
                 Err(error) if error.kind() == ErrorKind::UnknownSession && opens < MAX_OPENS => opens += 1,
@@ -107,10 +106,13 @@ impl Api {
         name: &SessionName,
         declared: &Declared,
         from: &Option<(SessionId, Option<u64>)>,
+        is_unused: bool,
     ) -> Result<bool> {
         for _ in 0..MAX_LOOKUPS {
-            let (since, has_parent) =
-                self.idle.prepare_open(call, name, from.as_ref().map(|(parent, _)| parent), declared.ttl_ms).await?;
+            let (since, has_parent) = self
+                .idle
+                .prepare_open(call, name, from.as_ref().map(|(parent, _)| parent), declared, is_unused)
+                .await?;
             match self
                 .sessions
                 .open_session(call.caller, handle, name.id.clone(), declared.clone(), from.clone(), since)
@@ -154,15 +156,24 @@ impl Api {
             self.idle.check_without_archive(call, &append.name).await?;
             return attempt(append).await;
         };
-        let attempts = || self.idle.with_session(call, &append.name, Needed::Blocks, || attempt(append.clone()));
+        let attempts =
+            || self.idle.with_session(call, &append.name, (Intent::Change, Needed::Blocks), || attempt(append.clone()));
         match attempts().await {
             Err(error) if error.kind() == ErrorKind::Full => {
                 let (tenant, name) = (call.caller.tenant, append.name.clone());
                 let digests = self.blocks.digests(call.caller, handle, append.keys.iter().map(|key| &key[..]));
-                let bytes =
-                    digests.iter().flat_map(|digest| self.blocks.located(digest)).map(|part| u64::from(part.len)).sum();
+                let bytes = digests
+                    .iter()
+                    .flat_map(|digest| self.blocks.located(digest))
+                    .map(|part| u64::from(part.len))
+                    .chain(append.tokens.iter().map(|tokens| 4 * tokens.ids.len() as u64))
+                    .sum();
                 let wanted = WantedSpace { tenant, name, bytes, was_refused: true };
-                if tier.departures.make_space(wanted, call.deadline).await { attempts().await } else { Err(error) }
+                if tier.lifecycle.departures.make_space(wanted, call.deadline.into_std()).await {
+                    attempts().await
+                } else {
+                    Err(error)
+                }
             }
             result => result,
         }
@@ -175,7 +186,7 @@ impl Api {
         if let Some(tier) =
             self.archive.as_ref().filter(|_| session.residence.is_archived || session.residence.blocks_left)
         {
-            tier.returns.find_blocks(&name, &session).await;
+            tier.find_blocks(&name, &session).await;
         }
         Ok(v1::GetSessionReply { session: Some(self.session_to_proto(&name, &session)) })
     }
@@ -239,7 +250,7 @@ impl Api {
         let (_, name) = named(request.name)?;
         let (namespace, session) = self.record(call, &name).await?;
         if let Some(tier) = &self.archive {
-            tier.returns.find_blocks(&name, &session).await;
+            tier.find_blocks(&name, &session).await;
         }
         let _turn = self.list_turns.acquire().await;
         let handle = session.handle(namespace.id);
@@ -251,7 +262,7 @@ impl Api {
             let keys = self.blocks.keys_of(slice).await;
             let is_current = handle == namespace.handle();
             blocks.extend(slice.iter().zip(keys).map(|((d, _), key)| {
-                let is_archived = || self.archive.as_ref().is_some_and(|tier| tier.view.has_block(handle, d));
+                let is_archived = || self.archive.as_ref().is_some_and(|tier| tier.archive.has_block(handle, d));
                 self.sessions.manifest_block(d, key, is_current, is_archived)
             }));
         }
@@ -272,7 +283,7 @@ impl Api {
         let (handle, parent) = named(request.from)?;
         let name = SessionName { namespace: handle.namespace, id: SessionId::new(&request.session_id)? };
         let from = Some((parent.id, (!request.whole).then_some(request.at_block)));
-        let created = self.open(call, handle, &name, &Declared::default(), &from).await?;
+        let created = self.open(call, handle, &name, &Declared::default(), &from, false).await?;
         Ok(v1::ForkSessionReply { session: self.session_info(call, &name).await?, created })
     }
 
@@ -288,11 +299,15 @@ impl Api {
         let tokens = if request.keep_tokens { u64::MAX } else { request.blocks.saturating_mul(tokens_per_block) };
         let cut = SessionCut { blocks: Some(request.blocks), tokens };
         if let Some(tier) = &self.archive {
-            tier.view.before_truncation(&name, cut).await?;
+            tier.lifecycle.calls.before_truncation(&name, cut, call.deadline.into_std()).await?;
         }
         let truncate = SessionCommand::Truncate { name: name.clone(), weights_version: handle.weights_version, cut };
         let needed = if request.blocks == 0 { Needed::Record } else { Needed::Blocks };
-        self.idle.with_session(call, &name, needed, || self.sessions.change_with_pins(&name, truncate.clone())).await?;
+        self.idle
+            .with_session(call, &name, (Intent::Change, needed), || {
+                self.sessions.change_with_pins(&name, truncate.clone())
+            })
+            .await?;
         Ok(v1::TruncateSessionReply { session: self.session_info(call, &name).await? })
     }
 
@@ -322,7 +337,9 @@ impl Api {
         self.blocks.views.get(call.caller.tenant, name.namespace)?;
         let set = SessionCommand::Set { name: name.clone(), change: SessionChange::Pinned { tier, max_blocks } };
         let needed = if tier.is_some() { Needed::Blocks } else { Needed::Record };
-        self.idle.with_session(call, name, needed, || self.sessions.change_with_pins(name, set.clone())).await?;
+        self.idle
+            .with_session(call, name, (Intent::Change, needed), || self.sessions.change_with_pins(name, set.clone()))
+            .await?;
         self.session_info(call, name).await
     }
 
@@ -346,8 +363,10 @@ impl Api {
                 _ => {}
             }
             let Some(next) = convert::hint_from_proto(&hint) else { continue };
-            let session =
-                self.idle.with_session(call, &name, Needed::Record, || sessions.named_session(caller, &name)).await?;
+            let session = self
+                .idle
+                .with_session(call, &name, (Intent::Read, Needed::Record), || sessions.named_session(caller, &name))
+                .await?;
             // The policy compares the hint with the later requests of this engine.
             let client = session.client.unwrap_or(call.context.info.client);
             let info = RequestInfo { hint: Some(next), client, ..call.context.info };
@@ -384,7 +403,8 @@ impl Api {
         let (_, name) = named(request.name)?;
         self.idle.check_without_archive(call, &name).await?;
         if let Some(tier) = self.archive.as_ref().filter(|_| request.only_uid != 0 || request.superseded) {
-            tier.returns.bring_back(call.caller, &name, Needed::Record, call.deadline).await?;
+            self.blocks.views.of_client(call.caller.tenant, name.namespace)?;
+            tier.lifecycle.calls.bring_back(&name, Needed::Record, call.deadline.into_std()).await?;
         }
         let deleted = if request.only_uid != 0 {
             self.removals.undo_creation(call.caller, &name, request.only_uid).await?
@@ -392,7 +412,13 @@ impl Api {
             self.removals.delete_superseded(call.caller, &name).await?
         } else {
             let (removals, caller) = (Arc::clone(&self.removals), call.caller);
-            let deleting = async move { removals.delete_session(caller, &name).await };
+            let deleting = async move {
+                if request.erase {
+                    removals.erase_session(caller, &name).await
+                } else {
+                    removals.delete_session(caller, &name).await
+                }
+            };
             finish(call, "the deadline passed before the deletion; it may still be made", deleting).await??
         };
         Ok(v1::DeleteSessionReply { deleted })
@@ -405,12 +431,16 @@ impl Api {
 
     /// Returns a session and its namespace, even if it is idle.
     async fn record(&self, call: &ApiCall, name: &SessionName) -> Result<(Arc<NamespaceRecord>, Arc<Session>)> {
-        self.idle.with_session(call, name, Needed::Record, || self.sessions.session(call.caller, name)).await
+        self.idle
+            .with_session(call, name, (Intent::Read, Needed::Record), || self.sessions.session(call.caller, name))
+            .await
     }
 
     async fn set(&self, call: &ApiCall, name: &SessionName, change: SessionChange) -> Result<()> {
         self.idle
-            .with_session(call, name, Needed::Record, || self.sessions.set_session(call.caller, name, change))
+            .with_session(call, name, (Intent::Change, Needed::Record), || {
+                self.sessions.set_session(call.caller, name, change)
+            })
             .await
     }
 

@@ -12,10 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, stream};
-use kvkeep_archive::{
-    Archive, ArchivedBlock, ArchivedObject, BlockEntry, ObjectIndex, ObjectName, Scope, SessionCopy, Urgency,
-};
-use kvkeep_core::session::text::AppendedTokens;
+use kvkeep_archive::{Archive, ArchivedBlock, ArchivedObject, BlockEntry, ObjectIndex, ObjectName, Scope, Urgency};
 use kvkeep_core::{
     Digest, Durability, Error, ErrorKind, GroupId, Handle, Key, Lifetime, MissReason, PartId, PartMeta, PartStatus,
     RankId, Result, RetainedBy, Rule, TenantId, Tier,
@@ -29,7 +26,6 @@ use tokio::sync::{Semaphore, watch};
 
 use super::part_search::likeliest;
 use crate::tasks::cut_short;
-use crate::telemetry::counters::NodeCounters;
 
 /// Maximum number of loads that run or wait for their turn.
 const MAX_LOADS: usize = 1024;
@@ -78,9 +74,8 @@ type Load = watch::Receiver<LoadState>;
 
 /// Finds blocks in the archive, and loads them.
 pub(crate) struct Loads {
-    archive: Arc<Archive>,
+    pub(super) archive: Arc<Archive>,
     blocks: Arc<BlockStore>,
-    counters: Arc<NodeCounters>,
     running: Mutex<HashMap<(ObjectName, Handle), Load>>,
     turns: Semaphore,
     paused_until: Mutex<Option<Instant>>,
@@ -115,11 +110,10 @@ impl PartSearch {
 }
 
 impl Loads {
-    pub(super) fn new(archive: &Arc<Archive>, blocks: &Arc<BlockStore>, counters: &Arc<NodeCounters>) -> Arc<Self> {
+    pub(super) fn new(archive: &Arc<Archive>, blocks: &Arc<BlockStore>) -> Arc<Self> {
         Arc::new(Self {
             archive: Arc::clone(archive),
             blocks: Arc::clone(blocks),
-            counters: Arc::clone(counters),
             running: Mutex::default(),
             turns: Semaphore::new(archive.config.max_reads as usize),
             paused_until: Mutex::default(),
@@ -236,12 +230,7 @@ impl Loads {
         (own == 0 || !is_slower).then_some((end - own, bytes, load_us))
     }
 
-    /// Lists one folder for a call that can do without it, unless the archive is slow to answer. Returns whether it did.
-    pub(super) async fn list_early(&self, folder: Scope) -> bool {
-        self.within_timeout(self.archive.refresh(folder, Urgency::Client)).await
-    }
-
-    /// Adds the blocks of a folder to the index in the same time. Its objects can be known since before their namespace was registered.
+    /// Adds the blocks of a folder to the index, unless the archive is slow to answer. Its objects can be known since before their namespace was registered.
     pub(super) async fn index_early(&self, folder: Scope, needs_listing: bool) {
         let indexing = async {
             if needs_listing {
@@ -249,29 +238,10 @@ impl Loads {
             }
             self.archive.index_blocks(Some(folder)).await
         };
-        self.within_timeout(indexing).await;
-    }
-
-    async fn within_timeout<T>(&self, requests: impl Future<Output = Result<T>>) -> bool {
-        if self.is_paused() {
-            return false;
-        }
-        let timeout = Duration::from_millis(self.archive.config.get_timeout_ms.into());
-        let is_done = matches!(tokio::time::timeout(timeout, requests).await, Ok(Ok(_)));
-        if !is_done {
+        if !self.is_paused()
+            && !matches!(tokio::time::timeout(self.archive.config.get_timeout(), indexing).await, Ok(Ok(())))
+        {
             self.pause();
-        }
-        is_done
-    }
-
-    /// Reads the token ids of a copy. It has none if they are damaged.
-    pub(super) async fn archived_tokens(&self, copy: &SessionCopy) -> Result<Vec<AppendedTokens>> {
-        match self.archive.read_tokens(&copy.last).await {
-            Err(error) if error.kind() == ErrorKind::Corrupt => {
-                self.note_damage(&copy.last, &error);
-                Ok(Vec::new())
-            }
-            tokens => tokens,
         }
     }
 
@@ -311,8 +281,7 @@ impl Loads {
     }
 
     async fn wait_for_offset(&self, mut load: Load, offset: u32) -> Result<(), MissReason> {
-        let (timeout, arrived) =
-            (Duration::from_millis(self.archive.config.get_timeout_ms.into()), &self.archive.bucket.traffic.read_bytes);
+        let (timeout, arrived) = (self.archive.config.get_timeout(), &self.archive.bucket.traffic.read_bytes);
         loop {
             let before = arrived.load(Ordering::Relaxed);
             let waiting =
@@ -384,7 +353,7 @@ impl Loads {
             };
             let result = loads.blocks.stopping().run_until_cancelled(loading).await.unwrap_or_else(|| Err(cut_short()));
             match &result {
-                Err(error) if error.kind() == ErrorKind::Corrupt => loads.note_damage(&object, error),
+                Err(error) if error.kind() == ErrorKind::Corrupt => loads.archive.set_damaged(&object, error),
                 Err(error) if error.kind() == ErrorKind::Io => loads.pause(),
                 _ => {}
             }
@@ -392,15 +361,6 @@ impl Loads {
             state.send_modify(|state| state.result = Some(result));
         });
         load
-    }
-
-    /// Records that an object is damaged.
-    pub(crate) fn note_damage(&self, object: &ArchivedObject, error: &Error) {
-        if !object.is_damaged() {
-            tracing::error!(object = %object.name, %error, "an object in the archive is damaged, so its blocks are misses");
-            self.counters.archive_damaged_objects.one();
-            self.archive.set_damaged(object);
-        }
     }
 
     /// Reads an object, and stores the parts that this node does not have.

@@ -147,7 +147,7 @@ impl Config {
     }
 
     /// Returns name, value, minimum and maximum of each number that has both.
-    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 35] {
+    pub(crate) fn bounded(&self) -> [(&'static str, u32, u32, u32); 36] {
         let Self { listen, cluster, limits, .. } = self;
         [
             ("limits.max_chunk_bytes", limits.max_chunk_bytes, 4 << 10, 4 << 20),
@@ -178,6 +178,7 @@ impl Config {
             ("archive.requests_per_s", self.archive.requests_per_s, 10, 1_000_000),
             ("archive.list_interval_ms", self.archive.list_interval_ms, 100, 3_600_000),
             ("archive.get_timeout_ms", self.archive.get_timeout_ms, 10, 120_000),
+            ("archive.heartbeat_ms", self.archive.heartbeat_ms, 0, 60_000),
             ("archive.max_reads", self.archive.max_reads, 1, 256),
             ("archive.max_writes", self.archive.max_writes, 1, 256),
             ("archive.listed_objects", self.archive.listed_objects, 1, 1 << 26),

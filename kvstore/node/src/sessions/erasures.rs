@@ -20,10 +20,10 @@ use kvkeep_core::session::{Declared, SeenRuns, Session, SessionCommand, SessionI
 use kvkeep_core::{Digest, Durability, ErrorKind, Handle, Result, RetainedBy, TenantId};
 use kvkeep_store::{BlockStore, SLICE_KEYS};
 
-use super::branches;
 use super::group::SessionGroup;
 use super::token_blocks::{HAND_OVER_MS, part_of};
 use crate::tasks::spawn_walk;
+use kvkeep_lifecycle::branches;
 
 /// The id of an erasure continues with the unique numbers of the deleted session and of the erasure.
 const PREFIX: &str = "erased ";

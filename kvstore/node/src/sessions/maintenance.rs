@@ -5,26 +5,30 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use kvkeep_cluster::sessions::losses::report_missing;
 use kvkeep_core::Result;
-use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::session::{SessionCommand, SessionId, SessionName, SessionOutcome};
+use kvkeep_core::session::{SessionCommand, SessionName, SessionOutcome, SessionRevision};
+use kvkeep_lifecycle::OutdatedCopies;
 
-use super::{Sessions, outdated_copies};
+use super::Sessions;
 
 /// Maximum number of expired sessions that one command deletes.
 const EXPIRE_MOST: u32 = 256;
 /// Time between two searches for expired sessions and sessions that are due.
 const EXPIRE_EVERY: Duration = Duration::from_secs(1);
 
-/// Deletes what else belongs to a session that has expired. It gets its uid, if that is known.
-pub(crate) type OnExpired =
-    Box<dyn Fn(Arc<NamespaceRecord>, SessionId, Option<u64>) -> BoxFuture<'static, Result<()>> + Send + Sync>;
+/// What an expiry needs beyond the sessions.
+#[tonic::async_trait]
+pub(crate) trait SessionExpiry: Send + Sync {
+    /// Returns a time that has certainly passed, in milliseconds since 1970.
+    fn passed_ms(&self) -> u64;
+    /// Deletes what else belongs to a session that has expired. It gets its last revision, if that is known.
+    async fn expired(&self, name: &SessionName, revision: Option<SessionRevision>) -> Result<()>;
+}
 
 impl Sessions {
     /// Does the background work until the node stops.
-    pub(super) async fn maintain_sessions(self: Arc<Self>, on_expired: OnExpired) {
+    pub(super) async fn maintain_sessions(self: Arc<Self>, expiry: Arc<dyn SessionExpiry>) {
         if let Err(error) = self.apply_pins_and_priorities().await {
             tracing::warn!(%error, "cannot read the sessions: pins and priorities have no effect until the session changes");
         }
@@ -38,7 +42,7 @@ impl Sessions {
                 () = tokio::time::sleep(EXPIRE_EVERY) => {}
             }
             self.hints.prefetch_due().await;
-            if let Err(error) = self.expire_sessions(&on_expired).await {
+            if let Err(error) = self.expire_sessions(&*expiry).await {
                 tracing::warn!(%error, "cannot delete expired sessions");
             }
             if tokio::time::Instant::now() >= next_gc {
@@ -75,28 +79,30 @@ impl Sessions {
         }
     }
 
-    /// Keeps outdated copies of the sessions that expire next from returning, and records their erasure. Returns their uids.
-    async fn before_expiry(&self, due_ms: u64) -> Result<HashMap<SessionName, u64>> {
+    /// Keeps outdated copies of the sessions that expire next from returning, and records their erasure. Returns their revisions.
+    async fn before_expiry(&self, due_ms: u64) -> Result<HashMap<SessionName, SessionRevision>> {
         let due: Vec<_> = {
             let table = self.group.stored();
             let due = table.due(due_ms).take(EXPIRE_MOST as usize).filter(|(name, _)| name.id.as_internal().is_none());
             due.map(|(name, session)| (name.clone(), Arc::clone(session))).collect()
         };
         let changed = due.iter().filter(|(_, session)| self.has_archive && !session.residence.is_archived);
-        let records = changed.map(|(name, session)| outdated_copies::record(&self.group, name.namespace, session));
+        let records = changed.map(|(name, session)| async {
+            self.group.change(&OutdatedCopies::command(name.namespace, session, rand::random::<u64>().max(1))).await
+        });
         if let Err(error) = futures_util::future::try_join_all(records).await {
             tracing::debug!(%error, "an outdated copy of an expired session can return until it is deleted");
         }
         let erasures = due.iter().map(|(name, session)| self.erasures.record_session(name, session));
         futures_util::future::try_join_all(erasures).await?;
-        Ok(due.into_iter().map(|(name, session)| (name, session.uid)).collect())
+        Ok(due.into_iter().map(|(name, session)| (name, session.revision())).collect())
     }
 
     /// Deletes expired sessions, if this node leads the group.
-    async fn expire_sessions(&self, on_expired: &OnExpired) -> Result<()> {
-        let due_ms = self.blocks.clock.trusted_unix_ms();
+    async fn expire_sessions(&self, expiry: &dyn SessionExpiry) -> Result<()> {
+        let due_ms = expiry.passed_ms();
         while self.group.led().is_some_and(|sessions| sessions.any_due(due_ms)) {
-            let uids = self.before_expiry(due_ms).await?;
+            let revisions = self.before_expiry(due_ms).await?;
             let SessionOutcome::Expired(names) =
                 self.group.change(&SessionCommand::Expire { due_ms, most: EXPIRE_MOST }).await?
             else {
@@ -111,10 +117,8 @@ impl Sessions {
             for name in &names {
                 self.pins.settle_pins(name).await;
             }
-            let deletions = names.iter().filter(|name| name.id.as_internal().is_none()).filter_map(|name| {
-                let namespace = self.blocks.views.any(name.namespace)?;
-                Some(on_expired(namespace, name.id.clone(), uids.get(name).copied()))
-            });
+            let of_clients = names.iter().filter(|name| name.id.as_internal().is_none());
+            let deletions = of_clients.map(|name| expiry.expired(name, revisions.get(name).copied()));
             futures_util::future::try_join_all(deletions).await?;
         }
         Ok(())

@@ -18,7 +18,6 @@
 //! | `SessionHints` | `priority`, `due`, `prompts` | tells the eviction policy what to expect |
 //! | `SessionChecks` | `health`, `fsck`, `repair_rate` | finds promises that are not kept |
 //!
-//! `persistent`, `private` and `branches` define special sessions. `notes`, `dropped_blocks` and `outdated_copies` keep other facts in the same group. A
 //! deletion also concerns the archive, so it is in `archive::Removals`.
 //!
 //! `kvkeep_cluster::sessions` has the steps of an append, a garbage collection and a repair, which involve several nodes.
@@ -26,8 +25,7 @@
 //! Put, get and lookup never wait for this module.
 
 mod append;
-pub(crate) mod branches;
-pub(crate) mod dropped_blocks;
+mod branches;
 mod due;
 mod erasures;
 mod fsck;
@@ -40,7 +38,6 @@ mod maintenance;
 pub(crate) mod manifest;
 pub(crate) mod notes;
 mod orphans;
-pub(crate) mod outdated_copies;
 mod persistent;
 mod pins;
 mod priority;
@@ -70,7 +67,7 @@ use priority::SessionHints;
 use token_blocks::TokenStore;
 
 pub use append::AppendRequest;
-pub(crate) use maintenance::OnExpired;
+pub(crate) use maintenance::SessionExpiry;
 pub(crate) use private::is_private;
 pub use replicate::Replicas;
 
@@ -125,10 +122,10 @@ impl Sessions {
         })
     }
 
-    /// Starts the background work. `on_expired` deletes what else belongs to a session that has expired.
-    pub(crate) fn start(self: &Arc<Self>, on_expired: OnExpired) {
+    /// Starts the background work.
+    pub(crate) fn start(self: &Arc<Self>, expiry: Arc<dyn SessionExpiry>) {
         self.blocks.spawn(Arc::clone(self).delete_orphaned_sessions());
-        self.blocks.spawn(Arc::clone(self).maintain_sessions(on_expired));
+        self.blocks.spawn(Arc::clone(self).maintain_sessions(expiry));
         self.replicas.start();
         self.checks.start();
     }

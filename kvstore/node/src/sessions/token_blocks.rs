@@ -242,17 +242,21 @@ impl TokenStore {
         Ok(reply)
     }
 
-    /// Returns all token ids of a session, in as few pieces as appends allow.
+    /// Returns the token ids of consecutive blocks, in as few pieces as appends allow.
     ///
     /// # Errors
     /// `Unavailable` if some cannot be read.
-    pub(crate) async fn all_tokens(&self, session: &Session) -> Result<Vec<AppendedTokens>> {
-        let (caller, mut all) = (Caller::node(session.tenant), Vec::<AppendedTokens>::new());
-        if session.token_blocks.is_empty() {
+    pub(crate) async fn all_tokens(
+        &self,
+        tenant: kvkeep_core::TenantId,
+        texts: &[TokenBlock],
+    ) -> Result<Vec<AppendedTokens>> {
+        let (caller, mut all) = (Caller::node(tenant), Vec::<AppendedTokens>::new());
+        if texts.is_empty() {
             return Ok(all);
         }
         let handle = self.text_handle(caller).await?;
-        for text in &session.token_blocks {
+        for text in texts {
             let lost =
                 || Error::new(ErrorKind::Unavailable, "token ids of the session cannot be read: see `kvkeepctl fsck`");
             let mut block = self.read_text(caller, handle, text).await?.ok_or_else(lost)?;

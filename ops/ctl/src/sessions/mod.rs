@@ -86,6 +86,7 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
                 Err(e) if e.kind() == ErrorKind::Refused(CoreKind::UnknownSession) => {
                     ("only the archive can have it".to_owned(), Some(e))
                 }
+                Err(e) if e.kind() == ErrorKind::Refused(CoreKind::Corrupt) => ("damaged".to_owned(), Some(e)),
                 Err(e) => return Err(e.into()),
             };
             let may_exist = unknown.is_none() || server.has("archive");

@@ -10,29 +10,33 @@ use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::s3::{S3Fault, S3Server};
 use kvkeep_tests::{Node, Options};
 
+use kvkeep_core::ErrorKind as Refusal;
+
+use crate::idle::is_refused;
 use crate::support::*;
 
-async fn back_up(node: &mut Node) {
+pub async fn back_up(node: &mut Node) {
     node.terminate().await;
     assert!(Command::new("cp").arg("-a").args([node.data_dir(), node.beside("backup")]).status().unwrap().success());
     node.restart();
 }
 
 /// Stops a node, and puts its backup back.
-async fn put_back(node: &mut Node) {
+pub async fn put_back(node: &mut Node) {
     node.terminate().await;
     files(node.dram_dir()).iter().try_for_each(fs::remove_file).unwrap();
     fs::remove_dir_all(node.data_dir()).and_then(|()| fs::rename(node.beside("backup"), node.data_dir())).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_that_is_a_beginning_of_its_copy_gets_the_newer_state_under_its_own_id() {
+async fn every_session_of_a_backup_gets_its_newer_state_under_its_own_id() {
     let (vault, call) = (Vault::new(), Call::default());
     let mut node = Node::start(vault.small_options());
     let ids = ["closed", "opened", "restored", "shortened", "diverged"];
     for (id, prefix) in ids.into_iter().zip(1..) {
         session(&engine(&node).await, id, prefix, 5).await;
     }
+    archived(&node).await;
     back_up(&mut node).await;
     let ns = engine(&node).await;
     for (id, prefix) in ids.into_iter().zip(1..4) {
@@ -53,70 +57,102 @@ async fn a_session_that_is_a_beginning_of_its_copy_gets_the_newer_state_under_it
     archived(&node).await;
     assert_eq!(ns.sessions().get("closed", &call).await.unwrap(), closed);
     assert_session(&ns, "closed", &[(1, 0..10)]).await;
-    assert_session(&ns, "shortened", &[(4, 0..5)]).await;
-    let expected = [
-        "closed current 10",
-        "diverged current 5",
-        "diverged replaced 3",
-        "opened current 10",
-        "restored current 10",
-        "shortened current 5",
-        "shortened replaced 2",
-    ];
+    assert_session(&ns, "shortened", &[(4, 0..2)]).await;
+    assert_session(&ns, "diverged", &[(5, 0..2), (9, 2..3)]).await;
+    let expected =
+        ["closed current 10", "diverged current 3", "opened current 10", "restored current 10", "shortened current 2"];
     assert_eq!(copies(&node), expected);
-    node.kill();
-    node.restart();
-    reported(&node, "1 archived copies are newer than their session").await;
-    ask(&node, "archive restore diverged --as newer");
-    ask(&node, "archive prune diverged --yes");
-    assert!(!ctl(&node, "status").1["warnings"].to_string().contains("archived copies"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_before_the_first_listing_never_replace_the_newer_copy() {
-    for restarts_again in [false, true] {
-        let (vault, call) = (Vault::new(), Call::default());
-        let mut node = Node::start(vault.small_options());
-        let ids = ["busy", "cut", "same"];
-        for (id, prefix) in ids.into_iter().zip(1..) {
-            session(&engine(&node).await, id, prefix, 5).await;
-        }
-        back_up(&mut node).await;
-        for (id, prefix) in ids.into_iter().zip(1..) {
-            extend(&engine(&node).await, id, prefix, 5..10).await.unwrap();
-        }
-        archived(&node).await;
-        put_back(&mut node).await;
-        vault.unmount();
-        node.restart();
+async fn a_backup_of_a_state_that_was_never_archived_follows_a_later_edit() {
+    let vault = Vault::new();
+    let mut node = Node::start(vault.small_options());
+    session(&engine(&node).await, "edited", 1, 2).await;
+    archived(&node).await;
+    let late = node.options_mut().sections.replace("delay_ms = 0", "delay_ms = 600000");
+    let prompt = std::mem::replace(&mut node.options_mut().sections, late);
+    node.kill();
+    node.restart();
+    extend(&engine(&node).await, "edited", 1, 2..5).await.unwrap();
+    back_up(&mut node).await;
+    engine(&node).await.sessions().truncate("edited", 3, false, &Call::default()).await.unwrap();
+    node.kill();
+    node.options_mut().sections = prompt;
+    node.restart();
+    archived(&node).await;
+    put_back(&mut node).await;
+    node.restart();
+    assert_session(&engine(&node).await, "edited", &[(1, 0..3)]).await;
+}
 
-        let ns = engine(&node).await;
-        for block in 5..12 {
-            extend(&ns, "busy", 9, block..block + 1).await.unwrap();
-        }
-        ns.sessions().truncate("cut", 3, false, &call).await.unwrap();
-        extend(&ns, "same", 3, 5..11).await.unwrap();
-        if restarts_again {
-            node.kill();
-            node.restart();
-        }
-        vault.mount();
-        archived(&node).await;
-        let expected = ["busy current 12", "busy replaced 10", "cut current 3", "cut replaced 10", "same current 11"];
-        assert_eq!(copies(&node), expected);
-        if !restarts_again {
-            node.kill();
-            node.restart();
-            reported(&node, "2 archived copies are newer than their session").await;
-        }
-        let listed = ask(&node, "archive list busy");
-        let current = listed["archived_sessions"][0]["copy_id"].as_str().unwrap();
-        ask(&node, &format!("archive restore busy --as twin --copy {current}"));
-        ask(&node, "archive restore busy --as newer");
-        let ns = engine(&node).await;
-        assert_session(&ns, "newer", &[(1, 0..10)]).await;
-        assert_session(&ns, "twin", &[(1, 0..5), (9, 5..12)]).await;
+/// Returns a stopped node whose sessions have 5 blocks, while their copies have 10.
+async fn behind(vault: &Vault, ids: &[&str]) -> Node {
+    let mut node = Node::start(vault.small_options());
+    for (id, prefix) in ids.iter().zip(1..) {
+        session(&engine(&node).await, id, prefix, 5).await;
     }
+    back_up(&mut node).await;
+    for (id, prefix) in ids.iter().zip(1..) {
+        extend(&engine(&node).await, id, prefix, 5..10).await.unwrap();
+    }
+    archived(&node).await;
+    put_back(&mut node).await;
+    node
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_call_reaches_a_session_of_a_backup_until_the_archive_answers() {
+    let (vault, call) = (Vault::new(), Call::default());
+    let mut node = behind(&vault, &["a"]).await;
+    vault.unmount();
+    node.restart();
+    let (ns, sessions) = (engine(&node).await, engine(&node).await.sessions());
+    for result in [
+        extend(&ns, "a", 9, 5..6).await,
+        sessions.get("a", &call).await.map(drop),
+        sessions.tokens_all("a", &call).await.map(drop),
+        sessions.open("a", &durable(), &call).await.map(drop),
+        sessions.fork("a", "b", None, &call).await.map(drop),
+        sessions.truncate("a", 3, false, &call).await.map(drop),
+        sessions.close("a", &call).await.map(drop),
+    ] {
+        assert!(is_refused(&result, Refusal::Unavailable), "{result:?}");
+        assert!(!format!("{result:?}").contains(vault.path("").to_str().unwrap()), "{result:?}");
+    }
+    vault.mount();
+    assert_eq!(sessions.tokens_all("a", &call).await.unwrap().ids, token_ids(1, 0..10));
+    extend(&ns, "a", 1, 10..11).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn changes_without_the_archive_never_replace_the_newer_copy() {
+    let (vault, call) = (Vault::new(), Call::default());
+    let mut node = behind(&vault, &["busy", "same"]).await;
+    let sections = std::mem::take(&mut node.options_mut().sections);
+    node.restart();
+    extend(&engine(&node).await, "busy", 9, 5..12).await.unwrap();
+    extend(&engine(&node).await, "same", 2, 5..11).await.unwrap();
+    node.kill();
+    node.options_mut().sections = sections;
+    node.restart();
+    assert!(is_refused(&engine(&node).await.sessions().get("busy", &call).await, Refusal::Corrupt));
+    assert_eq!(ctl(&node, "fsck").0, 4);
+    assert_eq!(ask(&node, "archive accept-loss --all --yes")["continued_sessions"], 1);
+    archived(&node).await;
+    assert_eq!(copies(&node), ["busy current 12", "busy replaced 10", "same current 11"]);
+    node.kill();
+    node.restart();
+    reported(&node, "1 archived copies are newer than their session").await;
+    let listed = ask(&node, "archive list busy");
+    let current = listed["archived_sessions"][0]["copy_id"].as_str().unwrap();
+    ask(&node, &format!("archive restore busy --as twin --copy {current}"));
+    ask(&node, "archive restore busy --as newer");
+    let ns = engine(&node).await;
+    assert_session(&ns, "newer", &[(1, 0..10)]).await;
+    assert_session(&ns, "twin", &[(1, 0..5), (9, 5..12)]).await;
+    ask(&node, "archive prune busy --yes");
+    assert!(!ctl(&node, "archive status").1.to_string().contains("archived copies"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -152,7 +188,6 @@ async fn a_session_that_cannot_catch_up_is_reported_and_not_deleted() {
     let vault = Vault::new();
     let mut node = Node::start(vault.without_departures());
     session(&engine(&node).await, "a", 1, 5).await;
-    engine(&node).await.sessions().open("filler", &durable(), &Call::default()).await.unwrap();
     back_up(&mut node).await;
     extend(&engine(&node).await, "a", 1, 5..10).await.unwrap();
     archived(&node).await;
@@ -162,6 +197,7 @@ async fn a_session_that_cannot_catch_up_is_reported_and_not_deleted() {
     node.restart();
     ask(&node, "tenant set-quota default --nvme 1MiB");
     let ns = engine(&node).await;
+    ns.sessions().open_unused("filler", &durable(), &Call::default()).await.unwrap();
     for block in 0.. {
         if extend(&ns, "filler", 2, block..block + 1).await.is_err() {
             break;
@@ -269,17 +305,17 @@ async fn a_discarded_conversation_expires_with_its_session() {
     vault.mount();
     node.restart();
     archived(&node).await;
-    assert_eq!(copies(&node), ["a current 3", "a replaced 20"]);
+    assert_eq!(copies(&node), ["a current 3"]);
 
     let (ns, brief) = (engine(&node).await, OpenSession { ttl: Some(Duration::from_secs(1)), ..durable() });
     ns.sessions().open("a", &brief, &call).await.unwrap();
-    eventually(&node, "both copies are deleted", async || vault.files("sessions").is_empty()).await;
+    eventually(&node, "all objects are deleted", async || vault.files("sessions").is_empty()).await;
     assert_eq!(ns.sessions().open("a", &durable(), &call).await.unwrap().0.blocks, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MinIO: make test-archive"]
-async fn a_session_that_is_behind_its_copy_opens_while_the_archive_hangs() {
+async fn a_session_that_is_behind_its_copy_does_not_open_while_the_archive_hangs() {
     let (s3, call) = (S3Server::start(0), Call::default());
     let options = crate::s3::options_for(&s3);
     let sections = options.sections.replace("get_timeout_ms = 60000", "get_timeout_ms = 1000");
@@ -295,5 +331,5 @@ async fn a_session_that_is_behind_its_copy_opens_while_the_archive_hangs() {
     node.restart();
     reported(&node, "1 sessions are behind their archived copy").await;
     s3.set_faults(&[S3Fault::Hang]);
-    assert_eq!(engine(&node).await.sessions().open("a", &durable(), &call).await.unwrap().0.blocks, 5);
+    assert!(engine(&node).await.sessions().open("a", &durable(), &call.within(Duration::from_secs(5))).await.is_err());
 }

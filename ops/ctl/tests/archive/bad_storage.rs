@@ -88,12 +88,14 @@ async fn a_folder_that_is_not_mounted_is_reported_and_stays_empty() {
     let vault = Vault::new();
     let mut node = Node::start(vault.options());
     session(&engine(&node).await, "a", 1, 4).await;
-    engine(&node).await.sessions().open("c", &durable(), &Call::default()).await.unwrap();
     archived(&node).await;
     vault.unmount();
     fs::create_dir(vault.path("archive")).unwrap();
     // After a restart, the node cannot know that an id is unused.
     for (id, prefix) in [("b", 2), ("c", 3)] {
+        if id == "c" {
+            engine(&node).await.sessions().open_unused(id, &durable(), &Call::default()).await.unwrap();
+        }
         session(&engine(&node).await, id, prefix, 4).await;
         reported(&node, "mount it").await;
         node.kill();

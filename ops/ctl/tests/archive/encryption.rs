@@ -245,8 +245,8 @@ async fn a_node_without_the_master_key_of_its_archive_writes_nothing_there_and_r
         let ns = engine(&node).await;
         assert!(ns.sessions().open("a", &durable(), &call).await.unwrap_err().to_string().contains("master key"));
         session(&ns, "b", 2, 4).await;
-        eventually(&node, "the upload is refused", async || {
-            ctl(&node, "archive status").1.to_string().contains("cannot store sessions")
+        eventually(&node, "the takeover is refused", async || {
+            ctl(&node, "archive status").1.to_string().contains("cannot confirm its owner")
         })
         .await;
         assert_eq!(vault.files(""), files);

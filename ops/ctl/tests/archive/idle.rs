@@ -190,7 +190,7 @@ async fn the_next_turn_does_not_download_the_blocks_that_its_engine_has_loaded()
     let loaded = read_bytes();
     extend(&ns, "a", 1, 400..401).await.unwrap();
     assert!(read_bytes() < loaded * 5 / 4, "{loaded} bytes for the engine, {} in all", read_bytes());
-    vault.unmount();
+    node.options_mut().sections.clear();
     node.kill();
     files(node.dram_dir()).iter().try_for_each(fs::remove_file).unwrap();
     node.restart();
@@ -343,10 +343,11 @@ async fn the_scan_deletes_expired_sessions_and_old_blocks_and_continues_after_a_
     let mut scanned = Vec::new();
     for _ in 0..2 {
         node.restart();
-        eventually(&node, "a page is scanned", async || status(&node)["requests"].as_u64() > Some(3)).await;
+        eventually(&node, "a page is scanned", async || status(&node)["is_read_completely"] == true).await;
         eventually(&node, "it is recorded", async || scanned.last() != Some(&status(&node)["scanned_objects"])).await;
         scanned.push(status(&node)["scanned_objects"].clone());
-        assert!(status(&node)["requests"].as_u64() < Some(10), "a start reads no idle session");
+        // The head of each of the 20 has about 1,000 bytes.
+        assert!(status(&node)["read_bytes"].as_u64() < Some(10_000), "a start reads no idle session");
         node.terminate().await;
     }
     node.options_mut().sections = sections + "keep_blocks_ms = 1000";
@@ -451,7 +452,7 @@ async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of
     all_leave(&node, &engine(&node).await).await;
     node.terminate().await;
     node.options_mut().sections =
-        node.options().sections.replace("list_interval_ms = 2000", "list_interval_ms = 3600000");
+        node.options().sections.replace("list_interval_ms = 2000", "list_interval_ms = 3600000\nheartbeat_ms = 60000");
     node.restart();
     let ns = engine(&node).await;
     // The node scans one page, and forgets it after two rounds of 2 s.
@@ -461,7 +462,11 @@ async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of
     let before = s3.requests().len();
     assert_eq!(ns.sessions().get("a", &call).await.unwrap().blocks, UPLOADS);
     let rounds = s3.rounds()[before..].to_vec();
-    assert_eq!(rounds.len() as u64, UPLOADS + 2, "the listing, each head and the token ids");
+    assert_eq!(
+        rounds.len() as u64,
+        4 + 2 + 2 * UPLOADS,
+        "the listings, the mark of a deletion, and the head and token ids of each"
+    );
     assert_eq!(rounds.iter().max().unwrap() - rounds.iter().min().unwrap() + 1, 3, "{rounds:?}");
 }
 
@@ -485,6 +490,8 @@ async fn an_interrupted_restore_or_prune_continues_at_the_token_that_it_has_prin
         options.sections = options.sections.replace("requests_per_s = 2000", "requests_per_s = 20");
         options.sections = options.sections.replace("list_interval_ms = 200", "list_interval_ms = 60000");
         let node = Node::start(options);
+        // The takeover would outlast these calls.
+        eventually(&node, "it takes over", async || ctl(&node, "archive status").1["role"] == "owner").await;
         let mut ctl = Command::new(env!("CARGO_BIN_EXE_kvkeepctl"));
         ctl.env_clear().args(["--endpoint", &node.endpoint(), "archive"]).args(command.split(' '));
         let mut running = ctl.stderr(Stdio::piped()).spawn().unwrap();

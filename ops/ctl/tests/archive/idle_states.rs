@@ -32,9 +32,11 @@ async fn no_older_state_takes_the_place_of_an_idle_session_whose_last_upload_is_
     node.kill();
     node.options_mut().sections += "\nkeep_blocks_ms = 1000";
     node.restart();
-    assert!(ctl(&node, "archive prune").1.to_string().contains("damaged or incomplete"), "its blocks stay");
+    ask(&node, "archive prune");
+    assert_eq!(ctl(&node, "archive status").1["lost_sessions"], 1);
     assert!(is_refused(&engine(&node).await.sessions().get("a", &call).await, Refusal::Corrupt), "without its blocks");
-    assert_eq!(ask(&node, "archive restore a")["blocks"], 5);
+    let (code, restored) = ctl(&node, "archive restore a");
+    assert_eq!((code, &restored["blocks"]), (4, &5.into()), "its blocks have stayed");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -163,7 +163,9 @@ async fn a_prefix_is_archived_before_its_eviction_until_a_client_removes_it_or_i
     let fill = async || {
         put(&ns, prefixes, 0..64).await.unwrap();
         prefixes += 1;
-        vault.files("prefixes").len() >= 3
+        // The eviction can overtake an upload, which then has only the beginning of its prefix.
+        let sizes = vault.files("prefixes").into_iter().filter_map(|path| Some(path.metadata().ok()?.len()));
+        sizes.filter(|bytes| *bytes >= 64 * BLOCK_BYTES as u64).count() >= 3
     };
     eventually(&node, "prefixes are archived", fill).await;
     node.kill();

@@ -33,6 +33,13 @@ pub async fn lose_clusters(options: &Options, seed: u64, rounds: u64) {
                 "session {prefix} has {} of {blocks} acknowledged blocks",
                 session.blocks
             );
+            // Token ids can be archived ahead of their blocks.
+            let ids = ns.sessions().tokens_all(&session.id, &Call::default()).await.unwrap().ids;
+            if ids.len() > token_ids(*prefix, 0..session.blocks).len()
+                && token_ids(*prefix, 0..SESSION_BLOCKS).starts_with(&ids)
+            {
+                ns.sessions().truncate(&session.id, session.blocks, false, &Call::default()).await.unwrap();
+            }
             assert_session(&ns, &session.id, &[(*prefix, 0..session.blocks)]).await;
         }
         if round == rounds {

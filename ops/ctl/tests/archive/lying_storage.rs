@@ -18,6 +18,8 @@ pub enum Lie {
     Omitted(PathBuf),
     /// A listing is answered with status 200 and this document.
     Listing(&'static str),
+    /// A listing of the folder of a session is never answered.
+    Stall,
 }
 
 pub struct LyingStorage {
@@ -25,8 +27,6 @@ pub struct LyingStorage {
     lie: Lie,
     /// How often the lie is still told.
     pub lies_left: usize,
-    /// The number of listings of the whole archive.
-    pub listings: usize,
 }
 
 impl LyingStorage {
@@ -34,7 +34,7 @@ impl LyingStorage {
     pub fn start(vault: &Vault, lie: Lie, lies_left: usize) -> (Arc<Mutex<Self>>, Options) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
-        let storage = Arc::new(Mutex::new(Self { root: vault.path(""), lie, lies_left, listings: 0 }));
+        let storage = Arc::new(Mutex::new(Self { root: vault.path(""), lie, lies_left }));
         let shared = Arc::clone(&storage);
         std::thread::spawn(move || {
             for client in listener.incoming().flatten() {
@@ -58,7 +58,6 @@ impl LyingStorage {
     fn list(&mut self, query: &str) -> String {
         let parameter = |name| query.split('&').find_map(|pair| pair.strip_prefix(name));
         let prefix = parameter("prefix=").unwrap();
-        self.listings += usize::from(prefix == "archive/v1/");
         let mut all = files(&self.root.join(prefix));
         match self.lie.clone() {
             Lie::Listing(document) if self.lies() => return document.into(),
@@ -67,7 +66,10 @@ impl LyingStorage {
         }
         let entry = |file: &PathBuf| {
             let (key, bytes) = (file.strip_prefix(&self.root).ok()?.to_str()?, file.metadata().ok()?.len());
-            let time = "<LastModified>2020-02-02T02:02:02Z</LastModified>";
+            let time = format!(
+                "<LastModified>{}</LastModified>",
+                humantime::format_rfc3339_millis(file.metadata().ok()?.modified().ok()?)
+            );
             (Some(key) > parameter("start-after="))
                 .then(|| format!("<Contents><Key>{key}</Key>{time}<Size>{bytes}</Size></Contents>"))
         };
@@ -89,13 +91,13 @@ impl LyingStorage {
 
     fn delete(&self, request: &str) -> String {
         for (key, _) in request.split("<Key>").filter_map(|rest| rest.split_once("</Key>")) {
-            fs::remove_file(self.root.join(key)).unwrap();
+            drop(fs::remove_file(self.root.join(key)));
         }
         "<DeleteResult></DeleteResult>".into()
     }
 }
 
-/// Answers one request. Puts are refused.
+/// Answers one request. Puts ignore their conditions.
 fn serve(mut client: &TcpStream, storage: &Mutex<LyingStorage>) -> io::Result<()> {
     let (mut reader, mut head) = (BufReader::new(client), String::new());
     while reader.read_line(&mut head)? > "\r\n".len() {}
@@ -106,8 +108,16 @@ fn serve(mut client: &TcpStream, storage: &Mutex<LyingStorage>) -> io::Result<()
     let (status, reply) = {
         let mut storage = storage.lock().unwrap();
         let file = storage.root.join(url.trim_start_matches("/bucket/"));
+        if matches!(storage.lie, Lie::Stall) && url.contains('?') && url.contains("/sessions/") && storage.lies() {
+            drop(storage);
+            return reader.read_line(&mut String::new()).map(drop);
+        }
         match (head.split(' ').next(), url.split_once('?')) {
             (Some("GET"), Some((_, query))) => ("200 OK".into(), storage.list(query).into()),
+            (Some("PUT"), _) => {
+                fs::create_dir_all(file.parent().unwrap()).and_then(|()| fs::write(file, body))?;
+                ("200 OK\r\netag: 1".into(), Vec::new())
+            }
             (Some("GET"), None) => storage.get(&file, header("range: bytes=")),
             (Some("POST"), _) => ("200 OK".into(), storage.delete(&String::from_utf8_lossy(&body)).into()),
             _ => ("403 Forbidden".into(), Vec::new()),

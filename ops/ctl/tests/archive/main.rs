@@ -4,6 +4,7 @@
 
 mod backups;
 mod bad_storage;
+mod deleted;
 mod dropped_blocks;
 mod encryption;
 mod hostile_names;
@@ -11,11 +12,14 @@ mod idle;
 mod idle_states;
 mod late_parts;
 mod lookups;
+mod losses;
 mod lost_cluster;
 mod lying_storage;
+mod owners;
 mod persistent;
 mod repairs;
 mod s3;
 mod sessions;
 mod support;
+mod tokens_first;
 mod wrong_answers;

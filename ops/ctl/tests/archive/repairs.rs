@@ -160,9 +160,11 @@ async fn an_end_that_was_never_archived_is_reported_and_given_up_only_on_request
 
     let (code, restored) = ctl(&node, "archive restore by-archive");
     assert!(code == 4 && restored.to_string().contains("last 2 blocks and 32 token ids"), "{restored}");
-    let restored = ctl(&node, "session restore by-session").1;
-    assert_eq!((&restored["whole"], &restored["missing"][0]["blocks"]), (&false.into(), &2.into()));
-    assert_eq!(ns.sessions().open("opened", &durable(), &call).await.unwrap().0.blocks, 10);
+    assert_eq!(ctl(&node, "session restore by-session").1["whole"], false);
+    assert_eq!(ns.sessions().open("opened", &durable(), &call).await.unwrap().0.blocks, 12);
+    assert!(ns.sessions().tokens_all("by-session", &call).await.unwrap().damaged && ctl(&node, "fsck").0 == 4);
+    assert_eq!(ask(&node, "archive accept-loss by-session --yes")["continued_sessions"], 1);
+    assert_eq!(ask(&node, "archive accept-loss --all --yes")["continued_sessions"], 1);
     for (id, prefix) in ids.into_iter().zip(1..4) {
         extend(&ns, id, prefix, 10..11).await.unwrap();
         assert_session(&ns, id, &[(prefix, 0..11)]).await;
@@ -184,8 +186,16 @@ async fn changes_of_a_damaged_session_keep_its_copy_but_a_private_one_is_erased(
     let (private, ..) = ns.sessions().open_private("private", &durable(), &call).await.unwrap();
     extend(&private, "private", 4, 0..4).await.unwrap();
     archived(&node).await;
+    // An end that only the lost disk has keeps the server from repairing them.
     vault.unmount();
-    lose_disk(&mut node).await;
+    for (id, prefix) in [("cut", 2), ("emptied", 3)] {
+        extend(&ns, id, prefix, 10..11).await.unwrap();
+    }
+    extend(&private, "private", 4, 4..5).await.unwrap();
+    node.terminate().await;
+    replace_disk(&mut node);
+    vault.mount();
+    node.restart();
 
     let ns = engine(&node).await;
     assert!(ns.sessions().delete("cut", &call).await.is_err());
@@ -194,7 +204,6 @@ async fn changes_of_a_damaged_session_keep_its_copy_but_a_private_one_is_erased(
     ns.sessions().truncate("emptied", 0, false, &call).await.unwrap();
     let (private, ..) = ns.sessions().open_private("private", &durable(), &call).await.unwrap();
     assert!(private.sessions().delete("private", &call).await.unwrap());
-    vault.mount();
     archived(&node).await;
     let expected =
         ["appended current 12", "cut current 6", "cut replaced 10", "emptied current 0", "emptied replaced 10"];
@@ -248,8 +257,12 @@ async fn an_end_is_given_up_only_after_every_replica_has_answered_that_it_lacks_
     let open = async || ns.sessions().open("a", &durable(), &call).await.map(|(session, _)| session.blocks).ok();
     cluster.nodes[1].kill();
     eventually(&cluster.nodes[0], "the session opens", async || open().await.is_some()).await;
+    assert_ne!(ctl(&cluster.nodes[0], "archive accept-loss a --yes").0, 0);
     assert_eq!(ns.sessions().get("a", &call).await.unwrap().blocks, 12);
     cluster.nodes[1].restart();
-    eventually(&cluster.nodes[0], "the end is given up", async || open().await == Some(10)).await;
+    eventually(&cluster.nodes[0], "the end is given up", async || {
+        ctl(&cluster.nodes[0], "archive accept-loss a --yes").0 == 0 && open().await == Some(10)
+    })
+    .await;
     assert_session(&ns, "a", &[(1, 0..10)]).await;
 }

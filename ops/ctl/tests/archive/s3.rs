@@ -19,6 +19,10 @@ pub fn options_for(s3: &S3Server) -> Options {
     }
 }
 
+fn uploads(s3: &S3Server) -> u64 {
+    s3.requests().iter().filter(|request| request.starts_with("PUT") && request.contains("/v1/")).count() as u64
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MinIO: make test-archive"]
 async fn clusters_are_restored_although_requests_fail_and_are_throttled_slow_and_torn() {
@@ -50,6 +54,8 @@ async fn an_archive_that_hangs_or_fails_only_causes_misses_and_gets_everything_w
     let ns = engine(&node).await;
     let prefix_blocks = async || ns.lookup(&LookupQuery::of(keys(1, 0..10)), &call).await.unwrap().prefix_blocks;
     eventually(&node, "the blocks are found", async || prefix_blocks().await == 10).await;
+    ns.sessions().close("old", &patient()).await.unwrap();
+    ns.sessions().open("new", &durable(), &call).await.unwrap();
     s3.set_faults(&[S3Fault::Hang]);
     assert_eq!(
         ns.get(&[GetItem::of(keys(1, 0..1).remove(0))], None, &call).await.unwrap()[0].reason,
@@ -94,7 +100,7 @@ async fn an_object_in_a_cold_storage_class_stays_and_its_session_is_still_archiv
     }
     archived(&node).await;
     s3.set_cold(None);
-    assert_eq!(copies(&node), ["cold current 6", "cold replaced 4", "warm current 6"]);
+    assert_eq!(copies(&node), ["cold current 6", "warm current 6"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,12 +115,11 @@ async fn slow_listings_are_reported_and_stop_no_upload_and_a_slow_upload_is_sent
     session(&ns, "a", 1, 4).await;
     archived(&node).await;
 
-    let puts = || s3.requests().iter().filter(|request| request.starts_with("PUT")).count();
-    let before = puts();
+    let before = uploads(&s3);
     s3.set_faults(&[S3Fault::SlowUpload]);
     extend(&ns, "a", 1, 4..100).await.unwrap();
     archived(&node).await;
-    assert_eq!(puts() - before, 1);
+    assert_eq!(uploads(&s3) - before, 1);
     assert_eq!(s3.injected(), [S3Fault::SlowListing, S3Fault::SlowUpload].into());
 }
 
@@ -131,6 +136,5 @@ async fn the_pages_of_a_listing_have_every_object_once() {
     archived(&node).await;
     let checked = ask(&node, "archive fsck");
     assert_eq!((&checked["objects"], &ask(&node, "archive status")["pending_sessions"]), (&SESSIONS.into(), &0.into()));
-    let count = |text| s3.requests().iter().filter(|request| request.contains(text)).count() as u64;
-    assert!(count("start-after") > 0 && count("PUT") == SESSIONS);
+    assert!(s3.requests().iter().any(|request| request.contains("start-after")) && uploads(&s3) == SESSIONS);
 }

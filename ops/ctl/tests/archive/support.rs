@@ -73,9 +73,9 @@ impl Vault {
         fs::set_permissions(self.key_file(), fs::Permissions::from_mode(0o600)).unwrap();
     }
 
-    /// Returns the files of the archive whose path has this folder, the oldest object first.
+    /// Returns the objects and keys of the archive whose path has this folder, the oldest object first.
     pub fn files(&self, folder: &str) -> Vec<PathBuf> {
-        let mut all = files(&self.path("archive"));
+        let mut all = files(&self.path("archive/v1"));
         all.retain(|path| folder.is_empty() || path.iter().any(|part| part == folder));
         all
     }

@@ -34,7 +34,8 @@ async fn an_upload_whose_last_object_is_denied_or_omitted_is_not_deleted_as_aban
     for (lie, times) in [(omitted, 1), (denied.clone(), 1), (denied, usize::MAX)] {
         let (storage, options) = LyingStorage::start(&vault, lie.clone(), times);
         let node = Node::start(options);
-        eventually(&node, "two rounds end", async || storage.lock().unwrap().listings > 2).await;
+        reported(&node, "no conditional writes").await;
+        ask(&node, "archive prune");
         assert!(storage.lock().unwrap().lies_left < times);
         assert_eq!(vault.files("sessions"), objects, "{lie:?}, {times} times");
     }
@@ -50,6 +51,14 @@ async fn a_return_fails_while_the_storage_lies_and_is_whole_after_a_single_lie()
     extend(&engine(&old).await, "a", 1, 1..2).await.unwrap();
     archived(&old).await;
     drop(old);
+    for lie in [Lie::Omitted(vault.files("sessions").pop().unwrap()), Lie::Stall] {
+        let (storage, options) = LyingStorage::start(&vault, lie.clone(), 0);
+        let node = Node::start(crate::idle::large(options, ""));
+        let ns = engine(&node).await;
+        storage.lock().unwrap().lies_left = 1;
+        assert_eq!(ns.sessions().open("a", &durable(), &call).await.unwrap().0.blocks, 2, "{lie:?}");
+        assert_eq!(storage.lock().unwrap().lies_left, 0);
+    }
     for lie in [
         Lie::NotFound(vault.files("sessions").pop().unwrap()),
         Lie::NotFound(vault.files("keys").remove(0)),

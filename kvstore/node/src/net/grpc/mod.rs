@@ -223,6 +223,8 @@ service! {
     restore_archived(RestoreArchivedRequest) -> RestoreArchivedReply = restore_archived;
     prune_archive(PruneArchiveRequest) -> PruneArchiveReply = prune_archive;
     check_archive(CheckArchiveRequest) -> CheckArchiveReply = check_archive;
+    accept_loss(AcceptLossRequest) -> AcceptLossReply = accept_loss;
+    take_over_archive(TakeOverArchiveRequest) -> TakeOverArchiveReply = take_over_archive;
     master_keys(MasterKeysRequest) -> MasterKeysReply = master_keys;
     delete_keys(DeleteKeysRequest) -> DeleteKeysReply = delete_keys;
     {}

@@ -1,0 +1,51 @@
+//! `archive accept-loss` and `archive take-over`: the decisions that a server leaves to its operator.
+
+use serde_json::json;
+
+use crate::confirm::confirm;
+use crate::failure::{Failure, Outcome};
+use crate::server::Server;
+use crate::units::counted;
+
+pub async fn accept_loss(server: &Server, id: Option<&str>, yes: bool) -> Outcome {
+    let (admin, mut continued, mut deleted) = (server.client.admin(), 0, 0);
+    if id == Some("") {
+        return Err(Failure::usage("the id is empty: name a session, or pass --all"));
+    }
+    if !yes {
+        let lost = counted(admin.archive(&server.call).await?.lost_sessions, "archived session", "archived sessions");
+        let all = format!("{lost}, and of the damaged ones that `kvkeepctl fsck` lists");
+        confirm(&format!("give up the lost data of {}?", id.map_or(all, |id| format!("the session {id:?}"))))?;
+    }
+    loop {
+        let reply = admin.accept_loss(id, &server.long_call()).await?;
+        (continued, deleted) = (continued + reply.continued_sessions, deleted + reply.deleted_sessions);
+        if !reply.more {
+            return server
+                .out
+                .print("archive_accept_loss", json!({ "continued_sessions": continued, "deleted_sessions": deleted }));
+        }
+    }
+}
+
+pub async fn take_over(server: &Server, yes: bool) -> Outcome {
+    let admin = server.client.admin();
+    let status = admin.archive(&server.call).await?;
+    if !yes && status.role != "owner" {
+        let sessions = counted(status.sessions, "session", "sessions");
+        confirm(&format!(
+            "take the archive with {sessions} from its owner, whose pending changes are then never uploaded?"
+        ))?;
+    }
+    admin.take_over_archive(&server.long_call()).await?;
+    server.out.print("archive_take_over", json!({ "role": admin.archive(&server.call).await?.role }))
+}
+
+/// Fails if sessions have vanished from the archive, which no list of it shows.
+pub async fn check_nothing_lost(server: &Server) -> Outcome {
+    match server.client.admin().archive(&server.call).await?.lost_sessions {
+        0 => Ok(()),
+        lost => Err(Failure::damaged(format!("{} lost or diverged", counted(lost, "session is", "sessions are")))
+            .advise("`kvkeepctl archive fsck` shows more")),
+    }
+}

@@ -1,9 +1,9 @@
 """The actions of clients. Each returns False if there is no session for it."""
 
 import kvkeep
-from checks import check, without_lost_end
+from checks import check, listed_session
 from engine import SHARED
-from model import TOKENS_PER_BLOCK, State, Stored
+from model import TOKENS_PER_BLOCK, State, Stored, is_conversation
 from promises import require
 
 
@@ -19,13 +19,38 @@ def open_session(world):
     return True
 
 
+def open_conversation(world):
+    if world.settings.programs != world.programs:
+        return False
+    name = world.new_conversation(world.chat.create())
+    world.model.stored[name] = Stored(State(tokens=(None,) * listed_session(world, name)["tokens"]))
+    say(world, name)
+    return True
+
+
+def say(world, name):
+    [session] = world.model.allowed(name)
+    text = world.random.randbytes(world.random.choice([10, 500])).hex()
+    status, seen = world.chat.say(name, text)
+    if status != 200:
+        return refused(world, name, seen)
+    require(seen == (*session.state.history(name), text), "the model sees the whole conversation", f"{name}: {seen}")
+    state = session.state.extended((), (text,) * (listed_session(world, name)["tokens"] - len(session.state.tokens)))
+    world.tell(f"{name} grows to {state}")
+    world.model.stored[name] = Stored(state)
+    world.model.idle.discard(name)
+    world.count("a conversation has taken a turn")
+
+
 def append(world):
-    """An engine continues a conversation, whatever has become of it."""
+    """A client continues a session, whatever has become of it."""
     model = world.model
     if not (names := [*model.stored, *model.only_archived()]):
         return False
-    name = world.pick(model.behind(), model.only_archived(), names)
-    if namespace := resume(world, name):
+    name = world.pick(model.only_archived(), model.damaged(), names)
+    if is_conversation(name):
+        say(world, name)
+    elif namespace := resume(world, name):
         add_turn(world, namespace, name)
     return True
 
@@ -58,34 +83,24 @@ def truncate(world):
 
 
 def intact(world):
-    """The whole sessions with blocks whose state cannot change by itself."""
+    """The whole sessions with blocks."""
     model = world.model
-    return [name for name in model.whole() if model.stored[name].state.keys and not model.newer_copies(name)]
+    return [name for name in model.whole() if model.stored[name].state.keys]
 
 
 def resume(world, name):
     """Opens a session. Returns its namespace, or None after a justified refusal."""
     model = world.model
     was_absent, may_change = name not in model.stored, name not in intact(world)
-    logged = world.host.log.stat().st_size
     try:
         namespace = world.engine.open(name, name in model.private)
     except kvkeep.Error as error:
         return refused(world, name, error)
-    allowed = model.allowed(name)
-    if name in set(model.damaged()) - set(model.repairable()) and has_logged_loss(world, name, logged):
-        allowed += model.restored(name) + without_lost_end(world, name)
-        world.count("an open has given up the lost end of a session, and logged that")
     if may_change:
-        check(world, {name: allowed}, whole=[name] if was_absent else [])
+        check(world, whole=[name] if was_absent else [])
     if was_absent:
         world.count("a client has fetched its session from the archive")
     return namespace
-
-
-def has_logged_loss(world, name, since_bytes):
-    lines = world.host.log.read_bytes()[since_bytes:].decode(errors="replace").splitlines()
-    return any("continues without its end" in line and name in line for line in lines)
 
 
 def add_turn(world, namespace, name):
@@ -96,8 +111,6 @@ def add_turn(world, namespace, name):
         world.engine.append(namespace, name, state)
     except kvkeep.Error as error:
         return refused(world, name, error)
-    if name in model.behind():
-        world.count("an append has left the newer archived state behind")
     if name in model.damaged():
         world.count("a damaged session has taken an append")
     model.change(name, state=state)
@@ -108,9 +121,9 @@ def refused(world, name, error):
     if world.is_full(error):
         world.count("a client was refused: the tier is full")
     else:
-        require(name in world.model.damaged() + world.model.behind(), "a client can continue a session", error)
-        world.count("a client was refused: its session is damaged or behind")
+        require(name in world.model.damaged(), "a client can continue a session", error)
+        world.count("a client was refused: its session is damaged")
     check(world)
 
 
-WEIGHTS = {open_session: 2, append: 8, fork: 2, truncate: 1}
+WEIGHTS = {open_session: 2, open_conversation: 1, append: 8, fork: 2, truncate: 1}

@@ -70,8 +70,6 @@ class Engine:
 
     def read(self, namespace, keys):
         """Compares every byte that the server returns. Returns why a block is missing, or None."""
-        if not keys:
-            return None
         self.buffers += [bytearray(self.block_bytes) for _ in range(len(keys) - len(self.buffers))]
         result = namespace.get_into(keys, self.buffers[: len(keys)])
         for key, status, buffer in zip(keys, result.statuses, self.buffers, strict=False):

@@ -5,7 +5,6 @@ import json
 import os
 import shutil
 import subprocess
-import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -24,6 +23,9 @@ class Settings:
     nvme_mib: int
     has_archive: bool
     master_keys: tuple
+    listed_objects: int | None
+    heartbeat_ms: int | None = None
+    sessions_leave: bool = False
     uploads_lag: bool = False  # No upload is ever due, so the model knows exactly what the archive lacks.
     no_nvme: bool = False
 
@@ -45,9 +47,10 @@ class Reply:
 
 
 class Host:
-    def __init__(self):
-        self.folder = Path(tempfile.mkdtemp(prefix="kvkeep-procedures-"))
-        self.server = server = Kvkeepd(data=self.folder / "data")
+    def __init__(self, folder, storage):
+        folder.mkdir(exist_ok=True)
+        self.folder, self.storage = folder, storage
+        self.server = server = Kvkeepd(data=folder / "data", environment=storage.variables)
         self.data, self.log, self.endpoint = server.data, server.log_file, server.endpoint
         self.settings = None  # of the last start that has succeeded
 
@@ -74,7 +77,7 @@ class Host:
             require(self.server.stop() == 0, "a stop succeeds", self.last_line())
 
     def ctl(self, *arguments):
-        done = self.server.run_ctl(*arguments)
+        done = self.server.run_ctl("--timeout-ms", TIMEOUT_S * 1000, *arguments)
         reply = Reply(" ".join(map(str, arguments)), done.returncode, done.stdout, done.stderr)
         require(reply.code in (0, 1, 2, 4), "a command gets an answer", reply)
         require(reply.code == 0 or reply.errors.strip(), "a refusal has a reason", reply)
@@ -112,7 +115,12 @@ class Host:
 
     def close(self, keep_folder):
         self.server.close()
-        if not keep_folder:
+        if keep_folder:
+            # The bucket ends with the run.
+            with contextlib.suppress(FileNotFoundError):
+                self.storage.files.rename(self.folder / "archive")
+        else:
+            shutil.rmtree(self.storage.files, ignore_errors=True)
             shutil.rmtree(self.folder)
 
     def last_line(self):
@@ -136,16 +144,22 @@ class Host:
         }
         if settings.has_archive:
             values |= {
-                "archive.url": str(self.folder / "archive"),
+                "archive.url": self.storage.url,
                 "archive.delay_ms": 3_600_000 if settings.uploads_lag else 0,
-                "archive.list_interval_ms": 100,
+                "archive.list_interval_ms": 400,
                 "archive.get_timeout_ms": TIMEOUT_S * 1000,
                 "archive.requests_per_s": 100_000,
                 "archive.write_bytes_per_s": "4GiB",
                 "archive.prefix_bytes": 0,
+                # Older releases lack these, so None leaves them out.
+                "archive.listed_objects": settings.listed_objects,
+                "archive.heartbeat_ms": settings.heartbeat_ms,
+                "archive.idle_ms": 1 if settings.sessions_leave else None,
             }
         if settings.master_keys:
             values["encryption.key_file"] = str(self.write_keys("master-keys", settings.master_keys))
         path = self.folder / "kvkeep.toml"
-        path.write_text("".join(f"{name} = {json.dumps(value)}\n" for name, value in values.items()))
+        path.write_text(
+            "".join(f"{name} = {json.dumps(value)}\n" for name, value in values.items() if value is not None)
+        )
         return path

@@ -1,9 +1,11 @@
 """Runs seeded sequences of an operator's actions against a real server, and compares it with a model after each."""
 
 import argparse
+import contextlib
 import os
 import shlex
 import sys
+import tempfile
 import time
 from collections import Counter, defaultdict
 from concurrent.futures import ProcessPoolExecutor
@@ -11,7 +13,9 @@ from functools import partial
 from pathlib import Path
 
 import sequence
+from storage import Storage
 from testbed import program
+from testbed.minio import Minio
 
 COMMAND = "tests/run --script tests/procedures/main.py"
 MAX_REPORTS_PER_PROMISE = 2
@@ -28,11 +32,12 @@ def parse_options(arguments=None):
     add, programs = parser.add_argument, {"type": folder_with_programs, "metavar": "FOLDER"}
     add("--seed", type=int, default=1, help="first seed (default: 1)")
     add("--seeds", type=int, default=1, help="number of sequences (default: 1)")
-    add("--jobs", type=int, default=2 * os.cpu_count(), help="sequences at a time (default: 2 for each processor)")
+    add("--jobs", type=int, default=os.cpu_count(), help="sequences at a time (default: one for each processor)")
     add("--programs", default=program("kvkeepd").parent, help="programs to test (default: of tests/run)", **programs)
     add("--old-programs", help="programs of an older release, with which a quarter of the sequences begin", **programs)
+    add("--s3", action="store_true", help="give every sequence an archive in MinIO, which tests/with-s3 provides")
     add("--without", nargs="+", default=[], metavar="ACTION", help="never draw these actions, named as in the summary")
-    add("--wait-s", type=float, default=30, help="longest wait for background work of the server (default: 30)")
+    add("--wait-s", type=float, default=60, help="longest wait for background work of the server (default: 60)")
     add("--keep", action="store_true", help="keep the folders and the server's log of a sequence that fails")
     return parser.parse_args(arguments)
 
@@ -41,6 +46,7 @@ def command_for(seed, options):
     words = [*COMMAND.split(), "--seed", seed, "--keep", "--programs", options.programs]
     words += ["--old-programs", options.old_programs] if options.old_programs else []
     words += ["--without", *options.without] if options.without else []
+    words = ["tests/with-s3", *words, "--s3"] if options.s3 else words
     build = [
         f"{name}={os.environ[name]}" for name in ("PROFILE", "KVKEEP_NATIVE", "KVKEEP_PACKAGE") if name in os.environ
     ]
@@ -57,11 +63,20 @@ def print_summary(actions, seconds, outcomes):
     print()
 
 
+@contextlib.contextmanager
+def bucket():
+    with tempfile.TemporaryDirectory(prefix="kvkeep-minio-") as folder, Minio(Path(folder) / "s3") as server:
+        yield Storage("s3://kvkeep", Path(folder) / "s3/kvkeep", server.start().variables)
+
+
 def main():
     options, began = parse_options(), time.monotonic()
     actions, seconds, outcomes, failures = Counter(), Counter(), Counter(), defaultdict(list)
     seeds = range(options.seed, options.seed + options.seeds)
-    with ProcessPoolExecutor(min(options.jobs, options.seeds)) as pool:
+    with (
+        bucket() if options.s3 else contextlib.nullcontext() as options.bucket,
+        ProcessPoolExecutor(min(options.jobs, options.seeds)) as pool,
+    ):
         for done, result in enumerate(pool.map(partial(sequence.run, options=options), seeds), 1):
             actions.update(result.actions)
             seconds.update(result.seconds)

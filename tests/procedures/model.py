@@ -8,9 +8,16 @@ TOKENS_PER_BLOCK = 16
 ANY_PIN = "any"  # Neither the archive nor the session files of an old release promise to keep a pin.
 
 
+def is_conversation(name):
+    return name.startswith("conv_")
+
+
 @dataclass(frozen=True, eq=False, repr=False)
 class State:
-    """An acknowledged state of a session. The bytes of a block follow from its key."""
+    """An acknowledged state of a session. The bytes of a block follow from its key.
+
+    The gateway chooses the token ids of a conversation, so the user's message stands for each id of its turn.
+    """
 
     keys: tuple = ()
     tokens: tuple = ()
@@ -19,6 +26,25 @@ class State:
 
     def __repr__(self):
         return f"{len(self.keys)} blocks and {len(self.tokens)} tokens"
+
+    @property
+    def size(self):
+        return len(self.keys), len(self.tokens)
+
+    @property
+    def origin(self):
+        """Identifies the session, whose name another one can have later."""
+        return self.lineage()[-1]
+
+    def lineage(self):
+        return [self, *(self.parent.lineage() if self.parent else [])]
+
+    def history(self, name):
+        """What a client reads: the token ids, or the user's messages."""
+        return tuple(filter(None, dict.fromkeys(self.tokens))) if is_conversation(name) else self.tokens
+
+    def after(self, parent):
+        return State(self.keys, self.tokens, parent)
 
     def extended(self, keys, tokens):
         return State(self.keys + keys, self.tokens + tokens, self)
@@ -32,7 +58,7 @@ class State:
 
     def follows(self, other):
         """Whether clients have made this state out of `other`."""
-        return self is other or (self.parent is not None and self.parent.follows(other))
+        return other in self.lineage()
 
     def contains(self, other):
         return self.keys[: len(other.keys)] == other.keys and self.tokens[: len(other.tokens)] == other.tokens
@@ -73,7 +99,9 @@ class SessionFile:
 class Model:
     def __init__(self):
         self.stored = {}  # name -> Stored
-        self.archived = {}  # name -> the states that the archive has acknowledged, and must keep
+        self.archived = {}  # name -> the states that the archive has acknowledged, and must keep. The last one is its newest
+        self.idle = set()  # the names that have left, and have not returned since
+        self.deleted = {}  # name -> the origins of the sessions whose deletion the archive has recorded
         self.private = set()
         self.backups = []
         self.files = []
@@ -95,9 +123,10 @@ class Model:
         state = self.stored[name].state
         return [copy for copy in self.copies(name) if copy is not state and copy.follows(state)]
 
-    def behind(self):
-        """The sessions whose archived copy continues them with further data."""
-        return [n for n, s in self.stored.items() if not all(map(s.state.contains, self.newer_copies(n)))]
+    def rivals(self, name):
+        """The archived states in which the stored session was continued differently."""
+        state = self.stored[name].state
+        return [c for c in self.copies(name) if c.origin is state.origin and not (c.follows(state) or state.follows(c))]
 
     def repairable(self):
         """The damaged sessions whose data is all in the archive."""
@@ -118,10 +147,22 @@ class Model:
         return [Stored(copy, ANY_PIN) for copy in self.copies(name)]
 
     def allowed(self, name):
-        """What the server can have under this name if nobody acts: it may fetch a newer state by itself."""
-        if name not in self.stored:
-            return self.restored(name)
-        return [self.stored[name], *(Stored(copy, ANY_PIN) for copy in self.newer_copies(name))]
+        """What a call can find under this name: only the newest state."""
+        return [self.stored[name]] if name in self.stored else self.restored(name)[-1:]
+
+    def delete(self, name):
+        states = self.archived.pop(name, []) + ([self.stored.pop(name).state] if name in self.stored else [])
+        self.deleted.setdefault(name, set()).update(state.origin for state in states)
+        self.idle.discard(name)
+
+    def restore(self, backup, has_archive):
+        """Returns the names of the sessions that must catch up with the archive."""
+        deleted = self.deleted if has_archive else {}
+        self.stored = {n: s for n, s in backup.sessions.items() if s.state.origin not in deleted.get(n, ())}
+        behind = [name for name in self.stored if self.newer_copies(name)]
+        for name in behind:
+            self.change(name, state=self.newer_copies(name)[-1], pin=ANY_PIN)
+        return behind
 
     def change(self, name, **fields):
         self.stored[name] = replace(self.stored[name], **fields)
@@ -130,7 +171,7 @@ class Model:
         """The archive may keep a superseded copy as `replaced`, for example one that was truncated after a backup."""
         state = self.stored[name].state
         others = [copy for copy in self.copies(name) if copy is not state]
-        kept = [c for c in others if not state.supersedes(c) or (len(c.keys), len(c.tokens)) in replaced_sizes]
+        kept = [c for c in others if not state.supersedes(c) or c.size in replaced_sizes]
         self.archived[name] = [*kept, state]
 
     def lose_nvme(self):

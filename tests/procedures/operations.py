@@ -3,13 +3,21 @@
 from dataclasses import replace
 
 import kvkeep
-from checks import archived_sessions, await_archive, check, listed_session, namespace_of, without_lost_end
+from checks import (
+    active_sessions,
+    await_alarm,
+    await_archive,
+    check,
+    check_first_calls,
+    history,
+    listed_session,
+    namespace_of,
+    without_lost_end,
+)
 from engine import SHARED
 from host import MIB
-from model import ANY_PIN, Backup, SessionFile, Stored
-from promises import NotYet, eventually, expect, require
-
-SELF_REPAIR_S = 5
+from model import ANY_PIN, Backup, SessionFile, Stored, is_conversation
+from promises import require
 
 
 def weights(world):
@@ -17,26 +25,29 @@ def weights(world):
     model, settings = world.model, world.settings
     has_data = any(model.stored[name].state.keys for name in model.whole())
     needs_restore = any(model.unique_copies(name) for name in model.archived)
+    is_outdated = bool(model.backups) and model.backups[-1].sessions != model.stored
+    has_pending = settings.uploads_lag and any(s.state not in model.copies(n) for n, s in model.stored.items())
     any_release = {
         restart: 1,
         kill: 2,
         fill_cache: 0.7,
         back_up: 2 if model.backups else 6,
-        export_session: bool(model.whole()) * (2 if model.files else 5),
+        export_session: bool(exportable(model)) * (2 if model.files else 5),
         rotate_key: bool(settings.master_keys) * 4,
         wait_for_archive: settings.has_archive * (3 if settings.uploads_lag else 0.5),
     }
     if settings.programs != world.programs:
         return any_release | {upgrade: 9}
     return any_release | {
-        restore_backup: bool(model.backups) * 5,
+        restore_backup: bool(model.backups) * (10 if is_outdated else 3),
         import_session: bool(model.files) * (8 if model.damaged() else 4),
-        delete_session: bool(model.stored or model.archived) * (5 if model.damaged() else 3),
+        delete_session: bool(model.stored or model.archived) * (5 if model.damaged() or model.backups else 3),
         resize_nvme: 8 if world.is_large else 2,
         resize_dram: 4 if world.is_large else 1,
         start_with_wrong_settings: has_data * 1,
-        lose_nvme: has_data * 3,
+        lose_nvme: has_data * (9 if has_pending else 3),
         lose_data_folder: has_data * (2 if settings.has_archive or model.backups or model.files else 0.2),
+        accept_lost_end: settings.has_archive * bool(model.damaged()) * 10,
         restore_from_archive: bool(model.archived) * (8 if needs_restore else 1),
         restore_under_new_id: bool(model.archived) * (3 if needs_restore else 1),
     }
@@ -103,7 +114,7 @@ def restore_backup(world):
     world.tell(f"replace the data folder with {backup.folder.name}")
     world.host.erase(world.host.data)
     world.host.copy(backup.folder, world.host.data)
-    model.stored = dict(backup.sessions)
+    behind = model.restore(backup, world.settings.has_archive)
     changes = lag(world) | ({"nvme_mib": backup.nvme_mib} if world.is_tight() else {})
     keys = world.settings.master_keys
     if refusal := world.try_start(**changes):
@@ -112,10 +123,43 @@ def restore_backup(world):
         require("master key" in refusal, "a start without its master key says so", refusal)
         world.count("a backup was refused: its master key was removed")
         world.start(**changes, master_keys=keys + missing)
-    behind = model.behind()
-    check_after_repairs(world)
-    for name in behind:
-        world.count(f"a backup was behind the archive, and {'stays so' if name in model.behind() else 'caught up'}")
+    for name in [name for name in model.stored if model.rivals(name)]:
+        settle_rivalry(world, name)
+    check_first_calls(world, backup.sessions)
+    await_repairs(world)
+    for _ in behind:
+        world.count("a session of a backup has caught up")
+    for _ in set(backup.sessions) - set(model.stored):
+        world.count("a session of a backup has stayed deleted")
+
+
+def settle_rivalry(world, name):
+    """A backup has changes that were never archived, and the session was continued without them."""
+    model, namespace = world.model, namespace_of(listed_session(world, name))
+    earlier, later = sorted([model.stored[name].state, model.rivals(name)[-1]], key=lambda state: state.serial)
+    if history(world, name, namespace) == "corrupt":
+        await_alarm(world)
+        accept_loss(world, name)
+        world.count("a session was continued in two ways, and the operator has accepted that")
+    else:
+        require(later.contains(earlier), "a session that was continued in two ways is an error", name)
+    model.change(name, state=later, pin=ANY_PIN)
+    for branch in (other for other in active_sessions(world) if other.startswith(f"{name}~branch-")):
+        world.host.must("session", "delete", branch, "--namespace", namespace, "--yes")
+
+
+def accept_loss(world, name):
+    reply = world.ctl("archive", "accept-loss", name, "--yes")
+    require(reply.code == 0, "a loss can be accepted", reply)
+    return reply
+
+
+def accept_lost_end(world):
+    model = world.model
+    name = world.pick(model.damaged())
+    await_archive(world)
+    accept_loss(world, name)
+    check(world, {name: model.allowed(name) + without_lost_end(world, name)}, whole=[name])
 
 
 def lose_nvme(world):
@@ -127,25 +171,15 @@ def lose_nvme(world):
     require("--forget-lost-blocks" in (refusal or ""), "a start without the disk is refused with advice", refusal)
     world.model.lose_nvme()
     world.start("--forget-lost-blocks", **lag(world))
-    check_after_repairs(world)
+    check_first_calls(world, world.model.stored)
+    await_repairs(world)
     for _ in world.model.damaged():
         world.count("a session stays damaged after the loss of NVMe, and is reported")
 
 
-def check_after_repairs(world):
-    """Gives the server time to repair sessions by itself. It may also leave that to `archive restore`."""
-
-    def attempt():
-        check(world)
-        expect(world.is_tight() or not world.model.repairable(), "the server repairs a session by itself", names)
-
-    names = world.model.repairable()
-    try:
-        eventually(attempt, min(SELF_REPAIR_S, world.wait_s))
-    except NotYet:
-        check(world)
-    for _ in set(names) & set(world.model.whole()):
-        world.count("the server has repaired a session by itself")
+def await_repairs(world):
+    if (names := world.model.repairable()) and not world.is_tight():
+        check(world, whole=names)
 
 
 def lose_data_folder(world):
@@ -156,7 +190,7 @@ def lose_data_folder(world):
         world.count(f"a session is {'only in the archive' if name in world.model.archived else 'gone'} after a loss")
     world.model.stored = {}
     world.start(**lag(world))
-    check(world)
+    check_first_calls(world, [*world.model.deleted, *(name for name in world.model.archived if world.chance(0.3))])
 
 
 def resize_nvme(world):
@@ -216,9 +250,13 @@ def rotate_key(world):
     check(world)
 
 
+def exportable(model):
+    return [name for name in model.whole() if not is_conversation(name)]
+
+
 def export_session(world):
     model, keys = world.model, world.settings.master_keys
-    name = world.pick([name for name in model.whole() if not model.newer_copies(name)], model.whole())
+    name = world.pick(exportable(model))
     path, namespace = world.host.folder / f"file-{len(model.files)}", namespace_of(listed_session(world, name))
     reply = world.ctl("session", "export", name, path, "--namespace", namespace, *world.host.key_flags(keys))
     require(reply.code == 0, "a whole session can be exported", reply)
@@ -243,7 +281,7 @@ def import_session(world):
 
     before, content = model.stored.get(name), file.session.state
     is_new = not before and name not in model.archived
-    is_same = before and before.state.equals(content) and not model.newer_copies(name)
+    is_same = before and before.state.equals(content)
     reply = world.ctl(*command, *world.host.key_flags(keys))
     if reply.code:
         require(world.is_full(reply) or not (is_new or is_same), "an import without a conflict succeeds", reply)
@@ -274,15 +312,19 @@ def delete_session(world):
     check(world)
 
 
-def delete(world, name):
+def delete(world, name, may_prune=True):
     model = world.model
-    if name not in model.stored:
+    if is_conversation(name):
+        world.tell(f"a user deletes {name}")
+        refusal = world.chat.delete(name)
+        require(not refusal, "a conversation can be deleted", refusal)
+        return model.delete(name)
+    if name not in model.stored and (name in model.private or (may_prune and world.chance(0.3))):
         return prune(world, name)
 
     # The deletion of a private session is an erasure, which must reach every copy.
-    may_keep_copy = name not in model.private and model.unique_copies(name)
-    has_better_copy = may_keep_copy and name in model.damaged() and any(copy.tokens for copy in model.copies(name))
-    namespace = namespace_of(listed_session(world, name))
+    namespace = namespace_of(listed_session(world, name)) if name in model.private else world.engine.namespace().name
+    may_refuse = name not in model.private and name in model.damaged() and model.copies(name)
     if world.chance(0.5):
         reply = world.ctl("session", "delete", name, "--namespace", namespace, "--yes")
         refusal = reply.code and reply
@@ -295,33 +337,30 @@ def delete(world, name):
     if namespace != SHARED:
         world.engine.disconnect()
     if refusal:
-        require(may_keep_copy, "a session can be deleted", refusal)
+        require(may_refuse, "a session can be deleted", refusal)
         return world.count("a deletion was refused: the archive has a better copy")
-
-    del model.stored[name]
-    if may_keep_copy:
-        if any(copy["session_id"] == name for copy in eventually(lambda: archived_sessions(world), world.wait_s)):
-            return world.count("a deletion has kept the better copy in the archive")
-        require(not has_better_copy, "deleting a damaged session keeps its better copy in the archive", name)
-    model.archived.pop(name, None)
+    is_needed = may_refuse and any(copy.tokens for copy in model.copies(name))
+    require(not is_needed, "a session that awaits its repair is not deleted", name)
+    model.delete(name)
 
 
 def prune(world, name):
     await_archive(world)
-    reply = world.ctl("archive", "prune", name, "--yes")
+    reply = world.ctl("archive", "prune", name, "--idle", "--yes")
     require(reply.code == 0, "a copy that only the archive has can be deleted", reply)
-    del world.model.archived[name]
+    if name in world.model.stored:
+        del world.model.archived[name]
+    else:
+        world.model.delete(name)
 
 
-def restore_from_archive(world, name=None):
-    model = world.model
-    await_archive(world)
-    if not name and world.chance(0.5):
-        name = world.pick(set(model.damaged()) & set(model.archived), model.behind(), model.archived)
+def restore_from_archive(world, everything=False):
+    model, name, copies = world.model, None, await_archive(world)
+    if not everything and world.chance(0.5):
+        name = world.pick(set(model.damaged()) & set(model.archived), model.archived)
     names = [name] if name else list(model.archived)
     due = [name for name in names if name in model.only_archived() + model.repairable()]
-    damaged, behind = ([name for name in names if name in group] for group in (model.damaged(), model.behind()))
-    copies = eventually(lambda: archived_sessions(world), world.wait_s)
+    damaged = [name for name in names if name in model.damaged()]
     # A truncation that was not archived before a restart leaves a copy whose id is in use.
     has_conflict = any(
         (
@@ -343,12 +382,9 @@ def restore_from_archive(world, name=None):
         if reply.code and name in reply.output and name not in model.repairable():
             allowed[name] += without_lost_end(world, name)
     check(world, allowed, whole=due + ([] if reply.code else damaged))
-    require(reply.code or not set(behind) & set(model.behind()), "a restore that succeeds leaves nothing behind", reply)
     for name in names:
         if name in damaged:
             world.count(f"`archive restore` has {'repaired' if name in model.whole() else 'left'} a damaged session")
-        elif name in behind:
-            world.count(f"`archive restore` has {'left' if name in model.behind() else 'updated'} an older session")
         elif name in due:
             world.count("`archive restore` has brought a session back")
 
@@ -358,7 +394,10 @@ def restore_under_new_id(world, name=None, *flags):
     model = world.model
     await_archive(world)
     name = name or world.pick([name for name in model.archived if model.unique_copies(name)], model.archived)
-    new = world.new_name(name in model.private)
+    if is_conversation(name):
+        new = world.new_conversation(f"conv_{world.random.randbytes(16).hex()}")
+    else:
+        new = world.new_name(name in model.private)
     reply = world.ctl("archive", "restore", name, "--as", new, *flags)
     if reply.code:
         require(world.is_full(reply), "an archived session can be restored under another id", reply)

@@ -29,7 +29,7 @@ def expect(condition, promise, evidence):
 
 
 def eventually(attempt, seconds):
-    deadline, pause = time.monotonic() + seconds, 0.04
+    deadline, pause = time.monotonic() + seconds, 0.1
     while True:
         try:
             return attempt()
@@ -37,4 +37,4 @@ def eventually(attempt, seconds):
             if time.monotonic() > deadline:
                 raise
         time.sleep(pause)
-        pause = min(pause * 1.5, 2)
+        pause = min(pause * 2, 1)

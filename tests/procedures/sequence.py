@@ -7,8 +7,9 @@ from collections import Counter
 from dataclasses import dataclass, replace
 
 import clients
+import only_copy
 import operations
-from checks import await_archive, check, check_nothing_is_left
+from checks import await_archive, check_nothing_is_left
 from promises import Broken, require
 from world import World
 
@@ -45,7 +46,7 @@ def run(seed, options):
         for _ in range(world.random.randint(6, 10)):
             for _ in range(world.random.randint(0, 2)):
                 perform(draw(clients.WEIGHTS))
-            perform(draw(operations.weights(world)))
+            perform(draw(operations.weights(world) | only_copy.weights(world)))
         if world.settings.programs != world.programs:
             perform(operations.upgrade)
         perform(recover_everything)
@@ -57,6 +58,7 @@ def run(seed, options):
         world.story.append(f"BROKEN: {error if is_promise else traceback.format_exc()}")
     finally:
         world.engine.disconnect()
+        world.chat.close()
         keep_folder = options.keep and result.broken_promise
         world.host.close(keep_folder)
     result.report = "\n".join(world.story + ([f"folders and log: {world.host.folder}"] if keep_folder else []))
@@ -76,22 +78,22 @@ def begin(world):
     world.start()
     for _ in range(4 if world.is_large else 2):
         clients.open_session(world)
+    if world.settings.has_archive:
+        clients.open_conversation(world)
 
 
 def recover_everything(world):
     """Reads every state that only the archive has."""
     model = world.model
-    check(world)
     await_archive(world)
     if world.is_tight():
         operations.stop(world)
         world.start(nvme_mib=2048)
+    if set(model.archived) - set(model.whole()):
+        operations.restore_from_archive(world, everything=True)
     for name in list(model.archived):
-        if name not in model.whole():
-            operations.restore_from_archive(world, name)
         if wanted := model.unique_copies(name):
-            await_archive(world)
-            copies = world.host.must("archive", "list", name)["archived_sessions"]
+            copies = [copy for copy in await_archive(world) if copy["session_id"] == name]
             for copy in copies:
                 flags = ["--copy", copy["copy_id"]] if len(copies) > 1 else []
                 state = model.stored[operations.restore_under_new_id(world, name, *flags)].state

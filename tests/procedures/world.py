@@ -2,13 +2,17 @@
 
 import itertools
 import random
+import tempfile
 from collections import Counter
 from dataclasses import replace
+from pathlib import Path
 
+from chat import Chat
 from engine import MAX_BLOCK_BYTES, Engine
 from host import MIB, Host, Settings
 from model import TOKENS_PER_BLOCK, Model
 from promises import require
+from storage import Storage
 
 
 class World:
@@ -18,16 +22,22 @@ class World:
         self.is_large = draw.random() < 0.08
         self.block_bytes = MAX_BLOCK_BYTES if self.is_large else draw.choice([2048, 20_000, 65_536])
         self.programs, self.wait_s = options.programs, options.wait_s
+        programs = (draw.random() < 0.25 and options.old_programs) or options.programs
         self.first_settings = Settings(
-            programs=(draw.random() < 0.25 and options.old_programs) or options.programs,
+            programs=programs,
             codec=draw.choice(["auto", "raw", "bf16x3", "bf16x4", "lz4", "zstd-huf"]),
             segment_mib=draw.choice([16, 16, 16, 1024]),
             dram_mib=128 if self.is_large else draw.choice([64, 128]),
             nvme_mib=512 if self.is_large else draw.choice([64, 128, 256]),
-            has_archive=draw.random() < 0.7,
+            has_archive=draw.random() < 0.7 or options.s3,
             master_keys=(self.new_master_key(),) if draw.random() < 0.5 else (),
+            listed_objects=1 if draw.random() < 0.5 and programs == options.programs else None,
         )
-        self.host = Host()
+        folder = Path(tempfile.mkdtemp(prefix="kvkeep-procedures-"))
+        storage = options.bucket.below(folder.name) if options.s3 else Storage(str(folder), folder).below("archive")
+        self.host = Host(folder, storage)
+        self.chat = Chat(self.host.endpoint)
+        self.conversations = {}  # The gateway's ids are random, so they are drawn by their numbers.
         self.engine = Engine(self.host.endpoint, self.block_bytes)
         self.model = Model()
         self.numbers = itertools.count(1)
@@ -53,7 +63,7 @@ class World:
     def pick(self, *groups):
         """Draws from the first group that has a member, and sometimes from the last one."""
         group = groups[-1] if self.chance(0.25) else next(filter(None, groups))
-        return self.random.choice(sorted(group))
+        return self.random.choice(sorted(group, key=lambda name: self.conversations.get(name, name)))
 
     def new_master_key(self):
         return self.random.randbytes(32).hex()
@@ -62,6 +72,10 @@ class World:
         name = f"session-{next(self.numbers):02}"
         if is_private:
             self.model.private.add(name)
+        return name
+
+    def new_conversation(self, name):
+        self.conversations[name] = self.new_name()
         return name
 
     def next_turn(self, state):

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Parser, ValueHint};
+use clap::{Parser, Subcommand, ValueHint};
 use kvkeep_client::config::DEFAULT_ENDPOINT;
 use kvkeep_core::size::ByteSize;
 use kvkeep_help::{HelpCommand, WIDTH, examples};
@@ -11,15 +11,16 @@ use kvkeep_input::units;
 
 use crate::llama::LlamaArgs;
 
-/// Serve OpenAI's Responses and Conversations in front of an inference engine, and store the conversations in KVKeep
+/// Serve OpenAI's Responses and Conversations in front of an inference engine, with their KV cache in KVKeep
 ///
 /// KVKEEP_ENGINE_KEY is the engine's API key, if it needs one. KVKEEP_TOKEN and KVKEEP_CA are the gateway's own credentials for KVKeep,
 /// which should be those of the engine.
-#[derive(Debug, Parser)]
+#[derive(Parser)]
 #[command(name = "kvkeep-gateway", version, max_term_width = WIDTH, args_conflicts_with_subcommands = true)]
 #[command(after_help = examples(&[
-    "kvkeep-gateway --engine http://127.0.0.1:8000 --endpoint local:/var/lib/kvkeep",
+    "kvkeep-gateway --engine http://127.0.0.1:8000 --endpoint local:data --database chat.db",
     "kvkeep-gateway --engine http://127.0.0.1:8000 --listen 0.0.0.0:8100 --tokens-file tokens",
+    "kvkeep-gateway user erase ada --database postgres://kvkeep@db/kvkeep",
 ]))]
 pub struct Args {
     /// Address of the engine, or of a router in front of several
@@ -37,12 +38,105 @@ pub struct Args {
     /// Delete responses outside a conversation this long after they were last continued; 0: never
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = duration)]
     pub response_ttl: Duration,
+    /// Delete KV cache this long after its last turn [default: with its conversation; 24h for a key; 30d for a document]
+    #[arg(long, value_name = "TIME", requires = "database", value_parser = positive_duration)]
+    pub cache_ttl: Option<Duration>,
+    /// Names the KVKeep at --endpoint. Gateways that share a database but not their KVKeep need different names
+    #[arg(long, value_name = "NAME", default_value = "default", requires = "database")]
+    pub cluster: String,
+    #[command(flatten)]
+    pub database: DatabaseArgs,
     #[command(flatten)]
     pub llama: LlamaArgs,
     #[command(flatten)]
     pub limits: Limits,
     #[command(subcommand)]
-    pub help: Option<HelpCommand>,
+    pub command: Option<Command>,
+}
+
+impl Args {
+    pub fn response_ttl(&self) -> Option<Duration> {
+        Some(self.response_ttl).filter(|ttl| !ttl.is_zero())
+    }
+}
+
+// Not `Debug`, because the address can contain a password.
+#[derive(clap::Args)]
+#[command(next_help_heading = "Database")]
+pub struct DatabaseArgs {
+    /// A SQLite file, or postgres://USER@HOST/NAME with the password in PGPASSWORD. Without it, messages are stored in KVKeep
+    #[arg(long, global = true, value_name = "FILE|URL", env = "KVKEEP_DATABASE", hide_env_values = true, value_hint = ValueHint::FilePath)]
+    pub database: Option<String>,
+    /// File with the master keys that encrypt the database, the current one first
+    #[arg(long, global = true, value_name = "FILE", value_hint = ValueHint::FilePath)]
+    pub key_file: Option<PathBuf>,
+    /// Most connections to the database
+    #[arg(long, global = true, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub database_connections: u16,
+}
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Move a tenant's conversations from KVKeep's sessions into the database. It can be interrupted and repeated
+    Migrate(MigrateArgs),
+    /// List, export and erase end users. The output is JSON Lines
+    User(UserArgs),
+    #[command(flatten)]
+    Help(HelpCommand),
+}
+
+#[derive(clap::Args)]
+pub struct MigrateArgs {
+    /// Address of KVKeep. If it has tokens, KVKEEP_TOKEN must be an administrator's
+    #[arg(long, env = "KVKEEP_ENDPOINT", hide_env_values = true, default_value = DEFAULT_ENDPOINT)]
+    pub endpoint: String,
+    /// The tenant, if the gateways have a --tokens-file
+    #[arg(long, value_name = "NAME")]
+    pub tenant: Option<String>,
+    /// Confirms that the gateways have no --tokens-file, although KVKeep has one
+    #[arg(long, conflicts_with = "tenant")]
+    pub no_tenants: bool,
+}
+
+#[derive(clap::Args)]
+pub struct UserArgs {
+    /// The tenant, if the gateways have a --tokens-file
+    #[arg(long, global = true, value_name = "NAME")]
+    pub tenant: Option<String>,
+    #[command(subcommand)]
+    pub command: UserCommand,
+}
+
+#[derive(Clone, Subcommand)]
+pub enum UserCommand {
+    /// List the users, or the conversations of one
+    List {
+        /// The `user` or `safety_identifier` of their requests
+        user: Option<String>,
+    },
+    /// Show a user's last erasure, and the deletions of KV cache that are pending for the tenant
+    Show {
+        /// The `user` or `safety_identifier` of their requests
+        user: String,
+    },
+    /// Print a user's conversations, items, responses and files
+    Export {
+        /// The `user` or `safety_identifier` of their requests
+        user: String,
+    },
+    /// Delete a user's conversations and files for good. A running gateway then deletes their KV cache
+    Erase {
+        /// The `user` or `safety_identifier` of their requests
+        user: String,
+    },
+    /// Print the erasures of all tenants, to keep them beside the backups
+    Erasures,
+    /// Apply erasures to a restored backup. Conversations that began after an erasure stay
+    EraseAgain {
+        /// The output of `erasures` or of `erase`
+        #[arg(value_hint = ValueHint::FilePath)]
+        file: PathBuf,
+    },
 }
 
 #[derive(Clone, Copy, Debug, clap::Args)]
@@ -51,7 +145,7 @@ pub struct Limits {
     /// Largest request, and largest answer that is stored
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = size)]
     pub max_body_bytes: u64,
-    /// Size from which a stored conversation accepts no further items
+    /// Size from which a stored conversation accepts no further items. With --database: the most that a turn reads
     #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = size)]
     pub max_history_bytes: u64,
     /// Bodies and histories of all running requests together. With tokens, one tenant gets 3/4

@@ -54,7 +54,6 @@ impl Engine {
             value.set_sensitive(true);
             headers.insert(AUTHORIZATION, value);
         }
-        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
         let builder = reqwest::Client::builder()
             .default_headers(headers)
             .no_proxy()

@@ -46,6 +46,14 @@ impl ApiError {
         Self::new(StatusCode::BAD_GATEWAY, "engine_error", message)
     }
 
+    pub fn internal(message: impl Into<String>) -> Self {
+        Self::new(StatusCode::INTERNAL_SERVER_ERROR, "store_error", message)
+    }
+
+    pub fn is_not_found(&self) -> bool {
+        self.code.ends_with("not_found")
+    }
+
     #[must_use]
     pub fn at(self, param: &str) -> Self {
         Self { param: Some(param.to_owned()), ..self }
@@ -99,7 +107,7 @@ impl IntoResponse for ApiError {
 }
 
 pub fn json_response(body: &Value) -> Response {
-    ([(CONTENT_TYPE, "application/json")], body.to_string()).into_response()
+    ([(CONTENT_TYPE, "application/json")], serde_json::to_vec(body).unwrap_or_default()).into_response()
 }
 
 /// Returns the beginning of a client's text in quotes.

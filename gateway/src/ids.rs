@@ -3,11 +3,43 @@
 use std::fmt;
 
 use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
 
 /// The namespace of a tenant's conversations.
 pub const LOG_NAMESPACE: &str = "gateway/conversations";
 const LOG_DIGITS: usize = 32;
 const OWN_DIGITS: usize = 16;
+/// Ends the ids that were made for a database, which KVKeep need not be asked about.
+const DATABASE_MARK: u32 = 0xdb01_db01;
+
+/// A digest or a random name in the database.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct Key(pub [u8; 16]);
+
+impl Key {
+    pub fn random() -> Self {
+        Self(rand::random())
+    }
+
+    pub fn bytes(&self) -> &[u8] {
+        &self.0
+    }
+}
+
+impl From<Key> for String {
+    fn from(key: Key) -> Self {
+        hex::encode(key.0)
+    }
+}
+
+impl TryFrom<String> for Key {
+    type Error = hex::FromHexError;
+
+    fn try_from(digits: String) -> Result<Self, Self::Error> {
+        hex::FromHex::from_hex(digits).map(Self)
+    }
+}
 
 /// Names a conversation, or a sequence of responses that continue each other. Its text is the id of its sessions in KVKeep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -16,6 +48,22 @@ pub struct LogId(u128);
 impl LogId {
     pub fn random() -> Self {
         Self(rand::random())
+    }
+
+    pub fn for_database() -> Self {
+        Self(Self::random().0 << 32 | u128::from(DATABASE_MARK))
+    }
+
+    pub fn is_from_database(self) -> bool {
+        self.0 as u32 == DATABASE_MARK
+    }
+
+    pub fn key(self) -> Key {
+        Key(self.0.to_be_bytes())
+    }
+
+    pub fn of_key(key: Key) -> Self {
+        Self(u128::from_be_bytes(key.0))
     }
 
     /// Reads the id of a conversation.
@@ -43,6 +91,12 @@ impl fmt::Display for LogId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "conv_{:032x}", self.0)
     }
+}
+
+/// Returns the id of a response or an item without its prefix.
+pub fn member_bytes(id: &str) -> Option<Vec<u8>> {
+    LogId::of_member(id)?;
+    hex::decode(id.split_once('_')?.1).ok()
 }
 
 /// Returns a name for a client's text that no other tenant can produce.

@@ -24,10 +24,29 @@ pub enum ItemStatus {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum ItemBody {
-    Message { role: Speaker, content: Vec<Content> },
-    FunctionCall { call_id: String, name: String, arguments: String },
-    FunctionCallOutput { call_id: String, output: ToolOutput },
-    Reasoning { summary: Vec<Content>, content: Vec<Content> },
+    Message {
+        role: Speaker,
+        content: Vec<Content>,
+    },
+    FunctionCall {
+        call_id: String,
+        name: String,
+        arguments: String,
+    },
+    FunctionCallOutput {
+        call_id: String,
+        output: ToolOutput,
+    },
+    Reasoning {
+        summary: Vec<Content>,
+        content: Vec<Content>,
+    },
+    /// Replaces all items before it by those that it carries.
+    Compaction {
+        encrypted_content: String,
+        #[serde(skip)]
+        carried: Vec<ItemBody>,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,12 +61,36 @@ pub enum Speaker {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum Content {
-    InputText { text: String },
-    InputImage { image_url: String, detail: String },
-    OutputText { text: String, annotations: Vec<Value> },
-    Refusal { refusal: String },
-    ReasoningText { text: String },
-    SummaryText { text: String },
+    InputText {
+        text: String,
+    },
+    InputImage {
+        image_url: String,
+        detail: String,
+    },
+    /// The text stays with the item, so that the prompt outlasts the file and the version of its reader.
+    InputFile {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        file_id: Option<String>,
+        filename: String,
+        text: String,
+        /// The content in a request, until it has been read.
+        #[serde(skip)]
+        file_data: Option<String>,
+    },
+    OutputText {
+        text: String,
+        annotations: Vec<Value>,
+    },
+    Refusal {
+        refusal: String,
+    },
+    ReasoningText {
+        text: String,
+    },
+    SummaryText {
+        text: String,
+    },
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -60,13 +103,12 @@ pub enum ToolOutput {
 impl Item {
     /// Gives an item an id in a log.
     pub fn new(log: LogId, body: ItemBody) -> Self {
-        let prefix = match body {
-            ItemBody::Message { .. } => "msg",
-            ItemBody::FunctionCall { .. } => "fc",
-            ItemBody::FunctionCallOutput { .. } => "fco",
-            ItemBody::Reasoning { .. } => "rs",
-        };
-        Self { id: log.new_member(prefix), status: ItemStatus::Completed, body }
+        Self { id: log.new_member(body.id_prefix()), ..Self::unnamed(body) }
+    }
+
+    /// For a prompt of the gateway's own.
+    pub fn unnamed(body: ItemBody) -> Self {
+        Self { id: String::new(), status: ItemStatus::Completed, body }
     }
 
     pub fn speaker(&self) -> Option<Speaker> {
@@ -77,11 +119,65 @@ impl Item {
     }
 }
 
+impl ItemBody {
+    pub fn text(role: Speaker, text: String) -> Self {
+        let part = if role == Speaker::Assistant {
+            Content::OutputText { text, annotations: Vec::new() }
+        } else {
+            Content::InputText { text }
+        };
+        Self::Message { role, content: vec![part] }
+    }
+
+    pub fn id_prefix(&self) -> &'static str {
+        match self {
+            Self::Message { .. } => "msg",
+            Self::FunctionCall { .. } => "fc",
+            Self::FunctionCallOutput { .. } => "fco",
+            Self::Reasoning { .. } => "rs",
+            Self::Compaction { .. } => "cmp",
+        }
+    }
+
+    pub fn parts(&self) -> &[Content] {
+        match self {
+            Self::Message { content: parts, .. }
+            | Self::Reasoning { content: parts, .. }
+            | Self::FunctionCallOutput { output: ToolOutput::Parts(parts), .. } => parts,
+            _ => &[],
+        }
+    }
+
+    pub fn is_instruction(&self) -> bool {
+        matches!(self, Self::Message { role: Speaker::System | Speaker::Developer, .. })
+    }
+
+    pub fn is_from_model(&self) -> bool {
+        match self {
+            Self::Message { role, .. } => *role == Speaker::Assistant,
+            other => !matches!(other, Self::FunctionCallOutput { .. }),
+        }
+    }
+
+    pub fn is_reasoning(&self) -> bool {
+        matches!(self, Self::Reasoning { .. })
+    }
+
+    pub fn is_compaction(&self) -> bool {
+        matches!(self, Self::Compaction { .. })
+    }
+}
+
 impl Content {
+    pub fn is_file(&self) -> bool {
+        matches!(self, Self::InputFile { .. })
+    }
+
     /// `None` for an image.
     pub fn text(&self) -> Option<&str> {
         match self {
             Self::InputText { text }
+            | Self::InputFile { text, .. }
             | Self::OutputText { text, .. }
             | Self::Refusal { refusal: text }
             | Self::ReasoningText { text }

@@ -13,6 +13,7 @@ use axum::http::StatusCode;
 use kvkeep_client::ErrorKind::Refused;
 use kvkeep_client::{Client, ClientConfig, Namespace};
 use kvkeep_core::access::TokenHash;
+use kvkeep_core::catalogue::DEFAULT_TENANT;
 use kvkeep_core::{ErrorKind, KvLayout, Role};
 use kvkeep_input::secrets;
 use kvkeep_input::tokens::parse_tokens;
@@ -34,6 +35,29 @@ pub struct Tenant {
 }
 
 impl Tenant {
+    /// Returns the identity that the environment gives this process.
+    pub fn own(endpoint: &str, memory_bytes: u64) -> anyhow::Result<Self> {
+        let name = concat!("kvkeep-gateway/", env!("CARGO_PKG_VERSION")).to_owned();
+        ensure!(
+            !endpoint.starts_with(['/', '.', '~']),
+            "--endpoint is a path: write local:DIR for a data folder, or unix:PATH for a socket"
+        );
+        let client = Client::lazy(ClientConfig { endpoint: endpoint.to_owned(), name, ..ClientConfig::from_env() })?;
+        Ok(Self { name: None, client, memory: Budget::new(memory_bytes) })
+    }
+
+    /// The server accepts this from an administrator, and from that tenant.
+    pub fn acting_for(&self, name: &str) -> kvkeep_client::Result<Self> {
+        let (name, instance) = (Some(name.to_owned()), ClientConfig::default().instance);
+        let client = Client::lazy(ClientConfig { tenant: name.clone(), instance, ..self.client.config().clone() })?;
+        Ok(Self { name, client, memory: Arc::clone(&self.memory) })
+    }
+
+    /// Returns its name in the database.
+    pub fn stored_name(&self) -> &str {
+        self.name.as_deref().unwrap_or(DEFAULT_TENANT)
+    }
+
     /// Registers a namespace. Fails if the server takes the token for another tenant's, as one without tokens does with all of them.
     pub async fn register(&self, name: &str, layout: &KvLayout, weights_id: &str) -> kvkeep_client::Result<Namespace> {
         let registered = self.client.register_namespace(name, layout, weights_id).await;
@@ -67,15 +91,9 @@ pub struct Tenants {
 
 impl Tenants {
     pub fn open(args: &Args) -> anyhow::Result<Arc<Self>> {
-        let name = concat!("kvkeep-gateway/", env!("CARGO_PKG_VERSION")).to_owned();
-        ensure!(
-            !args.endpoint.starts_with(['/', '.', '~']),
-            "--endpoint is a path: write local:DIR for a data folder, or unix:PATH for a socket"
-        );
-        let client = Client::lazy(ClientConfig { endpoint: args.endpoint.clone(), name, ..ClientConfig::from_env() })?;
         let bytes = args.limits.max_buffered_bytes;
         let tenants = Arc::new(Self {
-            own: Arc::new(Tenant { name: None, client, memory: Budget::new(bytes) }),
+            own: Arc::new(Tenant::own(&args.endpoint, bytes)?),
             tokens: args.tokens_file.as_ref().map(|_| RwLock::default()),
             bytes_of_tenant: bytes / 4 * 3,
         });
@@ -90,6 +108,20 @@ impl Tenants {
     /// Returns the gateway's own identity, which is also that of the engine.
     pub fn own(&self) -> &Arc<Tenant> {
         &self.own
+    }
+
+    /// Returns a connection for work in the background. The file has only hashes, so until one of the tenant's tokens has been used, this
+    /// works only if the gateway's own is an administrator's.
+    pub fn acting_for(&self, name: &str) -> kvkeep_client::Result<Arc<Tenant>> {
+        let connected = match &self.tokens {
+            Some(tokens) => tokens
+                .read()
+                .values()
+                .filter(|token| token.tenant == name && token.role.includes(Role::Write))
+                .find_map(|token| token.connected.get().cloned()),
+            None => (name == DEFAULT_TENANT).then(|| Arc::clone(&self.own)),
+        };
+        connected.map_or_else(|| self.own.acting_for(name).map(Arc::new), Ok)
     }
 
     pub fn need_tokens(&self) -> bool {

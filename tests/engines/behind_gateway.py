@@ -10,6 +10,7 @@ from services import Services
 
 sys.path.append(str(Path(__file__).parents[1] / "gateway"))
 
+from databases import Sqlite
 from programs import Gateway, Server, eventually
 
 __all__ = ["Deployment", "eventually", "rooms"]
@@ -26,7 +27,8 @@ class Deployment(contextlib.ExitStack):
         super().__init__()
         self._folder, self._port, self._engine = folder, free_port(), self.enter_context(contextlib.ExitStack())
         self.server = self.enter_context(Server(dram="1GiB", nvme="2GiB"))
-        self.gateway = self.enter_context(Gateway(f"http://127.0.0.1:{self._port}", self.server.endpoint))
+        engine, self.database = f"http://127.0.0.1:{self._port}", Sqlite(Path(folder))
+        self.gateway = self.enter_context(Gateway(engine, self.server.endpoint, *self.database.flags))
         self.client = self.gateway.client()
 
     def restart(self, *flags, context=2048):

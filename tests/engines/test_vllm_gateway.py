@@ -5,6 +5,7 @@ import json
 import openai
 import pytest
 from behind_gateway import Deployment, eventually, rooms
+from inputs import about, handbook, user
 
 TOOL_FLAGS = ("--enable-auto-tool-choice", "--tool-call-parser", "hermes")
 TOOL = {
@@ -40,7 +41,20 @@ def test_a_conversation_outlives_all_programs_and_its_kv_cache(tmp_path):
         eventually(lambda: [s["blocks"] for s in deployment.kv_sessions(conversation)] == [blocks])
         own_hit = ask("Where is the key?", previous_response_id=first.id, store=False)
 
+        file = client.files.create(file=handbook(48), purpose="assistants").id
+        history = about("Which floor has room 7?", file_id=file)
+        for _ in range(2):
+            history += [*ask(history, user="ada").output, *user("And the next room?")]
+        eventually(lambda: [len(deployment.kv_sessions(prefix)) for prefix in ("conv_", "doc_")] == [2, 1], 120)
+        client.delete("/users/ada", cast_to=object)
+        eventually(lambda: len(deployment.kv_sessions("conv_")) == 1, 120)
+
         deployment.restart(*TOOL_FLAGS)
+        compaction = [{"type": "compaction", "compact_threshold": 100}]
+        second = ask(about("What color is the box?", file_id=file), context_management=compaction)
+        assert cached(second) >= 512 > second.usage.input_tokens - 128
+        assert [item.type for item in second.output] == ["message", "compaction"]
+        assert ask("Thanks.", previous_response_id=second.id).usage.input_tokens < 200
         *_, last = ask("Where is the key?", conversation=conversation, stream=True)
         assert (last.response.output_text, cached(last.response)) == (own_hit.output_text, cached(own_hit))
         assert cached(own_hit) >= 512

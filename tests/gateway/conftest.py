@@ -1,6 +1,7 @@
 """The tests of a module share `server` and `gateway`, which is in front of the scripted `engine`."""
 
 import pytest
+from databases import Postgres, Sqlite
 from llama_stack import PATIENT, Stack
 from programs import Gateway, LlamaServer, Server
 from scripted_engine import ScriptedEngine
@@ -38,4 +39,35 @@ def gateway(shared_engine, server):
 @pytest.fixture
 def client(gateway, engine):
     with gateway.client() as client:
+        yield client
+
+
+@pytest.fixture(scope="session")
+def postgres():
+    with Postgres() as postgres:
+        yield postgres
+
+
+@pytest.fixture(scope="module", params=["sqlite", "postgres"])
+def new_database(request, tmp_path_factory):
+    if request.param == "postgres":
+        return request.getfixturevalue("postgres").new_database
+    return lambda: Sqlite(tmp_path_factory.mktemp("sqlite"))
+
+
+@pytest.fixture(scope="module")
+def database(new_database):
+    return new_database()
+
+
+@pytest.fixture(scope="module")
+def database_gateway(shared_engine, server, database):
+    with Gateway(shared_engine.url, server.endpoint, *database.flags) as gateway:
+        yield gateway
+
+
+@pytest.fixture
+def api(database_gateway, engine):
+    """The client of a gateway with a database."""
+    with database_gateway.client() as client:
         yield client

@@ -76,7 +76,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "kvkeep-deprecated",
         ],
     ),
-    ("kvkeep-gateway", &["kvkeep-client", "kvkeep-help", "kvkeep-input", "kvkeep-core"]),
+    ("kvkeep-gateway", &["kvkeep-client", "kvkeep-crypto", "kvkeep-help", "kvkeep-input", "kvkeep-core"]),
     ("kvkeep-python", &["kvkeep-agent", "kvkeep-client", "kvkeep-input", "kvkeep-core"]),
     ("kvkeep-sim", &["kvkeep-archive", "kvkeep-lifecycle", "kvkeep-cluster", "kvkeep-raft", "kvkeep-core"]),
     // A CUDA driver for tests.

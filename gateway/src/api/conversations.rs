@@ -4,30 +4,27 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::response::Response;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use super::fields::Fields;
 use super::{Caller, Gateway, fields, input, paging, unix_seconds};
 use crate::error::{ApiError, Result, json_response};
 use crate::ids::LogId;
 use crate::item::Item;
-use crate::store::{ConversationHead, Log, Logs, Record, UNREADABLE};
+use crate::store::{Change, Continues, ConversationHead, EndUsers, Opening};
 
-pub async fn create(mut caller: Caller) -> Result<Response> {
-    let mut body = caller.take_body();
-    let (metadata, items) = (body.metadata()?, input::parse("items", body.value("items"))?);
-    body.finish()?;
-    let (id, created_at) = (LogId::random(), unix_seconds());
-    let items = input::resolve(&caller, items, id).await?;
-    input::check_tool_outputs("items", &[], &items)?;
-    let reply = describe(id, created_at, &metadata);
-    Logs::open(&caller.tenant).await?.create(id, None, &Record::Conversation { created_at, metadata, items }).await?;
+pub async fn create(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> Result<Response> {
+    let (mut body, id) = (caller.take_body(), gateway.store.new_id());
+    let head = ConversationHead { created_at: unix_seconds(), metadata: body.metadata()? };
+    let (items, users) = new_items(&gateway, &caller, body.value("items"), body, id).await?;
+    input::check_tool_outputs("items", &items, 0)?;
+    let reply = describe(&id.to_string(), &head);
+    gateway.store.create(&caller.access, id, head, items, users).await?;
     Ok(reply)
 }
 
-pub async fn retrieve(caller: Caller) -> Result<Response> {
-    let (_, log) = read(&caller, caller.id(0)).await?;
-    let head = head(&log)?;
-    Ok(describe(log.id, head.created_at, &head.metadata))
+pub async fn retrieve(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
+    Ok(describe(&caller.id(0), &gateway.store.head(&caller.access, caller.id(0)).await?))
 }
 
 pub async fn update(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> Result<Response> {
@@ -35,81 +32,76 @@ pub async fn update(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> 
     if !body.contains("metadata") {
         return Err(fields::missing("metadata"));
     }
-    let metadata = body.metadata()?;
-    body.finish()?;
-    let (logs, log) = read(&caller, caller.id(0)).await?;
-    gateway.check_growth(&log)?;
-    let reply = describe(log.id, head(&log)?.created_at, &metadata);
-    logs.append(&log, &Record::Metadata(metadata)).await?;
-    Ok(reply)
+    let (metadata, users) = (body.metadata()?, users(&gateway, body)?);
+    Ok(describe(
+        &caller.id(0),
+        &gateway.store.change(&caller.access, caller.id(0), Change::Metadata(metadata), users).await?,
+    ))
 }
 
 pub async fn delete(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
-    let name = caller.id(0);
-    let id = LogId::of_conversation(name).ok_or_else(|| unknown(name))?;
-    let logs = match read(&caller, name).await {
-        Ok((logs, _)) => logs,
-        // Its owner must be able to erase what is left of it.
-        Err(error) if error.code == UNREADABLE => Logs::open(&caller.tenant).await?,
-        Err(error) => return Err(error),
-    };
-    logs.delete(id).await?;
-    gateway.cache.forget(&caller.tenant, name).await;
-    Ok(json_response(&json!({"id": name, "object": "conversation.deleted", "deleted": true})))
+    gateway.store.delete_conversation(&caller.access, caller.id(0)).await?;
+    Ok(json_response(&json!({"id": caller.id(0), "object": "conversation.deleted", "deleted": true})))
 }
 
-pub async fn list_items(caller: Caller) -> Result<Response> {
-    let (_, log) = read(&caller, caller.id(0)).await?;
-    Ok(json_response(&paging::page(log.history.items(), &caller.query)?))
+pub async fn list_items(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
+    gateway
+        .store
+        .items(&caller.access, Continues::Conversation(caller.id(0)), paging::page(&caller.query)?)
+        .await
+        .map(paging::list)
 }
 
 pub async fn add_items(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> Result<Response> {
-    let mut body = caller.take_body();
-    let items = input::parse("items", Some(body.required("items")?))?;
-    body.finish()?;
-    let (logs, log) = read(&caller, caller.id(0)).await?;
-    gateway.check_growth(&log)?;
-    let items = input::resolve(&caller, items, log.id).await?;
-    input::check_tool_outputs("items", &log.history.items(), &items)?;
-    let reply = json_response(&paging::list(&items.iter().collect::<Vec<_>>(), false));
-    logs.append(&log, &Record::Items(items)).await?;
+    let (mut body, id) = (caller.take_body(), caller.id(0));
+    let log = LogId::of_conversation(&id).ok_or_else(|| ApiError::not_found("Conversation", &id))?;
+    let (items, users) = new_items(&gateway, &caller, Some(body.required("items")?), body, log).await?;
+    // Only a result without its call needs the history.
+    if input::check_tool_outputs("items", &items, 0).is_err() {
+        let (continues, input) =
+            (Continues::Conversation(id.clone()), items.iter().map(|item| item.body.clone()).collect());
+        input::read_lineage(
+            &gateway,
+            &caller,
+            "items",
+            Opening { continues, input, may_truncate: true, ..Opening::default() },
+        )
+        .await?;
+    }
+    let reply = paging::list((items.iter().collect(), false));
+    gateway.store.change(&caller.access, id, Change::Items(items), users).await?;
     Ok(reply)
 }
 
-pub async fn retrieve_item(caller: Caller) -> Result<Response> {
-    let (_, log) = read(&caller, caller.id(0)).await?;
-    Ok(json_response(&json!(item(&log, caller.id(1))?)))
+pub async fn retrieve_item(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
+    Ok(json_response(&json!(gateway.store.item(&caller.access, caller.id(0), caller.id(1)).await?)))
 }
 
-pub async fn delete_item(caller: Caller) -> Result<Response> {
-    let (logs, log) = read(&caller, caller.id(0)).await?;
-    logs.append(&log, &Record::ItemDeleted(item(&log, caller.id(1))?.id.clone())).await?;
-    let head = head(&log)?;
-    Ok(describe(log.id, head.created_at, &head.metadata))
+pub async fn delete_item(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
+    let change = Change::ItemDeleted(caller.id(1));
+    Ok(describe(&caller.id(0), &gateway.store.change(&caller.access, caller.id(0), change, EndUsers::default()).await?))
 }
 
-/// Returns the log of a conversation.
-pub(super) async fn read(caller: &Caller, name: &str) -> Result<(Logs, Log)> {
-    let id = LogId::of_conversation(name).ok_or_else(|| unknown(name))?;
-    let logs = Logs::open(&caller.tenant).await?;
-    let log = logs.read(id, &caller.memory).await?.ok_or_else(|| unknown(name))?;
-    head(&log)?;
-    Ok((logs, log))
+async fn new_items(
+    gateway: &Gateway,
+    caller: &Caller,
+    items: Option<Value>,
+    rest: Fields,
+    log: LogId,
+) -> Result<(Vec<Item>, EndUsers)> {
+    let (items, mut users) = (input::parse("items", items, gateway.database.is_some())?, users(gateway, rest)?);
+    let bodies = input::resolve(gateway, caller, items, &mut users).await?;
+    Ok((bodies.into_iter().map(|body| Item::new(log, body)).collect(), users))
 }
 
-fn head(log: &Log) -> Result<&ConversationHead> {
-    log.history.conversation.as_ref().ok_or_else(|| unknown(&log.id.to_string()))
+/// Takes the last fields of a body. OpenAI has none for users on these routes.
+fn users(gateway: &Gateway, mut rest: Fields) -> Result<EndUsers> {
+    let users = if gateway.database.is_some() { rest.users()? } else { EndUsers::default() };
+    rest.finish().map(|()| users)
 }
 
-fn item<'a>(log: &'a Log, id: &str) -> Result<&'a Item> {
-    log.history.items().into_iter().find(|item| item.id == id).ok_or_else(|| ApiError::not_found("Item", id))
-}
-
-fn describe(id: LogId, created_at: u64, metadata: &Map<String, Value>) -> Response {
-    let id = id.to_string();
-    json_response(&json!({"id": id, "object": "conversation", "created_at": created_at, "metadata": metadata}))
-}
-
-fn unknown(name: &str) -> ApiError {
-    ApiError::not_found("Conversation", name)
+fn describe(id: &str, head: &ConversationHead) -> Response {
+    json_response(
+        &json!({"id": id, "object": "conversation", "created_at": head.created_at, "metadata": head.metadata}),
+    )
 }

@@ -7,6 +7,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use crate::error::{ApiError, Result, quoted};
+use crate::store::EndUsers;
 
 /// OpenAI's limits for `metadata`.
 const MAX_PAIRS: usize = 16;
@@ -14,6 +15,8 @@ const MAX_KEY_CHARS: usize = 64;
 const MAX_VALUE_CHARS: usize = 512;
 /// Longest explanation of a wrong value, in characters. It can quote the value.
 const MAX_CAUSE: usize = 200;
+pub const USER_FIELDS: [&str; 2] = ["safety_identifier", "user"];
+const MAX_USER_BYTES: usize = 1024;
 
 pub struct Fields {
     /// Where the object is in the request, such as `input[2]`. Empty for the body.
@@ -75,6 +78,25 @@ impl Fields {
             "'metadata' holds at most {MAX_PAIRS} strings of {MAX_VALUE_CHARS} characters, with keys of {MAX_KEY_CHARS}."
         );
         Err(ApiError::invalid("metadata", message))
+    }
+
+    pub fn users(&mut self) -> Result<EndUsers> {
+        let mut users = EndUsers::default();
+        for field in USER_FIELDS {
+            let name = self.optional::<String>(field)?.unwrap_or_default();
+            if name.len() > MAX_USER_BYTES {
+                return Err(ApiError::invalid(
+                    field,
+                    format!("'{field}' has {} bytes, and the limit is {MAX_USER_BYTES}.", name.len()),
+                ));
+            }
+            users.names.extend(Some(name).filter(|name| !name.is_empty()));
+        }
+        Ok(users)
+    }
+
+    pub fn rest(&self) -> &Map<String, Value> {
+        &self.rest
     }
 
     pub fn contains(&self, name: &str) -> bool {

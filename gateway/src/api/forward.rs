@@ -8,10 +8,11 @@ use axum::http::{HeaderMap, HeaderName, Uri};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use kvkeep_core::types::RequestKind;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
+use super::kv_sessions::CacheWish;
 use super::streams::{self, DONE, Lines};
-use super::{Caller, Gateway};
+use super::{Caller, Gateway, SESSION};
 use crate::cache::RunningTurn;
 use crate::engine::next_chunk;
 use crate::error::{ApiError, Result, json_response};
@@ -19,7 +20,6 @@ use crate::turn::{Ending, Turn};
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 const TRACE: HeaderName = HeaderName::from_static("traceparent");
-const SESSION: HeaderName = HeaderName::from_static("x-session-id");
 
 pub async fn generation(
     State(gateway): State<Arc<Gateway>>,
@@ -29,12 +29,15 @@ pub async fn generation(
 ) -> Result<Response> {
     let mut body = std::mem::take(&mut caller.body);
     caller.isolate(&mut body);
-    // A session's id is not the client's to choose if tenants share the engine.
-    let passed = if caller.tenant.name.is_some() { &[REQUEST_ID, TRACE][..] } else { &[REQUEST_ID, TRACE, SESSION] };
+    // A session's id is not the client's to choose if tenants share the engine, or if an erasure must find it.
+    let passes_session = caller.access.tenant.name.is_none() && gateway.database.is_none();
+    let passed = if passes_session { &[REQUEST_ID, TRACE, SESSION][..] } else { &[REQUEST_ID, TRACE] };
     let headers = select(&headers, passed);
-    let key = body.get("prompt_cache_key").and_then(Value::as_str).filter(|_| !headers.contains_key(SESSION));
-    let session = key.and_then(|key| caller.session_of_key(key));
-    let turn = Turn { tenant: Arc::clone(&caller.tenant), session, kind: kind_of(&body) };
+    let wish = CacheWish::of(&body);
+    let session =
+        wish.session(&gateway, &caller, || beginning_of(&body)).await.filter(|_| !headers.contains_key(SESSION));
+    let turn = Turn { tenant: Arc::clone(&caller.access.tenant), session, kind: kind_of(&body) };
+    wish.retain(&gateway, &turn).await;
     let mut running = gateway.cache.begin(&turn, uri.path(), &mut body).await;
     let reply = gateway.engine.post_with(uri.path(), &body, headers).await?;
     let watch = reply.status().is_success().then(|| EndWatch {
@@ -61,7 +64,14 @@ pub async fn models(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Resu
 pub async fn model(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
     let models = gateway.engine.json(gateway.engine.get("/v1/models").await?).await?;
     let found = models["data"].as_array().into_iter().flatten().find(|model| model["id"] == caller.id(0));
-    found.map(json_response).ok_or_else(|| ApiError::not_found("Model", caller.id(0)))
+    found.map(json_response).ok_or_else(|| ApiError::not_found("Model", &caller.id(0)))
+}
+
+/// Returns what all turns of a chat have in common.
+fn beginning_of(body: &Map<String, Value>) -> Value {
+    let messages = body.get("messages").and_then(Value::as_array).into_iter().flatten();
+    let first: Vec<_> = messages.take_while(|message| message["role"] != "assistant").collect();
+    json!([body.get("model"), body.get("tools"), body.get("prompt"), first])
 }
 
 fn kind_of(body: &Map<String, Value>) -> RequestKind {

@@ -1,26 +1,85 @@
 //! Lets the engine answer a history.
 
+use std::sync::Arc;
+
 use axum::http::StatusCode;
+use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value};
 
 use super::output::Output;
 use super::restriction::Restriction;
 use super::streams::{self, BodyWriter, DONE, Lines};
-use super::{Gateway, prompt, truncation};
+use super::{Caller, Gateway, prompt};
 use crate::cache::RunningTurn;
 use crate::engine::{next_chunk, refusal};
 use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
 use crate::item::Item;
-use crate::turn::{Ending, Turn};
+use crate::store::Access;
+use crate::truncation;
+use crate::turn::{CacheSession, Ending, Turn};
 
 const ROUTE: &str = "/v1/chat/completions";
 
-pub struct Prompt<'a> {
+/// The parameters of a chat completion on which the tokens and the cache of its prompt depend.
+const PROMPT_PARAMETERS: [&str; 5] = ["model", "tools", "cache_salt", "chat_template_kwargs", "reasoning_effort"];
+
+/// All that a request to the engine needs, apart from its items.
+#[derive(Clone)]
+pub struct Asker {
+    pub gateway: Arc<Gateway>,
+    pub access: Access,
+    pub turn: Turn,
     /// The request without its messages.
     pub chat: Map<String, Value>,
-    pub instructions: Option<&'a str>,
+    pub instructions: Option<String>,
+}
+
+impl Asker {
+    pub fn new(
+        gateway: &Arc<Gateway>,
+        caller: &Caller,
+        model: &str,
+        mut chat: Map<String, Value>,
+        instructions: Option<String>,
+    ) -> Self {
+        chat.insert("model".to_owned(), model.into());
+        caller.isolate(&mut chat);
+        let turn = Turn { tenant: Arc::clone(&caller.access.tenant), session: None, kind: RequestKind::Unspecified };
+        Self { gateway: Arc::clone(gateway), access: caller.access.clone(), turn, chat, instructions }
+    }
+
+    /// Stands for all that precedes the items in the prompt.
+    pub fn preamble(&self) -> String {
+        serde_json::to_string(&(&self.instructions, PROMPT_PARAMETERS.map(|name| self.chat.get(name))))
+            .unwrap_or_default()
+    }
+
+    /// For plain text of at most this length, after the same preamble.
+    pub fn for_text(&self, tokens: u64) -> Self {
+        let mut asker = self.clone();
+        asker.chat.retain(|name, _| {
+            PROMPT_PARAMETERS.contains(&name.as_str())
+                || ["stream", "stream_options", "temperature", "seed"].contains(&name.as_str())
+        });
+        asker.chat.insert("max_tokens".to_owned(), tokens.into());
+        if asker.chat.contains_key("tools") {
+            asker.chat.insert("tool_choice".to_owned(), "none".into());
+        }
+        asker
+    }
+
+    pub fn switch_to(&mut self, session: Option<&CacheSession>) {
+        self.turn.session = session.cloned().or(self.turn.session.take());
+    }
+}
+
+#[derive(Clone, Default)]
+pub struct Prompt<'a> {
     pub items: Vec<&'a Item>,
     pub may_truncate: bool,
+    /// That of the first attempt.
+    pub cut: usize,
+    pub session_after_cut: Option<&'a CacheSession>,
     /// The first item that the model saw in the last turn, if that was truncated.
     pub former_cut: Option<&'a str>,
     pub restriction: Option<Restriction>,
@@ -34,25 +93,29 @@ pub struct Generation {
     must_call: bool,
     /// With the request that is repeated if the model violates it.
     restriction: Option<(Restriction, Turn, Map<String, Value>)>,
-    /// The first item that the model sees, if the history was truncated.
-    pub cut: Option<String>,
+    /// The index of the first item that the model sees, or 0.
+    pub cut: usize,
 }
 
 impl Generation {
     /// Only the engine knows whether a prompt fits, so a history is shortened until it is accepted.
-    pub async fn start(gateway: &Gateway, turn: &Turn, prompt: Prompt<'_>) -> Result<Self> {
-        let (items, mut cut) = (&prompt.items, 0);
+    pub async fn start(asker: &mut Asker, prompt: Prompt<'_>) -> Result<Self> {
+        let (items, mut cut) = (&prompt.items, prompt.cut);
         loop {
-            let mut body = prompt.chat.clone();
-            body.insert("messages".into(), prompt::messages(prompt.instructions, &truncation::kept(items, cut)).into());
+            let (mut body, turn) = (asker.chat.clone(), &asker.turn);
+            body.insert(
+                "messages".into(),
+                prompt::messages(asker.instructions.as_deref(), &truncation::kept(items, cut)).into(),
+            );
             let copy = prompt.restriction.as_ref().map(|_| body.clone());
-            match Self::send(gateway, turn, body).await {
+            match Self::send(&asker.gateway, turn, body).await {
                 Ok(sent) => {
                     let restriction = prompt.restriction.zip(copy).map(|(allowed, body)| (allowed, turn.clone(), body));
-                    return Ok(Self { restriction, cut: (cut > 0).then(|| items[cut].id.clone()), ..sent });
+                    return Ok(Self { restriction, cut, ..sent });
                 }
                 Err(error) if error.code == CONTEXT_EXCEEDED && prompt.may_truncate => {
                     cut = truncation::next_cut(items, cut, prompt.former_cut).ok_or(error)?;
+                    asker.switch_to(prompt.session_after_cut);
                 }
                 Err(error) if error.code == CONTEXT_EXCEEDED => {
                     let message =
@@ -69,15 +132,13 @@ impl Generation {
         let running = cache.begin(turn, ROUTE, &mut body).await;
         let reply = engine.accepted(engine.post(ROUTE, &body).await?).await?;
         let must_call = body.get("tool_choice").is_some_and(|choice| choice != "auto" && choice != "none");
-        Ok(Self { reply, running, lines: Lines::new(limits.max_body_bytes), must_call, restriction: None, cut: None })
+        Ok(Self { reply, running, lines: Lines::new(limits.max_body_bytes), must_call, restriction: None, cut: 0 })
     }
 
     /// Reads the answer to its end, and sends its events to the client.
     pub async fn read(mut self, gateway: &Gateway, output: &mut Output, client: Option<&BodyWriter>) -> Result<()> {
         loop {
-            if let (Some(events), Some(client)) = (output.events.take(), client) {
-                client.write(events).await;
-            }
+            output.flush(client).await;
             let Some(chunk) = next_chunk(&mut self.reply).await? else { break };
             for line in self.lines.push(&chunk)? {
                 let Some(data) = streams::data(&line).filter(|data| *data != DONE) else { continue };

@@ -1,19 +1,22 @@
 //! Reads the items that clients send. Only what a prompt can contain is accepted, so that no stored item breaks later turns.
 
-use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 
+use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use serde_json::Value;
 
-use super::Caller;
 use super::fields::{Fields, missing};
+use super::{Caller, Gateway, sealed};
+use crate::database::files::FileRow;
+use crate::database::users;
 use crate::error::{ApiError, Result, quoted};
 use crate::ids::LogId;
 use crate::item::{Content, Item, ItemBody, Speaker, ToolOutput};
-use crate::store::Logs;
+use crate::store::{EndUsers, Lineage, Opening, unknown_source};
 
 /// Maximum number of stored responses and conversations that the references of one request can point into.
 const MAX_REFERENCED_LOGS: usize = 4096;
+const MAX_FILES: usize = 100;
 
 pub enum InputItem {
     New(ItemBody),
@@ -22,55 +25,112 @@ pub enum InputItem {
 }
 
 /// Reads `input` or `items`.
-pub fn parse(param: &str, value: Option<Value>) -> Result<Vec<InputItem>> {
+pub fn parse(param: &str, value: Option<Value>, has_database: bool) -> Result<Vec<InputItem>> {
     match value {
         None => Ok(Vec::new()),
-        Some(Value::String(text)) if param == "input" => {
-            let content = vec![Content::InputText { text }];
-            Ok(vec![InputItem::New(ItemBody::Message { role: Speaker::User, content })])
-        }
-        Some(Value::Array(items)) => each(param, items, item),
+        Some(Value::String(text)) if param == "input" => Ok(vec![InputItem::New(ItemBody::text(Speaker::User, text))]),
+        Some(Value::Array(items)) => each(param, items, |fields| item(fields, has_database)),
         Some(_) => Err(ApiError::invalid(param, format!("'{param}' must be a list of items."))),
     }
 }
 
-/// Replaces references by copies of their items, and gives all items new ids in `log`.
-pub async fn resolve(caller: &Caller, input: Vec<InputItem>, log: LogId) -> Result<Vec<Item>> {
-    let (mut items, mut read) = (Vec::with_capacity(input.len()), HashMap::<LogId, HashMap<String, ItemBody>>::new());
+/// Replaces references by their items, reads the files, and opens the compactions.
+pub async fn resolve(
+    gateway: &Gateway,
+    caller: &Caller,
+    input: Vec<InputItem>,
+    users: &mut EndUsers,
+) -> Result<Vec<ItemBody>> {
+    let ids: Vec<_> = input
+        .iter()
+        .filter_map(|item| if let InputItem::Reference(id) = item { Some(id.clone()) } else { None })
+        .collect();
+    if ids.iter().map(|id| LogId::of_member(id)).collect::<HashSet<_>>().len() > MAX_REFERENCED_LOGS {
+        let message = format!("References can point into {MAX_REFERENCED_LOGS} responses. Send the items instead.");
+        return Err(ApiError::invalid("input", message));
+    }
+    let (mut stored, mut bodies, mut files) = (HashMap::new(), Vec::with_capacity(input.len()), 0..MAX_FILES);
+    if !ids.is_empty() {
+        let items;
+        (items, users.quoted) = gateway.store.referenced(&caller.access, ids).await?;
+        stored.extend(items.into_iter().map(|item| (item.id, item.body)));
+    }
     for item in input {
-        let body = match item {
+        let mut body = match item {
             InputItem::New(body) => body,
-            InputItem::Reference(_) if read.len() > MAX_REFERENCED_LOGS => {
-                let message =
-                    format!("References can point into {MAX_REFERENCED_LOGS} responses. Send the items instead.");
-                return Err(ApiError::invalid("input", message));
-            }
+            // Taking the item keeps a short request from multiplying a large one.
             InputItem::Reference(id) => {
-                let unknown = || ApiError::not_found("Item", &id).at("input");
-                let stored = match read.entry(LogId::of_member(&id).ok_or_else(unknown)?) {
-                    Entry::Occupied(entry) => entry.into_mut(),
-                    Entry::Vacant(entry) => {
-                        let log = Logs::open(&caller.tenant).await?.read(*entry.key(), &caller.memory).await?;
-                        let log = log.ok_or_else(unknown)?;
-                        entry.insert(log.history.items().iter().map(|i| (i.id.clone(), i.body.clone())).collect())
-                    }
-                };
-                // Taking the item keeps a short request from multiplying a large one.
-                stored.remove(&id).ok_or_else(unknown)?
+                stored.remove(&id).ok_or_else(|| ApiError::not_found("Item", &id).at("input"))?
             }
         };
-        items.push(Item::new(log, body));
+        match &mut body {
+            ItemBody::Compaction { .. } => sealed::open(&gateway.scope(&caller.access)?, &mut body)?,
+            ItemBody::Message { content: parts, .. }
+            | ItemBody::FunctionCallOutput { output: ToolOutput::Parts(parts), .. } => {
+                for part in parts {
+                    if part.is_file() && part.text() == Some("") {
+                        files.next().ok_or_else(|| {
+                            ApiError::invalid("input", format!("A request can have {MAX_FILES} files."))
+                        })?;
+                        read_file(gateway, caller, part, users).await.map_err(|error| error.at("input"))?;
+                    }
+                }
+            }
+            _ => {}
+        }
+        bodies.push(body);
     }
-    Ok(items)
+    Ok(bodies)
 }
 
-/// Checks that each result of a tool in `new` answers a call.
-pub fn check_tool_outputs(param: &str, before: &[&Item], new: &[Item]) -> Result<()> {
+/// Returns the history with the input, ready for a prompt.
+pub async fn read_lineage(gateway: &Gateway, caller: &Caller, param: &str, turn: Opening) -> Result<Lineage> {
+    let continues = turn.continues.clone();
+    let mut lineage =
+        gateway.store.begin(&caller.access, turn).await.map_err(|error| unknown_source(&continues, error))?;
+    for item in lineage.items[..lineage.first_input].iter_mut().filter(|item| item.body.is_compaction()) {
+        sealed::open(&gateway.scope(&caller.access)?, &mut item.body)?;
+    }
+    check_tool_outputs(param, &lineage.items, lineage.first_input).map(|()| lineage)
+}
+
+async fn read_file(gateway: &Gateway, caller: &Caller, part: &mut Content, named: &EndUsers) -> Result<()> {
+    let Content::InputFile { file_id, filename, text, file_data } = part else { return Ok(()) };
+    if let Some(data) = file_data.take() {
+        let encoded = data
+            .strip_prefix("data:")
+            .and_then(|url| url.split_once(";base64,"))
+            .map_or(&*data, |(_, encoded)| encoded);
+        let bytes =
+            BASE64_STANDARD_NO_PAD.decode(encoded.split_ascii_whitespace().collect::<String>().trim_end_matches('='));
+        let bytes = bytes
+            .map_err(|_| ApiError::invalid("input", "'file_data' must be like data:application/pdf;base64,..."))?;
+        *text = gateway.documents.text_of(filename, &bytes, &caller.access.memory).await?;
+        return Ok(());
+    }
+    let (scope, id, named) = (gateway.scope(&caller.access)?, file_id.clone().unwrap_or_default(), named.clone());
+    let read = scope.write(move |tx| {
+        let file = FileRow::find(tx, &id, true)?;
+        Ok((
+            file.describe(tx)?["filename"].as_str().unwrap_or_default().to_owned(),
+            file.use_text(tx, &users::keys(tx, &named))?,
+        ))
+    });
+    (*filename, *text) = read.await?;
+    Ok(())
+}
+
+/// Checks that each result of a tool from the index `first_new` on answers a call.
+pub fn check_tool_outputs(param: &str, items: &[Item], first_new: usize) -> Result<()> {
+    fn call_of(body: &ItemBody) -> Option<&String> {
+        if let ItemBody::FunctionCall { call_id, .. } = body { Some(call_id) } else { None }
+    }
     let mut calls = HashSet::new();
-    for (index, item) in before.iter().copied().chain(new).enumerate() {
+    for (index, item) in items.iter().enumerate() {
+        calls.extend(call_of(&item.body));
         match &item.body {
-            ItemBody::FunctionCall { call_id, .. } => drop(calls.insert(call_id)),
-            ItemBody::FunctionCallOutput { call_id, .. } if index >= before.len() && !calls.contains(call_id) => {
+            ItemBody::Compaction { carried, .. } => calls.extend(carried.iter().filter_map(call_of)),
+            ItemBody::FunctionCallOutput { call_id, .. } if index >= first_new && !calls.contains(call_id) => {
                 let message = format!("No tool call found for function call output with call_id {}.", quoted(call_id));
                 return Err(ApiError::invalid(param, message));
             }
@@ -85,20 +145,19 @@ pub fn each<T>(param: &str, list: Vec<Value>, read: impl Fn(Fields) -> Result<T>
     list.into_iter().enumerate().map(|(index, value)| read(Fields::of(&format!("{param}[{index}]"), value)?)).collect()
 }
 
-fn item(mut fields: Fields) -> Result<InputItem> {
+fn item(mut fields: Fields, has_database: bool) -> Result<InputItem> {
     let implied = if fields.contains("id") && !fields.contains("role") { "item_reference" } else { "message" };
     let body = match fields.optional::<String>("type")?.as_deref().unwrap_or(implied) {
         "item_reference" => return Ok(InputItem::Reference(fields.required("id")?)),
         "message" => {
             let role = fields.required("role")?;
-            let content = match text_or_parts(&mut fields, "content")? {
-                ToolOutput::Text(text) if role == Speaker::Assistant => {
-                    vec![Content::OutputText { text, annotations: Vec::new() }]
-                }
-                ToolOutput::Text(text) => vec![Content::InputText { text }],
-                ToolOutput::Parts(parts) => parts,
-            };
-            ItemBody::Message { role, content }
+            match text_or_parts(&mut fields, "content", has_database)? {
+                ToolOutput::Text(text) => ItemBody::text(role, text),
+                ToolOutput::Parts(content) => ItemBody::Message { role, content },
+            }
+        }
+        "compaction" if has_database => {
+            ItemBody::Compaction { encrypted_content: fields.required("encrypted_content")?, carried: Vec::new() }
         }
         "function_call" => ItemBody::FunctionCall {
             call_id: fields.required("call_id")?,
@@ -107,10 +166,12 @@ fn item(mut fields: Fields) -> Result<InputItem> {
         },
         "function_call_output" => ItemBody::FunctionCallOutput {
             call_id: fields.required("call_id")?,
-            output: text_or_parts(&mut fields, "output")?,
+            output: text_or_parts(&mut fields, "output", has_database)?,
         },
         "reasoning" => {
-            let mut parts = |name| each(&fields.param(name), fields.optional(name)?.unwrap_or_default(), part);
+            let mut parts = |name| {
+                each(&fields.param(name), fields.optional(name)?.unwrap_or_default(), |fields| part(fields, false))
+            };
             ItemBody::Reasoning { summary: parts("summary")?, content: parts("content")? }
         }
         other => return Err(ApiError::unsupported(&fields.param("type"), &format!("items of type {}", quoted(other)))),
@@ -118,24 +179,26 @@ fn item(mut fields: Fields) -> Result<InputItem> {
     Ok(InputItem::New(body))
 }
 
-fn text_or_parts(fields: &mut Fields, name: &str) -> Result<ToolOutput> {
+fn text_or_parts(fields: &mut Fields, name: &str, has_database: bool) -> Result<ToolOutput> {
     let param = fields.param(name);
     match fields.value(name).ok_or_else(|| missing(&param))? {
         Value::String(text) => Ok(ToolOutput::Text(text)),
-        Value::Array(parts) => each(&param, parts, part).map(ToolOutput::Parts),
+        Value::Array(parts) => each(&param, parts, |fields| part(fields, has_database)).map(ToolOutput::Parts),
         _ => Err(ApiError::invalid(&param, format!("'{param}' must be a string or a list of parts."))),
     }
 }
 
-fn part(mut fields: Fields) -> Result<Content> {
+fn part(mut fields: Fields, takes_files: bool) -> Result<Content> {
     Ok(match fields.required::<String>("type")?.as_str() {
         "input_text" => Content::InputText { text: fields.required("text")? },
         "output_text" => Content::OutputText { text: fields.required("text")?, annotations: Vec::new() },
         "reasoning_text" => Content::ReasoningText { text: fields.required("text")? },
         "summary_text" => Content::SummaryText { text: fields.required("text")? },
         "refusal" => Content::Refusal { refusal: fields.required("refusal")? },
+        "input_file" if takes_files => file(fields)?,
+        "input_file" => return Err(ApiError::unsupported(&fields.param("type"), "files without --database")),
         "input_image" if fields.value("file_id").is_some() => {
-            return Err(ApiError::unsupported(&fields.param("file_id"), "uploaded files. Send an image_url"));
+            return Err(ApiError::unsupported(&fields.param("file_id"), "uploaded images. Send an image_url"));
         }
         "input_image" => Content::InputImage {
             image_url: fields.required("image_url")?,
@@ -143,4 +206,17 @@ fn part(mut fields: Fields) -> Result<Content> {
         },
         other => return Err(ApiError::unsupported(&fields.param("type"), &format!("parts of type {}", quoted(other)))),
     })
+}
+
+/// A part that the gateway has listed comes back with its text.
+fn file(mut fields: Fields) -> Result<Content> {
+    if fields.value("file_url").is_some() {
+        return Err(ApiError::unsupported(&fields.param("file_url"), "fetching files. Send file_data or a file_id"));
+    }
+    let (file_id, file_data) = (fields.optional::<String>("file_id")?, fields.optional::<String>("file_data")?);
+    let text = fields.optional::<String>("text")?.unwrap_or_default();
+    if text.is_empty() && file_id.is_some() == file_data.is_some() {
+        return Err(ApiError::invalid(&fields.param("type"), "An input_file needs either 'file_id' or 'file_data'."));
+    }
+    Ok(Content::InputFile { file_id, filename: fields.optional("filename")?.unwrap_or_default(), text, file_data })
 }

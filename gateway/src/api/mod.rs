@@ -1,101 +1,137 @@
 //! The routes of OpenAI's API.
 //!
-//! A response is made in these steps: `request` checks it, `lineage` reads what it continues, `generation` sends the `prompt` to the engine as a
-//! chat completion, `output` turns the engine's chunks into items and events, and `lineage` stores them before the last event is sent.
+//! `draft` makes a response in these steps: `request` checks it, `input` reads what it continues, `generation` sends the `prompt` to the engine
+//! as a chat completion, `output` turns the engine's chunks into items and events, and the store commits them before the last event is sent.
 
+pub mod compaction;
 pub mod conversations;
+mod draft;
 mod fields;
+pub mod files;
 pub mod forward;
 mod generation;
 mod input;
-mod lineage;
+mod kv_sessions;
 mod output;
 mod paging;
+mod prefill;
 mod prompt;
 mod request;
 pub mod responses;
 mod restriction;
+mod sealed;
 mod streams;
-mod truncation;
+pub mod users;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::extract::{FromRequestParts, RawPathParams};
-use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::http::{HeaderName, StatusCode};
+use bytes::Bytes;
 use serde_json::{Map, Value};
+use tokio::sync::Semaphore;
 
 use self::fields::Fields;
 use crate::args::{Args, Limits};
 use crate::cache::Cache;
+use crate::database::{Database, DatabaseStore, Scope};
+use crate::documents::Documents;
 use crate::engine::Engine;
 use crate::error::{ApiError, Result};
 use crate::ids;
 use crate::memory::Reservation;
-use crate::store::Log;
+use crate::store::{Access, Conversations, SessionStore};
 use crate::tenants::Tenant;
-use crate::turn::CacheSession;
+
+const SESSION: HeaderName = HeaderName::from_static("x-session-id");
 
 /// What all routes share.
 pub struct Gateway {
     engine: Engine,
-    pub cache: Cache,
+    pub cache: Arc<Cache>,
+    store: Box<dyn Conversations>,
+    database: Option<Database>,
+    documents: Documents,
+    prefills: Arc<Semaphore>,
     limits: Limits,
-    response_ttl: Option<Duration>,
+    cache_ttl: Option<Duration>,
 }
 
 impl Gateway {
-    pub fn new(args: &Args, engine: Engine, cache: Cache) -> Self {
-        Self { engine, cache, limits: args.limits, response_ttl: Some(args.response_ttl).filter(|ttl| !ttl.is_zero()) }
+    pub fn new(args: &Args, engine: Engine, cache: Arc<Cache>, database: Option<Database>) -> Self {
+        let store: Box<dyn Conversations> = match &database {
+            Some(database) => Box::new(DatabaseStore::new(args, database, &cache)),
+            None => Box::new(SessionStore::new(args, &cache)),
+        };
+        let (documents, prefills) = (Documents::new(), Arc::new(Semaphore::new(prefill::MAX_RUNNING)));
+        Self { engine, cache, store, database, documents, prefills, limits: args.limits, cache_ttl: args.cache_ttl }
     }
 
-    /// Refuses to add to a history that has reached its limit. It stays readable.
-    fn check_growth(&self, log: &Log) -> Result<()> {
-        let (bytes, limit) = (log.bytes(), self.limits.max_history_bytes);
-        if bytes < limit {
-            return Ok(());
-        }
-        let message = format!(
-            "The stored history has {bytes} bytes, and the limit is {limit}. Begin another conversation, or raise --max-history-bytes."
-        );
-        Err(ApiError::new(StatusCode::BAD_REQUEST, "conversation_too_large", message))
+    /// For what only a database can do.
+    fn scope(&self, access: &Access) -> Result<Scope> {
+        let missing =
+            || ApiError::new(StatusCode::NOT_FOUND, "unknown_url", "The gateway supports this only with --database.");
+        self.database.as_ref().map(|database| database.of(access)).ok_or_else(missing)
+    }
+
+    /// Returns this model if the engine has it, and otherwise its first one.
+    async fn served_model(&self, wanted: Option<&str>) -> Result<String> {
+        let models = self.engine.json(self.engine.get("/v1/models").await?).await?;
+        let mut names = models["data"].as_array().into_iter().flatten().filter_map(|model| model["id"].as_str());
+        names
+            .clone()
+            .find(|name| Some(*name) == wanted)
+            .or(names.next())
+            .map(str::to_owned)
+            .ok_or_else(|| fields::missing("model"))
     }
 }
 
 /// A request that was admitted.
 #[derive(Clone)]
 pub struct Caller {
-    tenant: Arc<Tenant>,
-    memory: Arc<Reservation>,
+    access: Access,
     body: Map<String, Value>,
+    /// The body of an upload.
+    form: Bytes,
     /// The variable segments of the path.
     ids: Vec<String>,
     query: String,
+    /// The header `X-Session-ID`.
+    session: Option<String>,
 }
 
 impl Caller {
-    pub fn new(tenant: Arc<Tenant>, memory: Reservation, body: Map<String, Value>) -> Self {
-        Self { tenant, memory: Arc::new(memory), body, ids: Vec::new(), query: String::new() }
+    pub fn new(tenant: Arc<Tenant>, memory: Reservation, body: Map<String, Value>, form: Bytes) -> Self {
+        Self {
+            access: Access { tenant, memory: Arc::new(memory) },
+            body,
+            form,
+            ids: Vec::new(),
+            query: String::new(),
+            session: None,
+        }
     }
 
     fn take_body(&mut self) -> Fields {
         Fields::new("", std::mem::take(&mut self.body))
     }
 
-    fn id(&self, index: usize) -> &str {
-        self.ids.get(index).map_or("", String::as_str)
+    fn id(&self, index: usize) -> String {
+        self.ids.get(index).cloned().unwrap_or_default()
     }
 
-    /// Returns the session for a `prompt_cache_key`.
-    fn session_of_key(&self, key: &str) -> Option<CacheSession> {
-        let id = format!("key_{}", ids::of_tenant(self.tenant.name.as_deref().unwrap_or_default(), key));
-        (!key.is_empty()).then_some(CacheSession { id, is_stored: false, ttl: None })
+    fn query_value(&self, wanted: &str) -> Option<String> {
+        form_urlencoded::parse(self.query.as_bytes())
+            .find(|(name, _)| name == wanted)
+            .map(|(_, value)| value.into_owned())
     }
 
     /// Keeps the engine's cache apart for each tenant, since a hit shows that somebody has sent the same prompt.
     fn isolate(&self, body: &mut Map<String, Value>) {
-        let Some(tenant) = &self.tenant.name else { return };
+        let Some(tenant) = &self.access.tenant.name else { return };
         // These fields name sessions, slots and hosts of the engine.
         for field in ["kv_transfer_params", "kv_hints", "vllm_xargs", "session_id", "session_params", "id_slot"] {
             body.shift_remove(field);
@@ -114,7 +150,12 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
         let segments = RawPathParams::from_request_parts(parts, state).await;
         let segments = segments.map_err(|_| ApiError::invalid("path", "The path is not valid UTF-8."))?;
         let ids = segments.iter().map(|(_, id)| id.to_owned()).collect();
-        Ok(Self { ids, query: parts.uri.query().unwrap_or_default().to_owned(), ..caller })
+        let session = parts
+            .headers
+            .get(SESSION)
+            .filter(|id| !id.is_empty())
+            .map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned());
+        Ok(Self { ids, session, query: parts.uri.query().unwrap_or_default().to_owned(), ..caller })
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt::Write as _;
 use serde_json::{Map, Value, json};
 
 use super::request::object;
+use super::streams::BodyWriter;
 use crate::engine::too_large;
 use crate::error::Result;
 use crate::ids::LogId;
@@ -33,7 +34,7 @@ impl Events {
         self.sent += 1;
     }
 
-    pub fn take(&mut self) -> Option<String> {
+    fn take(&mut self) -> Option<String> {
         self.pending.as_mut().filter(|pending| !pending.is_empty()).map(std::mem::take)
     }
 }
@@ -79,7 +80,7 @@ pub struct Output {
     log: LogId,
     open: Vec<OpenItem>,
     finish_reason: Option<String>,
-    usage: Value,
+    pub usage: Value,
     bytes: usize,
     max_bytes: usize,
 }
@@ -131,14 +132,41 @@ impl Output {
         }
     }
 
-    /// Closes all items, and returns the fields of the response that describe its end.
-    pub fn finish(&mut self) -> Map<String, Value> {
+    pub fn total_tokens(&self) -> u64 {
+        self.usage["total_tokens"].as_u64().unwrap_or(0)
+    }
+
+    /// Sends the pending events.
+    pub async fn flush(&mut self, client: Option<&BodyWriter>) {
+        if let (Some(events), Some(client)) = (self.events.take(), client) {
+            client.write(events).await;
+        }
+    }
+
+    /// Its usage counts only if there is no answer, because clients read the size of their context from it.
+    pub fn add_compaction(&mut self, body: ItemBody, usage: Value) {
+        let item = Item::new(self.log, body);
+        for kind in ["response.output_item.added", "response.output_item.done"] {
+            self.events.push(kind, json!({"output_index": self.items.len(), "item": item}));
+        }
+        self.items.push(item);
+        if self.usage.is_null() {
+            self.usage = usage;
+        }
+    }
+
+    pub fn close_all(&mut self) {
         let cut_off = self.cut_off();
         // Chat templates expect an answer to every message, even an empty one.
-        if self.items.iter().all(|item| matches!(item.body, ItemBody::Reasoning { .. })) {
+        if self.items.iter().all(|item| item.body.is_reasoning() || item.body.is_compaction()) {
             self.write(Channel::Answer, &Value::Null, "");
         }
         self.close(|_| true, if cut_off.is_some() { ItemStatus::Incomplete } else { ItemStatus::Completed });
+    }
+
+    /// Returns the fields of the response that describe its end.
+    pub fn outcome(&self) -> Map<String, Value> {
+        let cut_off = self.cut_off();
         object(json!({
             "status": if cut_off.is_some() { "incomplete" } else { "completed" },
             "incomplete_details": cut_off.map(|reason| json!({"reason": reason})),
@@ -202,7 +230,7 @@ impl Output {
             match &mut item.body {
                 ItemBody::Message { content, .. } | ItemBody::Reasoning { content, .. } => content.extend(part),
                 ItemBody::FunctionCall { arguments, .. } => *arguments = open.text,
-                ItemBody::FunctionCallOutput { .. } => {}
+                ItemBody::FunctionCallOutput { .. } | ItemBody::Compaction { .. } => {}
             }
             item.status = status;
             self.events.push("response.output_item.done", json!({"output_index": open.index, "item": item}));

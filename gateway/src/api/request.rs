@@ -3,10 +3,13 @@
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
+use super::Gateway;
 use super::fields::Fields;
 use super::input::{self, InputItem};
+use super::kv_sessions::CacheWish;
 use super::restriction::Restriction;
 use crate::error::{ApiError, Result, quoted};
+use crate::store::Continues;
 
 /// Parameters of the engines that OpenAI's Responses lack. They are passed on unchecked.
 const ENGINE_PARAMETERS: [&str; 12] = [
@@ -24,34 +27,24 @@ const ENGINE_PARAMETERS: [&str; 12] = [
     "top_k",
 ];
 /// Parameters for OpenAI's billing, monitoring and built-in tools, which change no answer here.
-const WITHOUT_EFFECT: [&str; 8] = [
-    "client_metadata",
-    "max_tool_calls",
-    "prompt_cache_options",
-    "prompt_cache_retention",
-    "safety_identifier",
-    "service_tier",
-    "stream_options",
-    "user",
-];
-
-/// What a request continues.
-pub enum Continues {
-    Nothing,
-    Response(String),
-    Conversation(String),
-}
+const WITHOUT_EFFECT: [&str; 5] =
+    ["client_metadata", "max_tool_calls", "prompt_cache_options", "service_tier", "stream_options"];
+/// These have an effect, and appear in the response, only with a database.
+const WITH_DATABASE: [&str; 3] = ["prompt_cache_retention", "safety_identifier", "user"];
 
 pub struct ResponseRequest {
     pub continues: Continues,
     pub input: Vec<InputItem>,
     pub model: Option<String>,
     pub instructions: Option<String>,
-    pub prompt_cache_key: Option<String>,
+    pub cache: CacheWish,
     pub metadata: Map<String, Value>,
     pub is_stored: bool,
     pub is_streamed: bool,
     pub may_truncate: bool,
+    pub compact_threshold: Option<u64>,
+    /// The input ends with a `compaction_trigger`.
+    pub only_compacts: bool,
     /// The parameters as the response repeats them.
     pub settings: Map<String, Value>,
     /// The chat completion, without its model and messages.
@@ -74,7 +67,15 @@ enum Truncation {
 }
 
 impl ResponseRequest {
-    pub fn parse(mut body: Fields, engine_takes_named_tool: bool) -> Result<Self> {
+    pub fn parse(mut body: Fields, gateway: &Gateway) -> Result<Self> {
+        let (cache, has_database) = (CacheWish::of(body.rest()), gateway.database.is_some());
+        let given = WITH_DATABASE.iter().filter_map(|&name| Some((name.to_owned(), body.value(name)?)));
+        let repeated: Map<_, _> = given.filter(|_| has_database).collect();
+        check_database_fields(Fields::new("", repeated.clone()))?;
+        let mut input = body.value("input");
+        let is_trigger = |item: &mut Value| has_database && item["type"] == "compaction_trigger";
+        let only_compacts =
+            input.as_mut().and_then(Value::as_array_mut).and_then(|items| items.pop_if(is_trigger)).is_some();
         refuse_unsupported(&mut body)?;
         let continues = match (body.optional("previous_response_id")?, body.optional("conversation")?) {
             (None, None) => Continues::Nothing,
@@ -85,7 +86,8 @@ impl ResponseRequest {
                 return Err(ApiError::invalid("conversation", message));
             }
         };
-        let (instructions, prompt_cache_key) = (body.optional("instructions")?, body.optional("prompt_cache_key")?);
+        let (instructions, prompt_cache_key) =
+            (body.optional("instructions")?, body.optional::<String>("prompt_cache_key")?);
         let is_stored = body.optional("store")?.unwrap_or(true);
         let may_truncate = body.optional("truncation")? == Some(Truncation::Auto);
         let (temperature, top_p) = (body.number("temperature", 0.0..=2.0)?, body.number("top_p", 0.0..=1.0)?);
@@ -107,7 +109,7 @@ impl ResponseRequest {
             "response_format": response_format(text_format.clone())?,
         }));
         let functions = input::each("tools", tools.clone(), function)?;
-        let (choice, restriction) = choose_tools(&tool_choice, &functions, engine_takes_named_tool)?;
+        let (choice, restriction) = choose_tools(&tool_choice, &functions, gateway.cache.engine_takes_named_tool())?;
         if !functions.is_empty() {
             let tools = json!({"tools": functions, "tool_choice": choice, "parallel_tool_calls": parallel_tool_calls});
             chat.extend(object(tools));
@@ -115,7 +117,7 @@ impl ResponseRequest {
         chat.extend(ENGINE_PARAMETERS.iter().filter_map(|&name| Some((name.to_owned(), body.value(name)?))));
         chat.retain(|_, value| !value.is_null());
 
-        let settings = object(json!({
+        let mut settings = object(json!({
             "background": false,
             "instructions": instructions,
             "max_output_tokens": max_output_tokens,
@@ -130,14 +132,17 @@ impl ResponseRequest {
             "top_p": top_p,
             "truncation": if may_truncate { "auto" } else { "disabled" },
         }));
+        settings.extend(repeated);
         let request = Self {
             continues,
-            input: input::parse("input", body.value("input"))?,
+            input: input::parse("input", input, has_database)?,
             model: body.optional("model")?,
             metadata: body.metadata()?,
             is_streamed: body.optional("stream")?.unwrap_or(false),
             instructions,
-            prompt_cache_key,
+            cache,
+            compact_threshold: compact_threshold(&mut body, has_database)?,
+            only_compacts,
             is_stored,
             may_truncate,
             settings,
@@ -146,6 +151,30 @@ impl ResponseRequest {
         };
         body.finish().map(|()| request)
     }
+}
+
+fn check_database_fields(mut fields: Fields) -> Result<()> {
+    match fields.optional::<String>("prompt_cache_retention")?.as_deref() {
+        None | Some("in_memory" | "in-memory" | "24h") => fields.users().map(drop),
+        Some(_) => {
+            Err(ApiError::invalid("prompt_cache_retention", "'prompt_cache_retention' must be 'in_memory' or '24h'."))
+        }
+    }
+}
+
+/// An entry without a threshold compacts only a history that does not fit.
+fn compact_threshold(body: &mut Fields, has_database: bool) -> Result<Option<u64>> {
+    let threshold = |mut entry: Fields| match entry.required::<String>("type")?.as_str() {
+        _ if !has_database => Err(ApiError::unsupported("context_management", "compaction without --database")),
+        "compaction" => {
+            let threshold = entry.optional("compact_threshold")?.unwrap_or(std::num::NonZeroU64::MAX);
+            entry.finish().map(|()| threshold.get())
+        }
+        other => Err(ApiError::unsupported(&entry.param("type"), &format!("the type {}", quoted(other)))),
+    };
+    Ok(input::each("context_management", body.optional("context_management")?.unwrap_or_default(), threshold)?
+        .into_iter()
+        .min())
 }
 
 /// Removes the parameters that are accepted only with their default, or have no effect.

@@ -6,6 +6,7 @@ use serde_json::Value;
 use crate::engine::too_large;
 use crate::error::Result;
 
+#[derive(Clone)]
 pub struct Restriction {
     pub functions: Vec<Value>,
     /// The chunks from the first call on, which the client must not see until all calls are known.

@@ -46,9 +46,8 @@ impl Connector {
     }
 
     /// Starts to load a stored session into DRAM.
-    pub fn preload(self: &Arc<Self>, turn: &Turn) {
-        let Some(session) = turn.session.as_ref().filter(|session| session.is_stored) else { return };
-        let (this, id) = (Arc::clone(self), session.id.clone());
+    pub fn preload(self: &Arc<Self>, session: &str) {
+        let (this, id) = (Arc::clone(self), session.to_owned());
         self.in_background(&self.preloads, async move { this.load(&id).await });
     }
 
@@ -58,8 +57,7 @@ impl Connector {
         let Some(session) = turn.session.as_ref().filter(|_| !is_named) else { return };
         let mut hints = json!({"session": session.id, "kind": turn.kind.word()});
         if session.is_stored {
-            // The log has the conversation, so a branch would only keep blocks that no request asks for.
-            hints["replace"] = true.into();
+            hints["replace"] = (!session.keeps_branches).into();
             if let Some(ttl) = session.ttl {
                 hints["ttl_s"] = ttl.as_secs().max(1).into();
             }

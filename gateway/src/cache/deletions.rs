@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 use super::namespaces;
 
 /// Seconds before each further search. Their sum exceeds `RETRY_SECONDS` of the connectors.
-const PAUSES: [u64; 6] = [1, 3, 10, 30, 90, 200];
+pub const PAUSES: [u64; 6] = [1, 3, 10, 30, 90, 200];
 /// Deleted conversations that are watched. Further ones are deleted only once.
 const MAX_WATCHED: usize = 65_536;
 /// Deletions and searches that run at the same time, and the calls of each.
@@ -81,19 +81,26 @@ impl Deletions {
 
 impl Deletion {
     async fn attempt(&mut self, running: &Semaphore) -> Result<()> {
-        let (_turn, call) = (running.acquire().await, Call::default());
-        let mut handles = namespaces::of_engines(&self.client, &call).await?;
-        // A deletion is a write to the session log even if there is no session, whereas a listing only reads.
-        if let Some(any) = handles.first().filter(|_| self.is_swept) {
-            let which = ListSessions { all_namespaces: true, id_prefix: self.session.clone(), ..Default::default() };
-            let (found, _) = self.client.attach(*any).sessions().list_active(&which, usize::MAX, &call).await?;
-            handles.retain(|handle| found.iter().any(|session| session.handle.namespace == handle.namespace));
-        }
-        let delete = async |handle| self.client.attach(handle).sessions().erase(&self.session, &call).await;
-        // One namespace that refuses must not spare the others.
-        let results: Vec<_> = stream::iter(handles).map(delete).buffer_unordered(MAX_RUNNING).collect().await;
-        results.into_iter().try_for_each(|result| result.map(drop))?;
+        let _turn = running.acquire().await;
+        erase(&self.client, &self.session, self.is_swept).await?;
         self.is_swept = true;
         Ok(())
     }
+}
+
+/// Deletes a session in the namespaces of a client's tenant, or with `only_active` in those that list it. Returns whether there was any.
+pub async fn erase(client: &Client, session: &str, only_active: bool) -> Result<bool> {
+    let call = Call::default();
+    let mut handles = namespaces::of_engines(client, &call).await?;
+    // A deletion is a write to the session log even if there is no session, whereas a listing only reads.
+    if let Some(any) = handles.first().filter(|_| only_active) {
+        let which = ListSessions { all_namespaces: true, id_prefix: session.to_owned(), ..Default::default() };
+        let (found, _) = client.attach(*any).sessions().list_active(&which, usize::MAX, &call).await?;
+        handles
+            .retain(|handle| found.iter().any(|each| each.id == session && each.handle.namespace == handle.namespace));
+    }
+    let delete = async |handle| client.attach(handle).sessions().erase(session, &call).await;
+    // One namespace that refuses must not spare the others.
+    let results: Vec<_> = stream::iter(handles).map(delete).buffer_unordered(MAX_RUNNING).collect().await;
+    results.into_iter().try_fold(false, |_, result| result.map(|_| true))
 }

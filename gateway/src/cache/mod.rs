@@ -4,21 +4,28 @@ mod connector;
 mod deletions;
 mod namespaces;
 mod pace;
+mod pins;
 mod salt;
 mod warm_up;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Map, Value};
 
 use self::connector::Connector;
+pub use self::deletions::{PAUSES, erase};
 use self::pace::Pace;
+pub use self::pins::set_pin;
 use self::salt::SaltCheck;
 use crate::args::Args;
 use crate::engine::Engine;
 use crate::llama::{SlotTurn, Slots};
 use crate::tenants::{Tenant, Tenants};
-use crate::turn::{Ending, Turn};
+use crate::turn::{CacheSession, Ending, Turn};
+
+/// Time after an answer in which its blocks are taken to be in DRAM still, so that the steps of an agent cause no preloads.
+const STAYS_LOADED: Duration = Duration::from_secs(5);
 
 pub struct Cache {
     pace: Arc<Pace>,
@@ -58,8 +65,17 @@ impl Cache {
     }
 
     /// Starts to load the KV cache of a stored conversation whose request has just arrived.
-    pub fn preload(&self, turn: &Turn) {
-        if self.slots.has_folder() { self.slots.preload(turn) } else { self.connector.preload(turn) }
+    pub fn preload(&self, tenant: &Arc<Tenant>, session: &CacheSession) {
+        match self.slots.has_folder() {
+            _ if !session.is_stored || self.pace.has_answered(&session.id, STAYS_LOADED) => {}
+            true => self.slots.preload(tenant, &session.id),
+            false => self.connector.preload(&session.id),
+        }
+    }
+
+    /// Waits for the gateway's own saves, which would create a deleted session again.
+    pub async fn settle(&self) {
+        self.slots.settle().await;
     }
 
     /// Prepares the engine for a request that generates nothing.
@@ -81,8 +97,7 @@ impl Cache {
 
     /// Deletes the sessions with the KV cache of a conversation that the tenant has deleted.
     pub async fn forget(&self, tenant: &Arc<Tenant>, session: &str) {
-        // A save that is still running would create the session again.
-        self.slots.settle().await;
+        self.settle().await;
         self.connector.forget(tenant, session).await;
     }
 

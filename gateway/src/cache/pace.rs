@@ -49,6 +49,12 @@ impl Pace {
         }
     }
 
+    /// Whether this gateway has answered the session within some time.
+    pub fn has_answered(&self, session: &str, within: Duration) -> bool {
+        let waiting = self.0.lock().recent.get(session).and_then(|pace| pace.waiting);
+        waiting.is_some_and(|(_, at)| at.elapsed().is_ok_and(|time| time < within))
+    }
+
     pub fn ended(&self, turn: &Turn, ending: Ending) -> Option<SessionHint> {
         let session = turn.session.as_ref()?;
         self.0.lock().of(&session.id).ended(ending, SystemTime::now()).map(SessionHint::DueIn)

@@ -67,7 +67,9 @@ impl Admission {
             return Err(ApiError::new(StatusCode::FORBIDDEN, "permission_denied", message));
         }
         let (tenant, role) = self.tenants.identify(bearer(&head.headers))?;
-        let needed = if head.method == Method::GET { Role::Read } else { Role::Write };
+        // A token that may only read must know the id of what it reads.
+        let (is_files, is_users) = (head.uri.path() == "/v1/files", head.uri.path().starts_with("/v1/users"));
+        let needed = if head.method == Method::GET && !is_files && !is_users { Role::Read } else { Role::Write };
         if !role.includes(needed) {
             let message = format!("The token has the role {role}, and this request needs the role {needed}.");
             return Err(ApiError::new(StatusCode::FORBIDDEN, "permission_denied", message));
@@ -75,6 +77,7 @@ impl Admission {
         let memory = Reservation::new(&self.memory, &tenant.memory);
         memory.grow(REQUEST_BYTES)?;
         let bytes = self.read(body, &memory).await?;
+        let (bytes, form) = if is_files { (Vec::new(), bytes) } else { (bytes, Vec::new()) };
         let body = if bytes.is_empty() { Ok(Map::new()) } else { serde_json::from_slice::<Map<String, Value>>(&bytes) };
         let body = body.map_err(|error| {
             // The error's own text can quote the whole body.
@@ -82,7 +85,7 @@ impl Admission {
             let message = format!("The body is not a JSON object (line {line}, column {column}).");
             ApiError::new(StatusCode::BAD_REQUEST, "invalid_json", message)
         })?;
-        head.extensions.insert(Caller::new(tenant, memory, body));
+        head.extensions.insert(Caller::new(tenant, memory, body, form.into()));
         Ok(Request::from_parts(head, Body::empty()))
     }
 

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use self::admission::{Admission, admit};
 pub use self::connections::{bind, serve};
-use crate::api::{Gateway, conversations, forward, responses};
+use crate::api::{Gateway, compaction, conversations, files, forward, responses, users};
 use crate::args::Limits;
 use crate::error::{ApiError, json_response, quoted};
 use crate::tenants::Tenants;
@@ -24,7 +24,7 @@ pub fn router(gateway: &Arc<Gateway>, tenants: Arc<Tenants>, limits: &Limits) ->
         .route("/v1/responses", post(responses::create))
         .route("/v1/responses/{id}", get(responses::retrieve).delete(responses::delete))
         .route("/v1/responses/{id}/input_items", get(responses::input_items))
-        .route("/v1/responses/compact", any(unsupported))
+        .route("/v1/responses/compact", post(compaction::route))
         .route("/v1/responses/input_tokens", any(unsupported))
         .route("/v1/conversations", post(conversations::create))
         .route(
@@ -36,6 +36,13 @@ pub fn router(gateway: &Arc<Gateway>, tenants: Arc<Tenants>, limits: &Limits) ->
             "/v1/conversations/{id}/items/{item}",
             get(conversations::retrieve_item).delete(conversations::delete_item),
         )
+        .route("/v1/files", get(files::list).post(files::create))
+        .route("/v1/files/{id}", get(files::retrieve).delete(files::delete))
+        .route("/v1/files/{id}/content", get(files::content))
+        .route("/v1/users", get(users::list))
+        .route("/v1/users/{id}", get(users::retrieve).delete(users::erase))
+        .route("/v1/users/{id}/conversations", get(users::conversations))
+        .route("/v1/users/{id}/export", get(users::export))
         .route("/v1/chat/completions", post(forward::generation))
         .route("/v1/completions", post(forward::generation))
         .route("/v1/embeddings", post(forward::embeddings))

@@ -178,10 +178,9 @@ impl Slots {
     }
 
     /// Starts to load the blocks of a stored conversation into DRAM, also from other nodes and from the archive.
-    pub fn preload(&self, turn: &Turn) {
-        let Some(session) = turn.session.as_ref().filter(|session| session.is_stored) else { return };
+    pub fn preload(&self, tenant: &Arc<Tenant>, session: &str) {
         for instance in self.instances() {
-            let (tenant, session) = (Arc::clone(&turn.tenant), session.id.clone());
+            let (tenant, session) = (Arc::clone(tenant), session.to_owned());
             tokio::spawn(async move {
                 let store = instance.binding(&tenant).await?.store(false).await?;
                 let call = Call::default().within(PRELOAD_TIMEOUT);
@@ -215,9 +214,9 @@ impl Slots {
             Tokens::Opening(ids) | Tokens::Common(ids) => (Vec::new(), ids.clone(), ids),
         };
         let mut binding = instance.binding(&turn.tenant).await.filter(|_| !prompt.is_empty());
-        let is_stored = turn.session.as_ref().is_some_and(|session| session.is_stored);
+        let needs_server = turn.session.as_ref().is_some_and(|session| session.needs_server);
         if let Some(bound) = &binding
-            && bound.store(is_stored).await.is_none()
+            && bound.store(needs_server).await.is_none()
         {
             binding = None;
         }

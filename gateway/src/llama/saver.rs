@@ -244,7 +244,7 @@ impl Request {
         let (sessions, call) = (store.namespace().sessions(), Call::default().within(CALL_TIMEOUT));
         let conversation = Conversation::new(tokens, keys.blocks.clone(), BLOCK_TOKENS as u32);
         let mut options = SaveOptions::default();
-        options.replace = true;
+        options.replace = !session.keeps_branches;
         options.open.ttl = session.ttl;
         options.open = options.open.with_kind(self.instance.shared.args.session_kind());
         let saved = match sessions.save(&session.id, &conversation, &options, &call).await {

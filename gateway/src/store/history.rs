@@ -6,6 +6,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::interface::ConversationHead;
 use crate::item::Item;
 
 /// One change. This is a stored format: add fields and variants, and never change one.
@@ -59,11 +60,6 @@ pub struct StoredResponse {
     items: Range<usize>,
     first_output: usize,
     is_deleted: bool,
-}
-
-pub struct ConversationHead {
-    pub created_at: u64,
-    pub metadata: Map<String, Value>,
 }
 
 #[derive(Default)]

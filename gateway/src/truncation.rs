@@ -3,16 +3,40 @@
 //! Each cut changes the beginning of the prompt, whose KV cache must then be computed again. A cut therefore removes a quarter at once, and the
 //! following turns use the same cut for as long as they fit.
 
+use std::collections::HashSet;
+
 use crate::item::{Content, Item, ItemBody, Speaker, ToolOutput};
 
 /// What an image weighs, in bytes of text.
 const IMAGE_BYTES: usize = 4096;
 
-/// Returns the items from `cut` on. Those of system and developer always stay, and so does the task of an agent that is cut within its run.
+/// Returns the items that the model sees.
 pub fn kept<'a>(items: &[&'a Item], cut: usize) -> Vec<&'a Item> {
-    let task = items.iter().take(cut + 1).rposition(|item| item.speaker() == Some(Speaker::User));
-    let stays = |&(index, item): &(usize, &&Item)| index >= cut || Some(index) == task || is_instruction(item);
-    items.iter().enumerate().filter(stays).map(|(_, item)| *item).collect()
+    kept_indices(items, cut).into_iter().map(|index| items[index]).collect()
+}
+
+/// Selects the items from `cut` and from the last compaction on. That compaction always stays, and so do one of each message of system and
+/// developer, and the task of an agent that is cut within its run.
+pub fn kept_indices(items: &[&Item], cut: usize) -> Vec<usize> {
+    let (compaction, mut instructions) = (last_compaction(items), HashSet::new());
+    let task = items
+        .iter()
+        .take(cut + 1)
+        .rposition(|item| item.speaker() == Some(Speaker::User))
+        .filter(|task| *task >= compaction);
+    let stays = |index: &usize| match &items[*index].body {
+        _ if *index >= cut.max(compaction) || Some(*index) == task => true,
+        body if body.is_instruction() => {
+            instructions.insert(body.parts().iter().map(Content::text).collect::<Vec<_>>())
+        }
+        body => *index == compaction && body.is_compaction(),
+    };
+    (0..items.len()).filter(stays).collect()
+}
+
+/// Returns 0 if there is none.
+pub fn last_compaction(items: &[&Item]) -> usize {
+    items.iter().rposition(|item| item.body.is_compaction()).unwrap_or(0)
 }
 
 /// Returns the cut to try after `cut`, or `None` if only the last step is left. `former` is the item at the cut of the last turn.
@@ -21,6 +45,7 @@ pub fn next_cut(items: &[&Item], cut: usize, former: Option<&str>) -> Option<usi
     {
         return Some(former);
     }
+    let cut = cut.max(last_compaction(items));
     let weights: Vec<_> = items.iter().map(|item| weight(item)).collect();
     let (quarter, mut removed, mut last) = (weights[cut..].iter().sum::<usize>() / 4, 0, None);
     for index in cut + 1..items.len() {
@@ -36,25 +61,17 @@ pub fn next_cut(items: &[&Item], cut: usize, former: Option<&str>) -> Option<usi
 }
 
 /// A cut never separates a call from its result.
-fn begins_step(before: &Item, item: &Item) -> bool {
+pub fn begins_step(before: &Item, item: &Item) -> bool {
     let is_result = |item: &Item| matches!(item.body, ItemBody::FunctionCallOutput { .. });
     item.speaker() == Some(Speaker::User) || (is_result(before) && !is_result(item))
 }
 
-fn is_instruction(item: &Item) -> bool {
-    matches!(item.speaker(), Some(Speaker::System | Speaker::Developer))
-}
-
 /// Estimates what removing an item saves.
 fn weight(item: &Item) -> usize {
-    let of_parts =
-        |parts: &[Content]| parts.iter().map(|part| part.text().map_or(IMAGE_BYTES, str::len)).sum::<usize>();
     match &item.body {
-        _ if is_instruction(item) => 0,
-        ItemBody::Message { content: parts, .. }
-        | ItemBody::Reasoning { content: parts, .. }
-        | ItemBody::FunctionCallOutput { output: ToolOutput::Parts(parts), .. } => 1 + of_parts(parts),
+        body if body.is_instruction() || body.is_compaction() => 0,
         ItemBody::FunctionCall { arguments: text, .. }
         | ItemBody::FunctionCallOutput { output: ToolOutput::Text(text), .. } => 1 + text.len(),
+        body => 1 + body.parts().iter().map(|part| part.text().map_or(IMAGE_BYTES, str::len)).sum::<usize>(),
     }
 }

@@ -1,0 +1,82 @@
+//! What the next turn must know of a history without reading all of it. These are stored formats: only add fields.
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::keys::Keyring;
+use crate::ids::Key;
+use crate::item::{Content, ItemBody};
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Bookmark {
+    pub digests: Digests,
+    /// What is left after the last compaction.
+    #[serde(skip_serializing_if = "is_default")]
+    pub whole: Excerpt,
+    /// What the model saw, if the history was truncated.
+    #[serde(skip_serializing_if = "is_default")]
+    pub truncated: Option<Excerpt>,
+    /// The same for a client that resends the history: the number of items since the cut, without reasoning.
+    #[serde(skip_serializing_if = "is_default")]
+    pub seen: Option<usize>,
+    /// Reasoning before this ordinal is no part of the history, because the client has resent it without.
+    #[serde(skip_serializing_if = "is_default")]
+    pub reasoning_from: i64,
+}
+
+/// The items from an ordinal on, and single ones before it.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct Excerpt {
+    pub kept: Vec<i64>,
+    pub from: i64,
+}
+
+/// Identify a history. Many clients drop the reasoning, so it has a digest of its own.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Digests {
+    pub messages: Key,
+    #[serde(skip_serializing_if = "is_default")]
+    pub reasoning: Key,
+}
+
+impl Bookmark {
+    /// For a history that has lost an item: no resent one equals it, and it is read from its beginning once.
+    pub fn unknown() -> Self {
+        Self { digests: Digests { messages: Key::random(), reasoning: Key::default() }, ..Self::default() }
+    }
+}
+
+impl Digests {
+    /// Leaves out what clients change when they send an item back: ids, the types of text parts, and the spacing of arguments.
+    pub fn add(&mut self, keys: &Keyring, item: &ItemBody) {
+        let json = || serde_json::to_vec(item).unwrap_or_default();
+        let next = |kind: &[u8], fields: &[&[u8]]| keys.digest(&[&[kind, &self.messages.0], fields].concat());
+        match item {
+            ItemBody::Reasoning { .. } => self.reasoning = next(b"reasoning", &[&self.reasoning.0, &json()]),
+            // A client may drop all that precedes it.
+            ItemBody::Compaction { .. } => {
+                *self = Self { messages: keys.digest(&[b"compaction", &json()]), ..Self::default() }
+            }
+            ItemBody::Message { role, content } if content.iter().all(is_plain) => {
+                let texts: Vec<_> = content.iter().filter_map(Content::text).map(str::as_bytes).collect();
+                self.messages = next(&serde_json::to_vec(role).unwrap_or_default(), &texts);
+            }
+            ItemBody::FunctionCall { call_id, name, arguments } => {
+                let compact = serde_json::from_str::<Value>(arguments)
+                    .map_or_else(|_| arguments.clone(), |json| json.to_string());
+                self.messages = next(b"call", &[call_id, name, &compact].map(String::as_bytes));
+            }
+            _ => self.messages = next(b"item", &[&json()]),
+        }
+    }
+}
+
+fn is_plain(part: &Content) -> bool {
+    matches!(part, Content::InputText { .. } | Content::OutputText { .. })
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}

@@ -1,0 +1,139 @@
+//! Uploaded files.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde_json::{Value, json};
+
+use super::transaction::{Tx, from_json, key_of};
+use super::{jobs, texts};
+use crate::error::{ApiError, Result};
+use crate::ids::Key;
+use crate::store::Page;
+
+pub struct Upload {
+    pub filename: String,
+    pub purpose: String,
+    pub ttl: Option<Duration>,
+    pub original: Bytes,
+    pub extracted: String,
+}
+
+pub struct FileRow {
+    id: i64,
+    description: i64,
+    original: i64,
+    extracted: i64,
+}
+
+impl FileRow {
+    pub fn find(tx: &Tx<'_>, id: &str, locks: bool) -> Result<Self> {
+        macro_rules! select {
+            ($lock:literal) => {
+                concat!("SELECT id, description, original, extracted FROM files WHERE name = $1 AND tenant = $2 AND coalesce(expires_at, $3) >= $3", $lock)
+            };
+        }
+        let (select, name) =
+            (if locks { select!(" FOR KEY SHARE") } else { select!("") }, name_of(id).unwrap_or_default());
+        let found = tx.sql.all(select, &[&name.bytes(), &tx.tenant, &tx.now], |row| {
+            Ok(Self { id: row.get(0)?, description: row.get(1)?, original: row.get(2)?, extracted: row.get(3)? })
+        });
+        found?.pop().ok_or_else(|| ApiError::not_found("File", id))
+    }
+
+    pub fn describe(&self, tx: &Tx<'_>) -> Result<Value> {
+        from_json(texts::read(tx, self.description)?)
+    }
+
+    pub fn original(&self, tx: &Tx<'_>) -> Result<Vec<u8>> {
+        texts::read(tx, self.original)
+    }
+
+    /// Returns its text, and notes who has used it.
+    pub fn use_text(&self, tx: &Tx<'_>, users: &[Key]) -> Result<String> {
+        link(tx, self.id, if users.is_empty() { &[Key([0; 16])] } else { users }, false)?;
+        texts::read_string(tx, self.extracted)
+    }
+
+    pub fn delete(&self, tx: &Tx<'_>) -> Result<()> {
+        delete_row(tx, self.id)
+    }
+}
+
+pub fn name_of(id: &str) -> Option<Key> {
+    id.strip_prefix("file-")?.to_owned().try_into().ok()
+}
+
+pub fn create(tx: &Tx<'_>, upload: &Upload, users: &[Key]) -> Result<Value> {
+    let (name, expires_at) = (Key::random(), upload.ttl.map(|ttl| tx.after(ttl)));
+    let described = json!({
+        "id": id_of(name),
+        "object": "file",
+        "bytes": upload.original.len(),
+        "created_at": tx.now / 1000,
+        "expires_at": expires_at.map(|time| time / 1000),
+        "filename": upload.filename,
+        "purpose": upload.purpose,
+        "status": "processed",
+    });
+    let (description, original) = (texts::add(tx, described.to_string())?, texts::add(tx, &upload.original)?);
+    let extracted = if upload.extracted == upload.original { original } else { texts::add(tx, &upload.extracted)? };
+    let insert = "INSERT INTO files (name, tenant, purpose, expires_at, description, original, extracted)
+        VALUES ($1, $2, $3, $4, $5, $6, $7) RETURNING id";
+    let id = tx
+        .sql
+        .one(insert, &[&name.bytes(), &tx.tenant, &upload.purpose, &expires_at, &description, &original, &extracted])?;
+    link(tx, id, users, true).map(|()| described)
+}
+
+pub fn list(tx: &Tx<'_>, page: &Page, purpose: Option<&str>) -> Result<(Vec<Value>, bool)> {
+    macro_rules! select {
+        ($order:literal) => {
+            concat!(
+                "SELECT description FROM files WHERE tenant = $1 AND purpose = coalesce($2, purpose) AND ",
+                $order,
+                " LIMIT $4"
+            )
+        };
+    }
+    let (select, first) = if page.is_ascending {
+        (select!("id > $3 ORDER BY id"), 0)
+    } else {
+        (select!("id < $3 ORDER BY id DESC"), i64::MAX)
+    };
+    let after = page.after.as_ref().map(|id| FileRow::find(tx, id, false)).transpose()?.map_or(first, |file| file.id);
+    let found = tx.sql.column(select, &[&tx.tenant, &purpose, &after, &(page.limit as i64 + 1)])?;
+    Ok(page.cut(found.into_iter().map(|text| from_json(texts::read(tx, text)?)).collect::<Result<_>>()?))
+}
+
+/// Returns the next file that a user had until some time: their upload, or `user_data` that nobody else has used.
+pub(super) fn next_of(tx: &Tx<'_>, user: Key, until: i64, after: i64) -> Result<Option<(i64, String)>> {
+    let select = "SELECT f.id, f.name FROM file_users u JOIN files f ON f.id = u.file WHERE u.end_user = $1 AND u.since <= $2 AND u.file > $3
+        AND (u.is_uploader OR (f.purpose = 'user_data' AND NOT EXISTS (SELECT 1 FROM file_users o WHERE o.file = u.file AND o.request <> u.request)))
+        ORDER BY u.file LIMIT 1";
+    Ok(tx
+        .sql
+        .all(select, &[&user.bytes(), &until, &after], |row| Ok((row.get(0)?, id_of(key_of(row.get(1)?)?))))?
+        .pop())
+}
+
+pub(super) fn delete_row(tx: &Tx<'_>, id: i64) -> Result<()> {
+    let delete = "DELETE FROM files WHERE id = $1 RETURNING name, description, original, extracted";
+    for (name, ids) in
+        tx.sql.all(delete, &[&id], |row| Ok((key_of(row.get(0)?)?, [row.get(1)?, row.get(2)?, row.get(3)?])))?
+    {
+        texts::free(tx, ids)?;
+        jobs::delete_held(tx, name)?;
+    }
+    Ok(())
+}
+
+fn link(tx: &Tx<'_>, file: i64, users: &[Key], is_uploader: bool) -> Result<()> {
+    let (insert, request) =
+        ("INSERT INTO file_users VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING", rand::random::<i64>());
+    users.iter().try_for_each(|user| tx.sql.run(insert, &[&user.bytes(), &file, &tx.now, &request, &is_uploader]))
+}
+
+fn id_of(name: Key) -> String {
+    format!("file-{}", String::from(name))
+}

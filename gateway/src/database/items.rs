@@ -1,0 +1,175 @@
+//! The items of threads.
+
+use std::ops::Range;
+use std::sync::LazyLock;
+
+use super::bookmark::Excerpt;
+use super::texts;
+use super::transaction::{Tx, from_json, to_json};
+use crate::error::{ApiError, Result};
+use crate::ids::{Key, member_bytes};
+use crate::item::{Item, ItemBody, ItemStatus};
+use crate::sql::{Param, Row};
+use crate::store::Page;
+use crate::truncation;
+
+/// Items that one statement looks up.
+const BATCH: usize = 32;
+
+macro_rules! select {
+    ($rest:literal) => {
+        concat!("SELECT i.name, i.is_complete, (SELECT body FROM texts WHERE id = i.body), i.ordinal, i.thread FROM items i ", $rest)
+    };
+}
+
+const ASCENDING: &str = select!(
+    "WHERE thread = $1 AND ordinal >= $2 AND ordinal < $3 AND (ordinal >= $4 OR NOT is_reasoning) ORDER BY ordinal LIMIT $5"
+);
+const DESCENDING: &str = select!(
+    "WHERE thread = $1 AND ordinal >= $2 AND ordinal < $3 AND (ordinal >= $4 OR NOT is_reasoning) ORDER BY ordinal DESC LIMIT $5"
+);
+/// Branches repeat the names of their items, and the oldest thread answers for them.
+static BY_NAMES: LazyLock<String> = LazyLock::new(|| {
+    let names: Vec<_> = (0..BATCH).map(|index| format!("${}", index + 3)).collect();
+    let oldest = "SELECT o.thread FROM items o JOIN threads t ON t.id = o.thread
+        WHERE o.name = i.name AND t.tenant = $1 AND coalesce(t.expires_at, $2) >= $2 ORDER BY o.thread LIMIT 1";
+    format!("{} ({}) AND i.thread = ({oldest})", select!("WHERE i.name IN"), names.join(", "))
+});
+
+/// Consecutive items of a thread.
+#[derive(Clone)]
+pub struct Span {
+    pub thread: i64,
+    pub ordinals: Range<i64>,
+    pub reasoning_from: i64,
+}
+
+pub struct ItemRow {
+    pub item: Item,
+    pub ordinal: i64,
+    pub thread: i64,
+    bytes: usize,
+}
+
+impl Span {
+    pub fn all(&self, tx: &Tx<'_>) -> Result<Vec<Item>> {
+        self.read(tx, ASCENDING, i64::MAX)
+    }
+
+    /// Also returns whether more items follow.
+    pub fn page(mut self, tx: &Tx<'_>, page: &Page) -> Result<(Vec<Item>, bool)> {
+        if let Some(id) = &page.after {
+            let after = self.ordinal_of(tx, id).map_err(|error| error.at("after"))?;
+            self.ordinals = if page.is_ascending { after + 1..self.ordinals.end } else { self.ordinals.start..after };
+        }
+        Ok(page.cut(self.read(tx, if page.is_ascending { ASCENDING } else { DESCENDING }, page.limit as i64 + 1)?))
+    }
+
+    pub fn ordinal_of(&self, tx: &Tx<'_>, id: &str) -> Result<i64> {
+        let found = tx.sql.optional(
+            "SELECT ordinal FROM items WHERE name = $1 AND thread = $2",
+            &[&member_bytes(id), &self.thread],
+        )?;
+        found.filter(|ordinal| self.ordinals.contains(ordinal)).ok_or_else(|| ApiError::not_found("Item", id))
+    }
+
+    /// Reads the history of a turn. Beyond `max_bytes`, it shortens the excerpt or fails.
+    pub fn history(
+        &self,
+        tx: &Tx<'_>,
+        excerpt: &mut Excerpt,
+        max_bytes: usize,
+        may_truncate: bool,
+    ) -> Result<Vec<ItemRow>> {
+        let (mut rows, mut bytes, mut reserved) = (Vec::<ItemRow>::new(), 0, 0);
+        let singles = excerpt.kept.iter().map(|ordinal| *ordinal..ordinal + 1);
+        for Range { start, end } in singles.chain(Some(excerpt.from..self.ordinals.end)).collect::<Vec<_>>() {
+            tx.sql.each(ASCENDING, &[&self.thread, &start, &end, &self.reasoning_from, &i64::MAX], &mut |row| {
+                let row = decode(tx, &row)?;
+                let mut is_compacted = row.item.body.is_compaction();
+                bytes += row.bytes;
+                rows.push(row);
+                tx.reserve(bytes.saturating_sub(reserved))?;
+                reserved = reserved.max(bytes);
+                while is_compacted || bytes > max_bytes {
+                    let items: Vec<_> = rows.iter().map(|row| &row.item).collect();
+                    let first = rows.partition_point(|row| row.ordinal < excerpt.from).min(rows.len() - 1);
+                    let cut = match std::mem::take(&mut is_compacted) {
+                        true => rows.len() - 1,
+                        false => truncation::next_cut(&items, first, None)
+                            .filter(|_| may_truncate)
+                            .ok_or_else(|| too_long(max_bytes))?,
+                    };
+                    *excerpt = shortened(excerpt, &items, &rows.iter().map(|row| row.ordinal).collect::<Vec<_>>(), cut);
+                    rows.retain(|row| row.ordinal >= excerpt.from || excerpt.kept.contains(&row.ordinal));
+                    bytes = rows.iter().map(|row| row.bytes).sum();
+                }
+                Ok(())
+            })?;
+        }
+        Ok(rows)
+    }
+
+    /// Gives another thread the same items, which share their texts.
+    pub fn copy_to(&self, tx: &Tx<'_>, thread: i64) -> Result<()> {
+        let copy = "INSERT INTO items SELECT $1, ordinal, name, body, is_complete, is_reasoning FROM items
+            WHERE thread = $2 AND ordinal >= $3 AND ordinal < $4 AND (ordinal >= $5 OR NOT is_reasoning)";
+        tx.sql.run(copy, &[&thread, &self.thread, &self.ordinals.start, &self.ordinals.end, &self.reasoning_from])
+    }
+
+    pub fn delete(&self, tx: &Tx<'_>) -> Result<()> {
+        let delete = "DELETE FROM items WHERE thread = $1 AND ordinal >= $2 AND ordinal < $3 RETURNING body";
+        texts::release(tx, tx.sql.column(delete, &[&self.thread, &self.ordinals.start, &self.ordinals.end])?);
+        Ok(())
+    }
+
+    fn read(&self, tx: &Tx<'_>, statement: &'static str, limit: i64) -> Result<Vec<Item>> {
+        let Self { thread, ordinals: Range { start, end }, reasoning_from } = self;
+        tx.sql.all(statement, &[thread, start, end, reasoning_from, &limit], |row| Ok(reserved(tx, &row)?.item))
+    }
+}
+
+/// Returns what is left of an excerpt, whose items have these ordinals, after a cut and after their last compaction.
+pub fn shortened(excerpt: &Excerpt, items: &[&Item], ordinals: &[i64], cut: usize) -> Excerpt {
+    let cut = cut.max(truncation::last_compaction(items));
+    let from = excerpt.from.max(ordinals[cut]);
+    let kept = truncation::kept_indices(items, cut).into_iter().map(|index| ordinals[index]);
+    Excerpt { kept: kept.take_while(|ordinal| *ordinal < from).collect(), from }
+}
+
+pub fn insert(tx: &Tx<'_>, thread: i64, ordinal: i64, scope: Key, item: &Item) -> Result<()> {
+    let (body, is_complete) = (texts::share(tx, scope, &to_json(&item.body)?)?, item.status == ItemStatus::Completed);
+    let insert = "INSERT INTO items VALUES ($1, $2, $3, $4, $5, $6)";
+    tx.sql.run(insert, &[&thread, &ordinal, &member_bytes(&item.id), &body, &is_complete, &item.body.is_reasoning()])
+}
+
+/// Returns those of the items that exist, in any order.
+pub fn find(tx: &Tx<'_>, ids: &[String]) -> Result<Vec<ItemRow>> {
+    let mut found = Vec::new();
+    for ids in ids.chunks(BATCH) {
+        let names: Vec<_> = ids.iter().cycle().take(BATCH).map(|id| member_bytes(id)).collect();
+        let mut params: Vec<&dyn Param> = vec![&tx.tenant, &tx.now];
+        params.extend(names.iter().map(|name| name as &dyn Param));
+        found.extend(tx.sql.all(BY_NAMES.as_str(), &params, |row| reserved(tx, &row))?);
+    }
+    Ok(found)
+}
+
+fn reserved(tx: &Tx<'_>, row: &Row<'_>) -> Result<ItemRow> {
+    let row = decode(tx, row)?;
+    tx.reserve(row.bytes).map(|()| row)
+}
+
+fn decode(tx: &Tx<'_>, row: &Row<'_>) -> Result<ItemRow> {
+    let json = tx.keys.unseal(&row.get::<Option<Vec<u8>>>(2)?.unwrap_or_default())?;
+    let body: ItemBody = from_json(&json)?;
+    let id = [body.id_prefix(), "_", &hex::encode(row.get::<Vec<u8>>(0)?)].concat();
+    let status = if row.get(1)? { ItemStatus::Completed } else { ItemStatus::Incomplete };
+    Ok(ItemRow { item: Item { id, status, body }, ordinal: row.get(3)?, thread: row.get(4)?, bytes: json.len() })
+}
+
+fn too_long(max_bytes: usize) -> ApiError {
+    let message =
+        format!("The history exceeds {max_bytes} bytes, the gateway's --max-history-bytes. Use truncation=\"auto\".");
+    ApiError { code: crate::error::CONTEXT_EXCEEDED, ..ApiError::invalid("input", message) }
+}

@@ -1,0 +1,152 @@
+//! Stored responses, each of which marks a range of its thread's items as its output.
+
+use std::ops::Range;
+
+use serde_json::{Map, Value};
+
+use super::bookmark::Bookmark;
+use super::items::Span;
+use super::texts;
+use super::threads::{self, Thread};
+use super::transaction::{Tx, from_json, to_json};
+use crate::error::{ApiError, Result};
+use crate::ids::{LogId, member_bytes};
+use crate::store::whole_response;
+
+pub struct ResponseRow {
+    pub thread: Thread,
+    pub bookmark: Bookmark,
+    output: Range<i64>,
+    settings: i64,
+    metadata: Option<i64>,
+    fields: String,
+}
+
+impl ResponseRow {
+    /// `locks` its thread.
+    pub fn find(tx: &Tx<'_>, id: &str, locks: bool) -> Result<Self> {
+        let name = member_bytes(id).filter(|_| id.starts_with("resp_"));
+        for thread in tx.sql.column("SELECT thread FROM responses WHERE name = $1", &[&name])? {
+            let Some(thread) = Thread::by_id(tx, thread, locks)?.filter(|thread| !thread.has_expired(tx)) else {
+                continue;
+            };
+            let select = "SELECT first_output, output_end, settings, metadata, fields, bookmark FROM responses WHERE name = $1 AND thread = $2";
+            let found = tx.sql.all(select, &[&name, &thread.id], |row| {
+                let output = row.get(0)?..row.get(1)?;
+                let bookmark = if output.end <= thread.state.edited_at {
+                    Bookmark::unknown()
+                } else {
+                    from_json(row.get::<String>(5)?)?
+                };
+                Ok(Self {
+                    thread: thread.clone(),
+                    bookmark,
+                    output,
+                    settings: row.get(2)?,
+                    metadata: row.get(3)?,
+                    fields: row.get(4)?,
+                })
+            });
+            if let Some(found) = found?.pop() {
+                return Ok(found);
+            }
+        }
+        Err(ApiError::not_found("Response", id))
+    }
+
+    /// Whether a successor can extend its thread.
+    pub fn is_last(&self) -> bool {
+        !self.thread.is_conversation() && self.output.end == self.thread.state.length
+    }
+
+    pub fn input(&self) -> Span {
+        Span { ordinals: 0..self.output.start, ..self.history() }
+    }
+
+    /// Returns its input and output.
+    pub fn history(&self) -> Span {
+        Span { reasoning_from: self.bookmark.reasoning_from, ..self.thread.span(0..self.output.end) }
+    }
+
+    pub fn to_json(&self, tx: &Tx<'_>) -> Result<Value> {
+        let mut fields: Map<_, _> = from_json(&self.fields)?;
+        fields.insert("metadata".to_owned(), threads::metadata(tx, self.metadata)?.into());
+        let (settings, output) =
+            (from_json(texts::read(tx, self.settings)?)?, self.thread.span(self.output.clone()).all(tx)?);
+        Ok(whole_response(&fields, &settings, output.iter().collect()))
+    }
+
+    /// Returns the thread for a successor: its own, or else a branch with this name.
+    pub fn continued(self, tx: &Tx<'_>, name: LogId) -> Result<Thread> {
+        if self.is_last() && name == self.thread.name {
+            return Ok(self.thread);
+        }
+        let mut branch = Thread::create(tx, if name == self.thread.name { LogId::for_database() } else { name }, None)?;
+        self.history().copy_to(tx, branch.id)?;
+        self.thread.state.users.iter().try_for_each(|user| branch.join(tx, *user))?;
+        (branch.state.length, branch.state.bookmark, branch.state.scope) =
+            (self.output.end, self.bookmark, self.thread.state.scope);
+        Ok(branch)
+    }
+
+    /// Also deletes the items that no remaining response has in its history.
+    pub fn delete(self, tx: &Tx<'_>) -> Result<()> {
+        self.thread.delete_responses(tx, self.output.end..self.output.end + 1)?;
+        if !self.is_last() {
+            return Ok(());
+        }
+        let Some(last) = last_of(tx, &self.thread)? else { return self.thread.delete(tx) };
+        let Self { mut thread, bookmark, output, .. } = Self::find(tx, &last, false)?;
+        thread.span(output.end..i64::MAX).delete(tx)?;
+        (thread.state.length, thread.state.bookmark) = (output.end, bookmark);
+        thread.forget_cache(tx)?;
+        thread.save(tx)
+    }
+}
+
+/// Stores a response whose output is the last `outputs` items of the thread.
+pub fn insert(
+    tx: &Tx<'_>,
+    thread: &Thread,
+    fields: &Map<String, Value>,
+    settings: &Map<String, Value>,
+    outputs: usize,
+) -> Result<()> {
+    let (mut fields, state) = (fields.clone(), &thread.state);
+    let name = fields.get("id").and_then(Value::as_str).and_then(member_bytes);
+    let metadata =
+        fields.shift_remove("metadata").filter(|metadata| metadata.as_object().is_some_and(|pairs| !pairs.is_empty()));
+    let metadata = metadata.map(|metadata| texts::add(tx, metadata.to_string())).transpose()?;
+    let (settings, first) = (texts::share(tx, state.scope, &to_json(settings)?)?, state.length - outputs as i64);
+    tx.sql.run(
+        "INSERT INTO responses VALUES ($1, $2, $3, $4, $5, $6, $7, $8)",
+        &[
+            &name,
+            &thread.id,
+            &first,
+            &state.length,
+            &settings,
+            &metadata,
+            &to_json(&fields)?,
+            &to_json(&state.bookmark)?,
+        ],
+    )
+}
+
+pub fn last_of(tx: &Tx<'_>, thread: &Thread) -> Result<Option<String>> {
+    Ok(tx
+        .sql
+        .optional("SELECT name FROM responses WHERE thread = $1 ORDER BY output_end DESC LIMIT 1", &[&thread.id])?
+        .map(id_of))
+}
+
+/// Returns the ids of the responses whose last item is in a span.
+pub fn ending_in(tx: &Tx<'_>, span: &Span) -> Result<Vec<String>> {
+    let select =
+        "SELECT name FROM responses WHERE thread = $1 AND output_end > $2 AND output_end <= $3 ORDER BY output_end";
+    tx.sql.all(select, &[&span.thread, &span.ordinals.start, &span.ordinals.end], |row| row.get(0).map(id_of))
+}
+
+fn id_of(name: Vec<u8>) -> String {
+    format!("resp_{}", hex::encode(name))
+}

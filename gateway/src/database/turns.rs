@@ -1,0 +1,236 @@
+//! The two transactions of a turn: one reads what it continues, and one commits it.
+//!
+//! | the request continues | the turn goes into |
+//! |---|---|
+//! | a conversation | that thread |
+//! | the last response of a thread, by its id or by resending the history | that thread, unless another turn ends first |
+//! | any other response or history | a new thread, which shares the texts |
+
+use std::time::Duration;
+
+use super::bookmark::{Bookmark, Digests, Excerpt};
+use super::items::{self, Span};
+use super::responses::{self, ResponseRow};
+use super::threads::{Thread, session_of};
+use super::transaction::Tx;
+use super::{jobs, users};
+use crate::error::{ApiError, Result};
+use crate::ids::{Key, LogId};
+use crate::item::{Item, ItemBody};
+use crate::store::{Continues, Finished, Opening, unknown_source};
+use crate::truncation;
+
+/// Answers in a resent history at which a stored thread is looked for, from the last one back.
+const MAX_CANDIDATES: usize = 4;
+const MAX_USERS: usize = 1024;
+
+/// What the first transaction has found.
+pub struct Plan {
+    pub name: LogId,
+    pub previous: Option<String>,
+    /// The index of the item at which a resent history was cut in its last turn.
+    pub cut: usize,
+    /// The generation of the session, and the one after a new cut.
+    pub generations: [u64; 2],
+    /// Whether a former turn may have filled the session.
+    pub has_session: bool,
+    /// The users who join the thread, each with the time of their last erasure.
+    pub joining: Vec<(Key, i64)>,
+    continues: Continues,
+    /// The number of input items that the thread has already, and their digests.
+    resent: Option<(usize, Digests)>,
+    /// The users of that thread, as in `joining`.
+    members: Vec<(Key, i64)>,
+    excerpt: Excerpt,
+    is_truncated: bool,
+    /// Those of the history.
+    ordinals: Vec<i64>,
+    scope: Option<Key>,
+    opening: u32,
+    is_stored: bool,
+}
+
+impl Plan {
+    /// Also returns the items that precede the input.
+    pub fn read(tx: &Tx<'_>, turn: &Opening, max_bytes: usize) -> Result<(Self, Vec<Item>)> {
+        let scope = turn.users.names.first().map(|name| tx.user(name));
+        let (mut users, mut previous, mut resent) = (users::keys(tx, &turn.users), None, None);
+        let (thread, source): (_, Option<(Span, Bookmark)>) = match &turn.continues {
+            Continues::Conversation(id) => {
+                let thread = Thread::conversation(tx, id, false)?;
+                let source = (thread.items(), thread.state.bookmark.clone());
+                (Some(thread), Some(source))
+            }
+            Continues::Response(id) => {
+                let response = ResponseRow::find(tx, id, false)?;
+                let source = (response.history(), response.bookmark.clone());
+                previous = Some(id.clone());
+                users.extend(&response.thread.state.users);
+                ((response.is_last() && turn.is_stored).then_some(response.thread), Some(source))
+            }
+            Continues::Nothing => {
+                let thread;
+                (thread, resent) = recognize(tx, scope.unwrap_or_default(), &turn.input)?.unzip();
+                previous = thread.as_ref().map(|thread| responses::last_of(tx, thread)).transpose()?.flatten();
+                (thread, None)
+            }
+        };
+        let (name, state) =
+            thread.map_or_else(|| (LogId::for_database(), Default::default()), |thread| (thread.name, thread.state));
+
+        let (mut excerpt, mut rows, mut is_truncated) = (Excerpt::default(), Vec::new(), false);
+        let mut begins_differently = state.bookmark.seen.is_some() && !turn.may_truncate;
+        if let Some((span, Bookmark { whole, truncated, .. })) = source {
+            let former = truncated.filter(|_| turn.may_truncate).unwrap_or_else(|| whole.clone());
+            excerpt.clone_from(&former);
+            rows = span.history(tx, &mut excerpt, max_bytes, turn.may_truncate)?;
+            is_truncated = turn.may_truncate && excerpt != whole;
+            begins_differently |= excerpt.from != former.from;
+        }
+        let known = resent.map_or(0, |(known, _)| known);
+        let mut counted = (0..known).rev().filter(|index| !turn.input[*index].is_reasoning());
+        let mut cut = state
+            .bookmark
+            .seen
+            .filter(|_| turn.may_truncate)
+            .and_then(|seen| counted.nth(seen.checked_sub(1)?))
+            .unwrap_or(0);
+        cut -= turn.input[..cut].iter().rev().take_while(|item| item.is_reasoning()).count();
+
+        let [a, b, c, d, ..] = tx.keys.digest(&[b"opening", turn.preamble.as_bytes()]).0;
+        let opening = u32::from_le_bytes([a, b, c, d]);
+        begins_differently |= state.opening != Some(opening) || turn.input[known..].iter().any(ItemBody::is_compaction);
+        let next = state.generation + u64::from(state.opening.is_some());
+
+        users.sort_unstable();
+        users.dedup();
+        users.retain(|user| !state.users.contains(user));
+        if users.len() + state.users.len() > MAX_USERS {
+            return Err(ApiError::invalid(
+                "user",
+                format!("A conversation can have {MAX_USERS} users. Send the same id for the same person."),
+            ));
+        }
+        let stamped = |users: &[Key]| {
+            users.iter().map(|user| Ok((*user, users::erased_at(tx, *user, false)?))).collect::<Result<_>>()
+        };
+        let plan = Self {
+            name,
+            previous,
+            cut,
+            generations: [if begins_differently { next } else { state.generation }, next],
+            has_session: state.length > 0,
+            joining: stamped(&users)?,
+            continues: turn.continues.clone(),
+            resent,
+            members: stamped(if resent.is_some() { &state.users } else { &[] })?,
+            excerpt,
+            is_truncated,
+            ordinals: rows.iter().map(|row| row.ordinal).collect(),
+            scope,
+            opening,
+            is_stored: turn.is_stored,
+        };
+        Ok((plan, rows.into_iter().map(|row| row.item).collect()))
+    }
+
+    /// Returns the session for the next turn.
+    pub fn commit(&self, tx: &Tx<'_>, turn: &Finished, ttl: Option<Duration>) -> Result<String> {
+        let (mut thread, known) = self.target(tx).map_err(|error| unknown_source(&self.continues, error))?;
+        self.admit_users(tx, &mut thread)?;
+        let first_new = thread.state.length;
+        thread.append(tx, &turn.items[turn.first_input + known..])?;
+        thread.append(tx, &turn.output)?;
+
+        let items: Vec<_> = turn.items.iter().chain(&turn.output).collect();
+        let is_compacted = turn.output.iter().any(|item| item.body.is_compaction());
+        let is_truncated = !is_compacted && (self.is_truncated || turn.cut > 0);
+        let (bookmark, mut cut) = (&mut thread.state.bookmark, turn.cut);
+        // Resent items have no ordinals, so the excerpts stay as long as they are until a turn continues by id.
+        if known == 0 {
+            let ordinals: Vec<_> = self.ordinals.iter().copied().chain(first_new..thread.state.length).collect();
+            let excerpt = items::shortened(&self.excerpt, &items, &ordinals, cut);
+            cut = ordinals.partition_point(|ordinal| *ordinal < excerpt.from);
+            bookmark.truncated = is_truncated.then(|| excerpt.clone());
+            if !is_truncated {
+                bookmark.whole = excerpt;
+            }
+        }
+        let seen = &items[cut.max(truncation::last_compaction(&items))..];
+        bookmark.seen = is_truncated.then(|| seen.iter().filter(|item| !item.body.is_reasoning()).count());
+        if self.is_stored {
+            responses::insert(tx, &thread, &turn.fields, &turn.settings, turn.output.len())?;
+        }
+
+        let generation = self.generations[usize::from(turn.has_new_beginning)];
+        if thread.name != self.name {
+            jobs::hold(tx, thread.name.key(), &session_of(self.name, generation), ttl)?;
+        } else if generation < thread.state.generation {
+            jobs::delete_session(tx, &session_of(self.name, generation))?;
+        } else {
+            let ends_compacted = turn.output.last().is_some_and(|item| item.body.is_compaction());
+            thread.leave_sessions(tx, generation + u64::from(ends_compacted))?;
+            thread.state.opening = Some(self.opening);
+        }
+        thread.expires_at = ttl.map(|ttl| tx.after(ttl));
+        thread.save(tx)?;
+        Ok(session_of(thread.name, thread.state.generation))
+    }
+
+    /// Returns the sessions that the engine may write.
+    pub fn sessions(&self) -> impl Iterator<Item = String> {
+        (self.generations[0]..=self.generations[1]).map(|generation| session_of(self.name, generation))
+    }
+
+    /// Locks or creates the thread. Also returns the number of input items that it has.
+    fn target(&self, tx: &Tx<'_>) -> Result<(Thread, usize)> {
+        let thread = match (&self.continues, self.resent) {
+            (Continues::Conversation(id), _) => Thread::conversation(tx, id, true)?,
+            (Continues::Response(id), _) => ResponseRow::find(tx, id, true)?.continued(tx, self.name)?,
+            (Continues::Nothing, None) => Thread::create(tx, self.name, None)?,
+            (Continues::Nothing, Some((known, digests))) => match Thread::by_name(tx, self.name, true)? {
+                Some(mut thread) if thread.state.bookmark.digests.messages == digests.messages => {
+                    let bookmark = &mut thread.state.bookmark;
+                    if bookmark.digests.reasoning != digests.reasoning {
+                        (bookmark.digests, bookmark.reasoning_from) = (digests, thread.state.length);
+                    }
+                    return Ok((thread, known));
+                }
+                _ => Thread::create(tx, LogId::for_database(), None)?,
+            },
+        };
+        Ok((thread, 0))
+    }
+
+    fn admit_users(&self, tx: &Tx<'_>, thread: &mut Thread) -> Result<()> {
+        let members = if thread.name == self.name { &[][..] } else { &self.members };
+        for (user, erased_at) in self.joining.iter().chain(members) {
+            if users::erased_at(tx, *user, true)? != *erased_at {
+                let error =
+                    ApiError::invalid("user", "The user was erased during this request, so nothing of it is stored.");
+                return Err(ApiError { code: "user_not_found", ..error });
+            }
+            thread.join(tx, *user)?;
+            self.sessions().try_for_each(|session| jobs::release(tx, *user, &session))?;
+        }
+        thread.state.scope = self.scope.unwrap_or(thread.state.scope);
+        Ok(())
+    }
+}
+
+/// Finds the thread with which an input begins.
+fn recognize(tx: &Tx<'_>, scope: Key, input: &[ItemBody]) -> Result<Option<(Thread, (usize, Digests))>> {
+    let (mut digests, mut candidates) = (Digests::default(), Vec::new());
+    for (index, item) in input.iter().enumerate() {
+        digests.add(tx.keys, item);
+        if item.is_from_model() && !input.get(index + 1).is_some_and(ItemBody::is_from_model) {
+            candidates.push((index + 1, digests));
+        }
+    }
+    for (known, digests) in candidates.into_iter().rev().take(MAX_CANDIDATES) {
+        if let Some(thread) = Thread::by_history(tx, scope, digests)? {
+            return Ok(Some((thread, (known, digests))));
+        }
+    }
+    Ok(None)
+}

@@ -1,0 +1,99 @@
+//! What both drivers offer. All calls block.
+
+use std::fmt::Display;
+
+use axum::http::StatusCode;
+
+use crate::error::{ApiError, Result};
+
+/// The code of an error after which the transaction can be repeated.
+pub const CONFLICT: &str = "store_busy";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Mode {
+    /// Sees one snapshot.
+    Read,
+    /// Must lock the rows on which it decides, because PostgreSQL runs several at once.
+    Write,
+    /// As `Write`, while no other gateway changes the schema.
+    Schema,
+}
+
+pub trait Param: rusqlite::ToSql + tokio_postgres::types::ToSql + Sync {}
+
+impl<T: rusqlite::ToSql + tokio_postgres::types::ToSql + Sync> Param for T {}
+
+pub trait Column: rusqlite::types::FromSql + tokio_postgres::types::FromSqlOwned {}
+
+impl<T: rusqlite::types::FromSql + tokio_postgres::types::FromSqlOwned> Column for T {}
+
+pub enum Row<'a> {
+    Sqlite(&'a rusqlite::Row<'a>),
+    Postgres(&'a tokio_postgres::Row),
+}
+
+impl Row<'_> {
+    pub fn get<T: Column>(&self, index: usize) -> Result<T> {
+        match self {
+            Self::Sqlite(row) => row.get(index).map_err(refused),
+            Self::Postgres(row) => row.try_get(index).map_err(refused),
+        }
+    }
+}
+
+pub type Visitor<'a> = &'a mut dyn FnMut(Row<'_>) -> Result<()>;
+
+pub trait Sql: Send {
+    fn begin(&self, mode: Mode) -> Result<()>;
+
+    /// Runs statements that have neither parameters nor results.
+    fn script(&self, statements: &'static str) -> Result<()>;
+
+    /// Passes the rows on as they arrive.
+    fn each(&self, statement: &'static str, params: &[&dyn Param], visit: Visitor<'_>) -> Result<()>;
+
+    /// Removes the former versions of changed rows from the files, as far as a client can.
+    fn purge(&self) -> Result<()>;
+}
+
+impl dyn Sql + '_ {
+    pub fn run(&self, statement: &'static str, params: &[&dyn Param]) -> Result<()> {
+        self.each(statement, params, &mut |_| Ok(()))
+    }
+
+    pub fn all<T>(
+        &self,
+        statement: &'static str,
+        params: &[&dyn Param],
+        read: impl Fn(Row<'_>) -> Result<T>,
+    ) -> Result<Vec<T>> {
+        let mut all = Vec::new();
+        self.each(statement, params, &mut |row| read(row).map(|value| all.push(value)))?;
+        Ok(all)
+    }
+
+    pub fn column<T: Column>(&self, statement: &'static str, params: &[&dyn Param]) -> Result<Vec<T>> {
+        self.all(statement, params, |row| row.get(0))
+    }
+
+    pub fn optional<T: Column>(&self, statement: &'static str, params: &[&dyn Param]) -> Result<Option<T>> {
+        Ok(self.column(statement, params)?.pop())
+    }
+
+    pub fn one<T: Column>(&self, statement: &'static str, params: &[&dyn Param]) -> Result<T> {
+        self.optional(statement, params)?.ok_or_else(|| refused("a row is missing"))
+    }
+}
+
+pub fn unavailable(cause: impl Display) -> ApiError {
+    let message = format!("The database is unavailable: {cause}. Check the gateway's --database.");
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", message)
+}
+
+pub fn refused(cause: impl Display) -> ApiError {
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "store_error", format!("The database has failed: {cause}."))
+}
+
+pub fn full() -> ApiError {
+    ApiError::new(StatusCode::INSUFFICIENT_STORAGE, "store_full", "The database's disk is full.")
+}

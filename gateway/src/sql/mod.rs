@@ -1,0 +1,9 @@
+//! Runs the same statements on SQLite and PostgreSQL. They are written for PostgreSQL, and are constants, so a user's text can only be a parameter.
+
+mod connection;
+mod pool;
+mod postgres;
+mod sqlite;
+
+pub use self::connection::{Mode, Param, Row, Sql};
+pub use self::pool::Pool;

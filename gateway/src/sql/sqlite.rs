@@ -1,0 +1,80 @@
+//! The driver for a SQLite file.
+
+use std::fs::{self, OpenOptions};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use rusqlite::{Connection, ErrorCode, OpenFlags, ToSql, params_from_iter};
+
+use super::connection::{Mode, Param, Row, Sql, Visitor, full, refused, unavailable};
+use crate::error::{ApiError, Result};
+
+/// Longest wait for another process that uses the file.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(20);
+/// More than the gateway has.
+const CACHED_STATEMENTS: usize = 256;
+const SETTINGS: &str =
+    "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA secure_delete = ON; PRAGMA foreign_keys = ON;
+    PRAGMA temp_store = MEMORY; PRAGMA cache_size = -8192; PRAGMA journal_size_limit = 67108864";
+/// The words of a schema that SQLite spells differently.
+const SPELLINGS: [(&str, &str); 3] =
+    [("BIGSERIAL", "INTEGER"), ("BYTEA", "BLOB"), ("/* WITHOUT ROWID */", "WITHOUT ROWID")];
+
+/// Creates a missing file, which only its owner may read. SQLite gives its log the same mode.
+pub fn create(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), fs::create_dir_all)?;
+    OpenOptions::new().append(true).create(true).mode(0o600).open(path).map(drop)
+}
+
+pub fn connect(path: &Path) -> Result<Box<dyn Sql>> {
+    let connection =
+        Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;
+    connection.busy_timeout(BUSY_TIMEOUT)?;
+    connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
+    connection.execute_batch(SETTINGS)?;
+    // Otherwise SQLite compiles a statement again whenever the value of its `LIMIT` is bound.
+    connection.set_db_config(rusqlite::config::DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
+    Ok(Box::new(connection))
+}
+
+impl Sql for Connection {
+    fn begin(&self, mode: Mode) -> Result<()> {
+        self.each(if mode == Mode::Read { "BEGIN" } else { "BEGIN IMMEDIATE" }, &[], &mut |_| Ok(()))
+    }
+
+    fn script(&self, statements: &'static str) -> Result<()> {
+        Ok(self
+            .execute_batch(&SPELLINGS.iter().fold(statements.to_owned(), |text, (from, to)| text.replace(from, to)))?)
+    }
+
+    fn each(&self, statement: &'static str, params: &[&dyn Param], visit: Visitor<'_>) -> Result<()> {
+        // The only writer needs no locks on rows.
+        let unlocked = statement.split_once(" FOR ").map_or(statement, |(query, _)| query);
+        let mut prepared = self.prepare_cached(&unlocked.replace('$', "?"))?;
+        let mut rows = prepared.query(params_from_iter(params.iter().map(|param| *param as &dyn ToSql)))?;
+        while let Some(row) = rows.next()? {
+            visit(Row::Sqlite(row))?;
+        }
+        Ok(())
+    }
+
+    fn purge(&self) -> Result<()> {
+        match self.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0))? {
+            true => Err(unavailable("another program is reading it, so its log still has deleted text")),
+            false => Ok(()),
+        }
+    }
+}
+
+impl From<rusqlite::Error> for ApiError {
+    fn from(error: rusqlite::Error) -> Self {
+        match error.sqlite_error_code() {
+            Some(ErrorCode::DiskFull) => full(),
+            Some(ErrorCode::DatabaseBusy) => unavailable("another program has locked it"),
+            Some(ErrorCode::CannotOpen) => unavailable("its file cannot be opened"),
+            _ => refused(error),
+        }
+    }
+}

@@ -1,0 +1,152 @@
+"""A SQLite file and a real PostgreSQL, which tests read with those databases' own clients."""
+
+import contextlib
+import itertools
+import json
+import os
+import pwd
+import shutil
+import signal
+import sqlite3
+import subprocess
+from pathlib import Path
+
+import pytest
+from testbed import Process, eventually, own_host, program
+from testbed.process import clean_environment
+
+PASSWORD = "pass-of-the-database"
+
+
+class Postgres(Process):
+    def __init__(self, *flags: object) -> None:
+        found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+        if not found:
+            pytest.skip("needs PostgreSQL's initdb")
+        super().__init__(*flags, cwd=Path("/"))
+        self.programs, self.host, self.folder = Path(found).resolve().parent, own_host(), self.temporary_folder()
+        self._numbers, self._unprivileged = itertools.count(), []
+        (self.folder / "password").write_text(PASSWORD)
+        # PostgreSQL refuses to run as root.
+        if os.geteuid() == 0:
+            nobody = pwd.getpwnam("nobody")
+            self._unprivileged = ["setpriv", f"--reuid={nobody.pw_uid}", f"--regid={nobody.pw_gid}", "--clear-groups"]
+            for path in (self.folder, self.folder / "password"):
+                os.chown(path, nobody.pw_uid, nobody.pw_gid)
+        options = [
+            "-U",
+            "kvkeep",
+            "--auth-host=scram-sha-256",
+            "--pwfile=password",
+            "--no-sync",
+            "--no-locale",
+            "-EUTF8",
+        ]
+        command = [*self._unprivileged, self.programs / "initdb", *options, "data"]
+        subprocess.run(command, cwd=self.folder, check=True, capture_output=True)
+        self.start_or_close()
+
+    def command(self) -> list[object]:
+        places = ["-D", self.folder / "data", "-h", self.host, "-k", self.folder, "-p", 5432]
+        return [*self._unprivileged, self.programs / "postgres", *places]
+
+    def is_ready(self) -> bool:
+        return "ready to accept connections" in self.log()
+
+    def pids(self) -> list[int]:
+        pid = self.process.pid
+        listed = subprocess.run(["ps", "-o", "pid=", "--ppid", str(pid)], capture_output=True, check=False).stdout
+        return [pid, *map(int, listed.split())]
+
+    def kill(self) -> None:
+        if self.process and self.process.poll() is None:
+            self.pause()
+            # A new server does not start while a process of the former one has the shared memory.
+            for child in self.pids()[1:]:
+                os.kill(child, signal.SIGKILL)
+                eventually(lambda child=child: "State:\tZ" in Path(f"/proc/{child}/status").read_text())
+        super().kill()
+
+    def close(self) -> None:
+        if self.process and self.process.poll() is None:
+            self.process.send_signal(signal.SIGQUIT)
+            self.process.wait()
+        super().close()
+
+    def query(self, name: str, statement: str) -> list[str]:
+        command = [self.programs / "psql", "-XAtq", "-h", self.folder, "-p5432", "-U", "kvkeep", name, "-c", statement]
+        return subprocess.check_output(command, text=True).splitlines()
+
+    def new_database(self) -> "PostgresDatabase":
+        name = f"chats{next(self._numbers)}"
+        self.query("postgres", f"CREATE DATABASE {name}")
+        return PostgresDatabase(self, name)
+
+
+class Database:
+    address: str
+
+    @property
+    def flags(self) -> tuple[str, str]:
+        return "--database", self.address
+
+    def count(self, table: str) -> int:
+        return int(self.query(f"SELECT count(*) FROM {table}")[0])
+
+    def command(self, *words: object) -> list[str]:
+        return [str(word) for word in (program("kvkeep-gateway"), *words, *self.flags)]
+
+    def run(self, *words: object, **environment: str) -> str:
+        return subprocess.check_output(self.command(*words), text=True, env=clean_environment() | environment)
+
+    def user(self, *words: object) -> list[dict]:
+        return [json.loads(line) for line in self.run("user", *words).splitlines()]
+
+
+class Sqlite(Database):
+    def __init__(self, folder: Path) -> None:
+        self.path = folder / "database" / "chats.db"
+        self.address = str(self.path)
+
+    def query(self, statement: str) -> list:
+        with contextlib.closing(sqlite3.connect(self.path, timeout=60, isolation_level=None)) as connection:
+            return [row[0] for row in connection.execute(statement)]
+
+    def texts(self) -> list[bytes]:
+        return self.query("SELECT body FROM texts")
+
+    def everything(self) -> bytes:
+        return b"".join(path.read_bytes() for path in self.path.parent.iterdir())
+
+    def size(self) -> int:
+        return self.query("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")[0]
+
+    def backup(self) -> "Sqlite":
+        copy = Sqlite(self.path.parents[1] / "backup")
+        copy.path.parent.mkdir(parents=True)
+        self.query(f"VACUUM INTO '{copy.path}'")
+        return copy
+
+
+class PostgresDatabase(Database):
+    def __init__(self, server: Postgres, name: str) -> None:
+        self.server, self.name, self.address = server, name, f"postgres://kvkeep:{PASSWORD}@{server.host}/{name}"
+
+    def query(self, statement: str) -> list[str]:
+        return self.server.query(self.name, statement)
+
+    def texts(self) -> list[bytes]:
+        return [bytes.fromhex(body[2:]) for body in self.query("SELECT body FROM texts")]
+
+    def everything(self) -> bytes:
+        environment = os.environ | {"PGOPTIONS": "-c bytea_output=escape"}
+        return subprocess.check_output([self.server.programs / "pg_dump", self.address], env=environment)
+
+    def size(self) -> int:
+        return int(self.query("SELECT sum(pg_total_relation_size(relid)) FROM pg_stat_user_tables")[0])
+
+    def backup(self) -> "PostgresDatabase":
+        copy = self.server.new_database()
+        command = [self.server.programs / "psql", "-Xq", "-v", "ON_ERROR_STOP=1", copy.address]
+        subprocess.run(command, input=self.everything(), check=True, stdout=subprocess.DEVNULL)
+        return copy

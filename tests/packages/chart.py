@@ -194,5 +194,17 @@ class Chart(unittest.TestCase):
                     self.assertNotEqual(result.returncode, 0)
                     self.assertIn(message, result.stderr)
 
+    def test_the_gateway_is_optional_and_has_its_database_from_a_secret(self):
+        gateway = {"gateway": {"engine": "http://vllm:8000", "secret": "chats"}}
+        self.assertNotIn("Deployment", render(STORAGE))
+        self.assertIn("gateway.engine needs", helm(STORAGE | gateway).stderr)
+        objects = render(STORAGE | gateway | {"tokens": "tokens", "tls": "tls", "replicas": 1})
+        own, servers = (objects[kind]["spec"] for kind in ("Deployment", "StatefulSet"))
+        self.assertNotEqual(own["selector"], servers["selector"])
+        [container] = own["template"]["spec"]["containers"]
+        self.assertIn("--endpoint=https://cache-0.cache-nodes.default.svc:7070", container["command"])
+        self.assertEqual(container["env"][0]["valueFrom"]["secretKeyRef"], {"name": "chats", "key": "KVKEEP_DATABASE"})
+        self.assertEqual([mount["name"] for mount in container["volumeMounts"]], ["tls", "tokens"])
+
 
 unittest.main()

@@ -76,3 +76,15 @@ annotations: {}
 nodeSelector: {}
 tolerations: []
 affinity: {}
+
+# Gateways for OpenAI clients, behind the Service <release>-gateway with the port 8100. They need the mode storage, and `tokens`.
+gateway:
+  engine: ""            # Address of the engine or its router. Without it, there is no gateway
+  # Name of a Secret with the keys KVKEEP_DATABASE (a postgres:// address), KVKEEP_TOKEN (the engine's token), and optionally
+  # PGPASSWORD and KVKEEP_ENGINE_KEY.
+  secret: ""
+  # Name of a Secret whose keys appear as files in /etc/kvkeep/gateway, for --key-file and SSL_CERT_FILE.
+  files: ""
+  replicas: 2
+  args: []              # [--cache-ttl=7d]
+  resources: {requests: {cpu: 500m, memory: 1Gi}}

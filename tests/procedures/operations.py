@@ -159,7 +159,12 @@ def accept_lost_end(world):
     name = world.pick(model.damaged())
     await_archive(world)
     accept_loss(world, name)
-    check(world, {name: model.allowed(name) + without_lost_end(world, name)}, whole=[name])
+    rest = without_lost_end(world, name)
+    if is_conversation(name) and rest and not rest[0].state.tokens:
+        require(history(world, name) == "absent", "a conversation of which nothing is left is not found", name)
+        world.host.must("session", "delete", name, "--namespace", namespace_of(listed_session(world, name)), "--yes")
+        return model.delete(name)
+    check(world, {name: model.allowed(name) + rest}, whole=[name])
 
 
 def lose_nvme(world):

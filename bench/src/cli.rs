@@ -30,6 +30,8 @@ enum Command {
     Plan(plan::PlanCommand),
     /// Compute the nodes and the cost for the sessions of many users, depending on how long their KV cache stays in the archive
     PlanArchive(plan::archive::ArchivePlanCommand),
+    /// Compute the cost for many users whose messages are in a database, and how long to keep their KV cache
+    PlanConversations(plan::conversations::ConversationPlanCommand),
     /// Describe a trace with a few distributions, as a workload for `plan`
     #[command(alias = "characterize")]
     #[command(after_help = examples(&["kvkeep-bench characterise --trace requests.jsonl --output workload.toml"]))]
@@ -120,6 +122,7 @@ async fn run(command: Command) -> anyhow::Result<bool> {
     match command {
         Command::Plan(c) => plan::command(c).await,
         Command::PlanArchive(c) => plan::archive::command(&c),
+        Command::PlanConversations(c) => plan::conversations::command(&c),
         Command::Characterise(c) => trace::characterise::command(c).await,
         Command::Validate(c) => plan::validate::command(c).await,
         Command::Replay(c) => replay::command(c).await,

@@ -451,6 +451,31 @@ fn validate_predicts_and_measures_both_tiers_of_a_real_node() {
     }
 }
 
+fn value_in(sheet: &Value, name: &str) -> f64 {
+    sheet.as_array().unwrap().iter().find(|figure| figure["name"] == name).unwrap()["value"].as_f64().unwrap()
+}
+
+#[test]
+fn the_plan_for_conversations_recommends_the_cheapest_time_and_says_when_recomputing_wins() {
+    let folder = tempfile::tempdir().unwrap();
+    // One new session per second, with 1 GiB of KV cache.
+    let users = "plan-conversations --model llama-3.1-8b --users 2592000 --sessions-per-month 1 --tokens 8192 --retention 100days";
+    let text = |more: &str| run(folder.path(), &format!("{users} {more}")).0;
+    let plan = |more: &str| serde_json::from_str::<Value>(&text(&format!("--json - {more}"))).unwrap();
+    let usual = plan("--turn-bytes 1000 --gateway-turns 4 --keep-blocks 3days");
+    assert_eq!(value_in(&usual["figures"], "database_bytes"), 100.0 * 86_400.0 * (4.0 * 8192.0 + 5000.0));
+    assert_eq!(value_in(&usual["figures"], "gateway_cores"), 5.0, "ten turns a second on half-used cores");
+    let [none, best, long] = [0, 1, 2].map(|choice| &usual["choices"][choice]);
+    assert_eq!(value_in(none, "cost.nodes"), 0.0);
+    // Five turns repeat two whole sessions, and a fifth of them return.
+    assert!((value_in(none, "cost.gpus") / value_in(long, "cost.gpus") - 2.2 / (0.2 * 0.485)).abs() < 0.05);
+    // Three drive writes a day need disks for 8 hours, so filling them is free.
+    assert_eq!(value_in(best, "nvme_bytes"), 8.0 * 3600.0 * f64::from(1 << 30));
+    assert_eq!(usual["recommended_keep_blocks"], 4.0 * 3600.0);
+    assert!(plan("--set gpu.price=1000")["recommended_keep_blocks"].as_f64() > Some(86_400.0));
+    assert!(text("--turns 1").contains("Recomputing every turn is cheapest"));
+}
+
 #[test]
 fn the_plan_for_an_archive_prices_each_time_for_which_kv_cache_is_kept_and_names_the_first_limit() {
     let folder = tempfile::tempdir().unwrap();
@@ -458,11 +483,8 @@ fn the_plan_for_an_archive_prices_each_time_for_which_kv_cache_is_kept_and_names
     let users = "plan-archive --model llama-3.1-8b --users 2592000 --sessions-per-month 1 --tokens 8192 --retention 100days --keep-blocks 3days";
     let plan =
         |more: &str| serde_json::from_str::<Value>(&run(folder.path(), &format!("{users} --json - {more}")).0).unwrap();
-    let figure = |sheet: &Value, name: &str| {
-        sheet.as_array().unwrap().iter().find(|figure| figure["name"] == name).unwrap()["value"].as_f64().unwrap()
-    };
     let slow = plan("--upload-rate 16MiB/s");
-    assert_eq!((figure(&slow["figures"], "nodes"), figure(&slow["figures"], "clusters")), (128.0, 2.0));
+    assert_eq!((value_in(&slow["figures"], "nodes"), value_in(&slow["figures"], "clusters")), (128.0, 2.0));
     assert_eq!(slow["first_limit"], "the upload rate of 64 nodes");
     assert_eq!(
         plan("--upload-rate 10GB/s --cluster-changes 10")["first_limit"],
@@ -471,10 +493,10 @@ fn the_plan_for_an_archive_prices_each_time_for_which_kv_cache_is_kept_and_names
     let [short, whole] = [0, 1].map(|choice| &slow["choices"][choice]);
     let token_gib = 100.0 * 86_400.0 * (4.0 * 8192.0 + 1024.0) / f64::from(1 << 30);
     for (choice, days) in [(short, 3.0), (whole, 100.0)] {
-        assert!((figure(choice, "cost.storage") - (days * 86_400.0 + token_gib) * 0.023).abs() < 0.01);
+        assert!((value_in(choice, "cost.storage") - (days * 86_400.0 + token_gib) * 0.023).abs() < 0.01);
     }
-    assert!((figure(short, "recomputed") - 0.485).abs() < 0.001 && figure(short, "cost.gpus") > 0.0);
-    assert_eq!((figure(whole, "recomputed"), figure(whole, "cost.gpus")), (0.0, 0.0));
+    assert!((value_in(short, "recomputed") - 0.485).abs() < 0.001 && value_in(short, "cost.gpus") > 0.0);
+    assert_eq!((value_in(whole, "recomputed"), value_in(whole, "cost.gpus")), (0.0, 0.0));
     for bad in ["--peak 0.5", "--duration 101days", "--return-median 3"] {
         assert!(!bench(folder.path(), &format!("{users} {bad}")).output().unwrap().status.success(), "{bad}");
     }

@@ -1,20 +1,17 @@
 //! `plan-archive`: what the sessions of many users cost in object storage, depending on how long their KV cache is kept, and how many
 //! nodes they need. It simulates nothing, so it needs no trace. docs/sizing.md explains its assumptions.
 
-use std::path::PathBuf;
-
 use clap::Args;
-use kvkeep_core::PolicyKind;
 use kvkeep_core::session::MAX_MANIFESTS_BLOCKS;
 use serde::Serialize;
 
-use super::settings::{Assignment, MAX_NODES, MONTH_DAYS, Setting, Setup};
-use super::sheet::{Derivation, Figure, Sheet, Term};
+use super::settings::{MAX_NODES, MONTH_DAYS, Setup};
+use super::sheet::{Sheet, Term};
 use super::units::{GIB, Unit};
-use super::{SetupArgs, doubts};
-use crate::compare::write_json;
+use super::users::{
+    DAY_S, PRICES, UsersArgs, any, compute_price, input, positive, print_choices, print_figures, returns_after, time,
+};
 
-const DAY_S: f64 = 86_400.0;
 /// The size at which an upload begins another object.
 const OBJECT_BYTES: f64 = (32 << 20) as f64;
 /// The defaults of `archive.max_active_sessions` and `archive.max_objects`, and the share of a limit at which sessions leave.
@@ -27,27 +24,6 @@ const COPIES: f64 = 2.0;
 /// Raft commands for a turn: its append, the record of its upload, and a share of those for opening, leaving and returning.
 const CHANGES_PER_TURN: f64 = 3.0;
 
-const USERS: &str = "Users";
-const PRICES: &str = "Prices and speeds";
-
-fn positive(unit: Unit) -> impl Fn(&str) -> Result<f64, String> + Clone {
-    move |text| {
-        unit.parse(text).and_then(|value| if value > 0.0 { Ok(value) } else { Err("it must be more than 0".into()) })
-    }
-}
-
-/// A plain number would be seconds here, and milliseconds in the settings of the server.
-fn time(text: &str) -> Result<f64, String> {
-    if text.trim().parse::<f64>().is_ok() {
-        return Err("write a time above 0 with its unit, such as 30days".into());
-    }
-    positive(Unit::Seconds)(text)
-}
-
-fn any(unit: Unit) -> impl Fn(&str) -> Result<f64, String> + Clone {
-    move |text| unit.parse(text)
-}
-
 /// Flags of `kvkeep-bench plan-archive`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = kvkeep_help::examples(&[
@@ -55,45 +31,11 @@ fn any(unit: Unit) -> impl Fn(&str) -> Result<f64, String> + Clone {
     "kvkeep-bench plan-archive --model qwen3-32b --users 50k --keep-blocks 2days,90days",
 ]))]
 pub struct ArchivePlanCommand {
-    /// Plan for this model, as in `plan`
-    #[arg(long, value_name = "MODEL")]
-    model: String,
-    /// Set a figure of the model or the hardware, as in `plan`, such as gpu.price=3, codec.ratio=1.38 or nvme=16T [default of nvme: 30T]
-    #[arg(long, value_name = "NAME=VALUE")]
-    set: Vec<Assignment>,
+    #[command(flatten)]
+    users: UsersArgs,
     /// Compare these values of archive.keep_blocks_ms with keeping the KV cache as long as the session
     #[arg(long, value_name = "TIMES", value_delimiter = ',', default_value = "1day,7days,30days", value_parser = time)]
     keep_blocks: Vec<f64>,
-    /// Write all numbers with their formulas to this file as JSON. `-` is standard output
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-    /// Number of users
-    #[arg(long, value_name = "NUMBER", value_parser = positive(Unit::Number), help_heading = USERS)]
-    users: f64,
-    /// Sessions that a user begins in a month
-    #[arg(long, value_name = "NUMBER", default_value = "3", value_parser = positive(Unit::Number), help_heading = USERS)]
-    sessions_per_month: f64,
-    /// Tokens of a session at its end
-    #[arg(long, value_name = "NUMBER", default_value = "4000", value_parser = positive(Unit::Number), help_heading = USERS)]
-    tokens: f64,
-    /// Turns of a session, each of which is uploaded by itself
-    #[arg(long, value_name = "NUMBER", default_value = "5", value_parser = positive(Unit::Number), help_heading = USERS)]
-    turns: f64,
-    /// Time from the first turn to the last one, for which a session should stay on NVMe
-    #[arg(long, value_name = "TIME", default_value = "30min", value_parser = time, help_heading = USERS)]
-    duration: f64,
-    /// Time until a session is deleted
-    #[arg(long, value_name = "TIME", default_value = "365days", value_parser = time, help_heading = USERS)]
-    retention: f64,
-    /// Sessions that are continued after they have left the cluster
-    #[arg(long, value_name = "SHARE", default_value = "20%", value_parser = any(Unit::Share), help_heading = USERS)]
-    returning: f64,
-    /// Half of these return within this time, three quarters within three times as long
-    #[arg(long, value_name = "TIME", default_value = "3days", value_parser = time, help_heading = USERS)]
-    return_median: f64,
-    /// Load in the busiest hour, as a multiple of the average
-    #[arg(long, value_name = "FACTOR", default_value = "2", value_parser = positive(Unit::Number), help_heading = USERS)]
-    peak: f64,
     /// Price of one GiB of object storage per month
     #[arg(long, value_name = "PRICE", default_value = "0.023", value_parser = any(Unit::Dollars), help_heading = PRICES)]
     storage_price: f64,
@@ -129,55 +71,31 @@ struct ArchivePlan {
     choices: Vec<Sheet>,
 }
 
-fn input(sheet: &mut Sheet, name: &'static str, unit: Unit, value: f64, meaning: &'static str) {
-    sheet.0.push(Figure { name, value, unit, meaning, derivation: Derivation::Input("flag or default".into()) });
-}
-
 impl ArchivePlanCommand {
     fn inputs(&self, setup: &Setup) -> Sheet {
-        let mut sheet = Sheet::default();
-        for (name, unit, value) in [
-            ("users", Unit::Number, self.users),
-            ("sessions_per_month", Unit::Number, self.sessions_per_month),
-            ("tokens", Unit::Number, self.tokens),
-            ("turns", Unit::Number, self.turns),
-            ("duration", Unit::Seconds, self.duration),
-            ("retention", Unit::Seconds, self.retention),
-            ("returning", Unit::Share, self.returning),
-            ("return_median", Unit::Seconds, self.return_median),
-            ("peak", Unit::Number, self.peak),
-            ("storage_price", Unit::Dollars, self.storage_price),
-            ("put_price", Unit::Dollars, self.put_price),
-            ("get_price", Unit::Dollars, self.get_price),
-            ("upload_rate", Unit::BytesPerSecond, self.upload_rate),
-            ("cluster_changes", Unit::Number, self.cluster_changes),
-        ] {
-            input(&mut sheet, name, unit, value, "See --help.");
-        }
-        use Setting::*;
-        for setting in [
-            TokenBytes,
-            ActiveParameters,
-            DoublesAt,
-            GpuFlops,
-            GpuPrice,
-            EngineBlock,
-            CodecRatio,
-            Nvme,
-            NvmePrice,
-            NodePrice,
-        ] {
-            input(&mut sheet, setting.name(), setting.info().unit, setup[setting], setting.info().meaning);
-        }
-        sheet
+        self.users.inputs(
+            setup,
+            &[
+                ("storage_price", Unit::Dollars, self.storage_price),
+                ("put_price", Unit::Dollars, self.put_price),
+                ("get_price", Unit::Dollars, self.get_price),
+                ("upload_rate", Unit::BytesPerSecond, self.upload_rate),
+                ("cluster_changes", Unit::Number, self.cluster_changes),
+            ],
+        )
     }
 
     fn plan(&self, setup: &Setup) -> ArchivePlan {
         let figures = cluster_figures(self.inputs(setup));
         let load = |limit: &&(&str, &str)| figures.value(limit.0);
         let first_limit = LIMITS.iter().max_by(|a, b| load(a).total_cmp(&load(b))).map_or("", |limit| limit.1);
-        let mut times: Vec<_> =
-            self.keep_blocks.iter().copied().filter(|time| *time < self.retention).chain([self.retention]).collect();
+        let mut times: Vec<_> = self
+            .keep_blocks
+            .iter()
+            .copied()
+            .filter(|time| *time < self.users.retention)
+            .chain([self.users.retention])
+            .collect();
         times.sort_by(f64::total_cmp);
         ArchivePlan { choices: times.into_iter().map(|time| choice(&figures, time)).collect(), figures, first_limit }
     }
@@ -186,9 +104,6 @@ impl ArchivePlanCommand {
 /// Adds the figures that do not depend on how long the KV cache is kept.
 fn cluster_figures(mut s: Sheet) -> Sheet {
     use Unit::*;
-    s.compute("sessions_per_s", Number, "new sessions per second", |s| {
-        s.term("users") * s.term("sessions_per_month") / (MONTH_DAYS * DAY_S)
-    });
     s.compute("stored_sessions", Number, "sessions in the archive", |s| s.term("sessions_per_s") * s.term("retention"));
     s.compute("active_sessions", Number, "active sessions at the peak", |s| {
         s.term("sessions_per_s") * s.term("peak") * s.term("duration")
@@ -241,10 +156,7 @@ fn choice(figures: &Sheet, keep_blocks: f64) -> Sheet {
         s.term("sessions_per_s") * s.term("keep_blocks") * s.term("kv_bytes") / s.term("codec.ratio")
             + s.term("stored_sessions") * s.term("token_bytes")
     });
-    let later = |s: &Sheet, time| s.term("return_median") / (s.term("return_median") + s.term(time));
-    s.compute("recomputed", Share, "returns that find only token ids", |s| {
-        (later(s, "keep_blocks") - later(s, "retention")) / (Term::from(1.0) - later(s, "retention"))
-    });
+    s.compute("recomputed", Share, "returns that find only token ids", |s| returns_after(s, "keep_blocks"));
     // A look at a folder takes four listings. A session needs four looks, two marks, eight requests for its deletion, and one for each turn
     // at worst. A return adds four looks and two marks, and dropping the blocks five looks and four puts.
     s.compute("puts_per_s", Number, "puts and listings per second", |s| {
@@ -262,14 +174,7 @@ fn choice(figures: &Sheet, keep_blocks: f64) -> Sheet {
         (s.term("puts_per_s") * s.term("put_price") + s.term("gets_per_s") * s.term("get_price")) * month_s / 1e6
     });
     s.compute("cost.gpus", Dollars, "recomputing", |s| {
-        let operations = s.term("tokens")
-            * (s.term("tokens") / s.term("model.doubles_at") / 2.0 + 1.0)
-            * s.term("model.active_parameters")
-            * 2.0;
-        s.term("sessions_per_s") * month_s * s.term("returning") * s.term("recomputed") * operations
-            / s.term("gpu.flops")
-            / 3600.0
-            * s.term("gpu.price")
+        s.term("sessions_per_s") * month_s * s.term("returning") * s.term("recomputed") * compute_price(s)
     });
     s.compute("cost.total", Dollars, "with the nodes", |s| {
         s.term("cost.storage") + s.term("cost.requests") + s.term("cost.gpus") + s.term("cost.nodes")
@@ -279,49 +184,18 @@ fn choice(figures: &Sheet, keep_blocks: f64) -> Sheet {
 
 impl ArchivePlan {
     fn print(&self) {
-        let is_shown =
-            |figure: &&Figure| matches!(figure.derivation, Derivation::Formula(_)) && !figure.meaning.is_empty();
-        for figure in self.figures.0.iter().filter(is_shown) {
-            println!("{:<44}{:>16}", figure.meaning, figure.unit.show(figure.value));
-        }
+        print_figures(&self.figures);
         println!("\nThe first limit of a cluster is {}. Your users need this many times each limit:", self.first_limit);
         for (name, limit) in LIMITS {
             println!("  {limit:<42}{:>16.2}", self.figures.value(name));
         }
-        let row = |title: &str, cell: &dyn Fn(&Sheet) -> String| {
-            println!(
-                "{title:<34}{}",
-                self.choices.iter().map(|choice| format!("{:>14}", cell(choice))).collect::<String>()
-            );
-        };
-        println!("\nCosts are per month.");
-        row("days for which KV cache is kept", &|choice| Unit::Number.show(choice.value("keep_blocks") / DAY_S));
-        for figure in self.choices[0].0.iter().filter(is_shown) {
-            row(figure.meaning, &|choice| choice.show(figure.name));
-        }
+        let days = |choice: &Sheet| Unit::Number.show(choice.value("keep_blocks") / DAY_S);
+        print_choices("days for which KV cache is kept", days, &self.choices);
     }
 }
 
 /// Runs `kvkeep-bench plan-archive`.
 pub fn command(command: &ArchivePlanCommand) -> anyhow::Result<bool> {
-    anyhow::ensure!(command.peak >= 1.0, "--peak must be at least 1, since the busiest hour is not below the average");
-    anyhow::ensure!(command.duration <= command.retention, "--duration must not exceed --retention");
-    let given = SetupArgs {
-        model: Some(command.model.clone()),
-        hardware: None,
-        set: command.set.clone(),
-        policy: PolicyKind::Lru,
-        hints: Default::default(),
-    };
-    let (mut setup, model) = given.read()?;
-    doubts(&setup, model.as_ref()).for_each(|doubt| eprintln!("{doubt}"));
-    if !setup.has(Setting::Nvme) {
-        setup.set(Setting::Nvme, 30.0 * 1024.0 * GIB, "default");
-    }
-    anyhow::ensure!(setup[Setting::Nvme] > 0.0, "durable sessions need NVMe: set nvme to more than 0");
-    let plan = command.plan(&setup);
-    if command.json.as_deref() != Some("-".as_ref()) {
-        plan.print();
-    }
-    write_json(&plan, command.json.as_deref()).map(|()| true)
+    let plan = command.plan(&command.users.setup()?);
+    command.users.report(&plan, ArchivePlan::print)
 }

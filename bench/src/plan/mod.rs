@@ -15,6 +15,7 @@ pub mod advice;
 pub mod answer;
 pub mod archive;
 pub mod charts;
+pub mod conversations;
 pub mod figures;
 pub mod growth;
 pub mod hardware;
@@ -30,6 +31,7 @@ pub mod sheet;
 pub mod simulator;
 pub mod timing;
 pub mod units;
+mod users;
 pub mod validate;
 pub mod variations;
 

@@ -12,7 +12,7 @@ use crate::calls::{Intent, SessionCalls};
 use crate::locator::{Locator, MAX_LOOKUPS, for_clients, keeps_moving, unreadable};
 use crate::ownership::{ArchiveRole, Ownership};
 use crate::ports::{Ports, SessionPlace};
-use crate::records::{OutdatedCopies, Tombstone, TombstoneCause};
+use crate::records::{LogTime, OutdatedCopies, Tombstone, TombstoneCause};
 use crate::survey::Survey;
 use crate::sweeper::Sweeper;
 use crate::upkeep::Upkeep;
@@ -196,7 +196,8 @@ impl Deletions {
         {
             return Ok(());
         }
-        self.delete_folder(folder, BTreeSet::new(), deadline).await
+        self.delete_folder(folder, BTreeSet::new(), deadline).await?;
+        LogTime::REMOVAL.set(&self.ports).await.map(drop)
     }
 
     async fn delete_folder(&self, folder: Scope, uids: BTreeSet<u64>, deadline: Instant) -> Result<()> {

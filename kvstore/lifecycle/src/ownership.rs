@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::ports::Ports;
-use crate::records::{SingleRecord, log_time_ms, update};
+use crate::records::{LogTime, SingleRecord, update};
 
 /// By default, the time between two beats is twice `archive.list_interval_ms`, within these limits. A takeover then fits into a call's deadline.
 const MIN_BEAT: Duration = Duration::from_millis(400);
@@ -69,8 +69,6 @@ pub(crate) struct OwnerRecord {
     pub cluster: u64,
     /// When the cluster last took over. A session that has not changed since can have been continued by another one.
     taken_ms: u64,
-    /// The same on the clock of the log, which can stand still from one takeover to the next.
-    pub taken_log_ms: u64,
     /// Since this time of the log, the cluster has taken over only from its own later self.
     sole_since_ms: u64,
     is_taking_over: bool,
@@ -114,6 +112,8 @@ struct OwnerWatch {
     /// The role, and the start of the requests that have shown it.
     role: Option<(ArchiveRole, Instant)>,
     taken_ms: u64,
+    /// This node has seen a time in which its cluster could not write.
+    has_waited: bool,
     /// The newest heartbeat, and when it was first seen.
     newest: Option<(Heartbeat, Instant)>,
     /// Since when every read has shown it.
@@ -175,6 +175,12 @@ impl Ownership {
         }
         let record = OwnerRecord::read(&self.ports);
         (!record.has_rival && !record.is_taking_over).then_some(record.taken_ms)
+    }
+
+    /// Returns whether a session that is in doubt, and has entered the cluster at this time, is from before the last or the next takeover.
+    pub(crate) fn precedes_takeover(&self, entered_ms: u64) -> bool {
+        let has_waited = self.watch.lock().has_waited;
+        has_waited || entered_ms < LogTime::TAKEOVER.get(&self.ports)
     }
 
     /// Returns whether no other cluster has had the archive since a change. All later states of its session then descend from it.
@@ -311,6 +317,7 @@ impl Ownership {
         let mut watch = self.watch.lock();
         self.ports.archive.bucket.set_read_only(!role.writes() && watch.own_since.is_none());
         watch.taken_ms = record.taken_ms;
+        watch.has_waited |= !role.writes();
         if watch.role.replace((role, began)).is_none_or(|(before, _)| before != role) {
             match role {
                 ArchiveRole::Reader => tracing::error!("another cluster owns the archive, so this one only reads it"),
@@ -376,7 +383,7 @@ impl Ownership {
             .check_unlocked(None)
             .or_else(|error| if ports.archive.has_keys() { Ok(()) } else { Err(error) })?;
         ports.check_idle_mark().await?;
-        let now_ms = log_time_ms(ports).await?;
+        let now_ms = LogTime::TAKEOVER.set(ports).await?;
         let begin = |record: &mut OwnerRecord| {
             // An attempt that seemed to fail may still arrive.
             if record.term != term || record.count > 0 {
@@ -427,10 +434,10 @@ impl Ownership {
     }
 
     pub(crate) async fn finish_takeover(&self) -> Result<()> {
-        let now_ms = log_time_ms(&self.ports).await?;
+        let now_ms = LogTime::TAKEOVER.set(&self.ports).await?;
         let finish = |record: &mut OwnerRecord| {
             if std::mem::take(&mut record.is_taking_over) {
-                (record.taken_ms, record.taken_log_ms) = (now_ms.max(record.taken_ms) + 1, now_ms);
+                record.taken_ms = now_ms.max(record.taken_ms) + 1;
             }
         };
         update(&self.ports, finish).await?;

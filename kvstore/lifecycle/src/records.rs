@@ -83,11 +83,26 @@ pub(crate) async fn update<R: SingleRecord>(ports: &Ports, change: impl Fn(&mut 
     }
 }
 
-/// Returns the time that the log gives to changes of sessions. Unlike a node's clock, it never goes back.
-pub(crate) async fn log_time_ms(ports: &Ports) -> Result<u64> {
-    let (id, uid) = ("clock", ports.new_uid());
-    ports.log.change(open(id, uid, [("nonce".to_owned(), uid.to_string())].into())).await?;
-    Ok(ports.current(&name(GLOBAL, id)).await?.map_or(0, |record| record.changed_ms))
+/// A moment on the clock that the log uses for sessions. It stands still where the node's clock goes back.
+#[derive(Clone, Copy)]
+pub(crate) struct LogTime(&'static str);
+
+impl LogTime {
+    /// The last step of a takeover.
+    pub const TAKEOVER: Self = Self("takeover time");
+    /// The last removal of a namespace.
+    pub const REMOVAL: Self = Self("removal time");
+
+    /// Sets it to the present, and returns that.
+    pub async fn set(self, ports: &Ports) -> Result<u64> {
+        let uid = ports.new_uid();
+        ports.log.change(open(self.0, uid, [("nonce".to_owned(), uid.to_string())].into())).await?;
+        ports.log.barrier().await.map(|()| self.get(ports))
+    }
+
+    pub fn get(self, ports: &Ports) -> u64 {
+        ports.stored(&name(GLOBAL, self.0)).map_or(0, |record| record.changed_ms)
+    }
 }
 
 /// Why a folder is deleted.

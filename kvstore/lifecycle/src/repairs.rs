@@ -25,7 +25,7 @@ use crate::lineage::SetAside;
 use crate::locator::{Locator, for_clients, keeps_moving};
 use crate::ownership::{OwnerRecord, Ownership};
 use crate::ports::{LifecycleEvent, Ports, SessionPlace};
-use crate::records::{LostFolder, SingleRecord as _};
+use crate::records::{LogTime, LostFolder, SingleRecord as _};
 use crate::remains::Remains;
 use crate::restores::after_all_states;
 use crate::running::{Goal, LostEnd, RestoreState, RunningRestore, RunningRestores};
@@ -132,12 +132,18 @@ impl Repairs {
     /// Returns whether the namespace of a session without a copy was removed after its backup.
     async fn was_removed(&self, place: &SessionPlace, session: &Session, urgency: Urgency) -> Result<bool> {
         let (owner, is_alone) = (OwnerRecord::read(&self.ports), self.ownership.alone_since_ms().is_some());
-        let taken_ms = if is_alone { owner.taken_log_ms } else { u64::MAX };
+        let entered_ms = Some(session.residence.returned_ms)
+            .filter(|ms| *ms > 0)
+            .map_or(session.created_ms, |ms| ms.min(session.created_ms));
         // Even with a wrong clock, this never includes a new session that waits for its first upload.
+        let is_from_backup = |mark: &RemovalMark| {
+            (mark.cluster == owner.cluster || owner.was_owner(is_alone)) && self.ownership.precedes_takeover(entered_ms)
+        };
+        // Of two events with the same time, one that the log does not have is the later one.
+        let is_later = |ms: u64| entered_ms < ms || (entered_ms == ms && LogTime::REMOVAL.get(&self.ports) < ms);
         let includes = |mark: &RemovalMark| {
-            (session.residence.is_archived && session.created_ms <= mark.removed_ms)
-                || ((mark.cluster == owner.cluster || owner.was_owner(is_alone))
-                    && session.created_ms < mark.removed_ms.min(taken_ms))
+            (session.residence.is_archived && entered_ms <= mark.removed_ms)
+                || (is_from_backup(mark) && is_later(mark.removed_ms))
         };
         Ok(self.ports.archive.marks.removals(place.folder.namespace, urgency).await?.iter().any(includes))
     }

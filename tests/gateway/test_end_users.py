@@ -66,6 +66,19 @@ def test_all_that_a_user_has_is_exported_and_erased(api, database_gateway, engin
     assert (api.responses.retrieve(of_bob.id), api.files.content(common).read()) == (of_bob, b"common")
 
 
+def test_an_erasure_finds_the_kv_cache_of_requests_that_store_no_messages(api, engine, server, database):
+    api.chat.completions.create(**CHAT, user="fay")
+    api.responses.compact(model=CHAT["model"], input=user("one", "two"), extra_body={"user": "fay"})
+    eventually(lambda: len(engine.requests) == 3)
+    with connect(server, f"fay-{type(database).__name__}") as namespace:
+        for hints in map(hints_of, engine.requests):
+            assert hints.session and hints.store
+            save(namespace, hints)
+        assert stored(namespace)
+        database.user("erase", "fay")
+        eventually(lambda: not stored(namespace), 120)
+
+
 @pytest.mark.parametrize("is_resent", [False, True])
 def test_a_running_turn_does_not_outlast_the_erasure(api, engine, database, is_resent):
     history = [*user("running"), *ask(api, "running", user="eve").output] if is_resent else []

@@ -52,14 +52,14 @@ pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> R
     // The Agents SDK insists on the name of one of OpenAI's models here.
     let model = gateway.served_model(request.model.as_deref()).await?;
     let mut asker = Asker::new(&gateway, &caller, &model, request.chat, request.instructions);
+    let id = lineage.id.new_member("resp");
+    asker.turn.session = request.cache.session_for_erasure(&gateway, &caller, &id).await;
     let (body, usage) =
         compact(&asker, &truncation::kept(&lineage.items.iter().collect::<Vec<_>>(), lineage.cut), None).await?;
     let item = Item::new(lineage.id, body);
-    asker.turn.session = request.cache.session_for_erasure(&gateway, &caller, &item.id).await;
     prefill::compaction(asker, &item);
     let output: Vec<_> =
         lineage.items.iter().filter(|item| item.speaker() == Some(Speaker::User)).chain([&item]).collect();
-    let id = lineage.id.new_member("resp");
     Ok(json_response(
         &json!({"id": id, "object": "response.compaction", "created_at": unix_seconds(), "output": output, "usage": usage}),
     ))
@@ -78,7 +78,7 @@ pub async fn compact(asker: &Asker, items: &[&Item], threshold: Option<u64>) -> 
         let (summary, usage) = match summarize(&asker, &rest[..piece], tokens).await {
             Err(error) if error.code == CONTEXT_EXCEEDED => {
                 // Pieces would replace the blocks of the history, which the deletion of its session must find.
-                asker.turn.session = None;
+                asker.turn.session.take_if(|session| !session.keeps_branches);
                 match end_of_piece(&rest, piece / 2) {
                     shorter if shorter < piece => piece = shorter,
                     _ if tokens > MIN_TOKENS => (piece, tokens) = (rest.len(), MIN_TOKENS.max(tokens / 4)),

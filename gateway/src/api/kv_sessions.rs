@@ -35,7 +35,8 @@ impl CacheWish {
         }
     }
 
-    /// Returns the session of a request that stores no messages. `beginning` names a prompt that is retained without a key.
+    /// Returns the session of a request that stores no messages. `beginning` names a prompt without a key, which is retained or
+    /// which the erasure of its user must find.
     pub async fn session(
         &self,
         gateway: &Gateway,
@@ -45,11 +46,12 @@ impl CacheWish {
         if gateway.database.is_none() {
             return self.key.as_ref().map(|key| CacheSession::for_hints(session_id(caller, key)));
         }
+        let needs_session = self.is_retained || !(self.users.names.is_empty() || self.forbids_storing);
         let key = caller
             .session
             .clone()
             .or_else(|| self.key.clone())
-            .or_else(|| self.is_retained.then(|| beginning().to_string()))?;
+            .or_else(|| needs_session.then(|| beginning().to_string()))?;
         let session = self.named(gateway, caller, &key).await;
         gateway.cache.preload(&caller.access.tenant, &session);
         Some(session)

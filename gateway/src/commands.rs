@@ -1,5 +1,6 @@
 //! The commands for operators. They work on the database itself, whether or not gateways are running.
 
+use std::collections::HashSet;
 use std::io::{Write as _, stdout};
 use std::path::Path;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub async fn migrate(database: &DatabaseArgs, args: &MigrateArgs) -> Result<()> 
         None => own,
     });
     let logs = Logs::open(&tenant).await?;
-    let (mut listing, mut moved, mut failed) = (LogListing::new(logs.clone()), 0, 0);
+    let (mut listing, mut moved, mut failed) = (LogListing::new(logs.clone()), 0, HashSet::new());
     let (of_token, name) = (&tenant.client.hello().tenant, tenant.stored_name());
     ensure!(
         of_token == name || args.no_tenants,
@@ -48,17 +49,17 @@ pub async fn migrate(database: &DatabaseArgs, args: &MigrateArgs) -> Result<()> 
         for (id, result) in stream::iter(ids).map(move_log).buffer_unordered(MAX_MOVING).collect::<Vec<_>>().await {
             match result {
                 Ok(has_moved) => moved += u64::from(has_moved),
-                Err(error) => {
-                    eprintln!("{id}: {error}");
-                    failed += 1;
-                }
+                // The cluster and the archive can both list it.
+                Err(error) if failed.insert(id) => eprintln!("{id}: {error}"),
+                Err(_) => {}
             }
         }
     }
     writeln!(stdout(), "moved {moved} conversations of the tenant {of_token}")?;
     ensure!(
-        failed == 0,
-        "{failed} attempts have failed, whose sessions stay: mend the cause, and run the command again"
+        failed.is_empty(),
+        "{} conversations stay in their sessions: mend the cause, and run the command again",
+        failed.len()
     );
     Ok(())
 }

@@ -171,8 +171,12 @@ impl Operator {
         self.ports.log.barrier().await?;
         let (ports, hash, mut accepted) =
             (self.ports.clone(), id.as_ref().map(NameHash::of_session), AcceptedLosses::default());
-        let mut lost: BTreeSet<_> =
-            self.census.lost_folders().into_iter().filter(|folder| hash.is_none() || folder.session == hash).collect();
+        // Without any object, only its folder names a session.
+        let is_named = |folder: &Scope| {
+            let spellings = [folder.to_string(), folder.session.unwrap_or_default().to_string()];
+            id.as_ref().is_none_or(|id| folder.session == hash || spellings.iter().any(|text| text == id.as_str()))
+        };
+        let mut lost: BTreeSet<_> = self.census.lost_folders().into_iter().filter(is_named).collect();
         let search = move || {
             let named = ports.sessions().filter(|(name, _)| id.as_ref().is_none_or(|id| *id == name.id));
             let placed = named.filter_map(|(name, session)| Some((ports.place(&name).ok()?, session)));

@@ -185,6 +185,7 @@ impl Upkeep {
                 // The objects and the receipts were not listed at the same moment.
                 FolderStep::Lost(_) if !std::mem::replace(&mut seems_lost, true) => {}
                 FolderStep::Lost(why) => {
+                    let why = name.into_iter().fold(why, |why, name| why.with("session", name.id));
                     return self.census.set_lost(scope, true).await.map(|()| FolderVisit {
                         lost: Some(why),
                         due_ms: None,

@@ -190,7 +190,7 @@ async fn check_readable(server: &Server) -> Outcome {
             counted(objects, "object is", "objects are")
         ))
         .advise(
-            "`kvkeepctl archive fsck` shows why. The server may lack the master key, or the storage may refuse them",
+            "`kvkeepctl archive fsck` shows why. They may be lost, the server may lack the master key, or the storage may refuse them",
         )),
     }
 }

@@ -21,6 +21,9 @@ pub async fn accept_loss(server: &Server, id: Option<&str>, yes: bool) -> Outcom
         let reply = admin.accept_loss(id, &server.long_call()).await?;
         (continued, deleted) = (continued + reply.continued_sessions, deleted + reply.deleted_sessions);
         if !reply.more {
+            if continued + deleted == 0 && !server.out.json {
+                eprintln!("nothing was given up: `kvkeepctl archive fsck` shows the ids or folders of lost sessions");
+            }
             return server
                 .out
                 .print("archive_accept_loss", json!({ "continued_sessions": continued, "deleted_sessions": deleted }));

@@ -50,8 +50,15 @@ async fn missing_objects_are_an_error_in_every_cluster_until_they_are_back_or_gi
     assert!(ctl(&node, "status").1["warnings"].to_string().contains("lost their newest state"));
     fs::rename(vault.path("elsewhere"), misplaced).unwrap();
     reported(&node, "2 sessions have lost their newest state").await;
-    let accepted = ask(&node, "archive accept-loss --all --yes");
-    assert_eq!((&accepted["continued_sessions"], &accepted["deleted_sessions"]), (&1.into(), &1.into()));
+    assert!(ctl(&node, "archive fsck").1.to_string().contains("shorter"));
+    let folder = hex::encode(kvkeep_crypto::hash_of_names(&[b"gone"]));
+    for (which, continued, deleted) in [(&*folder, 0, 1), ("--all", 1, 0)] {
+        let accepted = ask(&node, &format!("archive accept-loss {which} --yes"));
+        assert_eq!(
+            (&accepted["continued_sessions"], &accepted["deleted_sessions"]),
+            (&continued.into(), &deleted.into())
+        );
+    }
     for (id, blocks) in ids.into_iter().zip(0..) {
         assert_eq!(ns.sessions().open(id, &durable(), &call).await.unwrap().0.blocks, blocks, "{id}");
     }

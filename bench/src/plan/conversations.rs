@@ -27,7 +27,7 @@ const DATABASE_COPIES: f64 = 2.0;
 #[derive(Args, Clone, Debug)]
 #[command(after_help = kvkeep_help::examples(&[
     "kvkeep-bench plan-conversations --model llama-3.1-8b --users 100M",
-    "kvkeep-bench plan-conversations --model qwen3-32b --users 50k --tokens 60k --returning 80% --return-median 2h",
+    "kvkeep-bench plan-conversations --model qwen3-32b --users 50k --tokens 60k --returning 80%",
 ]))]
 pub struct ConversationPlanCommand {
     #[command(flatten)]

@@ -66,6 +66,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     (
         "kvkeep-ctl",
         &[
+            "kvkeep-branch-ids",
             "kvkeep-charts",
             "kvkeep-help",
             "kvkeep-input",

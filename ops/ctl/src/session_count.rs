@@ -4,12 +4,12 @@ use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvkeep_branch_ids::is_branch_of;
 use kvkeep_client::proto::NamespaceInfo;
 use kvkeep_client::sessions::ListSessions;
 use kvkeep_client::{SessionInfo, Sessions};
 use kvkeep_core::{Handle, NamespaceId, WeightsVersion};
 use kvkeep_crypto::hash_of_names;
-use kvkeep_wire::branch_ids::is_branch_of;
 use tokio::time::timeout;
 
 use crate::archive_pages::BATCH_SESSIONS;

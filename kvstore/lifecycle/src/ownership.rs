@@ -126,8 +126,8 @@ struct OwnerWatch {
     round_time: Duration,
     /// When this node last advanced the count. `None`: the next beat does.
     counted: Option<Instant>,
-    /// The folders whose tombstones it has ended since.
-    freed: BTreeSet<Scope>,
+    /// The folders whose tombstones have begun or ended since.
+    uncounted: BTreeSet<Scope>,
     /// How far the node's clock was from the storage's at the last new heartbeat, in milliseconds.
     skew_ms: u64,
 }
@@ -215,19 +215,20 @@ impl Ownership {
         if role.writes() { Ok(()) } else { Err(not_owner()) }
     }
 
-    /// Notes that the tombstone of a folder has ended.
-    pub(crate) fn note_freed(&self, folder: Scope) {
-        if self.is_owner() {
-            self.watch.lock().freed.insert(folder);
+    /// Notes that the tombstone of a folder has begun or ended.
+    pub(crate) fn note_tombstone(&self, folder: Scope) {
+        if self.is_owner() && self.ports.log.leads() {
+            self.watch.lock().uncounted.insert(folder);
         }
     }
 
     /// As [`Self::check`], before an upload. A backup with a tombstone for its folder would delete it, unless the count reveals that backup.
     pub(crate) async fn check_upload(&self, folder: Scope) -> Result<()> {
-        let is_freed = || [folder, folder.of_namespace()].iter().any(|folder| self.watch.lock().freed.contains(folder));
-        if self.ports.log.leads() && is_freed() {
+        let is_uncounted =
+            || [folder, folder.of_namespace()].iter().any(|folder| self.watch.lock().uncounted.contains(folder));
+        if self.ports.log.leads() && is_uncounted() {
             let _turn = self.turn.lock().await;
-            if is_freed() {
+            if is_uncounted() {
                 self.watch.lock().counted = None;
                 self.round_in_turn().await?;
             }
@@ -336,7 +337,7 @@ impl Ownership {
         let OwnerWatch { silent_since, signs_of_life, counted, .. } = *self.watch.lock();
         if record.has_written(&newest) {
             let is_due = counted.is_none_or(|at| runtime.since(at) >= self.ports.config().list_interval());
-            let freed = if is_due { self.watch.lock().freed.clone() } else { BTreeSet::new() };
+            let uncounted = if is_due { self.watch.lock().uncounted.clone() } else { BTreeSet::new() };
             let count = |new: &mut OwnerRecord| {
                 if is_due && new == record {
                     (new.count, new.nonce, new.stored_ms) = (new.count + 1, runtime.random(), newest.stored_ms);
@@ -349,7 +350,7 @@ impl Ownership {
             if new?.count > record.count {
                 let mut watch = self.watch.lock();
                 watch.counted = Some(runtime.now());
-                watch.freed.retain(|folder| !freed.contains(folder));
+                watch.uncounted.retain(|folder| !uncounted.contains(folder));
             }
             return Ok(());
         }

@@ -119,6 +119,9 @@ impl Sweeper {
             try_join_all(uids.iter().map(|uid| marks.add_for(urgency, DeletionMark(tombstone.folder.copy(*uid)))));
         try_join(marks.add_for(urgency, self.reminder(tombstone)), deletions).await?;
         if session.is_none() {
+            // Only a takeover finds this mark, so every backup without the tombstone must lead to one.
+            self.ownership.note_tombstone(tombstone.folder);
+            self.ownership.check_upload(tombstone.folder).await?;
             let cluster = OwnerRecord::read(&self.ports).cluster;
             marks
                 .add_for(urgency, RemovalMark { namespace, cluster, removed_ms: tombstone.created_ms, is_done: false })
@@ -235,7 +238,7 @@ impl Sweeper {
         .await?;
         archive.marks.remove(&[self.reminder(&tombstone)]).await?;
         self.census.forget_lost(folder).await?;
-        end().await.map(|_| self.ownership.note_freed(folder))
+        end().await.map(|_| self.ownership.note_tombstone(folder))
     }
 
     /// Returns whether a tombstone comes from a backup of an older release, and its deletion had ended in the time that the cluster has

@@ -118,7 +118,7 @@ def test_the_stubs_say_what_there_is():
             if isinstance(function, ast.FunctionDef) and not function.decorator_list:
                 _same_arguments(name, cls, function)
     values = {n.target.id for n in stubs.body if isinstance(n, ast.AnnAssign)} - {
-        "Keys", "Parts", "BufferLike", "Buffers", "BlockIds", "Time", "Tier", "Durability",
+        "Keys", "Parts", "BufferLike", "Buffers", "BlockIds", "Time", "Tier", "Durability", "SessionDurability",
     }  # fmt: skip
     assert values == {n for n in vars(_native) if not inspect.isclass(getattr(_native, n))} - {
         "__name__", "__doc__", "__package__", "__loader__", "__spec__", "__file__", "__all__", "_after_fork", "_close_all",

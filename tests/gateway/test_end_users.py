@@ -66,7 +66,8 @@ def test_all_that_a_user_has_is_exported_and_erased(api, database_gateway, engin
     assert (api.responses.retrieve(of_bob.id), api.files.content(common).read()) == (of_bob, b"common")
 
 
-def test_an_erasure_finds_the_kv_cache_of_requests_that_store_no_messages(api, engine, server, database):
+def test_an_erasure_finds_the_kv_cache_of_requests_that_store_no_messages(database_gateway, engine, server, database):
+    api = database_gateway.client(_strict_response_validation=False)
     api.chat.completions.create(**CHAT, user="fay")
     api.responses.compact(model=CHAT["model"], input=user("one", "two"), extra_body={"user": "fay"})
     eventually(lambda: len(engine.requests) == 3)

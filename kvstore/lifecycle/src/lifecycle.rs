@@ -125,10 +125,11 @@ impl Lifecycle {
         problems.extend(self.failures.lock().iter().map(|(work, error)| format!("cannot {work}: {error}")));
         let scanned = self.scan.progress().map_or(0, |progress| progress.totals().unreadable_objects);
         let unreadable = self.ports.archive.inventory().totals().unreadable_objects.max(scanned);
-        problems.extend(
-            (unreadable > 0)
-                .then(|| format!("{unreadable} objects cannot be read: `kvkeepctl archive fsck` shows why")),
-        );
+        if unreadable > 0 {
+            let first = self.ports.archive.inventory().within(None).find_map(|(_, head)| head.as_ref().err().cloned());
+            let example = first.map(|error| format!(", for example {error}")).unwrap_or_default();
+            problems.push(format!("{unreadable} objects cannot be read: `kvkeepctl archive fsck` shows why{example}"));
+        }
         problems.extend(self.survey.problem());
         problems
     }

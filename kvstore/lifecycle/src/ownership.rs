@@ -398,12 +398,20 @@ impl Ownership {
                 (former.is_some(), false, former_permit_ms);
         };
         let first = self.heartbeat(&update(ports, begin).await?);
-        if ports.archive.heartbeats.create(first).await? {
-            let is_overwritten = ports.archive.heartbeats.create(first).await?;
-            update(ports, |record: &mut OwnerRecord| record.lacks_conditional_writes = is_overwritten).await?;
-        }
+        let is_created = ports.archive.heartbeats.create(first).await?;
+        let is_overwritten = is_created && ports.archive.heartbeats.create(first).await?;
         let began = ports.runtime().now();
-        self.read().await.map(|(newest, record)| self.set_role(newest, &record, began))
+        let (newest, record) = self.read().await?;
+        if is_created {
+            let learn = |record: &mut OwnerRecord| {
+                record.lacks_conditional_writes = is_overwritten;
+                // Without a time of the storage, nothing would expire after a start at which it cannot be reached.
+                record.stored_ms = newest.map_or(record.stored_ms, |beat| beat.stored_ms);
+            };
+            update(ports, learn).await?;
+        }
+        self.set_role(newest, &record, began);
+        Ok(())
     }
 
     /// Takes the archive from its owner, even a living one.

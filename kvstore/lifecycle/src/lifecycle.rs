@@ -80,7 +80,7 @@ impl Lifecycle {
         let calls = part!(SessionCalls { ports, ownership, doubts, locator, restores, repairs, upkeep });
         let deletions = part!(Deletions { ports, ownership, locator, calls, upkeep, sweeper, survey });
         let operator = part!(Operator { ports, ownership, locator, census, restores, repairs, upkeep, sweeper });
-        let planner = part!(Planner { ports, uploads, departures, upkeep; failed_repairs, failed_uploads, counts });
+        let planner = part!(Planner { ports, uploads, departures, upkeep; failed_repairs, failed_uploads, counts, waiting });
         part!(Self {
             ports, ownership, doubts, census, uploads, departures, restores, repairs, upkeep, sweeper, scan, survey, calls, deletions,
             operator, planner; search_time, failures
@@ -107,6 +107,11 @@ impl Lifecycle {
     /// Returns the number of sessions whose state was not archived at the last count.
     pub fn pending_sessions(&self) -> u64 {
         self.planner.counts.lock().pending
+    }
+
+    /// Returns the longest time for which a due upload of this node had waited at the last count, in milliseconds.
+    pub fn upload_lag_ms(&self) -> u64 {
+        self.planner.counts.lock().upload_lag_ms
     }
 
     /// Returns the number of deletions and expiries that the archive may not have seen yet. Blocks.

@@ -60,6 +60,8 @@ pub(crate) struct PlanCounts {
     pub behind: u64,
     /// A `replaced` copy has changes that they never had.
     pub diverged: u64,
+    /// The longest time for which one of this node has waited for its upload.
+    pub upload_lag_ms: u64,
 }
 
 #[derive(Default)]
@@ -74,6 +76,8 @@ struct DueUpload {
     name: SessionName,
     /// The time of its last upload of blocks, or of its creation.
     since_ms: u64,
+    /// The same if it has blocks to upload, and otherwise the time of any last upload.
+    progress_ms: u64,
     /// The estimated size of its new blocks. `None`: it has none to upload.
     bytes: Option<u64>,
     /// For how long its new token ids have been due. `None`: it has none.
@@ -93,6 +97,8 @@ pub(crate) struct Planner {
     pub failed_uploads: SessionFailures,
     /// The result of the last search.
     pub counts: Mutex<PlanCounts>,
+    /// For each session whose upload is due: its [`DueUpload::progress_ms`], and since when it has waited with that value.
+    pub waiting: Mutex<BTreeMap<SessionName, (u64, u64)>>,
 }
 
 impl Planner {
@@ -131,9 +137,21 @@ impl Planner {
                 self.upkeep.visit_soon(place.folder, None);
             }
         }
+        plan.counts.upload_lag_ms = self.longest_wait_ms(&due);
         self.queue_uploads(&mut plan, due);
         *self.counts.lock() = plan.counts;
         plan
+    }
+
+    /// A session's own times cannot tell this: its last change hides earlier ones, and its last upload may precede a long pause.
+    fn longest_wait_ms(&self, due: &[DueUpload]) -> u64 {
+        let (now_ms, mut waiting) = (self.ports.host.steady_ms(), self.waiting.lock());
+        let former = std::mem::take(&mut *waiting);
+        waiting.extend(due.iter().map(|upload| {
+            let same = former.get(&upload.name).filter(|(progress_ms, _)| *progress_ms == upload.progress_ms);
+            (upload.name.clone(), same.copied().unwrap_or((upload.progress_ms, now_ms)))
+        }));
+        waiting.values().map(|(_, since_ms)| now_ms.saturating_sub(*since_ms)).max().unwrap_or(0)
     }
 
     fn queue(&self, plan: &mut StepPlan, lane: Lane, name: SessionName) {
@@ -180,15 +198,13 @@ impl Planner {
             * u64::from(layout.tokens_per_block);
         let has_new_tokens =
             session.tokens > 0 && copy.as_ref().is_none_or(|copy| copy.session.appends != session.appends);
+        let since_ms = links.rfind(|link| link.blocks > 0).map_or(session.created_ms, |link| link.object.name.written_ms);
+        let wants_blocks = self.uploads.wants_blocks(&place.namespace, session);
         Some(DueUpload {
             name: place.name.clone(),
-            since_ms: links
-                .rfind(|link| link.blocks > 0)
-                .map_or(session.created_ms, |link| link.object.name.written_ms),
-            bytes: self
-                .uploads
-                .wants_blocks(&place.namespace, session)
-                .then(|| (new_tokens as f64 * layout.bytes_per_token()) as u64),
+            since_ms,
+            progress_ms: if wants_blocks && new_tokens > 0 { since_ms } else { uploaded_ms },
+            bytes: wants_blocks.then(|| (new_tokens as f64 * layout.bytes_per_token()) as u64),
             tokens_late_ms: has_new_tokens.then_some(late_ms.unwrap_or(0)),
             were_blocks_omitted: copy.is_some_and(|copy| copy.session.omits_blocks),
             uploaded_with: self.uploads.uploaded_with(place, session),

@@ -21,6 +21,7 @@ impl BlockStore {
         let (pinned_blocks, ghosts) = (directory.pinned(), directory.ghosts());
         let (cold_blocks, directory_bytes) = (directory.cold_blocks(), directory.bytes());
         drop(directory);
+        let (durable_bytes, durable_limit_bytes) = self.nvme_writer.durable_space.in_tier().unwrap_or_default();
         StoreUsage {
             stored,
             cold_blocks,
@@ -39,6 +40,8 @@ impl BlockStore {
             dram_refused_bytes: self.dram_refused.get(),
             nvme_refused_bytes: self.nvme_writer.refused.get(),
             is_durable_full: self.nvme_writer.durable_space.is_full(),
+            durable_bytes,
+            durable_limit_bytes,
             nvme_gap_bytes: self.nvme_evictor.gap_bytes(),
         }
     }

@@ -103,17 +103,20 @@ impl DurableSpace {
 
     /// Bytes of the tier that further durable KV cache may take.
     fn room_in_tier(&self) -> u64 {
+        self.in_tier().map_or(u64::MAX, |(taken, limit)| limit.saturating_sub(taken))
+    }
+
+    /// Returns the bytes of the tier that durable parts take, and their limit. `None`: there is no working tier.
+    pub(super) fn in_tier(&self) -> Option<(u64, u64)> {
         let durable_bytes = self.storage.directory.lock().totals().durable_bytes;
         // After a failure of the device, the write has the better error.
-        let usage = self.storage.nvme.as_ref().map(|nvme| nvme.usage()).filter(|usage| !usage.poisoned);
-        let Some(nvme) = usage else { return u64::MAX };
+        let nvme = self.storage.nvme.as_ref().map(|nvme| nvme.usage()).filter(|usage| !usage.poisoned)?;
         // The index does not count durable parts separately, so they are assumed to compress like all parts. That becomes exact as they
         // fill the tier.
         let part_bytes: u64 = nvme.codecs.iter().map(|codec| codec.part_bytes).sum();
         let share = durable_bytes as f64 / part_bytes.max(1) as f64;
         let taken = ((nvme.payload_bytes + nvme.overhead_bytes) as f64 * share) as u64;
-        without_reserve(nvme.used_bytes + nvme.leaving_bytes + nvme.free_bytes + nvme.growable_bytes)
-            .saturating_sub(taken)
+        Some((taken, without_reserve(nvme.used_bytes + nvme.leaving_bytes + nvme.free_bytes + nvme.growable_bytes)))
     }
 
     /// Returns what durable KV cache would leave of the tier.

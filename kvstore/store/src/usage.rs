@@ -45,6 +45,10 @@ pub struct StoreUsage {
     pub nvme_refused_bytes: u64,
     /// NVMe refuses durable KV cache, because its remaining space is for token ids.
     pub is_durable_full: bool,
+    /// Space that durable parts take on NVMe, after their compression.
+    pub durable_bytes: u64,
+    /// The value of `durable_bytes` from which durable KV cache is refused.
+    pub durable_limit_bytes: u64,
     /// Free bytes on NVMe that were in gaps too short for a part when it last had to evict.
     pub nvme_gap_bytes: u64,
 }

@@ -22,12 +22,15 @@ impl Api {
             archive_objects: archive.objects,
             archive_blocks: archive.blocks,
             archive_pending_sessions: archive.pending_sessions,
+            archive_upload_lag_seconds: archive.upload_lag_seconds,
             archive_problems: archive.problems,
             archive_loads: archive.loads,
             archive_restores: archive.restores,
             blocks: usage.stored.blocks,
             cold_blocks: u64::from(usage.cold_blocks),
             directory_bytes: usage.directory_bytes,
+            durable_bytes: usage.durable_bytes,
+            durable_limit_bytes: usage.durable_limit_bytes,
             nvme_uncompressed_bytes: usage
                 .nvme
                 .as_ref()

@@ -61,6 +61,7 @@ pub(crate) struct ArchiveGauges {
     pub objects: u64,
     pub blocks: u64,
     pub pending_sessions: u64,
+    pub upload_lag_seconds: u64,
     pub problems: u64,
     pub loads: u64,
     pub restores: u64,
@@ -181,6 +182,7 @@ impl ArchiveTier {
             objects: known.objects.max(scanned.objects),
             blocks,
             pending_sessions: lifecycle.pending_sessions(),
+            upload_lag_seconds: lifecycle.upload_lag_ms() / 1000,
             problems: lifecycle.problems().len() as u64 + lifecycle.census.lost().min(1),
         }
     }

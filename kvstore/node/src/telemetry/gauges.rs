@@ -29,6 +29,8 @@ gauges! {
     archive_blocks => "kvkeep_archive_blocks",
     /// Sessions of the cluster with changes that this node has not seen in the archive.
     archive_pending_sessions => "kvkeep_archive_pending_sessions",
+    /// Longest time for which a session of this node has been due for its upload (archive.delay_ms).
+    archive_upload_lag_seconds => "kvkeep_archive_upload_lag_seconds",
     /// Problems of the archive. `kvkeepctl archive status` describes them.
     archive_problems => "kvkeep_archive_problems",
     /// Objects that are being loaded from the archive, or wait for it (archive.max_reads).
@@ -41,6 +43,10 @@ gauges! {
     cold_blocks => "kvkeep_cold_blocks",
     /// Memory for the locations of all blocks, without the overhead of the allocator.
     directory_bytes => "kvkeep_directory_bytes",
+    /// Space on NVMe that durable blocks and token ids take, which nothing can evict.
+    durable_bytes => "kvkeep_durable_bytes",
+    /// Value of kvkeep_durable_bytes from which NVMe refuses durable KV cache.
+    durable_limit_bytes => "kvkeep_durable_limit_bytes",
     /// Bytes of the parts on NVMe before their compression. Compare it with kvkeep_tier_used_bytes.
     nvme_uncompressed_bytes => "kvkeep_nvme_uncompressed_bytes",
     /// Memory for compressed and small parts that are being read from NVMe or written to it.

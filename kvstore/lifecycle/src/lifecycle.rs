@@ -80,7 +80,8 @@ impl Lifecycle {
         let calls = part!(SessionCalls { ports, ownership, doubts, locator, restores, repairs, upkeep });
         let deletions = part!(Deletions { ports, ownership, locator, calls, upkeep, sweeper, survey });
         let operator = part!(Operator { ports, ownership, locator, census, restores, repairs, upkeep, sweeper });
-        let planner = part!(Planner { ports, uploads, departures, upkeep; failed_repairs, failed_uploads, counts, waiting });
+        let planner =
+            part!(Planner { ports, uploads, departures, upkeep; failed_repairs, failed_uploads, counts, waiting });
         part!(Self {
             ports, ownership, doubts, census, uploads, departures, restores, repairs, upkeep, sweeper, scan, survey, calls, deletions,
             operator, planner; search_time, failures

@@ -198,7 +198,8 @@ impl Planner {
             * u64::from(layout.tokens_per_block);
         let has_new_tokens =
             session.tokens > 0 && copy.as_ref().is_none_or(|copy| copy.session.appends != session.appends);
-        let since_ms = links.rfind(|link| link.blocks > 0).map_or(session.created_ms, |link| link.object.name.written_ms);
+        let since_ms =
+            links.rfind(|link| link.blocks > 0).map_or(session.created_ms, |link| link.object.name.written_ms);
         let wants_blocks = self.uploads.wants_blocks(&place.namespace, session);
         Some(DueUpload {
             name: place.name.clone(),

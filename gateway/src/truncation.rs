@@ -26,6 +26,7 @@ pub fn kept_indices(items: &[&Item], cut: usize) -> Vec<usize> {
         .filter(|task| *task >= compaction);
     let stays = |index: &usize| match &items[*index].body {
         _ if *index >= cut.max(compaction) || Some(*index) == task => true,
+        ItemBody::AdditionalTools { .. } => true,
         body if body.is_instruction() => {
             instructions.insert(body.parts().iter().map(Content::text).collect::<Vec<_>>())
         }
@@ -62,8 +63,7 @@ pub fn next_cut(items: &[&Item], cut: usize, former: Option<&str>) -> Option<usi
 
 /// A cut never separates a call from its result.
 pub fn begins_step(before: &Item, item: &Item) -> bool {
-    let is_result = |item: &Item| matches!(item.body, ItemBody::FunctionCallOutput { .. });
-    item.speaker() == Some(Speaker::User) || (is_result(before) && !is_result(item))
+    item.speaker() == Some(Speaker::User) || (before.body.is_result() && !item.body.is_result())
 }
 
 /// Estimates what removing an item saves.
@@ -72,6 +72,9 @@ fn weight(item: &Item) -> usize {
         body if body.is_instruction() || body.is_compaction() => 0,
         ItemBody::FunctionCall { arguments: text, .. }
         | ItemBody::FunctionCallOutput { output: ToolOutput::Text(text), .. } => 1 + text.len(),
+        body if body.parts().is_empty() && (body.is_call() || body.is_result()) => {
+            serde_json::to_vec(body).map_or(1, |json| json.len())
+        }
         body => 1 + body.parts().iter().map(|part| part.text().map_or(IMAGE_BYTES, str::len)).sum::<usize>(),
     }
 }

@@ -41,7 +41,7 @@ class ScriptedEngine(ThreadingHTTPServer):
         """Longest prompt, in characters."""
 
     def say(self, *steps, finish="stop"):
-        """Scripts one answer. A step is a text, a delta, WAIT or CRASH."""
+        """Scripts one answer. A step is a text, a delta (which can bring its `logprobs`), WAIT or CRASH."""
         self.scripts.append((steps, finish))
 
     def prompt(self, index=-1):
@@ -95,7 +95,8 @@ class Handler(BaseHTTPRequestHandler):
             for made in delta.get("tool_calls", ()):
                 message.setdefault("tool_calls", []).append(made | {"type": "function"})
             if request.get("stream"):
-                self.event(head, choices=[{"index": 0, "delta": delta, "finish_reason": None}])
+                choice = {"index": 0, "delta": delta, "logprobs": delta.pop("logprobs", None), "finish_reason": None}
+                self.event(head, choices=[choice])
         if not request.get("stream"):
             choice = {"index": 0, "message": message, "finish_reason": finish}
             return self.reply(200, head | {"object": "chat.completion", "choices": [choice], "usage": usage})

@@ -86,15 +86,16 @@ def test_tool_calls_and_their_results_reach_the_engine_as_one_step(client, engin
 
 
 @pytest.mark.parametrize("is_obeyed", [True, False])
-def test_allowed_tools_leave_the_prompt_whole_unless_the_model_calls_another(client, engine, is_obeyed):
+def test_allowed_tools_leave_the_prompt_whole_even_if_the_model_calls_another(client, engine, is_obeyed):
     if not is_obeyed:
         engine.say(call(0, "c1", "time", "{}"), call(1, "c2", "weather", "{}"))
+        engine.say('{"name": "time", ', '"arguments": {}}')
     engine.say(call(0, "c3", "time", "{"), arguments(0, "}"))
     choice = {"type": "allowed_tools", "mode": "auto", "tools": [{"type": "function", "name": "time"}]}
     output = ask(client, "?", tools=TOOLS, tool_choice=choice).output
-    assert [(item.call_id, item.arguments) for item in output] == [("c3", "{}")]
+    assert [(item.name, item.arguments, item.call_id == "c3") for item in output] == [("time", "{}", is_obeyed)]
     offered = [[tool["function"]["name"] for tool in sent["tools"]] for sent in engine.requests]
-    assert offered == [["weather", "time"], *([] if is_obeyed else [["time"]])]
+    assert offered == [["weather", "time"]] * (1 if is_obeyed else 2)
 
 
 def test_an_engine_that_ignores_a_forced_call_gives_an_error(client):
@@ -136,7 +137,7 @@ def test_images_schemas_and_sampling_reach_the_engine(client, engine):
     ("options", "param"),
     [
         ({"background": True}, "background"),
-        ({"tools": [{"type": "web_search"}]}, "tools[0].type"),
+        ({"tools": [{"type": "web_search"}], "tool_choice": "required"}, "tool_choice"),
         ({"tools": TOOLS, "tool_choice": {"type": "function", "name": "other"}}, "tool_choice"),
         ({"prompt": {"id": "p"}}, "prompt"),
         ({"extra_body": {"temprature": 1}}, "temprature"),

@@ -9,9 +9,10 @@ use axum::extract::State;
 use axum::response::Response;
 use serde_json::{Value, json};
 
+use super::events::Events;
 use super::fields::{self, Fields};
 use super::generation::{Asker, Generation, Prompt};
-use super::output::{Events, Output};
+use super::output::Output;
 use super::request::ResponseRequest;
 use super::{Caller, Gateway, input, prefill, prompt, sealed, unix_seconds};
 use crate::error::{ApiError, CONTEXT_EXCEEDED, Result, json_response};
@@ -51,11 +52,13 @@ pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> R
     let request = ResponseRequest::parse(Fields::new("", body), &gateway)?;
     // The Agents SDK insists on the name of one of OpenAI's models here.
     let model = gateway.served_model(request.model.as_deref()).await?;
-    let mut asker = Asker::new(&gateway, &caller, &model, request.chat, request.instructions);
+    let mut asker = Asker::new(&gateway, &caller, &model, request.chat, request.instructions, request.tools);
+    asker.equip(&lineage.items, &request.settings)?;
     let id = lineage.id.new_member("resp");
     asker.turn.session = request.cache.session_for_erasure(&gateway, &caller, &id).await;
+    let tokens = summary_tokens(None, request.settings["max_output_tokens"].as_u64());
     let (body, usage) =
-        compact(&asker, &truncation::kept(&lineage.items.iter().collect::<Vec<_>>(), lineage.cut), None).await?;
+        compact(&asker, &truncation::kept(&lineage.items.iter().collect::<Vec<_>>(), lineage.cut), tokens).await?;
     let item = Item::new(lineage.id, body);
     prefill::compaction(asker, &item);
     let output: Vec<_> =
@@ -65,15 +68,19 @@ pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> R
     ))
 }
 
+/// `cap` is the `max_output_tokens` of a request whose only output is the summary.
+pub fn summary_tokens(threshold: Option<u64>, cap: Option<u64>) -> u64 {
+    threshold.map_or(MAX_TOKENS, |tokens| (tokens / 4).clamp(MIN_TOKENS, MAX_TOKENS)).min(cap.unwrap_or(MAX_TOKENS))
+}
+
 /// Also returns the usage of the last request. A history that does not fit is summarized piece by piece.
-pub async fn compact(asker: &Asker, items: &[&Item], threshold: Option<u64>) -> Result<(ItemBody, Value)> {
+pub async fn compact(asker: &Asker, items: &[&Item], mut tokens: u64) -> Result<(ItemBody, Value)> {
     let mut rest: Vec<_> = prompt::expanded(items).into_iter().map(|body| Item::unnamed(body.clone())).collect();
     if rest.is_empty() {
         return Err(fields::missing("input"));
     }
     let (mut asker, open) = (asker.clone(), rest.split_off(first_open(&rest)));
-    let (mut piece, mut tokens) =
-        (rest.len(), threshold.map_or(MAX_TOKENS, |tokens| (tokens / 4).clamp(MIN_TOKENS, MAX_TOKENS)));
+    let mut piece = rest.len();
     loop {
         let (summary, usage) = match summarize(&asker, &rest[..piece], tokens).await {
             Err(error) if error.code == CONTEXT_EXCEEDED => {
@@ -106,8 +113,8 @@ pub async fn compact(asker: &Asker, items: &[&Item], threshold: Option<u64>) -> 
 
 /// Returns where the items begin that wait for an answer, and must stay as they are.
 fn first_open(items: &[Item]) -> usize {
-    let is_call = |item: &&Item| matches!(item.body, ItemBody::FunctionCall { .. });
-    let is_result = |item: &&Item| matches!(item.body, ItemBody::FunctionCallOutput { .. });
+    let is_call = |item: &&Item| item.body.is_call();
+    let is_result = |item: &&Item| item.body.is_result();
     let Some(last) = items.iter().rposition(|item| item.body.is_from_model()) else {
         let messages = items.iter().filter(|item| !item.body.is_instruction()).count();
         return items.len() - usize::from(messages > 1);
@@ -137,7 +144,7 @@ async fn summarize(asker: &Asker, items: &[Item], tokens: u64) -> Result<(String
         }
         _ => items.push(Item::unnamed(ItemBody::text(Speaker::User, TASK.to_owned()))),
     }
-    let mut output = Output::new(LogId::random(), Events::new(false), asker.gateway.limits.max_body_bytes);
+    let mut output = Output::new(LogId::random(), Events::default(), asker.gateway.limits.max_body_bytes);
     let generation =
         Generation::start(&mut asker, Prompt { items: items.iter().collect(), ..Prompt::default() }).await?;
     generation.read(&asker.gateway, &mut output, None).await?;

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value, json};
 
+use super::events::Events;
 use super::generation::{Asker, Generation, Prompt};
 use super::kv_sessions::CacheWish;
-use super::output::{Events, Output};
+use super::output::{Output, Presentation, usage};
 use super::request::{ResponseRequest, object};
 use super::streams::BodyWriter;
 use super::{Caller, Gateway, compaction, fields, input, prefill, unix_seconds};
 use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
-use crate::item::ItemBody;
 use crate::store::{Continues, Finished, Lineage, Opening, whole_response};
 use crate::truncation;
 use crate::turn::CacheSession;
@@ -39,13 +39,14 @@ impl Draft {
             Some(model) => model,
             None => gateway.served_model(None).await?,
         };
-        let mut asker = Asker::new(gateway, &caller, &model, request.chat, request.instructions);
+        let mut asker = Asker::new(gateway, &caller, &model, request.chat, request.instructions, request.tools);
         let (users, preamble) = (cache.users.clone(), asker.preamble());
         let opening = Opening { continues: continues.clone(), input, users, preamble, is_stored, may_truncate };
         let lineage = input::read_lineage(gateway, &caller, "input", opening).await?;
-        asker.turn.kind = match lineage.items.last().ok_or_else(|| fields::missing("input"))?.body {
-            ItemBody::FunctionCallOutput { .. } => RequestKind::Tool,
-            _ if asker.chat.contains_key("tools") => RequestKind::User,
+        let restriction = asker.equip(&lineage.items, &settings)?;
+        asker.turn.kind = match &lineage.items.last().ok_or_else(|| fields::missing("input"))?.body {
+            last if last.is_result() => RequestKind::Tool,
+            _ if asker.has_tools() => RequestKind::User,
             _ => RequestKind::Chat,
         };
         asker.turn.session = match &lineage.sessions {
@@ -71,6 +72,7 @@ impl Draft {
             "id": id,
             "object": "response",
             "created_at": unix_seconds(),
+            "completed_at": null,
             "status": "in_progress",
             "error": null,
             "incomplete_details": null,
@@ -78,13 +80,18 @@ impl Draft {
             "previous_response_id": previous_response_id,
             "conversation": conversation,
             "metadata": request.metadata,
-            "usage": null,
+            // Open Responses requires the field, and OpenAI's schema allows no null.
+            "usage": usage(&Value::Null),
         }));
-        let mut output = Output::new(lineage.id, Events::new(request.is_streamed), gateway.limits.max_body_bytes);
-        if request.is_streamed {
-            let begun = json!({"response": whole_response(&fields, &settings, Vec::new())});
-            output.events.push("response.created", begun.clone());
-            output.events.push("response.in_progress", begun);
+        let events = Events::new(request.is_streamed, request.is_open_responses);
+        let mut output = Output::new(lineage.id, events, gateway.limits.max_body_bytes);
+        output.presentation = Presentation {
+            tools: Arc::clone(&asker.tools),
+            wants_summary: request.wants_summary,
+            top_logprobs: request.top_logprobs,
+        };
+        for kind in ["response.created", "response.in_progress"] {
+            output.events.push(kind, || json!({"response": whole_response(&fields, &settings, Vec::new())}));
         }
         let mut generation = None;
         if !request.only_compacts {
@@ -94,7 +101,7 @@ impl Draft {
                 cut: lineage.cut,
                 former_cut: lineage.former_cut.as_deref(),
                 session_after_cut: lineage.sessions.as_ref().map(|[_, session]| session),
-                restriction: request.restriction,
+                restriction,
             };
             let prepared = async { if let Some(writer) = &lineage.writer { writer.prepare().await } else { Ok(()) } };
             generation = Some(tokio::try_join!(start(&mut asker, prompt, compact_threshold, &mut output), prepared)?.0);
@@ -115,10 +122,15 @@ impl Draft {
         if only_compacts || compact_threshold.is_some_and(|threshold| output.total_tokens() >= threshold) {
             output.flush(client).await;
             let all: Vec<_> = items.iter().chain(&output.items).collect();
-            match compaction::compact(&asker, &truncation::kept(&all, cut), compact_threshold).await {
+            let cap = settings["max_output_tokens"].as_u64().filter(|_| only_compacts);
+            let tokens = compaction::summary_tokens(compact_threshold, cap);
+            match compaction::compact(&asker, &truncation::kept(&all, cut), tokens).await {
                 Ok((item, usage)) => output.add_compaction(item, usage),
                 Err(error) if only_compacts => return Err(error),
                 Err(error) => tracing::warn!(code = error.code, "a compaction is left to the next turn: {error}"),
+            }
+            if let Some(cap) = cap {
+                output.end_within(cap);
             }
         }
         fields.extend(output.outcome());
@@ -145,19 +157,21 @@ impl Draft {
         match self.complete(&mut output, Some(client)).await {
             Ok(response) => {
                 let kind = format!("response.{}", response["status"].as_str().unwrap_or_default());
-                output.events.push(&kind, json!({"response": response}));
+                output.events.push(&kind, || Value::from_iter([("response", response)]));
             }
             Err(error) => {
                 tracing::warn!(code = error.code, "a streamed response has failed: {error}");
                 let ApiError { code, message, param, .. } = &error;
-                output
-                    .events
-                    .push("error", json!({"code": code, "message": message, "param": param, "error": error.to_json()}));
+                output.events.push(
+                    "error",
+                    || json!({"code": code, "message": message, "param": param, "error": error.to_json()}),
+                );
                 begun["status"] = "failed".into();
                 begun["error"] = json!({"code": "server_error", "message": message});
-                output.events.push("response.failed", json!({"response": begun}));
+                output.events.push("response.failed", || json!({"response": begun}));
             }
         }
+        output.events.end();
         output.flush(Some(client)).await;
     }
 }
@@ -171,8 +185,9 @@ async fn start(
 ) -> Result<Generation> {
     match Generation::start(asker, prompt.clone()).await {
         Err(error) if error.code == CONTEXT_EXCEEDED && threshold.is_some() => {
+            let tokens = compaction::summary_tokens(threshold, None);
             let (item, usage) =
-                compaction::compact(asker, &truncation::kept(&prompt.items, prompt.cut), threshold).await?;
+                compaction::compact(asker, &truncation::kept(&prompt.items, prompt.cut), tokens).await?;
             output.add_compaction(item, usage);
             asker.switch_to(prompt.session_after_cut);
             Generation::start(asker, Prompt { items: output.items.iter().collect(), cut: 0, ..prompt }).await

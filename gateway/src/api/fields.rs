@@ -56,6 +56,11 @@ impl Fields {
         self.optional(name)?.ok_or_else(|| missing(&self.param(name)))
     }
 
+    /// Reads each object of a list, which may be absent.
+    pub fn list<T>(&mut self, name: &str, read: impl Fn(Fields) -> Result<T>) -> Result<Vec<T>> {
+        each(&self.param(name), self.optional(name)?.unwrap_or_default(), read)
+    }
+
     pub fn number(&mut self, name: &str, range: RangeInclusive<f64>) -> Result<Option<f64>> {
         match self.optional(name)? {
             Some(number) if !range.contains(&number) => {
@@ -115,6 +120,21 @@ impl Fields {
                 Err(ApiError::unsupported(&param, &format!("the parameter {}", quoted(&param))))
             }
             None => Ok(()),
+        }
+    }
+}
+
+/// Reads each object of a list.
+pub fn each<T>(param: &str, list: Vec<Value>, read: impl Fn(Fields) -> Result<T>) -> Result<Vec<T>> {
+    list.into_iter().enumerate().map(|(index, value)| read(Fields::of(&format!("{param}[{index}]"), value)?)).collect()
+}
+
+/// Gives an object the fields that it lacks, because the schemas of replies require more than those of requests.
+pub fn fill_in(object: &mut Value, defaults: Value) {
+    let (Value::Object(fields), Value::Object(defaults)) = (object, defaults) else { return };
+    for (name, default) in defaults {
+        if fields.get(&name).is_none_or(Value::is_null) {
+            fields.insert(name, default);
         }
     }
 }

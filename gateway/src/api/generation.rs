@@ -7,8 +7,9 @@ use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value};
 
 use super::output::Output;
-use super::restriction::Restriction;
 use super::streams::{self, BodyWriter, DONE, Lines};
+use super::tools::restriction::Restriction;
+use super::tools::{Toolbox, choice};
 use super::{Caller, Gateway, prompt};
 use crate::cache::RunningTurn;
 use crate::engine::{next_chunk, refusal};
@@ -21,7 +22,7 @@ use crate::turn::{CacheSession, Ending, Turn};
 const ROUTE: &str = "/v1/chat/completions";
 
 /// The parameters of a chat completion on which the tokens and the cache of its prompt depend.
-const PROMPT_PARAMETERS: [&str; 5] = ["model", "tools", "cache_salt", "chat_template_kwargs", "reasoning_effort"];
+const PROMPT_PARAMETERS: [&str; 4] = ["model", "cache_salt", "chat_template_kwargs", "reasoning_effort"];
 
 /// All that a request to the engine needs, apart from its items.
 #[derive(Clone)]
@@ -29,9 +30,10 @@ pub struct Asker {
     pub gateway: Arc<Gateway>,
     pub access: Access,
     pub turn: Turn,
-    /// The request without its messages.
+    /// The request without its messages and tools.
     pub chat: Map<String, Value>,
     pub instructions: Option<String>,
+    pub tools: Arc<Toolbox>,
 }
 
 impl Asker {
@@ -41,17 +43,45 @@ impl Asker {
         model: &str,
         mut chat: Map<String, Value>,
         instructions: Option<String>,
+        tools: Toolbox,
     ) -> Self {
         chat.insert("model".to_owned(), model.into());
         caller.isolate(&mut chat);
         let turn = Turn { tenant: Arc::clone(&caller.access.tenant), session: None, kind: RequestKind::Unspecified };
-        Self { gateway: Arc::clone(gateway), access: caller.access.clone(), turn, chat, instructions }
+        Self {
+            gateway: Arc::clone(gateway),
+            access: caller.access.clone(),
+            turn,
+            chat,
+            instructions,
+            tools: Arc::new(tools),
+        }
+    }
+
+    /// Adds the tools that a history brings, and applies the request's choice among all tools.
+    pub fn equip(&mut self, items: &[Item], settings: &Map<String, Value>) -> Result<Option<Restriction>> {
+        Arc::make_mut(&mut self.tools).load(&prompt::expanded(&items.iter().collect::<Vec<_>>()));
+        let (choice, restriction) =
+            choice::translate(&settings["tool_choice"], &self.tools, self.gateway.cache.engine_takes_named_tool())?;
+        if self.has_tools() {
+            self.chat.insert("tool_choice".to_owned(), choice);
+            self.chat.insert("parallel_tool_calls".to_owned(), settings["parallel_tool_calls"].clone());
+        }
+        Ok(restriction)
+    }
+
+    pub fn has_tools(&self) -> bool {
+        !self.tools.all().is_empty()
     }
 
     /// Stands for all that precedes the items in the prompt.
     pub fn preamble(&self) -> String {
-        serde_json::to_string(&(&self.instructions, PROMPT_PARAMETERS.map(|name| self.chat.get(name))))
-            .unwrap_or_default()
+        serde_json::to_string(&(
+            &self.instructions,
+            self.tools.declared(),
+            PROMPT_PARAMETERS.map(|name| self.chat.get(name)),
+        ))
+        .unwrap_or_default()
     }
 
     /// For plain text of at most this length, after the same preamble.
@@ -62,7 +92,7 @@ impl Asker {
                 || ["stream", "stream_options", "temperature", "seed"].contains(&name.as_str())
         });
         asker.chat.insert("max_tokens".to_owned(), tokens.into());
-        if asker.chat.contains_key("tools") {
+        if asker.has_tools() {
             asker.chat.insert("tool_choice".to_owned(), "none".into());
         }
         asker
@@ -105,8 +135,9 @@ impl Generation {
             let (mut body, turn) = (asker.chat.clone(), &asker.turn);
             body.insert(
                 "messages".into(),
-                prompt::messages(asker.instructions.as_deref(), &truncation::kept(items, cut)).into(),
+                prompt::messages(asker.instructions.as_deref(), &truncation::kept(items, cut), &asker.tools).into(),
             );
+            body.extend(asker.tools.declared().map(|tools| ("tools".to_owned(), tools)));
             let copy = prompt.restriction.as_ref().map(|_| body.clone());
             match Self::send(&asker.gateway, turn, body).await {
                 Ok(sent) => {
@@ -151,12 +182,17 @@ impl Generation {
                     return Err(ApiError::engine(format!("The engine has given up its answer ({reason}).")));
                 }
                 self.running.observe(&mut chunk);
-                if let Some((allowed, turn, mut body)) = self.restriction.take_if(|(it, ..)| it.is_violated_by(&chunk))
+                if let Some((mut allowed, turn, mut body)) =
+                    self.restriction.take_if(|(it, ..)| it.is_violated_by(&chunk))
                 {
                     // This frees the engine's slot.
                     drop(self);
-                    body.insert("tools".to_owned(), allowed.functions.into());
+                    let note = allowed.enforce(&mut body)?;
+                    if let Some(Value::Array(messages)) = body.get_mut("messages") {
+                        prompt::add_note(messages, &note);
+                    }
                     self = Self::send(gateway, &turn, body).await?;
+                    self.restriction = Some((allowed, turn, Map::new()));
                     break;
                 }
                 let passed = match &mut self.restriction {
@@ -166,7 +202,9 @@ impl Generation {
                 passed.iter().try_for_each(|chunk| output.add(chunk))?;
             }
         }
-        self.restriction.iter().flat_map(|(allowed, ..)| &allowed.held).try_for_each(|chunk| output.add(chunk))?;
+        if let Some((allowed, ..)) = self.restriction.take() {
+            allowed.release(|chunk| output.add(chunk))?;
+        }
         if !output.is_finished() {
             return Err(ApiError::engine("The engine's stream has ended before its answer."));
         }

@@ -5,18 +5,34 @@ use std::collections::{HashMap, HashSet};
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use serde_json::Value;
 
-use super::fields::{Fields, missing};
+use super::fields::{Fields, each, missing};
+use super::tools::definitions;
 use super::{Caller, Gateway, sealed};
 use crate::database::files::FileRow;
 use crate::database::users;
 use crate::error::{ApiError, Result, quoted};
 use crate::ids::LogId;
-use crate::item::{Content, Item, ItemBody, Speaker, ToolOutput};
+use crate::item::{Content, Item, ItemBody, ItemStatus, Speaker, ToolOutput};
 use crate::store::{EndUsers, Lineage, Opening, unknown_source};
 
 /// Maximum number of stored responses and conversations that the references of one request can point into.
 const MAX_REFERENCED_LOGS: usize = 4096;
 const MAX_FILES: usize = 100;
+/// What hosted tools have left in a history that began with another provider.
+const HOSTED_ITEMS: [&str; 12] = [
+    "clock_call",
+    "clock_call_output",
+    "code_interpreter_call",
+    "file_search_call",
+    "image_generation_call",
+    "mcp_approval_request",
+    "mcp_approval_response",
+    "mcp_call",
+    "mcp_list_tools",
+    "program",
+    "program_output",
+    "web_search_call",
+];
 
 pub enum InputItem {
     New(ItemBody),
@@ -29,7 +45,9 @@ pub fn parse(param: &str, value: Option<Value>, has_database: bool) -> Result<Ve
     match value {
         None => Ok(Vec::new()),
         Some(Value::String(text)) if param == "input" => Ok(vec![InputItem::New(ItemBody::text(Speaker::User, text))]),
-        Some(Value::Array(items)) => each(param, items, |fields| item(fields, has_database)),
+        Some(Value::Array(items)) => {
+            Ok(each(param, items, |fields| item(fields, has_database))?.into_iter().flatten().collect())
+        }
         Some(_) => Err(ApiError::invalid(param, format!("'{param}' must be a list of items."))),
     }
 }
@@ -66,7 +84,8 @@ pub async fn resolve(
         match &mut body {
             ItemBody::Compaction { .. } => sealed::open(&gateway.scope(&caller.access)?, &mut body)?,
             ItemBody::Message { content: parts, .. }
-            | ItemBody::FunctionCallOutput { output: ToolOutput::Parts(parts), .. } => {
+            | ItemBody::FunctionCallOutput { output: ToolOutput::Parts(parts), .. }
+            | ItemBody::CustomToolCallOutput { output: ToolOutput::Parts(parts), .. } => {
                 for part in parts {
                     if part.is_file() && part.text() == Some("") {
                         files.next().ok_or_else(|| {
@@ -122,33 +141,25 @@ async fn read_file(gateway: &Gateway, caller: &Caller, part: &mut Content, named
 
 /// Checks that each result of a tool from the index `first_new` on answers a call.
 pub fn check_tool_outputs(param: &str, items: &[Item], first_new: usize) -> Result<()> {
-    fn call_of(body: &ItemBody) -> Option<&String> {
-        if let ItemBody::FunctionCall { call_id, .. } = body { Some(call_id) } else { None }
-    }
     let mut calls = HashSet::new();
     for (index, item) in items.iter().enumerate() {
-        calls.extend(call_of(&item.body));
-        match &item.body {
-            ItemBody::Compaction { carried, .. } => calls.extend(carried.iter().filter_map(call_of)),
-            ItemBody::FunctionCallOutput { call_id, .. } if index >= first_new && !calls.contains(call_id) => {
-                let message = format!("No tool call found for function call output with call_id {}.", quoted(call_id));
-                return Err(ApiError::invalid(param, message));
-            }
-            _ => {}
+        calls.extend(item.body.call_id());
+        if let ItemBody::Compaction { carried, .. } = &item.body {
+            calls.extend(carried.iter().filter_map(ItemBody::call_id));
+        }
+        if let Some(call_id) = item.body.answered_call().filter(|id| index >= first_new && !calls.contains(id)) {
+            let message = format!("No tool call found for function call output with call_id {}.", quoted(call_id));
+            return Err(ApiError::invalid(param, message));
         }
     }
     Ok(())
 }
 
-/// Reads each object of a list.
-pub fn each<T>(param: &str, list: Vec<Value>, read: impl Fn(Fields) -> Result<T>) -> Result<Vec<T>> {
-    list.into_iter().enumerate().map(|(index, value)| read(Fields::of(&format!("{param}[{index}]"), value)?)).collect()
-}
-
-fn item(mut fields: Fields, has_database: bool) -> Result<InputItem> {
+/// `None` for the item of a hosted tool.
+fn item(mut fields: Fields, has_database: bool) -> Result<Option<InputItem>> {
     let implied = if fields.contains("id") && !fields.contains("role") { "item_reference" } else { "message" };
     let body = match fields.optional::<String>("type")?.as_deref().unwrap_or(implied) {
-        "item_reference" => return Ok(InputItem::Reference(fields.required("id")?)),
+        "item_reference" => return Ok(Some(InputItem::Reference(fields.required("id")?))),
         "message" => {
             let role = fields.required("role")?;
             match text_or_parts(&mut fields, "content", has_database)? {
@@ -159,24 +170,97 @@ fn item(mut fields: Fields, has_database: bool) -> Result<InputItem> {
         "compaction" if has_database => {
             ItemBody::Compaction { encrypted_content: fields.required("encrypted_content")?, carried: Vec::new() }
         }
+        "reasoning" => {
+            let mut parts = |name| fields.list(name, |fields| part(fields, false));
+            ItemBody::reasoning(
+                parts("summary")?,
+                parts("content")?,
+                fields.optional::<String>("encrypted_content")?.as_deref(),
+            )
+        }
+        "additional_tools" => ItemBody::AdditionalTools { role: Speaker::Developer, tools: tools(&mut fields)? },
+        kind if HOSTED_ITEMS.contains(&kind) || fields.value("execution").is_some_and(|place| place == "server") => {
+            definitions::warn_of_hosted(kind);
+            return Ok(None);
+        }
+        kind => call_or_result(kind, fields, has_database)?,
+    };
+    Ok(Some(InputItem::New(body)))
+}
+
+fn call_or_result(kind: &str, mut fields: Fields, has_database: bool) -> Result<ItemBody> {
+    // OpenAI's schema has the id of this call in `id`, and its SDKs in `call_id`.
+    let is_in_id = kind == "local_shell_call_output" && !fields.contains("call_id");
+    let call_id = fields.required(if is_in_id { "id" } else { "call_id" });
+    let namespace = fields.optional::<String>("namespace")?.filter(|name| !name.is_empty());
+    Ok(match kind {
         "function_call" => ItemBody::FunctionCall {
-            call_id: fields.required("call_id")?,
+            call_id: call_id?,
             name: fields.required("name")?,
+            namespace,
             arguments: fields.required("arguments")?,
         },
         "function_call_output" => ItemBody::FunctionCallOutput {
-            call_id: fields.required("call_id")?,
+            call_id: call_id?,
             output: text_or_parts(&mut fields, "output", has_database)?,
         },
-        "reasoning" => {
-            let mut parts = |name| {
-                each(&fields.param(name), fields.optional(name)?.unwrap_or_default(), |fields| part(fields, false))
-            };
-            ItemBody::Reasoning { summary: parts("summary")?, content: parts("content")? }
+        "custom_tool_call" => ItemBody::CustomToolCall {
+            call_id: call_id?,
+            name: fields.required("name")?,
+            namespace,
+            input: fields.required("input")?,
+        },
+        "custom_tool_call_output" => ItemBody::CustomToolCallOutput {
+            call_id: call_id?,
+            output: text_or_parts(&mut fields, "output", has_database)?,
+        },
+        "shell_call" => ItemBody::ShellCall { call_id: call_id?, action: fields.required("action")?, environment: () },
+        "shell_call_output" => ItemBody::ShellCallOutput {
+            call_id: call_id?,
+            output: fields.required("output")?,
+            max_output_length: fields.optional("max_output_length")?,
+        },
+        "local_shell_call" => ItemBody::LocalShellCall { call_id: call_id?, action: fields.required("action")? },
+        "local_shell_call_output" => {
+            ItemBody::LocalShellCallOutput { call_id: call_id?, output: ToolOutput::Text(fields.required("output")?) }
+        }
+        "apply_patch_call" => ItemBody::ApplyPatchCall { call_id: call_id?, operation: fields.required("operation")? },
+        "apply_patch_call_output" => ItemBody::ApplyPatchCallOutput {
+            call_id: call_id?,
+            output: fields.optional("output")?,
+            failed: fields.optional("status")? == Some(ItemStatus::Failed),
+        },
+        "computer_call" => ItemBody::ComputerCall {
+            call_id: call_id?,
+            action: fields.optional("action")?,
+            actions: fields.optional("actions")?,
+            pending_safety_checks: [],
+        },
+        "computer_call_output" => {
+            let image_url = image_url(&mut Fields::of(&fields.param("output"), fields.required("output")?)?)?;
+            ItemBody::ComputerCallOutput { call_id: call_id?, output: Content::ComputerScreenshot { image_url } }
+        }
+        "tool_search_call" => ItemBody::ToolSearchCall {
+            call_id: call_id?,
+            execution: "client".to_owned(),
+            arguments: fields.required("arguments")?,
+        },
+        "tool_search_output" => {
+            ItemBody::ToolSearchOutput { call_id: call_id?, execution: "client".to_owned(), tools: tools(&mut fields)? }
         }
         other => return Err(ApiError::unsupported(&fields.param("type"), &format!("items of type {}", quoted(other)))),
-    };
-    Ok(InputItem::New(body))
+    })
+}
+
+fn tools(item: &mut Fields) -> Result<Vec<Value>> {
+    Ok(definitions::read(&item.param("tools"), item.required("tools")?)?.1)
+}
+
+fn image_url(part: &mut Fields) -> Result<String> {
+    if part.value("file_id").is_some() {
+        return Err(ApiError::unsupported(&part.param("file_id"), "uploaded images. Send an image_url"));
+    }
+    part.required("image_url")
 }
 
 fn text_or_parts(fields: &mut Fields, name: &str, has_database: bool) -> Result<ToolOutput> {
@@ -191,17 +275,14 @@ fn text_or_parts(fields: &mut Fields, name: &str, has_database: bool) -> Result<
 fn part(mut fields: Fields, takes_files: bool) -> Result<Content> {
     Ok(match fields.required::<String>("type")?.as_str() {
         "input_text" => Content::InputText { text: fields.required("text")? },
-        "output_text" => Content::OutputText { text: fields.required("text")?, annotations: Vec::new() },
+        "output_text" => Content::answer(fields.required("text")?),
         "reasoning_text" => Content::ReasoningText { text: fields.required("text")? },
         "summary_text" => Content::SummaryText { text: fields.required("text")? },
         "refusal" => Content::Refusal { refusal: fields.required("refusal")? },
         "input_file" if takes_files => file(fields)?,
         "input_file" => return Err(ApiError::unsupported(&fields.param("type"), "files without --database")),
-        "input_image" if fields.value("file_id").is_some() => {
-            return Err(ApiError::unsupported(&fields.param("file_id"), "uploaded images. Send an image_url"));
-        }
         "input_image" => Content::InputImage {
-            image_url: fields.required("image_url")?,
+            image_url: image_url(&mut fields)?,
             detail: fields.optional("detail")?.unwrap_or_else(|| "auto".to_owned()),
         },
         other => return Err(ApiError::unsupported(&fields.param("type"), &format!("parts of type {}", quoted(other)))),

@@ -6,21 +6,23 @@
 pub mod compaction;
 pub mod conversations;
 mod draft;
+mod events;
 mod fields;
 pub mod files;
 pub mod forward;
 mod generation;
 mod input;
 mod kv_sessions;
+mod open_item;
 mod output;
 mod paging;
 mod prefill;
 mod prompt;
 mod request;
 pub mod responses;
-mod restriction;
 mod sealed;
 mod streams;
+mod tools;
 pub mod users;
 
 use std::sync::Arc;

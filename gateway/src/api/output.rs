@@ -1,43 +1,24 @@
 //! Turns the chunks of a streamed chat completion into the items and events of a response.
 
-use std::fmt::Write as _;
+use std::sync::Arc;
 
+use rand::distr::{Alphanumeric, SampleString as _};
 use serde_json::{Map, Value, json};
 
+use super::events::Events;
+use super::open_item::OpenItem;
 use super::request::object;
 use super::streams::BodyWriter;
+use super::tools::Toolbox;
+use super::tools::definitions::ToolKind;
 use crate::engine::too_large;
 use crate::error::Result;
 use crate::ids::LogId;
-use crate::item::{Content, Item, ItemBody, ItemStatus, Speaker};
+use crate::item::{Item, ItemBody, ItemStatus, LogProb, Speaker};
 use crate::turn::Ending;
 
 /// What an item holds besides its text, in bytes.
 const ITEM_BYTES: usize = 256;
-
-/// The events of a response in their wire format. A response that is not streamed has none.
-pub struct Events {
-    pending: Option<String>,
-    sent: u64,
-}
-
-impl Events {
-    pub fn new(is_streamed: bool) -> Self {
-        Self { pending: is_streamed.then(String::new), sent: 0 }
-    }
-
-    pub fn push(&mut self, kind: &str, fields: Value) {
-        let Some(pending) = &mut self.pending else { return };
-        let mut event = object(json!({"type": kind, "sequence_number": self.sent}));
-        event.extend(object(fields));
-        let _ = write!(pending, "event: {kind}\ndata: {}\n\n", Value::Object(event));
-        self.sent += 1;
-    }
-
-    fn take(&mut self) -> Option<String> {
-        self.pending.as_mut().filter(|pending| !pending.is_empty()).map(std::mem::take)
-    }
-}
 
 /// Where the next piece of text belongs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -48,37 +29,31 @@ enum Channel {
     Call(u64),
 }
 
-impl Channel {
-    /// Returns the name in its events, and the field that holds its whole text.
-    fn names(self) -> (&'static str, &'static str) {
-        match self {
-            Self::Reasoning => ("reasoning_text", "text"),
-            Self::Answer => ("output_text", "text"),
-            Self::Call(_) => ("function_call_arguments", "arguments"),
-        }
-    }
-
-    fn part(self, text: String) -> Option<Content> {
-        match self {
-            Self::Reasoning => Some(Content::ReasoningText { text }),
-            Self::Answer => Some(Content::OutputText { text, annotations: Vec::new() }),
-            Self::Call(_) => None,
-        }
-    }
+/// A call whose item can be made only from all of its arguments, or one that must not overtake such a call.
+struct HeldCall {
+    index: u64,
+    id: String,
+    name: String,
+    arguments: String,
 }
 
-/// An item whose text is still arriving.
-struct OpenItem {
-    channel: Channel,
-    index: usize,
-    text: String,
+/// How the client wants the answer.
+#[derive(Default)]
+pub struct Presentation {
+    pub tools: Arc<Toolbox>,
+    pub wants_summary: bool,
+    pub top_logprobs: Option<usize>,
 }
 
 pub struct Output {
     pub events: Events,
     pub items: Vec<Item>,
+    pub presentation: Presentation,
     log: LogId,
-    open: Vec<OpenItem>,
+    open: Vec<(Channel, OpenItem)>,
+    held: Vec<HeldCall>,
+    /// Those of tokens whose text has not arrived yet, such as the first bytes of a character.
+    logprobs: Vec<LogProb>,
     finish_reason: Option<String>,
     pub usage: Value,
     bytes: usize,
@@ -88,23 +63,41 @@ pub struct Output {
 impl Output {
     pub fn new(log: LogId, events: Events, max_bytes: u64) -> Self {
         let max_bytes = usize::try_from(max_bytes).unwrap_or(usize::MAX);
-        let (items, open) = (Vec::new(), Vec::new());
-        Self { events, items, log, open, finish_reason: None, usage: Value::Null, bytes: 0, max_bytes }
+        Self {
+            events,
+            items: Vec::new(),
+            presentation: Presentation::default(),
+            log,
+            open: Vec::new(),
+            held: Vec::new(),
+            logprobs: Vec::new(),
+            finish_reason: None,
+            usage: Value::Null,
+            bytes: 0,
+            max_bytes,
+        }
     }
 
     pub fn add(&mut self, chunk: &Value) -> Result<()> {
         let choice = &chunk["choices"][0];
         let delta = &choice["delta"];
         let reasoning = delta["reasoning"].as_str().or(delta["reasoning_content"].as_str());
-        for (channel, text) in [(Channel::Reasoning, reasoning), (Channel::Answer, delta["content"].as_str())] {
-            if let Some(text) = text.filter(|text| !text.is_empty()) {
-                self.write(channel, &Value::Null, text);
-            }
+        let answer = delta["content"].as_str().filter(|text| !text.is_empty());
+        if let Some(text) = reasoning.filter(|text| !text.is_empty()) {
+            self.write(Channel::Reasoning, text);
         }
-        for call in delta["tool_calls"].as_array().into_iter().flatten() {
-            let channel = Channel::Call(call["index"].as_u64().unwrap_or(0));
-            self.write(channel, call, call["function"]["arguments"].as_str().unwrap_or_default());
+        if let Some(top) = self.presentation.top_logprobs
+            && (answer.is_some()
+                || self.held.is_empty() && self.open.last().is_none_or(|(open, _)| *open == Channel::Answer))
+        {
+            let entries = choice["logprobs"]["content"].as_array().into_iter().flatten();
+            self.logprobs
+                .extend(entries.map(|entry| LogProb::of_chat(entry, top)).inspect(|it| self.bytes += it.json_bytes()));
         }
+        if let Some(text) = answer {
+            self.write(Channel::Answer, text);
+        }
+        delta["tool_calls"].as_array().into_iter().flatten().for_each(|call| self.add_call(call));
         if let Some(reason) = choice["finish_reason"].as_str() {
             self.finish_reason = Some(reason.to_owned());
         }
@@ -119,7 +112,7 @@ impl Output {
     }
 
     pub fn ending(&self) -> Ending {
-        let has_call = self.items.iter().any(|item| matches!(item.body, ItemBody::FunctionCall { .. }));
+        let has_call = !self.held.is_empty() || self.items.iter().any(|item| item.body.is_call());
         if has_call { Ending::ToolCall } else { Ending::Answer }
     }
 
@@ -147,7 +140,7 @@ impl Output {
     pub fn add_compaction(&mut self, body: ItemBody, usage: Value) {
         let item = Item::new(self.log, body);
         for kind in ["response.output_item.added", "response.output_item.done"] {
-            self.events.push(kind, json!({"output_index": self.items.len(), "item": item}));
+            self.events.push(kind, || json!({"output_index": self.items.len(), "item": item}));
         }
         self.items.push(item);
         if self.usage.is_null() {
@@ -155,11 +148,19 @@ impl Output {
         }
     }
 
+    /// For a response without an answer, whose summary may have used up `max_output_tokens`.
+    pub fn end_within(&mut self, max_tokens: u64) {
+        self.finish_reason = (self.usage["output_tokens"].as_u64() >= Some(max_tokens)).then(|| "length".to_owned());
+    }
+
     pub fn close_all(&mut self) {
+        for HeldCall { index, id, name, arguments } in std::mem::take(&mut self.held) {
+            self.begin(Channel::Call(index), self.presentation.tools.item_of(id, name, arguments));
+        }
         let cut_off = self.cut_off();
         // Chat templates expect an answer to every message, even an empty one.
         if self.items.iter().all(|item| item.body.is_reasoning() || item.body.is_compaction()) {
-            self.write(Channel::Answer, &Value::Null, "");
+            self.write(Channel::Answer, "");
         }
         self.close(|_| true, if cut_off.is_some() { ItemStatus::Incomplete } else { ItemStatus::Completed });
     }
@@ -174,88 +175,73 @@ impl Output {
         }))
     }
 
-    /// `call` is the engine's description of a call, whose first chunk has its id and name.
-    fn write(&mut self, channel: Channel, call: &Value, text: &str) {
-        if self.open.iter().all(|open| open.channel != channel) {
-            // The arguments of several calls can alternate, so calls stay open until the end.
-            self.close(|open| !matches!(open, Channel::Call(_)), ItemStatus::Completed);
-            self.begin(channel, call);
+    /// The first chunk of a call has its id, and usually its name.
+    fn add_call(&mut self, call: &Value) {
+        let index = call["index"].as_u64().unwrap_or(0);
+        let [id, name, arguments] = [&call["id"], &call["function"]["name"], &call["function"]["arguments"]]
+            .map(|text| text.as_str().unwrap_or_default());
+        if !self.is_open(Channel::Call(index)) && self.held.iter().all(|held| held.index != index) {
+            self.bytes += ITEM_BYTES + id.len() + name.len();
+            let id = if id.is_empty() { new_call_id() } else { id.to_owned() };
+            let tools = &self.presentation.tools;
+            let is_text = tools.get(name).is_none_or(|tool| matches!(tool.kind, ToolKind::Function | ToolKind::Custom));
+            if is_text && !name.is_empty() && self.held.is_empty() {
+                self.begin(Channel::Call(index), tools.item_of(id, name.to_owned(), String::new()));
+            } else {
+                self.held.push(HeldCall { index, id, name: String::new(), arguments: String::new() });
+            }
         }
-        let Some(open) = self.open.iter_mut().find(|open| open.channel == channel) else { return };
-        let item = &mut self.items[open.index];
-        if let (ItemBody::FunctionCall { name, .. }, Some(late)) = (&mut item.body, call["function"]["name"].as_str())
-            && name.is_empty()
-        {
-            late.clone_into(name);
+        if let Some(held) = self.held.iter_mut().find(|held| held.index == index) {
+            if held.name.is_empty() {
+                name.clone_into(&mut held.name);
+            }
+            held.arguments.push_str(arguments);
         }
-        if !text.is_empty() {
-            open.text.push_str(text);
-            self.bytes += text.len();
-            self.events.push(&format!("response.{}.delta", channel.names().0), text_event(item, open, "delta", text));
+        self.write(Channel::Call(index), arguments);
+    }
+
+    fn is_open(&self, channel: Channel) -> bool {
+        self.open.iter().any(|(open, _)| *open == channel)
+    }
+
+    fn write(&mut self, channel: Channel, text: &str) {
+        match channel {
+            _ if self.is_open(channel) => {}
+            Channel::Reasoning => self.begin(channel, ItemBody::Reasoning { summary: Vec::new(), content: Vec::new() }),
+            Channel::Answer => self.begin(channel, ItemBody::Message { role: Speaker::Assistant, content: Vec::new() }),
+            Channel::Call(_) => {}
+        }
+        self.bytes += text.len();
+        let logprobs = std::mem::take(&mut self.logprobs);
+        if let Some((_, open)) = self.open.iter_mut().find(|(open, _)| *open == channel) {
+            open.write(text, logprobs, &mut self.events);
         }
     }
 
-    fn begin(&mut self, channel: Channel, call: &Value) {
-        let body = match channel {
-            Channel::Reasoning => ItemBody::Reasoning { summary: Vec::new(), content: Vec::new() },
-            Channel::Answer => ItemBody::Message { role: Speaker::Assistant, content: Vec::new() },
-            Channel::Call(_) => {
-                let id = call["id"].as_str().filter(|id| !id.is_empty());
-                ItemBody::FunctionCall {
-                    call_id: id.map_or_else(|| format!("call_{:016x}", rand::random::<u64>()), str::to_owned),
-                    name: call["function"]["name"].as_str().unwrap_or_default().to_owned(),
-                    arguments: String::new(),
-                }
-            }
-        };
-        let item = Item { status: ItemStatus::InProgress, ..Item::new(self.log, body) };
-        let index = self.items.len();
-        self.events.push("response.output_item.added", json!({"output_index": index, "item": item}));
-        if let Some(part) = channel.part(String::new()) {
-            self.events.push("response.content_part.added", part_event(&item, index, &part));
-        }
+    fn begin(&mut self, channel: Channel, body: ItemBody) {
+        // The arguments of several calls can alternate, so calls stay open until the end.
+        self.close(|open| !matches!(open, Channel::Call(_)), ItemStatus::Completed);
+        let mut item = Item::new(self.log, body);
+        let open = OpenItem::begin(&mut item, self.items.len(), self.presentation.wants_summary, &mut self.events);
         self.bytes += ITEM_BYTES;
         self.items.push(item);
-        self.open.push(OpenItem { channel, index, text: String::new() });
+        self.open.push((channel, open));
     }
 
     fn close(&mut self, which: impl Fn(Channel) -> bool, status: ItemStatus) {
-        for open in self.open.extract_if(.., |open| which(open.channel)) {
-            let (item, (name, field)) = (&mut self.items[open.index], open.channel.names());
-            self.events.push(&format!("response.{name}.done"), text_event(item, &open, field, &open.text));
-            let part = open.channel.part(open.text.clone());
-            if let Some(part) = &part {
-                self.events.push("response.content_part.done", part_event(item, open.index, part));
-            }
-            match &mut item.body {
-                ItemBody::Message { content, .. } | ItemBody::Reasoning { content, .. } => content.extend(part),
-                ItemBody::FunctionCall { arguments, .. } => *arguments = open.text,
-                ItemBody::FunctionCallOutput { .. } | ItemBody::Compaction { .. } => {}
-            }
-            item.status = status;
-            self.events.push("response.output_item.done", json!({"output_index": open.index, "item": item}));
+        for (_, open) in self.open.extract_if(.., |(channel, _)| which(*channel)) {
+            let item = &mut self.items[open.index];
+            open.close(item, status, &mut self.events);
         }
     }
 }
 
-fn text_event(item: &Item, open: &OpenItem, field: &str, text: &str) -> Value {
-    let mut event = json!({"item_id": item.id, "output_index": open.index, field: text});
-    match &item.body {
-        ItemBody::FunctionCall { name, .. } if field == "arguments" => event["name"] = name.as_str().into(),
-        ItemBody::FunctionCall { .. } => {}
-        _ => event["content_index"] = 0.into(),
-    }
-    if open.channel == Channel::Answer {
-        event["logprobs"] = json!([]);
-    }
-    event
+/// Mistral's templates accept only nine letters and digits.
+fn new_call_id() -> String {
+    Alphanumeric.sample_string(&mut rand::rng(), 9)
 }
 
-fn part_event(item: &Item, index: usize, part: &Content) -> Value {
-    json!({"item_id": item.id, "output_index": index, "content_index": 0, "part": part})
-}
-
-fn usage(chunk: &Value) -> Value {
+pub fn usage(chunk: &Value) -> Value {
     let count = |path: &str| chunk.pointer(path).and_then(Value::as_u64);
     let [input, output, reasoning] =
         ["/usage/prompt_tokens", "/usage/completion_tokens", "/usage/completion_tokens_details/reasoning_tokens"]

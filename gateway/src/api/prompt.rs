@@ -4,78 +4,159 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::LazyLock;
 
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
+use super::tools::Toolbox;
+use super::tools::definitions::{self, Tool};
 use crate::item::{Content, Item, ItemBody, Speaker, ToolOutput};
 use crate::truncation;
 
 static ACKNOWLEDGEMENT: LazyLock<ItemBody> =
     LazyLock::new(|| ItemBody::text(Speaker::Assistant, "Understood.".to_owned()));
 
-pub fn messages(instructions: Option<&str>, items: &[&Item]) -> Vec<Value> {
-    let mut messages = Vec::from_iter(instructions.map(|text| json!({"role": "system", "content": text})));
-    let (mut calls, mut reasoning) = (HashSet::new(), None);
-    for body in expanded(items) {
+pub fn messages(instructions: Option<&str>, items: &[&Item], tools: &Toolbox) -> Vec<Value> {
+    let (items, mut chat) = (expanded(items), Transcript::default());
+    let (leading, rest) = items.split_at(items.iter().take_while(|body| body.is_instruction()).count());
+    // Many chat templates know no developer, and accept only one system message.
+    let is_hidden =
+        |tool: &Tool| !tool.is_deferred && tools.get(tool.function_name()).is_some_and(|it| !tools.is_declared(it));
+    let rules = leading.iter().filter_map(|body| match body {
+        ItemBody::AdditionalTools { tools: added, .. } => {
+            definitions::of_item(added).iter().any(is_hidden).then(|| announcement(added, tools))
+        }
+        _ => Some(text(body.parts())),
+    });
+    let system = instructions.map(str::to_owned).into_iter().chain(rules).reduce(|all, next| all + "\n\n" + &next);
+    chat.messages.extend(system.map(|text| message("system", text.into())));
+    let mut calls = HashSet::new();
+    for body in rest {
         match body {
-            ItemBody::Compaction { .. } => {}
-            ItemBody::Reasoning { content, .. } => reasoning = Some(text(content)).filter(|text| !text.is_empty()),
-            ItemBody::Message { role: Speaker::User, content } => {
-                reasoning = None;
-                messages.push(Value::from_iter([("role", "user".into()), ("content", text_or_parts(content))]));
+            ItemBody::Reasoning { content, .. } => chat.reasoning.push_str(&text(content)),
+            ItemBody::Message { role: Speaker::User, content } => chat.add_question(text_or_parts(content)),
+            ItemBody::Message { role: Speaker::Assistant, content } => append(chat.assistant(), text(content).into()),
+            ItemBody::Message { content, .. } => chat.notes.push(text(content)),
+            ItemBody::AdditionalTools { tools: added, .. } => chat.notes.push(announcement(added, tools)),
+            // A result is left out if its call was deleted or truncated.
+            _ if body.answered_call().is_some_and(|id| calls.contains(id)) => {
+                let mut result = message("tool", result(body, tools));
+                result["tool_call_id"] = body.answered_call().into();
+                chat.messages.push(result);
             }
-            // Many chat templates know no developer, and accept only one system message.
-            ItemBody::Message { role: Speaker::System | Speaker::Developer, content } => match &mut messages[..] {
-                [first] if first["role"] == "system" => append(first, "\n\n", &text(content)),
-                _ => messages.push(json!({"role": "system", "content": text(content)})),
-            },
-            ItemBody::Message { role: Speaker::Assistant, content } => {
-                let message = assistant(&mut messages, reasoning.take());
-                let is_empty = message["content"] == "";
-                append(message, if is_empty { "" } else { "\n\n" }, &text(content));
-            }
-            ItemBody::FunctionCall { call_id, name, arguments } => {
-                calls.insert(call_id);
-                // Engines refuse a history with arguments that are no JSON, such as those that `max_output_tokens` has cut off.
-                let arguments = if serde_json::from_str::<IgnoredAny>(arguments).is_ok() { arguments } else { "{}" };
-                let call =
-                    json!({"id": call_id, "type": "function", "function": {"name": name, "arguments": arguments}});
-                match &mut assistant(&mut messages, reasoning.take())["tool_calls"] {
+            _ => {
+                let Some(call) = tools.call_of(body) else { continue };
+                calls.extend(body.call_id());
+                match &mut chat.assistant()["tool_calls"] {
                     Value::Array(calls) => calls.push(call),
-                    none => *none = json!([call]),
+                    none => *none = Value::Array(vec![call]),
                 }
-            }
-            // Its call was deleted or truncated.
-            ItemBody::FunctionCallOutput { call_id, .. } if !calls.contains(call_id) => {}
-            ItemBody::FunctionCallOutput { call_id, output } => {
-                let content = match output {
-                    ToolOutput::Text(text) => text.as_str().into(),
-                    ToolOutput::Parts(parts) => text_or_parts(parts),
-                };
-                messages.push(json!({"role": "tool", "tool_call_id": call_id, "content": content}));
             }
         }
     }
-    messages
+    chat.place_notes();
+    chat.messages
 }
 
-/// Returns the assistant's current message, which holds its reasoning, its text and its calls.
-fn assistant(messages: &mut Vec<Value>, reasoning: Option<String>) -> &mut Value {
-    if messages.last().is_none_or(|last| last["role"] != "assistant") {
-        messages.push(json!({"role": "assistant", "content": ""}));
+#[derive(Default)]
+struct Transcript {
+    messages: Vec<Value>,
+    /// Waits for the assistant's message.
+    reasoning: String,
+    /// Later instructions wait until the results of all calls have passed.
+    notes: Vec<String>,
+}
+
+impl Transcript {
+    fn place_notes(&mut self) {
+        self.notes.drain(..).for_each(|note| add_note(&mut self.messages, &note));
+    }
+
+    fn add_question(&mut self, content: Value) {
+        self.reasoning.clear();
+        if self.notes.is_empty() {
+            return self.messages.push(message("user", content));
+        }
+        last_of(&mut self.messages, &["user"]);
+        self.place_notes();
+        append(last_of(&mut self.messages, &["user"]), content);
+    }
+
+    /// Returns the assistant's current message, which holds its reasoning, its text and its calls.
+    fn assistant(&mut self) -> &mut Value {
+        self.place_notes();
+        let message = last_of(&mut self.messages, &["assistant"]);
+        if !self.reasoning.is_empty() {
+            // vLLM reads the first name, llama.cpp and SGLang the second.
+            for name in ["reasoning", "reasoning_content"] {
+                match &mut message[name] {
+                    Value::String(earlier) => earlier.push_str(&self.reasoning),
+                    none => *none = self.reasoning.as_str().into(),
+                }
+            }
+            self.reasoning.clear();
+        }
+        message
+    }
+}
+
+/// Adds an instruction to the end of a prompt. Templates refuse a later system message, drop it or move it to the beginning. A further
+/// message of the user would break the alternation of roles, and make them remove the reasoning of the running turn.
+pub fn add_note(messages: &mut Vec<Value>, note: &str) {
+    append(last_of(messages, &["user", "tool"]), format!("<system>\n{note}\n</system>").into());
+}
+
+fn message(role: &str, content: Value) -> Value {
+    Value::from_iter([("role", role.into()), ("content", content)])
+}
+
+/// Returns the last message if it has one of the roles, or else a new one with the first role.
+fn last_of<'a>(messages: &'a mut Vec<Value>, roles: &[&str]) -> &'a mut Value {
+    if messages.last().is_none_or(|last| roles.iter().all(|role| last["role"] != *role)) {
+        messages.push(message(roles[0], "".into()));
     }
     let last = messages.len() - 1;
-    if let Some(reasoning) = reasoning {
-        // vLLM reads the first name, llama.cpp and SGLang the second.
-        messages[last]["reasoning"] = reasoning.as_str().into();
-        messages[last]["reasoning_content"] = reasoning.into();
-    }
     &mut messages[last]
 }
 
-fn append(message: &mut Value, separator: &str, text: &str) {
-    if let Value::String(content) = &mut message["content"] {
-        content.extend([separator, text]);
+/// Both contents are a text or a list of parts.
+fn append(message: &mut Value, more: Value) {
+    let parts = |content| match content {
+        Value::Array(parts) => parts,
+        text => vec![json!({"type": "text", "text": text})],
+    };
+    message["content"] = match (message["content"].take(), more) {
+        (content, more) if content == "" => more,
+        (Value::String(text), Value::String(more)) => (text + "\n\n" + &more).into(),
+        (content, more) => {
+            let mut all = parts(content);
+            all.extend(parts(more));
+            all.into()
+        }
+    };
+}
+
+fn result(body: &ItemBody, tools: &Toolbox) -> Value {
+    match body {
+        ItemBody::FunctionCallOutput { output: ToolOutput::Text(text), .. }
+        | ItemBody::CustomToolCallOutput { output: ToolOutput::Text(text), .. }
+        | ItemBody::LocalShellCallOutput { output: ToolOutput::Text(text), .. } => text.as_str().into(),
+        ItemBody::ShellCallOutput { output, .. } => json!(output).to_string().into(),
+        ItemBody::ApplyPatchCallOutput { output, failed, .. } => {
+            let verdict = if *failed { "The patch has failed." } else { "The patch was applied." };
+            format!("{verdict}\n{}", output.as_deref().unwrap_or_default()).trim_end().into()
+        }
+        ItemBody::ToolSearchOutput { tools: found, .. } => announcement(found, tools).into(),
+        _ => text_or_parts(body.parts()),
+    }
+}
+
+/// Tells the model about tools that arrive within a conversation.
+fn announcement(added: &[Value], tools: &Toolbox) -> String {
+    let added = definitions::of_item(added).into_iter();
+    match tools.has_dispatcher() {
+        true => {
+            format!("Tools for {}: {}", definitions::DISPATCHER, added.map(|tool| tool.function).collect::<Value>())
+        }
+        false => format!("New tools: {}", added.map(|tool| tool.function_name().to_owned()).collect::<Value>()),
     }
 }
 
@@ -87,11 +168,13 @@ pub fn expanded<'a>(items: &[&'a Item]) -> Vec<&'a ItemBody> {
     };
     let mut all: Vec<_> = carried.iter().take_while(|body| body.is_instruction()).collect();
     let mut others = carried[all.len()..].iter().chain(rest[1..].iter().map(|item| &item.body));
-    for (index, body) in before.iter().map(|item| &item.body).filter(|body| body.is_instruction()).enumerate() {
-        match all.is_empty() {
-            _ if all.contains(&body) => {}
-            // The client has a new version of its first message.
-            false if index == 0 => all[0] = body,
+    let mut kinds = HashSet::new();
+    for body in before.iter().map(|item| &item.body).filter(|body| body.is_instruction()) {
+        let is_first = kinds.insert(body.id_prefix());
+        match all.iter().position(|other| other.id_prefix() == body.id_prefix()) {
+            _ if carried.contains(body) || all.contains(&body) => {}
+            // The client has a new version of its first message, or of its tools.
+            Some(first) if is_first => all[first] = body,
             _ => all.push(body),
         }
     }
@@ -127,7 +210,9 @@ fn text_or_parts(parts: &[Content]) -> Value {
         return text(parts).into();
     }
     let part = |part: &Content| match part {
-        Content::InputImage { image_url, .. } => json!({"type": "image_url", "image_url": {"url": image_url}}),
+        Content::InputImage { image_url, .. } | Content::ComputerScreenshot { image_url } => {
+            json!({"type": "image_url", "image_url": {"url": image_url}})
+        }
         _ => json!({"type": "text", "text": rendered(part)}),
     };
     documents_first(parts).map(part).collect()

@@ -4,10 +4,10 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::Gateway;
-use super::fields::Fields;
+use super::fields::{Fields, fill_in};
 use super::input::{self, InputItem};
 use super::kv_sessions::CacheWish;
-use super::restriction::Restriction;
+use super::tools::{Toolbox, definitions};
 use crate::error::{ApiError, Result, quoted};
 use crate::store::Continues;
 
@@ -26,11 +26,11 @@ const ENGINE_PARAMETERS: [&str; 12] = [
     "stop",
     "top_k",
 ];
-/// Parameters for OpenAI's billing, monitoring and built-in tools, which change no answer here.
-const WITHOUT_EFFECT: [&str; 5] =
-    ["client_metadata", "max_tool_calls", "prompt_cache_options", "service_tier", "stream_options"];
+/// Parameters for OpenAI's billing and monitoring, which change no answer here.
+const WITHOUT_EFFECT: [&str; 4] = ["client_metadata", "prompt_cache_options", "service_tier", "stream_options"];
 /// These have an effect, and appear in the response, only with a database.
 const WITH_DATABASE: [&str; 3] = ["prompt_cache_retention", "safety_identifier", "user"];
+const MAX_TOP_LOGPROBS: usize = 20;
 
 pub struct ResponseRequest {
     pub continues: Continues,
@@ -47,9 +47,14 @@ pub struct ResponseRequest {
     pub only_compacts: bool,
     /// The parameters as the response repeats them.
     pub settings: Map<String, Value>,
-    /// The chat completion, without its model and messages.
+    /// The chat completion, without its model, messages and tools.
     pub chat: Map<String, Value>,
-    pub restriction: Option<Restriction>,
+    pub tools: Toolbox,
+    pub wants_summary: bool,
+    /// The number of alternatives for each token, if the client asks for log probabilities.
+    pub top_logprobs: Option<usize>,
+    /// The request has the header `OpenResponses-Version`.
+    pub is_open_responses: bool,
 }
 
 #[derive(Deserialize)]
@@ -93,11 +98,17 @@ impl ResponseRequest {
         let (temperature, top_p) = (body.number("temperature", 0.0..=2.0)?, body.number("top_p", 0.0..=1.0)?);
         let max_output_tokens = body.optional::<std::num::NonZeroU32>("max_output_tokens")?;
         let parallel_tool_calls = body.optional("parallel_tool_calls")?.unwrap_or(true);
-        let reasoning: Option<Map<String, Value>> = body.optional("reasoning")?;
-        let mut text: Map<String, Value> = body.optional("text")?.unwrap_or_default();
-        let text_format = text.entry("format").or_insert_with(|| json!({"type": "text"}));
-        let tools: Vec<Value> = body.optional("tools")?.unwrap_or_default();
-        let tool_choice = body.value("tool_choice").unwrap_or_else(|| "auto".into());
+        let mut reasoning = Value::from(body.optional::<Map<_, _>>("reasoning")?);
+        fill_in(&mut reasoning, json!({"effort": null, "summary": null}));
+        let wants_summary = ["summary", "generate_summary"].iter().any(|name| reasoning[name].is_string());
+        let mut text = Value::Object(body.optional("text")?.unwrap_or_default());
+        fill_in(&mut text, json!({"format": {"type": "text"}}));
+        let (tools, shown_tools) = definitions::read("tools", body.optional("tools")?.unwrap_or_default())?;
+        let mut tool_choice = body.value("tool_choice").unwrap_or_else(|| "auto".into());
+        if tool_choice["type"] == "allowed_tools" {
+            fill_in(&mut tool_choice, json!({"mode": "auto"}));
+        }
+        let top_logprobs = top_logprobs(&mut body)?;
 
         let mut chat = object(json!({
             "stream": true,
@@ -105,31 +116,43 @@ impl ResponseRequest {
             "temperature": temperature,
             "top_p": top_p,
             "max_tokens": max_output_tokens,
-            "reasoning_effort": reasoning.as_ref().and_then(|reasoning| reasoning.get("effort")),
-            "response_format": response_format(text_format.clone())?,
+            "reasoning_effort": reasoning["effort"],
+            "response_format": response_format(text["format"].clone())?,
         }));
-        let functions = input::each("tools", tools.clone(), function)?;
-        let (choice, restriction) = choose_tools(&tool_choice, &functions, gateway.cache.engine_takes_named_tool())?;
-        if !functions.is_empty() {
-            let tools = json!({"tools": functions, "tool_choice": choice, "parallel_tool_calls": parallel_tool_calls});
-            chat.extend(object(tools));
+        if text["format"]["type"] == "json_schema" {
+            fill_in(&mut text["format"], json!({"name": "response", "description": "", "strict": false}));
+        }
+        if let Some(top) = top_logprobs {
+            // llama-server reports nothing without an alternative, and streams them beside tools only under its own name.
+            chat.extend(object(match gateway.cache.engine_takes_named_tool() {
+                true => json!({"logprobs": true, "top_logprobs": top.max(1)}),
+                false => json!({"n_probs": top.max(1)}),
+            }));
         }
         chat.extend(ENGINE_PARAMETERS.iter().filter_map(|&name| Some((name.to_owned(), body.value(name)?))));
         chat.retain(|_, value| !value.is_null());
 
+        // Open Responses requires numbers, and the engines do not tell their defaults, so those of the API stand for them.
+        let sampling = |name: &str, default| chat.get(name).and_then(Value::as_f64).unwrap_or(default);
         let mut settings = object(json!({
             "background": false,
+            "frequency_penalty": sampling("frequency_penalty", 0.0),
             "instructions": instructions,
             "max_output_tokens": max_output_tokens,
+            "max_tool_calls": body.optional::<u64>("max_tool_calls")?,
             "parallel_tool_calls": parallel_tool_calls,
+            "presence_penalty": sampling("presence_penalty", 0.0),
             "prompt_cache_key": prompt_cache_key,
             "reasoning": reasoning,
+            "safety_identifier": null,
+            "service_tier": "default",
             "store": is_stored,
-            "temperature": temperature,
+            "temperature": sampling("temperature", 1.0),
             "text": text,
             "tool_choice": tool_choice,
-            "tools": tools,
-            "top_p": top_p,
+            "tools": shown_tools,
+            "top_logprobs": top_logprobs.unwrap_or(0),
+            "top_p": sampling("top_p", 1.0),
             "truncation": if may_truncate { "auto" } else { "disabled" },
         }));
         settings.extend(repeated);
@@ -147,7 +170,10 @@ impl ResponseRequest {
             may_truncate,
             settings,
             chat,
-            restriction,
+            tools: Toolbox::new(tools)?,
+            wants_summary,
+            top_logprobs,
+            is_open_responses: false,
         };
         body.finish().map(|()| request)
     }
@@ -172,9 +198,7 @@ fn compact_threshold(body: &mut Fields, has_database: bool) -> Result<Option<u64
         }
         other => Err(ApiError::unsupported(&entry.param("type"), &format!("the type {}", quoted(other)))),
     };
-    Ok(input::each("context_management", body.optional("context_management")?.unwrap_or_default(), threshold)?
-        .into_iter()
-        .min())
+    Ok(body.list("context_management", threshold)?.into_iter().min())
 }
 
 /// Removes the parameters that are accepted only with their default, or have no effect.
@@ -183,14 +207,18 @@ fn refuse_unsupported(body: &mut Fields) -> Result<()> {
     if body.optional("background")? == Some(true) {
         return Err(ApiError::unsupported("background", "responses in the background"));
     }
-    if body.optional::<u32>("top_logprobs")?.is_some_and(|count| count > 0) {
-        return Err(ApiError::unsupported("top_logprobs", "log probabilities in Responses. Use Chat Completions"));
-    }
-    // The other values belong to built-in tools, or to reasoning, which is always included as text.
-    if body.optional::<Vec<String>>("include")?.unwrap_or_default().iter().any(|name| name.ends_with("logprobs")) {
-        return Err(ApiError::unsupported("include", "log probabilities in Responses. Use Chat Completions"));
-    }
     Ok(())
+}
+
+fn top_logprobs(body: &mut Fields) -> Result<Option<usize>> {
+    let top = body.optional("top_logprobs")?.unwrap_or(0);
+    if top > MAX_TOP_LOGPROBS {
+        let message = format!("'top_logprobs' must be between 0 and {MAX_TOP_LOGPROBS}, not {top}.");
+        return Err(ApiError::invalid("top_logprobs", message));
+    }
+    // The other values belong to hosted tools, or name what is always included.
+    let included: Vec<String> = body.optional("include")?.unwrap_or_default();
+    Ok((top > 0 || included.iter().any(|name| name == "message.output_text.logprobs")).then_some(top))
 }
 
 fn response_format(text_format: Value) -> Result<Value> {
@@ -202,55 +230,6 @@ fn response_format(text_format: Value) -> Result<Value> {
         "json_schema" => Ok(json!({"type": "json_schema", "json_schema": fields.into_rest()})),
         other => Err(ApiError::unsupported("text.format.type", &format!("the format {}", quoted(other)))),
     }
-}
-
-fn function(mut tool: Fields) -> Result<Value> {
-    let kind: String = tool.required("type")?;
-    if kind != "function" {
-        let what = format!("tools of type {}, only functions", quoted(&kind));
-        return Err(ApiError::unsupported(&tool.param("type"), &what));
-    }
-    let no_parameters = || object(json!({"type": "object", "properties": {}}));
-    let mut function = json!({
-        "name": tool.required::<String>("name")?,
-        "description": tool.optional::<String>("description")?.unwrap_or_default(),
-        "parameters": tool.optional("parameters")?.unwrap_or_else(no_parameters),
-    });
-    // vLLM enforces the schema only for strict tools.
-    if let Some(is_strict) = tool.optional::<bool>("strict")? {
-        function["strict"] = is_strict.into();
-    }
-    Ok(json!({"type": "function", "function": function}))
-}
-
-/// Returns the `tool_choice` for the engine, and what that cannot express.
-fn choose_tools(
-    choice: &Value,
-    functions: &[Value],
-    engine_takes_named_tool: bool,
-) -> Result<(Value, Option<Restriction>)> {
-    let (allowed, mode) = match (choice.as_str(), choice["type"].as_str(), choice["tools"].as_array()) {
-        (Some("auto" | "none"), ..) => return Ok((choice.clone(), None)),
-        (Some("required"), ..) if !functions.is_empty() => return Ok((choice.clone(), None)),
-        (Some("required"), ..) => return Err(ApiError::invalid("tool_choice", "'tool_choice' needs 'tools'.")),
-        (_, Some("function"), _) => (std::slice::from_ref(choice), "required"),
-        (_, Some("allowed_tools"), Some(tools)) => (&tools[..], choice["mode"].as_str().unwrap_or("auto")),
-        _ => return Err(ApiError::unsupported("tool_choice", &format!("the choice {}", quoted(&choice.to_string())))),
-    };
-    let names = |tool: &Value, function: &Value| tool["name"] == function["function"]["name"];
-    if let Some(unknown) = allowed.iter().find(|tool| !functions.iter().any(|function| names(tool, function))) {
-        let name = quoted(unknown["name"].as_str().unwrap_or_default());
-        return Err(ApiError::invalid("tool_choice", format!("'tool_choice' names {name}, which is not in 'tools'.")));
-    }
-    let kept: Vec<_> =
-        functions.iter().filter(|function| allowed.iter().any(|tool| names(tool, function))).cloned().collect();
-    Ok(match allowed {
-        [] => ("none".into(), None),
-        [only] if mode == "required" && engine_takes_named_tool => {
-            (json!({"type": "function", "function": {"name": only["name"]}}), None)
-        }
-        _ => (mode.into(), (kept.len() < functions.len()).then(|| Restriction::new(kept))),
-    })
 }
 
 /// Returns the fields of an object literal.

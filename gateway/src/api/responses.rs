@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName};
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName};
 use axum::response::{IntoResponse as _, Response};
 use serde_json::json;
 
@@ -13,8 +13,9 @@ use super::{Caller, Gateway, paging, streams};
 use crate::error::{ApiError, Result, json_response};
 use crate::store::Continues;
 
-pub async fn create(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> Result<Response> {
-    let request = ResponseRequest::parse(caller.take_body(), &gateway)?;
+pub async fn create(State(gateway): State<Arc<Gateway>>, headers: HeaderMap, mut caller: Caller) -> Result<Response> {
+    let mut request = ResponseRequest::parse(caller.take_body(), &gateway)?;
+    request.is_open_responses = headers.contains_key("openresponses-version");
     let is_streamed = request.is_streamed;
     let (draft, mut output) = Draft::begin(&gateway, caller, request).await?;
     if !is_streamed {

@@ -1,7 +1,7 @@
 //! What the next turn must know of a history without reading all of it. These are stored formats: only add fields.
 
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::keys::Keyring;
 use crate::ids::Key;
@@ -49,12 +49,16 @@ impl Bookmark {
 }
 
 impl Digests {
-    /// Leaves out what clients change when they send an item back: ids, the types of text parts, and the spacing of arguments.
+    /// Leaves out what clients change when they send an item back: ids, summaries, log probabilities, the types of text parts, and the
+    /// spacing of arguments.
     pub fn add(&mut self, keys: &Keyring, item: &ItemBody) {
         let json = || serde_json::to_vec(item).unwrap_or_default();
         let next = |kind: &[u8], fields: &[&[u8]]| keys.digest(&[&[kind, &self.messages.0], fields].concat());
         match item {
-            ItemBody::Reasoning { .. } => self.reasoning = next(b"reasoning", &[&self.reasoning.0, &json()]),
+            ItemBody::Reasoning { content, .. } => {
+                let json = json!({"type": "reasoning", "summary": [], "content": content}).to_string();
+                self.reasoning = next(b"reasoning", &[&self.reasoning.0, json.as_bytes()]);
+            }
             // A client may drop all that precedes it.
             ItemBody::Compaction { .. } => {
                 *self = Self { messages: keys.digest(&[b"compaction", &json()]), ..Self::default() }
@@ -63,10 +67,12 @@ impl Digests {
                 let texts: Vec<_> = content.iter().filter_map(Content::text).map(str::as_bytes).collect();
                 self.messages = next(&serde_json::to_vec(role).unwrap_or_default(), &texts);
             }
-            ItemBody::FunctionCall { call_id, name, arguments } => {
+            ItemBody::FunctionCall { call_id, name, namespace, arguments } => {
                 let compact = serde_json::from_str::<Value>(arguments)
                     .map_or_else(|_| arguments.clone(), |json| json.to_string());
-                self.messages = next(b"call", &[call_id, name, &compact].map(String::as_bytes));
+                let fields: Vec<_> =
+                    [call_id, name, &compact].into_iter().chain(namespace).map(String::as_bytes).collect();
+                self.messages = next(b"call", &fields);
             }
             _ => self.messages = next(b"item", &[&json()]),
         }

@@ -164,7 +164,7 @@ fn decode(tx: &Tx<'_>, row: &Row<'_>) -> Result<ItemRow> {
     let json = tx.keys.unseal(&row.get::<Option<Vec<u8>>>(2)?.unwrap_or_default())?;
     let body: ItemBody = from_json(&json)?;
     let id = [body.id_prefix(), "_", &hex::encode(row.get::<Vec<u8>>(0)?)].concat();
-    let status = if row.get(1)? { ItemStatus::Completed } else { ItemStatus::Incomplete };
+    let status = body.status(row.get(1)?);
     Ok(ItemRow { item: Item { id, status, body }, ordinal: row.get(3)?, thread: row.get(4)?, bytes: json.len() })
 }
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use axum::http::StatusCode;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use crate::error::{ApiError, Result};
 use crate::ids::{Key, LogId};
@@ -185,6 +185,6 @@ pub fn unknown_source(continues: &Continues, error: ApiError) -> ApiError {
 }
 
 pub fn whole_response(fields: &Map<String, Value>, settings: &Map<String, Value>, output: Vec<&Item>) -> Value {
-    let output = ("output".to_owned(), json!(output));
+    let output = ("output".to_owned(), output.into_iter().map(Item::to_output).collect());
     fields.clone().into_iter().chain(settings.clone()).chain([output]).collect()
 }

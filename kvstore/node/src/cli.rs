@@ -15,6 +15,7 @@ use kvkeep_core::MemberId;
 use kvkeep_input::{pem, printable, printable_lines};
 use kvkeep_store::recovery::arena_prefix;
 use kvkeep_tiers::dram::Abandoned;
+use kvkeep_tls::ServerCertificate;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio_util::sync::CancellationToken;
@@ -24,7 +25,6 @@ use crate::clients::auth::Authenticator;
 use crate::clients::connection::Instances;
 use crate::clients::idle;
 use crate::clients::reload;
-use crate::clients::tls::ServerCertificate;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::config::cluster_secret::ClusterSecret;
@@ -171,7 +171,7 @@ fn look(flags: Flags, what: ConfigCommand) -> anyhow::Result<()> {
                 shortages.join("; ")
             );
             Authenticator::open(config.auth.tokens_file.as_deref())?;
-            ServerCertificate::open(&config.listen)?;
+            certificate_of(&config)?;
             kvkeep_crypto::MasterKeys::open(&config.encryption)?;
             config.cluster.secret_file.as_deref().map(ClusterSecret::read).transpose()?;
             PlanCheck::open(&config.plan)?;
@@ -266,7 +266,7 @@ async fn serve(config: Config, folder_lock: &mut Option<Arc<File>>) -> anyhow::R
     shortages(&config)?.iter().for_each(|shortage| tracing::warn!("{shortage}"));
     let instances = Instances::new(config.listen.max_connections, config.instance_grace());
     let cluster = Cluster::new(&config, stop.clone())?;
-    let certificate = ServerCertificate::open(&config.listen)?;
+    let certificate = certificate_of(&config)?;
     let starting =
         server::bind(&config, certificate.as_ref(), Arc::clone(&instances), cluster.clone(), stop.clone()).await?;
     if let Some((listener, recorded, is_loopback)) = metrics {
@@ -365,6 +365,11 @@ async fn stop_when_idle(instances: Arc<Instances>, after: Duration, stop: Cancel
     let idle = idle::idle(&instances, after).await;
     tracing::info!(idle_ms = idle.as_millis(), "stopping: no client is connected (listen.exit_when_idle_ms)");
     stop.cancel();
+}
+
+fn certificate_of(config: &Config) -> kvkeep_core::Result<Option<Arc<ServerCertificate>>> {
+    let files = [config.listen.tls_cert.as_deref(), config.listen.tls_key.as_deref()];
+    ServerCertificate::open(files, ["listen.tls_cert", "listen.tls_key"])
 }
 
 #[cfg(test)]

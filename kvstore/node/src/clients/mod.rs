@@ -2,7 +2,7 @@
 //!
 //! `connection` has the connections and engine instances, `auth` their identities, and `regions` their memory. `read_budget` and
 //! `unsent_replies` limit the memory for clients that do not read, and `admission` refuses work while the node is overloaded. `audit`
-//! logs what operators do, `reload` reads changed tokens and certificates (`tls`) again, and `idle` notices when all clients have left.
+//! logs what operators do, `reload` reads changed tokens and certificates again, and `idle` notices when all clients have left.
 
 pub(crate) mod admission;
 pub(crate) mod audit;
@@ -13,7 +13,6 @@ pub(crate) mod old_clients;
 pub(crate) mod read_budget;
 pub(crate) mod regions;
 pub(crate) mod reload;
-pub(crate) mod tls;
 pub(crate) mod unsent_replies;
 
 use std::collections::BTreeMap;
@@ -21,6 +20,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kvkeep_core::{Error, ErrorKind, InstanceId, TenantId};
+use kvkeep_tls::ServerCertificate;
 use parking_lot::Mutex;
 
 use crate::config::Config;
@@ -30,7 +30,6 @@ use connection::Instances;
 use read_budget::ReadBudgets;
 use regions::Regions;
 use reload::ReloadFailures;
-use tls::ServerCertificate;
 use unsent_replies::UnsentReplies;
 
 /// Clients that connect before the node is open are asked to retry after this time.

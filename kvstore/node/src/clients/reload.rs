@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use kvkeep_core::Result;
 use kvkeep_input::text::{self, MAX_SMALL_FILE};
+use kvkeep_tls::ServerCertificate;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::clients::audit;
 use crate::clients::auth::Authenticator;
-use crate::clients::tls::ServerCertificate;
 
 /// Time between two looks at the files. A change is used at the second look that finds it, so that no half-written file is
 /// used.

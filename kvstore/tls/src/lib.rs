@@ -1,8 +1,8 @@
-//! The TLS certificate of this node. All listeners share it, and it can change while they serve: new connections get the new
+//! The TLS certificate of a node or gateway. All listeners share it, and it can change while they serve: new connections get the new
 //! certificate, and open ones continue.
 
 use std::fmt::Display;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -19,8 +19,6 @@ use tokio_rustls::rustls::server::{ClientHello, ResolvesServerCert};
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{CertificateError, Error as TlsError, RootCertStore, ServerConfig};
 
-use crate::config::Listen;
-
 /// The protocol of gRPC in a TLS handshake. Clients of gRPC need it.
 const HTTP2: &[u8] = b"h2";
 /// A certificate that expires within this time causes a warning.
@@ -33,8 +31,10 @@ const DAMAGED: &str = "its Base64 is damaged: copy the file again";
 /// The certificate and its private key.
 #[derive(Debug)]
 pub struct ServerCertificate {
-    /// The files `listen.tls_cert` and `listen.tls_key`.
-    pub(crate) paths: [PathBuf; 2],
+    /// The files of the certificate and of the key.
+    pub paths: [PathBuf; 2],
+    /// The names of their settings, for errors.
+    settings: [&'static str; 2],
     current: RwLock<Arc<CertifiedKey>>,
 }
 
@@ -43,11 +43,11 @@ impl ServerCertificate {
     ///
     /// # Errors
     /// `Config` if a file cannot be used.
-    pub fn open(listen: &Listen) -> Result<Option<Arc<Self>>> {
-        let (Some(cert), Some(key)) = (&listen.tls_cert, &listen.tls_key) else { return Ok(None) };
-        let paths = [cert.clone(), key.clone()];
-        let current = RwLock::new(Arc::new(read(&paths)?));
-        Ok(Some(Arc::new(Self { paths, current })))
+    pub fn open(files: [Option<&Path>; 2], settings: [&'static str; 2]) -> Result<Option<Arc<Self>>> {
+        let [Some(cert), Some(key)] = files else { return Ok(None) };
+        let paths = [cert.to_owned(), key.to_owned()];
+        let current = RwLock::new(Arc::new(read(&paths, settings)?));
+        Ok(Some(Arc::new(Self { paths, settings, current })))
     }
 
     /// Reads the files again. Returns whether the certificate has changed. After an error, the old one stays.
@@ -55,7 +55,7 @@ impl ServerCertificate {
     /// # Errors
     /// As [`Self::open`], and if a new certificate is not valid now.
     pub fn reload(&self) -> Result<bool> {
-        let new = read(&self.paths)?;
+        let new = read(&self.paths, self.settings)?;
         let has_changed = self.current.read().cert != new.cert;
         let refusal = match problem(&new, UnixTime::now()) {
             Some(CertificateError::ExpiredContext { .. }) => {
@@ -93,9 +93,9 @@ impl ServerCertificate {
             Ok(left) => format!("expires in {} days", left.as_secs() / 86_400),
             Err(_) => "has expired".to_owned(),
         };
-        let path = self.paths[0].display();
+        let (setting, path) = (self.settings[0], self.paths[0].display());
         Some(format!(
-            "listen.tls_cert: the certificate {path} {when}; replace it (docs/security.md#certificates), the server needs no restart"
+            "{setting}: the certificate {path} {when}; replace it (docs/security.md#certificates), the server needs no restart"
         ))
     }
 
@@ -141,14 +141,15 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(ring::default_provider())
 }
 
-fn read([cert, key]: &[PathBuf; 2]) -> Result<CertifiedKey> {
+fn read([cert, key]: &[PathBuf; 2], settings: [&'static str; 2]) -> Result<CertifiedKey> {
     let bad = |message, path: &PathBuf| Error::new(ErrorKind::Config, message).with("path", path.display());
-    let unreadable =
-        |cause: &dyn Display| bad("cannot read the TLS certificate (listen.tls_cert)", cert).with("cause", cause);
+    let unreadable = |cause: &dyn Display| {
+        bad("cannot read the TLS certificate", cert).with("setting", settings[0]).with("cause", cause)
+    };
     let chain = pem::read_certificates(cert).map_err(|e| unreadable(&e))?;
     let chain =
         CertificateDer::pem_slice_iter(chain.as_bytes()).collect::<Result<_, _>>().map_err(|_| unreadable(&DAMAGED))?;
-    let private = secrets::read(key, "listen.tls_key", |bytes| {
+    let private = secrets::read(key, settings[1], |bytes| {
         let unreadable =
             |cause: &dyn Display| Error::new(ErrorKind::Config, "cannot read the TLS key").with("cause", cause);
         let keys = pem::private_keys(bytes).map_err(|e| unreadable(&e))?;

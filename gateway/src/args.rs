@@ -10,11 +10,12 @@ use kvkeep_help::{HelpCommand, WIDTH, examples};
 use kvkeep_input::units;
 
 use crate::llama::LlamaArgs;
+use crate::origins::Origins;
 
 /// Serve OpenAI's Responses and Conversations in front of an inference engine, with their KV cache in KVKeep
 ///
 /// KVKEEP_ENGINE_KEY is the engine's API key, if it needs one. KVKEEP_TOKEN and KVKEEP_CA are the gateway's own credentials for KVKeep,
-/// which should be those of the engine.
+/// which should be those of the engine. KVKEEP_API_KEY lists the keys of clients, separated by commas, if they are not tenants.
 #[derive(Parser)]
 #[command(name = "kvkeep-gateway", version, max_term_width = WIDTH, args_conflicts_with_subcommands = true)]
 #[command(after_help = examples(&[
@@ -29,12 +30,21 @@ pub struct Args {
     /// Address of KVKeep. With local:DIR, the gateway starts a server for that folder
     #[arg(long, env = "KVKEEP_ENDPOINT", hide_env_values = true, default_value = DEFAULT_ENDPOINT)]
     pub endpoint: String,
-    /// Address for clients. One beyond loopback needs --tokens-file
+    /// Address for clients. One beyond loopback needs --tokens-file or KVKEEP_API_KEY
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:8100")]
     pub listen: String,
     /// The tokens file of KVKeep. A client's API key must be one of its tokens, and selects the tenant
     #[arg(long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     pub tokens_file: Option<PathBuf>,
+    /// Serve HTTPS with this certificate chain (PEM). A renewed one needs no restart
+    #[arg(long, value_name = "FILE", requires = "tls_key", value_hint = ValueHint::FilePath)]
+    pub tls_cert: Option<PathBuf>,
+    /// The private key of the certificate (PEM, mode 0600)
+    #[arg(long, value_name = "FILE", requires = "tls_cert", value_hint = ValueHint::FilePath)]
+    pub tls_key: Option<PathBuf>,
+    /// Address for /metrics, /health and /ready, over plain HTTP and without a key
+    #[arg(long, value_name = "HOST:PORT")]
+    pub metrics_listen: Option<String>,
     /// Delete responses outside a conversation this long after they were last continued; 0: never
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = duration)]
     pub response_ttl: Duration,
@@ -44,6 +54,8 @@ pub struct Args {
     /// Names the KVKeep at --endpoint. Gateways that share a database but not their KVKeep need different names
     #[arg(long, value_name = "NAME", default_value = "default", requires = "database")]
     pub cluster: String,
+    #[command(flatten)]
+    pub origins: Origins,
     #[command(flatten)]
     pub database: DatabaseArgs,
     #[command(flatten)]
@@ -148,7 +160,7 @@ pub struct Limits {
     /// Size from which a stored conversation accepts no further items. With --database: the most that a turn reads
     #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = size)]
     pub max_history_bytes: u64,
-    /// Bodies and histories of all running requests together. With tokens, one tenant gets 3/4
+    /// Memory of all running requests together. With tokens, one tenant gets 3/4
     #[arg(long, value_name = "SIZE", default_value = "2GiB", value_parser = size)]
     pub max_buffered_bytes: u64,
     /// Connections of clients. A further one replaces the oldest that has no request, or is refused

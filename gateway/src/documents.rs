@@ -14,7 +14,7 @@ use tokio::process::Command;
 use tokio::sync::Semaphore;
 
 use crate::error::{ApiError, Result, quoted};
-use crate::memory::Reservation;
+use crate::memory::{COPIES, Reservation};
 
 /// The argument with which the gateway starts itself as that process.
 pub const READ_PDF: &str = "--internal-read-pdf";
@@ -59,7 +59,7 @@ impl Documents {
         let text = text.map_err(|why| {
             ApiError::new(StatusCode::BAD_REQUEST, "invalid_file", format!("The file {} {why}.", quoted(name)))
         })?;
-        memory.grow(text.len() as u64).map(|()| text)
+        memory.grow(COPIES * text.len() as u64).map(|()| text)
     }
 
     async fn run_reader(&self, pdf: &[u8]) -> std::io::Result<Result<String, String>> {

@@ -5,15 +5,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use axum::http::header::{AUTHORIZATION, CONNECTION, CONTENT_TYPE, SERVER, VIA};
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::header::{ACCEPT_ENCODING, AUTHORIZATION, CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, SERVER, VIA};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use bytes::Bytes;
 use reqwest::{RequestBuilder, Response, Url};
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::args::Args;
-use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
+use crate::error::{ApiError, CONTEXT_EXCEEDED, Result, without_addresses};
+use crate::headers::API_KEY;
+use crate::report::Report;
 
 /// The header `Via` of all requests, by which the gateway notices that it is its own engine.
 pub const VIA_GATEWAY: HeaderValue = HeaderValue::from_static("1.1 kvkeep-gateway");
@@ -32,6 +34,7 @@ pub struct Engine {
     http: reqwest::Client,
     /// Without `/v1`, and without a slash at the end.
     address: String,
+    has_key: bool,
     max_reply_bytes: usize,
     is_llama_server: Arc<AtomicBool>,
     has_slot_dir: bool,
@@ -54,6 +57,7 @@ impl Engine {
             value.set_sensitive(true);
             headers.insert(AUTHORIZATION, value);
         }
+        let has_key = headers.contains_key(AUTHORIZATION);
         let builder = reqwest::Client::builder()
             .default_headers(headers)
             .no_proxy()
@@ -66,6 +70,7 @@ impl Engine {
         Ok(Self {
             http: builder.build()?,
             address: url.as_str().trim_end_matches('/').trim_end_matches("/v1").to_owned(),
+            has_key,
             max_reply_bytes: usize::try_from(args.limits.max_body_bytes)?,
             is_llama_server: Arc::default(),
             has_slot_dir: args.llama.slot_dir.is_some(),
@@ -83,7 +88,14 @@ impl Engine {
 
     /// Returns the reply with any status, except that a refusal of the gateway's key is an error.
     pub async fn get(&self, path: &str) -> Result<Response> {
-        self.send(self.http.get(format!("{}{path}", self.address))).await
+        self.send(self.request(Method::GET, path, HeaderMap::new())).await
+    }
+
+    /// As [`Self::get`], with the headers of a client's request.
+    pub async fn get_for(&self, report: &Report, path: &str) -> Result<Response> {
+        let mut headers = report.headers.clone();
+        headers.remove(ACCEPT_ENCODING);
+        self.send(self.request(Method::GET, path, headers)).await
     }
 
     /// As [`Self::get`].
@@ -91,11 +103,34 @@ impl Engine {
         self.post_with(path, body, HeaderMap::new()).await
     }
 
-    /// As [`Self::get`].
-    pub async fn post_with(&self, path: &str, body: &impl Serialize, headers: HeaderMap) -> Result<Response> {
-        let body = serde_json::to_vec(body).map_err(|error| ApiError::engine(error.to_string()))?;
-        let request = self.http.post(format!("{}{path}", self.address)).headers(headers);
-        self.send(request.header(CONTENT_TYPE, "application/json").body(body)).await
+    /// As [`Self::get`], with the headers of a client's request.
+    pub async fn post_for(&self, report: &Report, path: &str, body: impl Serialize) -> Result<Response> {
+        self.post_with(path, body, report.headers.clone()).await
+    }
+
+    /// As [`Self::get`]. A body that is passed by value is freed before the wait.
+    pub async fn post_with(&self, path: &str, body: impl Serialize, mut headers: HeaderMap) -> Result<Response> {
+        let json = serde_json::to_vec(&body).map_err(|error| ApiError::engine(error.to_string()))?;
+        drop(body);
+        headers.remove(ACCEPT_ENCODING);
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+        self.send(self.request(Method::POST, path, headers).body(json)).await
+    }
+
+    /// For a request that the gateway does not understand, and therefore never repeats.
+    pub async fn pass(&self, method: Method, target: &str, mut headers: HeaderMap, body: Bytes) -> Result<Response> {
+        if !method.is_safe() {
+            headers.insert(CONTENT_LENGTH, body.len().into());
+        }
+        self.request(method, target, headers).body(body).send().await.map_err(failure)
+    }
+
+    /// Neither route wakes a sleeping engine.
+    pub async fn is_ready(&self) -> bool {
+        match self.get("/health").await.map(|reply| reply.status()) {
+            Ok(StatusCode::NOT_FOUND) => self.get("/v1/models").await.is_ok_and(|reply| reply.status().is_success()),
+            status => status.is_ok_and(|status| status.is_success()),
+        }
     }
 
     /// Returns a successful reply, and turns any other into its error.
@@ -115,11 +150,19 @@ impl Engine {
         serde_json::from_slice(&bytes).map_err(|error| ApiError::engine(format!("The engine sent no JSON: {error}.")))
     }
 
-    async fn send(&self, mut request: RequestBuilder) -> Result<Response> {
+    fn request(&self, method: Method, target: &str, mut headers: HeaderMap) -> RequestBuilder {
+        if self.has_key {
+            headers.remove(AUTHORIZATION);
+            headers.remove(API_KEY);
+        }
         // llama-server has only a few threads, and an idle connection keeps one of them from the next request for seconds.
         if self.is_llama_server() {
-            request = request.header(CONNECTION, "close");
+            headers.entry(CONNECTION).or_insert(HeaderValue::from_static("close"));
         }
+        self.http.request(method, format!("{}{target}", self.address)).headers(headers)
+    }
+
+    async fn send(&self, request: RequestBuilder) -> Result<Response> {
         let again = request.try_clone();
         let reply = match (request.send().await, again) {
             // llama-server closes a connection after each stream without announcing it, so the next request can find it closed.
@@ -158,15 +201,15 @@ pub async fn next_chunk(reply: &mut Response) -> Result<Option<Bytes>> {
     reply.chunk().await.map_err(failure)
 }
 
-fn failure(error: reqwest::Error) -> ApiError {
+pub fn failure(error: reqwest::Error) -> ApiError {
     if error.is_timeout() && !error.is_connect() {
         let message = "The engine has sent nothing within the gateway's --engine-timeout.";
         return ApiError::new(StatusCode::GATEWAY_TIMEOUT, "engine_timeout", message);
     }
     let what = if error.is_connect() { "cannot be reached" } else { "has broken off its answer" };
     let cause = anyhow::Error::new(error.without_url()).root_cause().to_string();
-    let message = format!("The engine {what} ({cause}). Check that it runs at the gateway's --engine.");
-    ApiError::new(StatusCode::BAD_GATEWAY, "engine_unavailable", message)
+    let message = format!("The engine {what}. Check that it runs at the gateway's --engine.");
+    ApiError::new(StatusCode::BAD_GATEWAY, "engine_unavailable", message).because(cause)
 }
 
 pub fn too_large(limit: usize) -> ApiError {
@@ -177,6 +220,7 @@ pub fn too_large(limit: usize) -> ApiError {
 pub fn refusal(status: StatusCode, body: &Value) -> ApiError {
     let error = body.get("error").unwrap_or(body);
     let text = error["message"].as_str().or(error.as_str()).map_or_else(|| error.to_string(), str::to_owned);
+    let text = if status.is_server_error() { without_addresses(&text) } else { text };
     let message = format!("The engine reports: {}", text.chars().take(MAX_MESSAGE).collect::<String>());
     if TOO_LONG.iter().any(|words| text.to_lowercase().contains(words)) && status != StatusCode::INTERNAL_SERVER_ERROR {
         return ApiError::new(StatusCode::BAD_REQUEST, CONTEXT_EXCEEDED, message).at("input");

@@ -1,4 +1,6 @@
-//! Errors in the form of OpenAI's API.
+//! Errors in the form of OpenAI's API, or of Anthropic's.
+
+use std::net::{IpAddr, SocketAddr};
 
 use axum::http::header::{CONTENT_TYPE, RETRY_AFTER};
 use axum::http::{HeaderValue, StatusCode};
@@ -21,11 +23,13 @@ pub struct ApiError {
     pub message: String,
     /// The field of the request that is wrong.
     pub param: Option<String>,
+    /// Only for the log and the terminal, since it can name hosts, buckets and files.
+    pub cause: Option<String>,
 }
 
 impl ApiError {
     pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Self {
-        Self { status, code, message: message.into(), param: None }
+        Self { status, code, message: message.into(), param: None, cause: None }
     }
 
     pub fn invalid(param: &str, message: impl Into<String>) -> Self {
@@ -59,6 +63,29 @@ impl ApiError {
         Self { param: Some(param.to_owned()), ..self }
     }
 
+    #[must_use]
+    pub fn because(self, cause: impl std::fmt::Display) -> Self {
+        Self { cause: Some(cause.to_string()), ..self }
+    }
+
+    /// Returns the whole body or event.
+    pub fn to_anthropic(&self) -> Value {
+        let kind = match self.status {
+            StatusCode::UNAUTHORIZED => "authentication_error",
+            StatusCode::FORBIDDEN => "permission_error",
+            StatusCode::NOT_FOUND => "not_found_error",
+            StatusCode::PAYLOAD_TOO_LARGE => "request_too_large",
+            StatusCode::TOO_MANY_REQUESTS => "rate_limit_error",
+            StatusCode::SERVICE_UNAVAILABLE => "overloaded_error",
+            StatusCode::GATEWAY_TIMEOUT => "timeout_error",
+            status if status.is_server_error() => "api_error",
+            _ => "invalid_request_error",
+        };
+        // This API has no codes, so agents look for these words before they compact their history.
+        let opening = if self.code == CONTEXT_EXCEEDED { "prompt is too long: " } else { "" };
+        json!({"type": "error", "error": {"type": kind, "message": format!("{opening}{}", self.message)}})
+    }
+
     pub fn to_json(&self) -> Value {
         let kind = match self.status {
             StatusCode::TOO_MANY_REQUESTS => "rate_limit_error",
@@ -71,7 +98,8 @@ impl ApiError {
 
 impl std::fmt::Display for ApiError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.message)
+        f.write_str(&self.message)?;
+        self.cause.iter().try_for_each(|cause| write!(f, " Cause: {cause}"))
     }
 }
 
@@ -88,10 +116,12 @@ impl From<kvkeep_client::Error> for ApiError {
             ) => (StatusCode::INTERNAL_SERVER_ERROR, "store_error", "refuses the request"),
             _ => (StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", "is unavailable"),
         };
+        // The server's refusals are fixed sentences, whose values are in their context.
+        let why = if let Refused(_) = error.kind() { error.message() } else { error.kind().word() };
         let message = format!(
-            "KVKeep, which stores the conversations, {what}: {error}. Chat Completions, and Responses with store=false, work without it."
+            "KVKeep, which stores the conversations, {what}: {why}. Chat Completions, and Responses with store=false, work without it."
         );
-        Self::new(status, code, message)
+        Self::new(status, code, without_addresses(&message)).because(error)
     }
 }
 
@@ -116,4 +146,29 @@ pub fn quoted(text: &str) -> String {
         Some((end, _)) => format!("'{}...'", &text[..end]),
         None => format!("'{text}'"),
     }
+}
+
+/// Replaces URLs, IP addresses and hosts with a port in the error of another program. JSON stays valid.
+pub fn without_addresses(text: &str) -> String {
+    let is_address = |word: &str| {
+        let host = word.split('/').next().unwrap_or_default();
+        let has_port = |(name, port): (&str, &str)| name.contains(char::is_alphabetic) && port.parse::<u16>().is_ok();
+        word.contains("://")
+            || host.parse::<SocketAddr>().is_ok()
+            || host.parse::<IpAddr>().is_ok()
+            || host.rsplit_once(':').is_some_and(has_port)
+    };
+    let is_separator = |character: char| !character.is_ascii_alphanumeric() && !".:/-_@[]".contains(character);
+    let (mut cleaned, mut is_escaped) = (String::new(), false);
+    for piece in text.split_inclusive(is_separator) {
+        let escape_bytes = if piece.starts_with('u') { 5 } else { 1 };
+        let word = if is_escaped { piece.get(escape_bytes..).unwrap_or_default() } else { piece };
+        is_escaped = word.ends_with('\\');
+        let word = word.trim_end_matches(is_separator).trim_end_matches(['.', ':']);
+        match [word, word.trim_matches(['[', ']'])].into_iter().find(|word| is_address(word)) {
+            Some(address) => cleaned.push_str(&piece.replacen(address, "(address)", 1)),
+            None => cleaned.push_str(piece),
+        }
+    }
+    cleaned
 }

@@ -86,6 +86,8 @@ struct Token {
 pub struct Tenants {
     own: Arc<Tenant>,
     tokens: Option<RwLock<BTreeMap<TokenHash, Arc<Token>>>>,
+    /// The keys of a gateway without tenants.
+    keys: Vec<TokenHash>,
     bytes_of_tenant: u64,
 }
 
@@ -95,9 +97,14 @@ impl Tenants {
         let tenants = Arc::new(Self {
             own: Arc::new(Tenant::own(&args.endpoint, bytes)?),
             tokens: args.tokens_file.as_ref().map(|_| RwLock::default()),
+            keys: api_keys()?,
             bytes_of_tenant: bytes / 4 * 3,
         });
         if let Some(path) = &args.tokens_file {
+            ensure!(
+                tenants.keys.is_empty(),
+                "KVKEEP_API_KEY is for a gateway without tenants: unset it, or drop --tokens-file"
+            );
             let count = tenants.read(path)?;
             ensure!(count > 0, "{} has no token: add one with `kvkeepctl token create`", path.display());
             tokio::spawn(Self::follow_file(Arc::downgrade(&tenants), path.clone()));
@@ -128,15 +135,24 @@ impl Tenants {
         self.tokens.is_some()
     }
 
+    pub fn check_keys(&self) -> bool {
+        self.need_tokens() || !self.keys.is_empty()
+    }
+
     /// Returns the tenant and the role of an API key.
     pub fn identify(&self, key: Option<&str>) -> Result<(Arc<Tenant>, Role)> {
-        let Some(tokens) = &self.tokens else { return Ok((Arc::clone(&self.own), Role::Admin)) };
-        // The time of the search depends on the hash, from which no token follows.
-        let found = key.and_then(|key| tokens.read().get(&TokenHash::of(key.as_bytes())).cloned());
-        let Some(token) = found else {
-            let message = "The API key is missing or wrong. Use a token from `kvkeepctl token create`.";
-            return Err(ApiError::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message));
+        let wrong = |advice| {
+            let message = format!("The API key is missing or wrong. Use {advice}.");
+            ApiError::new(StatusCode::UNAUTHORIZED, "invalid_api_key", message)
         };
+        // The time of the search depends on the hash, from which no token follows.
+        let hash = key.map(|key| TokenHash::of(key.as_bytes()));
+        let Some(tokens) = &self.tokens else {
+            let is_known = self.keys.is_empty() || hash.is_some_and(|hash| self.keys.contains(&hash));
+            return if is_known { Ok((Arc::clone(&self.own), Role::Admin)) } else { Err(wrong("the gateway's key")) };
+        };
+        let token = hash.and_then(|hash| tokens.read().get(&hash).cloned());
+        let token = token.ok_or_else(|| wrong("a token from `kvkeepctl token create`"))?;
         if let Some(tenant) = token.connected.get() {
             return Ok((Arc::clone(tenant), token.role));
         }
@@ -181,4 +197,10 @@ impl Tenants {
             reported = error;
         }
     }
+}
+
+fn api_keys() -> anyhow::Result<Vec<TokenHash>> {
+    let keys = std::env::var_os("KVKEEP_API_KEY").unwrap_or_default().to_string_lossy().into_owned();
+    ensure!(keys.is_ascii(), "KVKEEP_API_KEY has a character that a header cannot contain");
+    Ok(keys.split(',').map(str::trim).filter(|key| !key.is_empty()).map(|key| TokenHash::of(key.as_bytes())).collect())
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use kvkeep_core::types::RequestKind;
 
+use crate::report::Report;
 use crate::tenants::Tenant;
 
 /// The session under which a request's KV cache is kept.
@@ -35,6 +36,7 @@ impl CacheSession {
 #[derive(Clone)]
 pub struct Turn {
     pub tenant: Arc<Tenant>,
+    pub report: Arc<Report>,
     pub session: Option<CacheSession>,
     pub kind: RequestKind,
 }

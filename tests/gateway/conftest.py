@@ -4,6 +4,7 @@ import pytest
 from databases import Postgres, Sqlite
 from llama_stack import PATIENT, Stack
 from programs import Gateway, LlamaServer, Server
+from raw_http import RecordingEngine
 from scripted_engine import ScriptedEngine
 
 # Benchmarks keep the defaults.
@@ -71,3 +72,16 @@ def api(database_gateway, engine):
     """The client of a gateway with a database."""
     with database_gateway.client() as client:
         yield client
+
+
+@pytest.fixture
+def recorder():
+    with RecordingEngine() as engine:
+        yield engine
+
+
+@pytest.fixture
+def proxy(recorder, server):
+    """A gateway in front of the `recorder`."""
+    with Gateway(recorder.url, server.endpoint) as gateway:
+        yield gateway

@@ -13,6 +13,7 @@ use super::request::{ResponseRequest, object};
 use super::streams::BodyWriter;
 use super::{Caller, Gateway, compaction, fields, input, prefill, unix_seconds};
 use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
+use crate::memory::working_bytes;
 use crate::store::{Continues, Finished, Lineage, Opening, whole_response};
 use crate::truncation;
 use crate::turn::CacheSession;
@@ -34,6 +35,8 @@ impl Draft {
     pub async fn begin(gateway: &Arc<Gateway>, caller: Caller, request: ResponseRequest) -> Result<(Self, Output)> {
         let ResponseRequest { continues, settings, mut cache, is_stored, may_truncate, compact_threshold, .. } =
             request;
+        // Tools and instructions are repeated in the response, and in three of its events.
+        caller.access.memory.grow(working_bytes(&serde_json::to_vec(&settings).unwrap_or_default()))?;
         let input = input::resolve(gateway, &caller, request.input, &mut cache.users).await?;
         let model = match request.model {
             Some(model) => model,
@@ -85,6 +88,7 @@ impl Draft {
         }));
         let events = Events::new(request.is_streamed, request.is_open_responses);
         let mut output = Output::new(lineage.id, events, gateway.limits.max_body_bytes);
+        output.memory = Some(Arc::clone(&asker.access.memory));
         output.presentation = Presentation {
             tools: Arc::clone(&asker.tools),
             wants_summary: request.wants_summary,
@@ -154,6 +158,7 @@ impl Draft {
 
     pub async fn stream(self, mut output: Output, client: &BodyWriter) {
         let mut begun = whole_response(&self.fields, &self.settings, Vec::new());
+        let report = Arc::clone(&self.asker.turn.report);
         match self.complete(&mut output, Some(client)).await {
             Ok(response) => {
                 let kind = format!("response.{}", response["status"].as_str().unwrap_or_default());
@@ -161,6 +166,7 @@ impl Draft {
             }
             Err(error) => {
                 tracing::warn!(code = error.code, "a streamed response has failed: {error}");
+                report.fail(&error);
                 let ApiError { code, message, param, .. } = &error;
                 output.events.push(
                     "error",

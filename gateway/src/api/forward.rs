@@ -1,70 +1,123 @@
-//! The stateless routes, whose replies pass through, at most with corrected counts. They work while KVKeep is down.
+//! The engine's own routes, which store no messages and work while KVKeep is down.
 
 use std::sync::Arc;
 
-use axum::extract::State;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, RETRY_AFTER};
-use axum::http::{HeaderMap, HeaderName, Uri};
+use axum::body::Body;
+use axum::extract::{Request, State};
+use axum::http::header::{CONNECTION, UPGRADE};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use bytes::Bytes;
+use hyper_util::rt::TokioIo;
 use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value, json};
 
 use super::kv_sessions::CacheWish;
-use super::streams::{self, DONE, Lines};
-use super::{Caller, Gateway, SESSION};
-use crate::cache::RunningTurn;
-use crate::engine::next_chunk;
-use crate::error::{ApiError, Result, json_response};
-use crate::turn::{Ending, Turn};
+use super::relay::{relay, relay_turn};
+use super::{Caller, Gateway, messages};
+use crate::error::{ApiError, Result, json_response, quoted};
+use crate::headers;
+use crate::route::RouteKind;
 
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-const TRACE: HeaderName = HeaderName::from_static("traceparent");
-
-pub async fn generation(
-    State(gateway): State<Arc<Gateway>>,
-    uri: Uri,
-    headers: HeaderMap,
-    mut caller: Caller,
-) -> Result<Response> {
-    let mut body = std::mem::take(&mut caller.body);
-    caller.isolate(&mut body);
-    // A session's id is not the client's to choose if tenants share the engine, or if an erasure must find it.
-    let passes_session = caller.access.tenant.name.is_none() && gateway.database.is_none();
-    let passed = if passes_session { &[REQUEST_ID, TRACE, SESSION][..] } else { &[REQUEST_ID, TRACE] };
-    let headers = select(&headers, passed);
-    let wish = CacheWish::of(&body);
-    let session =
-        wish.session(&gateway, &caller, || beginning_of(&body)).await.filter(|_| !headers.contains_key(SESSION));
-    let turn = Turn { tenant: Arc::clone(&caller.access.tenant), session, kind: kind_of(&body) };
-    wish.retain(&gateway, &turn).await;
-    let mut running = gateway.cache.begin(&turn, uri.path(), &mut body).await;
-    let reply = gateway.engine.post_with(uri.path(), &body, headers).await?;
-    let watch = reply.status().is_success().then(|| EndWatch {
-        rewrites: running.corrects_counts(),
-        running: Some(running),
-        lines: Lines::new(gateway.limits.max_body_bytes),
-        ending: Ending::Answer,
-    });
-    Ok(relay(reply, caller, watch))
-}
-
-pub async fn embeddings(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> Result<Response> {
-    let mut body = std::mem::take(&mut caller.body);
-    caller.isolate(&mut body);
-    gateway.cache.make_way().await;
-    Ok(relay(gateway.engine.post("/v1/embeddings", &body).await?, caller, None))
-}
-
-pub async fn models(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
-    Ok(relay(gateway.engine.get("/v1/models").await?, caller, None))
+/// Handles every request for which the gateway has no route.
+pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller, request: Request) -> Result<Response> {
+    let (method, uri) = (request.method().clone(), request.uri().clone());
+    let refusal = |status, code, why: &str| {
+        let message = format!("The gateway does not support {method} {}{why}.", quoted(uri.path()));
+        Err(ApiError::new(status, code, message))
+    };
+    match caller.route.kind {
+        RouteKind::Generation => generation(&gateway, caller).await,
+        RouteKind::Messages => messages::create(&gateway, caller).await,
+        RouteKind::Pooling => {
+            let mut body = std::mem::take(&mut caller.body);
+            caller.isolate(&mut body);
+            gateway.cache.make_way().await;
+            let reply = gateway.engine.post_for(&caller.report, &caller.target(), body).await?;
+            relay(&gateway, &caller, reply).await
+        }
+        RouteKind::Tokenizer
+            if caller.route.name == "responses/input_tokens" && !gateway.cache.may_be_llama_server().await =>
+        {
+            refusal(StatusCode::NOT_FOUND, "unknown_url", " with this engine")
+        }
+        RouteKind::Tokenizer => tokenizer(&gateway, caller).await,
+        RouteKind::Description => {
+            relay(&gateway, &caller, gateway.engine.get_for(&caller.report, &caller.target()).await?).await
+        }
+        RouteKind::Own => refusal(StatusCode::NOT_FOUND, "unknown_url", ""),
+        _ if caller.has_tenants() => {
+            refusal(StatusCode::NOT_FOUND, "unknown_url", ": tenants get only routes that are known to keep them apart")
+        }
+        RouteKind::Ambiguous => refusal(StatusCode::BAD_REQUEST, "invalid_path", ": write it without dots and escapes"),
+        RouteKind::SlotAction if !gateway.cache.stores_slots() => unchanged(&gateway, caller, request).await,
+        RouteKind::SlotAction | RouteKind::Disturbing => {
+            refusal(StatusCode::FORBIDDEN, "permission_denied", ", which would disturb the cache")
+        }
+        RouteKind::Page | RouteKind::Control | RouteKind::Unknown => unchanged(&gateway, caller, request).await,
+    }
 }
 
 /// The id is looked up in the list, because as a part of a path it could name another route of the engine.
 pub async fn model(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
-    let models = gateway.engine.json(gateway.engine.get("/v1/models").await?).await?;
+    let models = gateway.engine.json(gateway.engine.get_for(&caller.report, "/v1/models").await?).await?;
     let found = models["data"].as_array().into_iter().flatten().find(|model| model["id"] == caller.id(0));
     found.map(json_response).ok_or_else(|| ApiError::not_found("Model", &caller.id(0)))
+}
+
+async fn generation(gateway: &Gateway, mut caller: Caller) -> Result<Response> {
+    let mut body = std::mem::take(&mut caller.body);
+    caller.isolate(&mut body);
+    let turn = CacheWish::of(&body).turn(gateway, &caller, kind_of(&body), || beginning_of(&body)).await;
+    // Only llama-server reports the counts of a stream unasked.
+    let asks_for_usage = gateway.has_metrics
+        && body.get("stream") == Some(&true.into())
+        && body.get("stream_options").is_none_or(Value::is_null)
+        && !gateway.cache.may_be_llama_server().await;
+    if asks_for_usage {
+        body.insert("stream_options".to_owned(), json!({"include_usage": true}));
+    }
+    relay_turn(gateway, &caller, &turn, body, asks_for_usage).await
+}
+
+async fn tokenizer(gateway: &Gateway, mut caller: Caller) -> Result<Response> {
+    let body = std::mem::take(&mut caller.body);
+    let is_set = |name: &&str| body.get(*name).is_some_and(|value| !value.is_null());
+    if let Some(name) = ["conversation", "previous_response_id"].into_iter().find(is_set) {
+        return Err(ApiError::unsupported(name, "counting the tokens of a stored history"));
+    }
+    let reply = gateway.engine.post_for(&caller.report, &caller.target(), body).await?;
+    relay(gateway, &caller, reply).await
+}
+
+async fn unchanged(gateway: &Gateway, mut caller: Caller, request: Request) -> Result<Response> {
+    let (method, is_unknown) = (request.method().clone(), caller.route.kind == RouteKind::Unknown);
+    if is_unknown && method == Method::POST {
+        gateway.cache.make_way().await;
+    }
+    // Another protocol, such as h2c, could carry requests that the gateway does not see.
+    let is_websocket =
+        is_unknown && request.headers().get(UPGRADE).is_some_and(|to| to.as_bytes().eq_ignore_ascii_case(b"websocket"));
+    let headers = caller.engine_headers(gateway);
+    let headers = if is_websocket { upgrading(headers) } else { headers };
+    let reply = gateway.engine.pass(method, &caller.target(), headers, std::mem::take(&mut caller.form)).await?;
+    if !is_websocket || reply.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return relay(gateway, &caller, reply).await;
+    }
+    let accepted = (reply.status(), upgrading(headers::for_client(reply.headers(), false)), Body::empty());
+    tokio::spawn(async move {
+        if let (Ok(client), Ok(mut engine)) = tokio::join!(hyper::upgrade::on(request), reply.upgrade()) {
+            let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut engine).await;
+        }
+        // Its memory limits the number of WebSockets.
+        drop(caller);
+    });
+    Ok(accepted.into_response())
+}
+
+fn upgrading(mut headers: HeaderMap) -> HeaderMap {
+    headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    headers
 }
 
 /// Returns what all turns of a chat have in common.
@@ -81,87 +134,5 @@ fn kind_of(body: &Map<String, Value>) -> RequestKind {
         Some(last) if last["role"] == "tool" => RequestKind::Tool,
         Some(_) if list("tools").is_empty() => RequestKind::Chat,
         Some(_) => RequestKind::User,
-    }
-}
-
-fn select(headers: &HeaderMap, names: &[HeaderName]) -> HeaderMap {
-    names.iter().filter_map(|name| Some((name.clone(), headers.get(name)?.clone()))).collect()
-}
-
-fn relay(mut reply: reqwest::Response, caller: Caller, mut watch: Option<EndWatch>) -> Response {
-    let (status, headers) =
-        (reply.status(), select(reply.headers(), &[CONTENT_TYPE, CACHE_CONTROL, RETRY_AFTER, REQUEST_ID]));
-    let body = streams::body(|client| async move {
-        let _memory = caller;
-        loop {
-            let next = match (next_chunk(&mut reply).await, &mut watch) {
-                (Ok(Some(chunk)), Some(watch)) => watch.read(chunk).map(Some),
-                (next, _) => next,
-            };
-            match next {
-                Ok(Some(chunk)) => client.write(chunk).await,
-                Ok(None) => return client.write(watch.map(EndWatch::finish).unwrap_or_default()).await,
-                Err(error) => {
-                    tracing::warn!(code = error.code, "a reply was cut off: {error}");
-                    return client.abort().await;
-                }
-            }
-        }
-    });
-    (status, headers, body).into_response()
-}
-
-/// Notices when and how a reply ends, whether it is a stream or one JSON object.
-struct EndWatch {
-    running: Option<RunningTurn>,
-    lines: Lines,
-    ending: Ending,
-    /// The client gets whole lines, with corrected counts.
-    rewrites: bool,
-}
-
-impl EndWatch {
-    /// Returns what the client gets for this chunk.
-    fn read(&mut self, chunk: Bytes) -> Result<Bytes> {
-        let lines = self.lines.push(&chunk);
-        let mut lines = if self.rewrites { lines? } else { lines.unwrap_or_default() };
-        for line in &mut lines {
-            match streams::data(line) {
-                // Clients disconnect at this event, without waiting for the end of the body.
-                Some(DONE) => self.end(),
-                _ => self.inspect(line),
-            }
-        }
-        Ok(if self.rewrites { lines.concat().into() } else { chunk })
-    }
-
-    /// Returns what the client has yet to get.
-    fn finish(mut self) -> Vec<u8> {
-        let mut rest = self.lines.rest().to_vec();
-        self.inspect(&mut rest);
-        self.end();
-        if self.rewrites { rest } else { Vec::new() }
-    }
-
-    fn inspect(&mut self, line: &mut Vec<u8>) {
-        let matters = |json: &&str| ["tool_calls", "\"cache"].iter().any(|word| json.contains(word));
-        let (is_event, json) = streams::data(line).map_or((false, &line[..]), |data| (true, data));
-        let reply = str::from_utf8(json).ok().filter(matters).and_then(|json| serde_json::from_str::<Value>(json).ok());
-        let Some(mut reply) = reply else { return };
-        if let Some(running) = &mut self.running {
-            running.observe(&mut reply);
-        }
-        if self.rewrites {
-            *line = if is_event { format!("data: {reply}\n") } else { reply.to_string() }.into();
-        }
-        if ["delta", "message"].iter().any(|field| reply["choices"][0][field]["tool_calls"][0].is_object()) {
-            self.ending = Ending::ToolCall;
-        }
-    }
-
-    fn end(&mut self) {
-        if let Some(running) = self.running.take() {
-            running.end(self.ending);
-        }
     }
 }

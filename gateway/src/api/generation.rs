@@ -47,7 +47,8 @@ impl Asker {
     ) -> Self {
         chat.insert("model".to_owned(), model.into());
         caller.isolate(&mut chat);
-        let turn = Turn { tenant: Arc::clone(&caller.access.tenant), session: None, kind: RequestKind::Unspecified };
+        let (tenant, report) = (Arc::clone(&caller.access.tenant), Arc::clone(&caller.report));
+        let turn = Turn { tenant, report, session: None, kind: RequestKind::Unspecified };
         Self {
             gateway: Arc::clone(gateway),
             access: caller.access.clone(),
@@ -161,8 +162,8 @@ impl Generation {
     async fn send(gateway: &Gateway, turn: &Turn, mut body: Map<String, Value>) -> Result<Self> {
         let Gateway { engine, cache, limits, .. } = gateway;
         let running = cache.begin(turn, ROUTE, &mut body).await;
-        let reply = engine.accepted(engine.post(ROUTE, &body).await?).await?;
         let must_call = body.get("tool_choice").is_some_and(|choice| choice != "auto" && choice != "none");
+        let reply = engine.accepted(engine.post_for(&turn.report, ROUTE, body).await?).await?;
         Ok(Self { reply, running, lines: Lines::new(limits.max_body_bytes), must_call, restriction: None, cut: 0 })
     }
 

@@ -1,7 +1,9 @@
 //! What a client says about its KV cache. None of it changes a prompt, or fails a request.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value};
 
 use super::fields::USER_FIELDS;
@@ -14,11 +16,15 @@ use crate::turn::{CacheSession, Turn};
 
 /// The time to live of a session that a client has named, without `--cache-ttl`.
 const NAMED_TTL: Duration = jobs::RETENTION;
+/// The longer of the two times that `cache_control` can ask for.
+const HOUR: Duration = Duration::from_secs(3600);
 
 pub struct CacheWish {
     pub users: EndUsers,
     key: Option<String>,
-    is_retained: bool,
+    retention: Option<Duration>,
+    /// The client has marked the prompt as one that it will send again.
+    is_marked: bool,
     /// A session has token ids, which reveal the text.
     forbids_storing: bool,
 }
@@ -30,12 +36,38 @@ impl CacheWish {
         Self {
             users: EndUsers { names: USER_FIELDS.into_iter().filter_map(text).collect(), quoted: Vec::new() },
             key: text("prompt_cache_key"),
-            is_retained,
+            retention: is_retained.then_some(jobs::RETENTION),
+            is_marked: false,
             forbids_storing: body.get("store") == Some(&false.into()) && !is_retained,
         }
     }
 
-    /// Returns the session of a request that stores no messages. `beginning` names a prompt without a key, which is retained or
+    /// For Anthropic's Messages, with the values of all their fields `cache_control`.
+    pub fn of_message(body: &Map<String, Value>, controls: &[&Value]) -> Self {
+        let mut wish = Self { is_marked: !controls.is_empty(), ..Self::of(body) };
+        let user = body.get("metadata").and_then(|metadata| metadata["user_id"].as_str());
+        wish.users.names.extend(user.filter(|user| !user.is_empty()).map(str::to_owned));
+        wish.retention = wish.retention.or(controls.iter().any(|control| control["ttl"] == "1h").then_some(HOUR));
+        wish
+    }
+
+    /// For a request that passes through.
+    pub async fn turn(
+        &self,
+        gateway: &Gateway,
+        caller: &Caller,
+        kind: RequestKind,
+        beginning: impl FnOnce() -> Value,
+    ) -> Turn {
+        let session =
+            self.session(gateway, caller, beginning).await.filter(|_| caller.engine_session(gateway).is_none());
+        let turn =
+            Turn { tenant: Arc::clone(&caller.access.tenant), report: Arc::clone(&caller.report), session, kind };
+        self.retain(gateway, &turn).await;
+        turn
+    }
+
+    /// Returns the session of a request that stores no messages. `beginning` names a prompt without a key, which is marked or retained, or
     /// which the erasure of its user must find.
     pub async fn session(
         &self,
@@ -44,9 +76,12 @@ impl CacheWish {
         beginning: impl FnOnce() -> Value,
     ) -> Option<CacheSession> {
         if gateway.database.is_none() {
-            return self.key.as_ref().map(|key| CacheSession::for_hints(session_id(caller, key)));
+            let key = self.key.clone().or_else(|| caller.session.clone());
+            let key = key.or_else(|| self.is_marked.then(|| beginning().to_string()))?;
+            return Some(CacheSession::for_hints(session_id(caller, &key)));
         }
-        let needs_session = self.is_retained || !(self.users.names.is_empty() || self.forbids_storing);
+        let needs_session =
+            self.is_marked || self.retention.is_some() || !(self.users.names.is_empty() || self.forbids_storing);
         let key = caller
             .session
             .clone()
@@ -63,9 +98,9 @@ impl CacheWish {
     }
 
     pub async fn retain(&self, gateway: &Gateway, turn: &Turn) {
-        if let (true, Some(database), Some(session)) = (self.is_retained, &gateway.database, &turn.session) {
+        if let (Some(time), Some(database), Some(session)) = (self.retention, &gateway.database, &turn.session) {
             let (scope, id) = (database.of_tenant(turn.tenant.stored_name()), session.id.clone());
-            succeeds(scope.write(move |tx| jobs::retain(tx, &id))).await;
+            succeeds(scope.write(move |tx| jobs::retain(tx, &id, time))).await;
         }
     }
 

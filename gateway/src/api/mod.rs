@@ -1,4 +1,4 @@
-//! The routes of OpenAI's API.
+//! The routes. `forward` and `relay` pass those of the engine through, and `messages` serves Anthropic's.
 //!
 //! `draft` makes a response in these steps: `request` checks it, `input` reads what it continues, `generation` sends the `prompt` to the engine
 //! as a chat completion, `output` turns the engine's chunks into items and events, and the store commits them before the last event is sent.
@@ -13,11 +13,13 @@ pub mod forward;
 mod generation;
 mod input;
 mod kv_sessions;
+mod messages;
 mod open_item;
 mod output;
 mod paging;
 mod prefill;
 mod prompt;
+mod relay;
 mod request;
 pub mod responses;
 mod sealed;
@@ -28,9 +30,10 @@ pub mod users;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::request::Parts;
-use axum::http::{HeaderName, StatusCode};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use bytes::Bytes;
 use serde_json::{Map, Value};
 use tokio::sync::Semaphore;
@@ -42,12 +45,15 @@ use crate::database::{Database, DatabaseStore, Scope};
 use crate::documents::Documents;
 use crate::engine::Engine;
 use crate::error::{ApiError, Result};
+use crate::headers::SESSION;
 use crate::ids;
-use crate::memory::Reservation;
+use crate::report::Report;
+use crate::route::Route;
 use crate::store::{Access, Conversations, SessionStore};
-use crate::tenants::Tenant;
 
-const SESSION: HeaderName = HeaderName::from_static("x-session-id");
+/// These name sessions, slots and hosts of the engine.
+const ENGINE_FIELDS: [&str; 7] =
+    ["kv_transfer_params", "ec_transfer_params", "kv_hints", "vllm_xargs", "session_id", "session_params", "id_slot"];
 
 /// What all routes share.
 pub struct Gateway {
@@ -59,6 +65,7 @@ pub struct Gateway {
     prefills: Arc<Semaphore>,
     limits: Limits,
     cache_ttl: Option<Duration>,
+    has_metrics: bool,
 }
 
 impl Gateway {
@@ -68,7 +75,8 @@ impl Gateway {
             None => Box::new(SessionStore::new(args, &cache)),
         };
         let (documents, prefills) = (Documents::new(), Arc::new(Semaphore::new(prefill::MAX_RUNNING)));
-        Self { engine, cache, store, database, documents, prefills, limits: args.limits, cache_ttl: args.cache_ttl }
+        let (limits, cache_ttl, has_metrics) = (args.limits, args.cache_ttl, args.metrics_listen.is_some());
+        Self { engine, cache, store, database, documents, prefills, limits, cache_ttl, has_metrics }
     }
 
     /// For what only a database can do.
@@ -95,8 +103,10 @@ impl Gateway {
 #[derive(Clone)]
 pub struct Caller {
     access: Access,
+    route: Route,
+    report: Arc<Report>,
     body: Map<String, Value>,
-    /// The body of an upload.
+    /// The body, if the route takes no JSON.
     form: Bytes,
     /// The variable segments of the path.
     ids: Vec<String>,
@@ -106,15 +116,29 @@ pub struct Caller {
 }
 
 impl Caller {
-    pub fn new(tenant: Arc<Tenant>, memory: Reservation, body: Map<String, Value>, form: Bytes) -> Self {
-        Self {
-            access: Access { tenant, memory: Arc::new(memory) },
-            body,
-            form,
-            ids: Vec::new(),
-            query: String::new(),
-            session: None,
-        }
+    pub fn new(access: Access, route: Route, report: Arc<Report>, body: Map<String, Value>, form: Bytes) -> Self {
+        Self { access, route, report, body, form, ids: Vec::new(), query: String::new(), session: None }
+    }
+
+    fn has_tenants(&self) -> bool {
+        self.access.tenant.name.is_some()
+    }
+
+    /// Returns the path and the query for the engine. No query is known to be safe for tenants.
+    fn target(&self) -> String {
+        let path = &self.route.path;
+        if self.query.is_empty() || self.has_tenants() { path.clone() } else { format!("{path}?{}", self.query) }
+    }
+
+    /// A session's id is not the client's to choose if tenants share the engine, or if an erasure must find it.
+    fn engine_session(&self, gateway: &Gateway) -> Option<HeaderValue> {
+        self.session.as_ref().filter(|_| !self.has_tenants() && gateway.database.is_none())?.try_into().ok()
+    }
+
+    fn engine_headers(&self, gateway: &Gateway) -> HeaderMap {
+        let mut headers = self.report.headers.clone();
+        headers.extend(self.engine_session(gateway).map(|id| (SESSION, id)));
+        headers
     }
 
     fn take_body(&mut self) -> Fields {
@@ -134,8 +158,7 @@ impl Caller {
     /// Keeps the engine's cache apart for each tenant, since a hit shows that somebody has sent the same prompt.
     fn isolate(&self, body: &mut Map<String, Value>) {
         let Some(tenant) = &self.access.tenant.name else { return };
-        // These fields name sessions, slots and hosts of the engine.
-        for field in ["kv_transfer_params", "kv_hints", "vllm_xargs", "session_id", "session_params", "id_slot"] {
+        for field in ENGINE_FIELDS {
             body.shift_remove(field);
         }
         let salt = ids::of_tenant(tenant, body.get("cache_salt").and_then(Value::as_str).unwrap_or_default());
@@ -149,9 +172,11 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self> {
         let unchecked = || ApiError::new(StatusCode::FORBIDDEN, "permission_denied", "The request was not admitted.");
         let caller = parts.extensions.remove::<Self>().ok_or_else(unchecked)?;
-        let segments = RawPathParams::from_request_parts(parts, state).await;
-        let segments = segments.map_err(|_| ApiError::invalid("path", "The path is not valid UTF-8."))?;
-        let ids = segments.iter().map(|(_, id)| id.to_owned()).collect();
+        let ids = match RawPathParams::from_request_parts(parts, state).await {
+            Ok(segments) => segments.iter().map(|(_, id)| id.to_owned()).collect(),
+            Err(RawPathParamsRejection::MissingPathParams(_)) => Vec::new(),
+            Err(_) => return Err(ApiError::invalid("path", "The path is not valid UTF-8.")),
+        };
         let session = parts
             .headers
             .get(SESSION)

@@ -15,10 +15,14 @@ use crate::engine::too_large;
 use crate::error::Result;
 use crate::ids::LogId;
 use crate::item::{Item, ItemBody, ItemStatus, LogProb, Speaker};
+use crate::memory::Reservation;
 use crate::turn::Ending;
 
 /// What an item holds besides its text, in bytes.
 const ITEM_BYTES: usize = 256;
+/// The memory for each byte of an answer, which its last events repeat. Log probabilities have many small nodes.
+const TEXT_FACTOR: usize = 8;
+const LOGPROB_FACTOR: usize = 24;
 
 /// Where the next piece of text belongs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -49,6 +53,8 @@ pub struct Output {
     pub events: Events,
     pub items: Vec<Item>,
     pub presentation: Presentation,
+    /// `None` for the short answers that the gateway asks for itself.
+    pub memory: Option<Arc<Reservation>>,
     log: LogId,
     open: Vec<(Channel, OpenItem)>,
     held: Vec<HeldCall>,
@@ -67,6 +73,7 @@ impl Output {
             events,
             items: Vec::new(),
             presentation: Presentation::default(),
+            memory: None,
             log,
             open: Vec::new(),
             held: Vec::new(),
@@ -79,7 +86,7 @@ impl Output {
     }
 
     pub fn add(&mut self, chunk: &Value) -> Result<()> {
-        let choice = &chunk["choices"][0];
+        let (choice, former_bytes) = (&chunk["choices"][0], self.bytes);
         let delta = &choice["delta"];
         let reasoning = delta["reasoning"].as_str().or(delta["reasoning_content"].as_str());
         let answer = delta["content"].as_str().filter(|text| !text.is_empty());
@@ -104,7 +111,11 @@ impl Output {
         if chunk["usage"].is_object() {
             self.usage = usage(chunk);
         }
-        if self.bytes > self.max_bytes { Err(too_large(self.max_bytes)) } else { Ok(()) }
+        if self.bytes > self.max_bytes {
+            return Err(too_large(self.max_bytes));
+        }
+        let factor = if self.presentation.top_logprobs.is_some() { LOGPROB_FACTOR } else { TEXT_FACTOR };
+        self.memory.iter().try_for_each(|memory| memory.grow_for_answer((factor * (self.bytes - former_bytes)) as u64))
     }
 
     pub fn is_finished(&self) -> bool {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName};
-use axum::response::{IntoResponse as _, Response};
+use axum::http::HeaderMap;
+use axum::response::Response;
 use serde_json::json;
 
 use super::draft::Draft;
@@ -21,10 +21,7 @@ pub async fn create(State(gateway): State<Arc<Gateway>>, headers: HeaderMap, mut
     if !is_streamed {
         return Ok(json_response(&draft.complete(&mut output, None).await?));
     }
-    let body = streams::body(|client| async move { draft.stream(output, &client).await });
-    // The last header keeps nginx from holding events back.
-    let unbuffered = HeaderName::from_static("x-accel-buffering");
-    Ok(([(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache"), (unbuffered, "no")], body).into_response())
+    Ok(streams::events(|client| async move { draft.stream(output, &client).await }))
 }
 
 pub async fn retrieve(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {

@@ -3,6 +3,8 @@
 use std::io;
 
 use axum::body::Body;
+use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName};
+use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -13,7 +15,7 @@ use crate::error::Result;
 /// The data of the last event of a chat completion.
 pub const DONE: &[u8] = b"[DONE]";
 /// Pieces that can wait for a slow client before the engine's reply is no longer read.
-const WAITING_PIECES: usize = 16;
+const WAITING_PIECES: usize = 1;
 
 /// Splits the chunks of a reply into lines.
 pub struct Lines {
@@ -40,10 +42,6 @@ impl Lines {
             }
         }
         Ok(lines)
-    }
-
-    pub fn rest(&self) -> &[u8] {
-        &self.partial
     }
 }
 
@@ -81,6 +79,17 @@ where
         }
     });
     Body::from_stream(ReceiverStream::new(receiver))
+}
+
+/// As [`body`], for server-sent events.
+pub fn events<Writing>(write: impl FnOnce(BodyWriter) -> Writing) -> Response
+where
+    Writing: Future<Output = ()> + Send + 'static,
+{
+    // The last header keeps nginx from holding events back.
+    let unbuffered = HeaderName::from_static("x-accel-buffering");
+    ([(CONTENT_TYPE, "text/event-stream"), (CACHE_CONTROL, "no-cache"), (unbuffered, "no")], body(write))
+        .into_response()
 }
 
 #[cfg(test)]

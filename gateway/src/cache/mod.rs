@@ -21,6 +21,7 @@ use self::salt::SaltCheck;
 use crate::args::Args;
 use crate::engine::Engine;
 use crate::llama::{SlotTurn, Slots};
+use crate::report::{Tally, TokenCounts};
 use crate::tenants::{Tenant, Tenants};
 use crate::turn::{CacheSession, Ending, Turn};
 
@@ -42,6 +43,7 @@ pub struct RunningTurn {
     pace: Arc<Pace>,
     connector: Option<Arc<Connector>>,
     slot: Option<SlotTurn>,
+    tally: Tally,
 }
 
 impl Cache {
@@ -64,6 +66,19 @@ impl Cache {
         !self.slots.has_folder() && !self.engine.is_llama_server()
     }
 
+    pub fn stores_slots(&self) -> bool {
+        self.slots.has_folder()
+    }
+
+    pub async fn may_be_llama_server(&self) -> bool {
+        self.stores_slots() || self.salt.may_be_ignored().await
+    }
+
+    /// Whether the engine's route for Anthropic's Messages heeds the fields that this tenant needs. That of llama-server drops them all.
+    pub async fn passes_messages(&self, tenant: &Tenant) -> bool {
+        !self.stores_slots() && (tenant.name.is_none() || self.salt.is_heeded_in_messages().await)
+    }
+
     /// Starts to load the KV cache of a stored conversation whose request has just arrived.
     pub fn preload(&self, tenant: &Arc<Tenant>, session: &CacheSession) {
         match self.slots.has_folder() {
@@ -83,7 +98,7 @@ impl Cache {
         self.slots.make_way().await;
     }
 
-    /// Prepares the engine and the body of a request to `route`, which is for Chat Completions or Completions.
+    /// Prepares the engine and the body of a request to `route`, which generates.
     pub async fn begin(&self, turn: &Turn, route: &str, body: &mut Map<String, Value>) -> RunningTurn {
         self.pace.arrived(turn);
         let needs_slot = self.slots.has_folder() || (turn.tenant.name.is_some() && self.salt.may_be_ignored().await);
@@ -92,7 +107,8 @@ impl Cache {
         if let Some(connector) = &connector {
             connector.add_hints(turn, body);
         }
-        RunningTurn { turn: turn.clone(), pace: Arc::clone(&self.pace), connector, slot }
+        let tally = Tally { counts: TokenCounts::default(), report: Arc::clone(&turn.report) };
+        RunningTurn { turn: turn.clone(), pace: Arc::clone(&self.pace), connector, slot, tally }
     }
 
     /// Deletes the sessions with the KV cache of a conversation that the tenant has deleted.
@@ -109,11 +125,12 @@ impl Cache {
 }
 
 impl RunningTurn {
-    /// Notes the counts in a reply or chunk of llama-server, and corrects them.
+    /// Notes the counts in a reply or chunk, and corrects those of llama-server.
     pub fn observe(&mut self, reply: &mut Value) {
         if let Some(usage) = self.slot.as_mut().and_then(SlotTurn::usage) {
             usage.observe(reply);
         }
+        self.tally.counts.observe(reply);
     }
 
     /// Whether [`Self::observe`] changes anything.
@@ -123,6 +140,7 @@ impl RunningTurn {
 
     /// The engine has sent its last token.
     pub fn end(self, ending: Ending) {
+        self.turn.report.outcome.lock().is_answered = true;
         let hint = self.pace.ended(&self.turn, ending);
         if let Some(connector) = self.connector {
             connector.ended(&self.turn, hint);

@@ -4,6 +4,9 @@ use std::sync::OnceLock;
 
 use crate::engine::Engine;
 
+/// From this version on, vLLM is known to take `cache_salt` in Anthropic's Messages.
+const SALTED_MESSAGES: [u32; 2] = [0, 32];
+
 /// Finds out once whether the engine is llama-server.
 pub struct SaltCheck {
     engine: Engine,
@@ -13,6 +16,17 @@ pub struct SaltCheck {
 impl SaltCheck {
     pub fn new(engine: Engine) -> Self {
         Self { engine, is_ignored: OnceLock::new() }
+    }
+
+    /// Asks each time, because an engine that is replaced by an older one would drop the salt silently.
+    pub async fn is_heeded_in_messages(&self) -> bool {
+        let get = |path| async move { self.engine.json(self.engine.get(path).await?).await };
+        if self.may_be_ignored().await {
+            return false;
+        }
+        let Ok((models, about)) = tokio::try_join!(get("/v1/models"), get("/version")) else { return false };
+        let version = about["version"].as_str().unwrap_or_default().split('.').map_while(|n| n.parse::<u32>().ok());
+        models["data"][0]["owned_by"] == "vllm" && version.ge(SALTED_MESSAGES)
     }
 
     /// Also true while the engine does not say what it is, since it may finish its start just before the request arrives.

@@ -40,7 +40,8 @@ impl Export {
 
     fn step(self, tx: &Tx<'_>) -> Result<Option<(Self, Vec<Value>)>> {
         // What has expired is exported as long as it is stored.
-        let tx = &Tx { now: 0, memory: None, ..*tx };
+        let tx = &Tx { now: 0, ..*tx };
+        tx.memory.inspect(|memory| memory.reuse());
         let Some(thread) = users::threads(tx, self.user, Some(self.thread), true, 1)?.pop() else {
             let Some((file, id)) = files::next_of(tx, self.user, i64::MAX, self.file)? else { return Ok(None) };
             let row = FileRow::find(tx, &id, false)?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::transaction::{Tx, from_json, key_of};
+use super::transaction::{Tx, key_of};
 use super::{jobs, texts};
 use crate::error::{ApiError, Result};
 use crate::ids::Key;
@@ -42,7 +42,7 @@ impl FileRow {
     }
 
     pub fn describe(&self, tx: &Tx<'_>) -> Result<Value> {
-        from_json(texts::read(tx, self.description)?)
+        texts::read_json(tx, self.description)
     }
 
     pub fn original(&self, tx: &Tx<'_>) -> Result<Vec<u8>> {
@@ -103,7 +103,7 @@ pub fn list(tx: &Tx<'_>, page: &Page, purpose: Option<&str>) -> Result<(Vec<Valu
     };
     let after = page.after.as_ref().map(|id| FileRow::find(tx, id, false)).transpose()?.map_or(first, |file| file.id);
     let found = tx.sql.column(select, &[&tx.tenant, &purpose, &after, &(page.limit as i64 + 1)])?;
-    Ok(page.cut(found.into_iter().map(|text| from_json(texts::read(tx, text)?)).collect::<Result<_>>()?))
+    Ok(page.cut(found.into_iter().map(|text| texts::read_json(tx, text)).collect::<Result<_>>()?))
 }
 
 /// Returns the next file that a user had until some time: their upload, or `user_data` that nobody else has used.

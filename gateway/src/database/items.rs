@@ -9,6 +9,7 @@ use super::transaction::{Tx, from_json, to_json};
 use crate::error::{ApiError, Result};
 use crate::ids::{Key, member_bytes};
 use crate::item::{Item, ItemBody, ItemStatus};
+use crate::memory::working_bytes;
 use crate::sql::{Param, Row};
 use crate::store::Page;
 use crate::truncation;
@@ -49,6 +50,8 @@ pub struct ItemRow {
     pub ordinal: i64,
     pub thread: i64,
     bytes: usize,
+    /// What a turn allocates for it.
+    memory: u64,
 }
 
 impl Span {
@@ -81,16 +84,17 @@ impl Span {
         max_bytes: usize,
         may_truncate: bool,
     ) -> Result<Vec<ItemRow>> {
-        let (mut rows, mut bytes, mut reserved) = (Vec::<ItemRow>::new(), 0, 0);
+        let (mut rows, mut bytes, mut memory, mut reserved) = (Vec::<ItemRow>::new(), 0, 0_u64, 0);
         let singles = excerpt.kept.iter().map(|ordinal| *ordinal..ordinal + 1);
         for Range { start, end } in singles.chain(Some(excerpt.from..self.ordinals.end)).collect::<Vec<_>>() {
             tx.sql.each(ASCENDING, &[&self.thread, &start, &end, &self.reasoning_from, &i64::MAX], &mut |row| {
                 let row = decode(tx, &row)?;
                 let mut is_compacted = row.item.body.is_compaction();
                 bytes += row.bytes;
+                memory += row.memory;
                 rows.push(row);
-                tx.reserve(bytes.saturating_sub(reserved))?;
-                reserved = reserved.max(bytes);
+                tx.reserve(memory.saturating_sub(reserved))?;
+                reserved = reserved.max(memory);
                 while is_compacted || bytes > max_bytes {
                     let items: Vec<_> = rows.iter().map(|row| &row.item).collect();
                     let first = rows.partition_point(|row| row.ordinal < excerpt.from).min(rows.len() - 1);
@@ -103,6 +107,7 @@ impl Span {
                     *excerpt = shortened(excerpt, &items, &rows.iter().map(|row| row.ordinal).collect::<Vec<_>>(), cut);
                     rows.retain(|row| row.ordinal >= excerpt.from || excerpt.kept.contains(&row.ordinal));
                     bytes = rows.iter().map(|row| row.bytes).sum();
+                    memory = rows.iter().map(|row| row.memory).sum();
                 }
                 Ok(())
             })?;
@@ -157,7 +162,7 @@ pub fn find(tx: &Tx<'_>, ids: &[String]) -> Result<Vec<ItemRow>> {
 
 fn reserved(tx: &Tx<'_>, row: &Row<'_>) -> Result<ItemRow> {
     let row = decode(tx, row)?;
-    tx.reserve(row.bytes).map(|()| row)
+    tx.reserve(row.memory).map(|()| row)
 }
 
 fn decode(tx: &Tx<'_>, row: &Row<'_>) -> Result<ItemRow> {
@@ -165,7 +170,8 @@ fn decode(tx: &Tx<'_>, row: &Row<'_>) -> Result<ItemRow> {
     let body: ItemBody = from_json(&json)?;
     let id = [body.id_prefix(), "_", &hex::encode(row.get::<Vec<u8>>(0)?)].concat();
     let status = body.status(row.get(1)?);
-    Ok(ItemRow { item: Item { id, status, body }, ordinal: row.get(3)?, thread: row.get(4)?, bytes: json.len() })
+    let (bytes, memory) = (json.len(), working_bytes(&json));
+    Ok(ItemRow { item: Item { id, status, body }, ordinal: row.get(3)?, thread: row.get(4)?, bytes, memory })
 }
 
 fn too_long(max_bytes: usize) -> ApiError {

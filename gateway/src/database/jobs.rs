@@ -48,10 +48,10 @@ pub(super) fn delete_session(tx: &Tx<'_>, session: &str) -> Result<()> {
     add(tx, DELETE, session, Duration::ZERO)
 }
 
-/// Protects a session from eviction for the time of [`RETENTION`].
-pub fn retain(tx: &Tx<'_>, session: &str) -> Result<()> {
+/// Protects a session from eviction for some time.
+pub fn retain(tx: &Tx<'_>, session: &str, time: Duration) -> Result<()> {
     add(tx, PIN, session, Duration::ZERO)?;
-    add(tx, UNPIN, session, RETENTION)
+    add(tx, UNPIN, session, time)
 }
 
 /// Returns the number of the tenant's sessions that KVKeep has yet to delete.

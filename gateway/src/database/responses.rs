@@ -71,8 +71,7 @@ impl ResponseRow {
     pub fn to_json(&self, tx: &Tx<'_>) -> Result<Value> {
         let mut fields: Map<_, _> = from_json(&self.fields)?;
         fields.insert("metadata".to_owned(), threads::metadata(tx, self.metadata)?.into());
-        let (settings, output) =
-            (from_json(texts::read(tx, self.settings)?)?, self.thread.span(self.output.clone()).all(tx)?);
+        let (settings, output) = (texts::read_json(tx, self.settings)?, self.thread.span(self.output.clone()).all(tx)?);
         Ok(whole_response(&fields, &settings, output.iter().collect()))
     }
 

@@ -48,6 +48,10 @@ impl Database {
         Ok(Some(Self { keys: Arc::new(pool.transaction(Mode::Schema, prepare).await?), pool }))
     }
 
+    pub async fn answers(&self) -> bool {
+        self.pool.transaction(Mode::Read, |sql| sql.one::<i64>("SELECT count(*) FROM kvkeep_schema", &[])).await.is_ok()
+    }
+
     pub fn of_tenant(&self, tenant: &str) -> Scope {
         Scope { database: self.clone(), tenant: tenant.to_owned(), memory: None }
     }

@@ -4,9 +4,12 @@
 //! `secure_delete`. A later erasure would miss those. Rows therefore have one of a few sizes, and are overwritten in place. The digest of a
 //! free row is its size and id, which makes the index of digests the list of free rows too.
 
-use super::transaction::Tx;
+use serde::de::DeserializeOwned;
+
+use super::transaction::{Tx, from_json};
 use crate::error::Result;
 use crate::ids::Key;
+use crate::memory::{COPIES, tree_bytes};
 
 /// The first byte of a digest.
 const SHARED: u8 = 0;
@@ -30,8 +33,14 @@ pub fn add(tx: &Tx<'_>, text: impl AsRef<[u8]>) -> Result<i64> {
 
 pub fn read(tx: &Tx<'_>, id: i64) -> Result<Vec<u8>> {
     let stored: Vec<u8> = tx.sql.one("SELECT body FROM texts WHERE id = $1", &[&id])?;
-    tx.reserve(stored.len())?;
+    tx.reserve(COPIES * stored.len() as u64)?;
     tx.keys.unseal(&stored)
+}
+
+pub fn read_json<T: DeserializeOwned>(tx: &Tx<'_>, id: i64) -> Result<T> {
+    let json = read(tx, id)?;
+    tx.reserve(tree_bytes(&json))?;
+    from_json(json)
 }
 
 pub fn read_string(tx: &Tx<'_>, id: i64) -> Result<String> {

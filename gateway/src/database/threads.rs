@@ -207,7 +207,7 @@ pub fn session_of(thread: LogId, generation: u64) -> String {
 }
 
 pub fn metadata(tx: &Tx<'_>, text: Option<i64>) -> Result<Map<String, Value>> {
-    text.map_or_else(|| Ok(Map::new()), |id| from_json(texts::read(tx, id)?))
+    text.map_or_else(|| Ok(Map::new()), |id| texts::read_json(tx, id))
 }
 
 /// Begins with the scope, so that a turn changes one page of the index.

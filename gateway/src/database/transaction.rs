@@ -32,8 +32,8 @@ impl Tx<'_> {
         self.now.saturating_add(millis(time))
     }
 
-    pub(super) fn reserve(&self, bytes: usize) -> Result<()> {
-        self.memory.map_or(Ok(()), |memory| memory.grow(bytes as u64))
+    pub(super) fn reserve(&self, bytes: u64) -> Result<()> {
+        self.memory.map_or(Ok(()), |memory| memory.grow(bytes))
     }
 }
 

@@ -2,30 +2,30 @@
 
 mod admission;
 mod connections;
+mod journal;
+mod monitor;
+mod tls;
 
 use std::sync::Arc;
 
 use axum::Router;
-use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::from_fn_with_state;
-use axum::routing::{any, get, post};
-use serde_json::json;
+use axum::routing::{get, post};
 
-use self::admission::{Admission, admit};
-pub use self::connections::{bind, serve};
+pub use self::admission::Admission;
+use self::admission::{admit, cors};
+pub use self::connections::Port;
+pub use self::monitor::Monitor;
 use crate::api::{Gateway, compaction, conversations, files, forward, responses, users};
-use crate::args::Limits;
-use crate::error::{ApiError, json_response, quoted};
-use crate::tenants::Tenants;
 
-/// The engine's other routes stay hidden, because they can show or change the cache of other tenants.
-pub fn router(gateway: &Arc<Gateway>, tenants: Arc<Tenants>, limits: &Limits) -> Router {
+pub fn router(gateway: &Arc<Gateway>, admission: Arc<Admission>, monitor: &Arc<Monitor>) -> Router {
     Router::new()
+        .route("/responses", post(responses::create))
+        .route("/responses/compact", post(compaction::route))
         .route("/v1/responses", post(responses::create))
         .route("/v1/responses/{id}", get(responses::retrieve).delete(responses::delete))
         .route("/v1/responses/{id}/input_items", get(responses::input_items))
         .route("/v1/responses/compact", post(compaction::route))
-        .route("/v1/responses/input_tokens", any(unsupported))
         .route("/v1/conversations", post(conversations::create))
         .route(
             "/v1/conversations/{id}",
@@ -43,20 +43,11 @@ pub fn router(gateway: &Arc<Gateway>, tenants: Arc<Tenants>, limits: &Limits) ->
         .route("/v1/users/{id}", get(users::retrieve).delete(users::erase))
         .route("/v1/users/{id}/conversations", get(users::conversations))
         .route("/v1/users/{id}/export", get(users::export))
-        .route("/v1/chat/completions", post(forward::generation))
-        .route("/v1/completions", post(forward::generation))
-        .route("/v1/embeddings", post(forward::embeddings))
-        .route("/v1/models", get(forward::models))
         .route("/v1/models/{*id}", get(forward::model))
-        .fallback(unsupported)
-        .method_not_allowed_fallback(unsupported)
-        .layer(from_fn_with_state(Admission::new(tenants, limits), admit))
-        .route("/health", get(async || json_response(&json!({"status": "ok"}))))
+        .fallback(forward::route)
+        .method_not_allowed_fallback(forward::route)
+        .layer(from_fn_with_state(Arc::clone(&admission), admit))
         .with_state(Arc::clone(gateway))
-}
-
-async fn unsupported(method: Method, uri: Uri) -> ApiError {
-    let advice = if uri.path().starts_with("/v1/") { "" } else { " Its base URL ends with /v1." };
-    let message = format!("The gateway does not support {method} {}.{advice}", quoted(uri.path()));
-    ApiError::new(StatusCode::NOT_FOUND, "unknown_url", message)
+        .merge(monitor.probes())
+        .layer(from_fn_with_state(admission, cors))
 }

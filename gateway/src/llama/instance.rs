@@ -54,6 +54,8 @@ pub struct Instance {
     pub ledger: Ledger,
     /// The engine's `--ubatch-size`, as far as its batches have shown it.
     pub batch_tokens: AtomicUsize,
+    /// A content that the gateway does not recognize may not be the KV cache of its token ids.
+    pub may_have_moved_chunks: AtomicBool,
     /// When the first attempt was done with the engine.
     tried_at: watch::Sender<Option<Instant>>,
     traits: Mutex<Option<Arc<Traits>>>,
@@ -81,6 +83,7 @@ impl Instance {
             folder,
             ledger: Ledger::default(),
             batch_tokens: BATCH_TOKENS.into(),
+            may_have_moved_chunks: AtomicBool::new(false),
             tried_at: watch::Sender::new(None),
             traits: Mutex::default(),
             requested: Notify::new(),

@@ -30,6 +30,7 @@ mod usage;
 mod warnings;
 mod weights;
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -193,10 +194,15 @@ impl Slots {
     /// Reserves a slot for a request, fills it, and names it in the body. `None`: the engine chooses the slot.
     pub async fn begin(&self, turn: &Turn, route: &str, body: &mut Map<String, Value>) -> Option<SlotTurn> {
         // Chunks that the engine moves to other positions are not the KV cache of their token ids.
-        body.insert("n_cache_reuse".to_owned(), 0.into());
+        let chunk_size = body.insert("n_cache_reuse".to_owned(), 0.into());
         let wish = body.remove("id_slot").and_then(|id| id.as_u64()).map(|id| id as usize);
         let instance = self.instance(body).await.inspect_err(|error| self.pass_blindly(body, error)).ok()?;
-        let tokens = prompt::tokens_of(&instance.server, body, route.ends_with("/chat/completions")).await;
+        // The engine does not say how it arranges the parts of such a prompt.
+        let is_infill = route.ends_with("/infill");
+        let tokens = match is_infill {
+            true => Tokens::Whole(Vec::new()),
+            false => prompt::tokens_of(&instance.server, body, route.ends_with("/chat/completions")).await,
+        };
         let is_too_long = matches!(&tokens, Tokens::Whole(ids) if ids.len() >= instance.props.context);
         if is_too_long && !instance.go_ahead.is_cancelled() {
             self.pass_blindly(body, &anyhow::anyhow!("its prompt exceeds the context"));
@@ -222,6 +228,13 @@ impl Slots {
         }
         let may_go_wrong = traits.cuts_blindly() || (traits.window.is_some() && !prompt.is_empty());
         if binding.is_none() && !instance.is_private() && !may_go_wrong && !instance.is_probing() {
+            if is_infill {
+                // Editors get most of their hits from moved chunks.
+                instance.may_have_moved_chunks.store(true, Ordering::Relaxed);
+                body.remove("n_cache_reuse");
+                body.extend(chunk_size.map(|size| ("n_cache_reuse".to_owned(), size)));
+                body.extend(wish.map(|id| ("id_slot".to_owned(), id.into())));
+            }
             self.make_way().await;
             return None;
         }

@@ -1,6 +1,7 @@
 //! Chooses the slot of a request as the engine would, and learns from the engine what it contains.
 
 use std::cmp::Reverse;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use anyhow::Result;
@@ -196,6 +197,7 @@ impl Seating<'_> {
         let (owner, mut content) = match (remembered, record.filter(|record| record.describes(tokens))) {
             (Some((owner, content)), _) => (Some(owner), content),
             (None, Some(record)) => (record.owner, Content { spoiled_from: record.spoiled_from, ..unknown }),
+            (None, None) if self.instance.may_have_moved_chunks.load(Ordering::Relaxed) => (None, unknown),
             (None, None) => ((!self.instance.is_private() && !may_be_spoiled).then_some(self.owner), unknown),
         };
         let is_trimmed = self.traits.window.is_some_and(|window| window.is_trimmed) && saved.last.first > 0;

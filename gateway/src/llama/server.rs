@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
+use axum::http::HeaderMap;
 use serde_json::{Map, Value, json};
 
 use super::folder::Folder;
@@ -87,6 +88,12 @@ impl Prefilled {
     }
 }
 
+/// As a `Value`, each id would take 18 times the memory.
+#[derive(serde::Deserialize)]
+struct Tokenized {
+    tokens: Vec<u32>,
+}
+
 fn count(value: &Value) -> Option<usize> {
     value.as_u64().map(|count| count as usize)
 }
@@ -116,7 +123,7 @@ impl Server {
         if let Some(model) = &self.model {
             body["model"] = model.as_str().into();
         }
-        self.engine.post(&self.route(path, false), &body).await
+        self.engine.post_with(&self.route(path, false), body, HeaderMap::new()).await
     }
 
     async fn post(&self, path: &str, body: Value) -> Result<Value> {
@@ -155,7 +162,8 @@ impl Server {
 
     pub async fn tokenize(&self, text: &Value) -> Result<Vec<u32>> {
         let body = json!({"content": text, "add_special": true, "parse_special": true});
-        Ok(serde_json::from_value(self.post("/tokenize", body).await?["tokens"].take())?)
+        let call = async { self.engine.bytes(self.engine.accepted(self.send("/tokenize", body).await?).await?).await };
+        Ok(serde_json::from_slice::<Tokenized>(&within("/tokenize", CALL_TIMEOUT, call).await?)?.tokens)
     }
 
     /// Leaves exactly these tokens in a slot, and returns the time that the engine has computed.
@@ -266,7 +274,7 @@ impl Server {
 
 async fn within<T>(path: &str, limit: Duration, call: impl Future<Output = crate::error::Result<T>>) -> Result<T> {
     match tokio::time::timeout(limit, call).await {
-        Ok(reply) => reply.map_err(|error| anyhow!("{path}: {}", error.message)),
+        Ok(reply) => reply.map_err(|error| anyhow!("{path}: {error}")),
         Err(_) => Err(anyhow!("{path}: the engine has not answered within {limit:?}")),
     }
 }

@@ -86,12 +86,12 @@ impl dyn Sql + '_ {
 }
 
 pub fn unavailable(cause: impl Display) -> ApiError {
-    let message = format!("The database is unavailable: {cause}. Check the gateway's --database.");
-    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", message)
+    let message = "The database is unavailable. Check the gateway's --database.";
+    ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", message).because(cause)
 }
 
 pub fn refused(cause: impl Display) -> ApiError {
-    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "store_error", format!("The database has failed: {cause}."))
+    ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "store_error", "The database has failed.").because(cause)
 }
 
 pub fn full() -> ApiError {

@@ -28,6 +28,11 @@ pub fn create(path: &Path) -> io::Result<()> {
     OpenOptions::new().append(true).create(true).mode(0o600).open(path).map(drop)
 }
 
+/// Limits the page caches of all connections of this process together.
+pub fn limit_caches(bytes: u64) -> Result<()> {
+    Ok(Connection::open_in_memory()?.pragma_update(None, "soft_heap_limit", bytes.cast_signed())?)
+}
+
 pub fn connect(path: &Path) -> Result<Box<dyn Sql>> {
     let connection =
         Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX)?;

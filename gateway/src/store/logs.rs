@@ -17,7 +17,7 @@ use super::history::{History, Record};
 use super::interface::UNREADABLE;
 use crate::error::{ApiError, Result};
 use crate::ids::{LOG_NAMESPACE, LogId};
-use crate::memory::Reservation;
+use crate::memory::{COPIES, Reservation, tree_bytes};
 use crate::preload::if_known;
 use crate::tenants::Tenant;
 
@@ -93,7 +93,8 @@ impl Logs {
             let message = "The conversation is still being restored from the archive. Try again.";
             return Err(ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", message));
         }
-        memory.grow(4 * restored.tokens)?;
+        // What is stored already needs no copy for the store.
+        memory.grow((COPIES - 1) * 4 * restored.tokens)?;
         let Some(words) = if_known(self.sessions.tokens_all(&name, &call).await)? else { return Ok(None) };
         if words.damaged {
             // A deletion in the meantime also makes token ids unreadable.
@@ -104,6 +105,7 @@ impl Logs {
         }
         let foreign = || unreadable(id, "was written by a newer gateway or another program. Upgrade this gateway");
         let records = frames::decode(&words.ids).ok_or_else(foreign)?;
+        memory.grow(records.iter().map(|record| tree_bytes(record)).sum())?;
         let records = records.into_iter().map(|record| serde_json::from_slice(&record).map_err(|_| foreign()));
         Ok(Some((records.collect::<Result<_>>()?, words.ids.len() as u64)))
     }

@@ -120,6 +120,10 @@ impl Conversations for SessionStore {
     async fn delete_conversation(&self, access: &Access, id: String) -> Result<()> {
         match read_conversation(access, &id).await {
             Ok((logs, log)) => self.erase(access, &logs, log.id).await,
+            // It has outgrown the gateway's memory.
+            Err(error) if error.status == StatusCode::PAYLOAD_TOO_LARGE => {
+                self.erase(access, &Logs::open(&access.tenant).await?, LogId::of_conversation(&id).ok_or(error)?).await
+            }
             Err(error) => self.erase_if_damaged(access, LogId::of_conversation(&id), error).await,
         }
     }

@@ -7,7 +7,7 @@ DIRECT = {
     "/completion": 0.3, "/v1/messages": 0.2, "/infill": 0.2, "/embedding": 0.05, "/v1/rerank": 0.05,
     "/slots/:id_slot": 0.3, "/lora-adapters": 0.02, "/models/unload": 0.02,
 }  # fmt: skip
-"""The gateway does not offer these, so a client sends them to the engine, where they change slots unannounced."""
+"""A client sends these to the engine, where they change slots unannounced. See also test_llama_routes.py."""
 ENABLED_BY = {
     EMBEDDINGS: "--embeddings", "/embedding": "--embeddings", "/v1/rerank": "--rerank", "/lora-adapters": "--lora",
     "/models/unload": "--models-max",

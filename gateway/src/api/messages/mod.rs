@@ -1,0 +1,109 @@
+//! Anthropic's Messages API. It passes through, unless the engine would drop the fields that choose a slot or keep tenants apart. Then `chat`
+//! translates the request into a chat completion, and `answer` translates the reply back.
+
+mod answer;
+mod chat;
+
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::Response;
+use kvkeep_core::types::RequestKind;
+use serde_json::{Map, Value, json};
+
+use self::answer::Answer;
+use self::chat::{list, text_of};
+use super::kv_sessions::CacheWish;
+use super::relay::{accepted, relay_turn};
+use super::streams::{self, BodyWriter, DONE, Lines};
+use super::{Caller, Gateway};
+use crate::cache::RunningTurn;
+use crate::engine::{next_chunk, refusal};
+use crate::error::{ApiError, Result, json_response};
+
+const CHAT: &str = "/v1/chat/completions";
+
+pub async fn create(gateway: &Gateway, mut caller: Caller) -> Result<Response> {
+    let mut body = std::mem::take(&mut caller.body);
+    caller.isolate(&mut body);
+    let wish = CacheWish::of_message(&body, &cache_controls(&body));
+    let turn = wish.turn(gateway, &caller, kind_of(&body), || beginning_of(&body)).await;
+    if gateway.cache.passes_messages(&turn.tenant).await {
+        return relay_turn(gateway, &caller, &turn, body, false).await;
+    }
+    let is_streamed = field(&body, "stream") == true;
+    let mut body = chat::translate(body, gateway.cache.may_be_llama_server().await)?;
+    let running = gateway.cache.begin(&turn, CHAT, &mut body).await;
+    let reply = accepted(gateway, gateway.engine.post_for(&caller.report, CHAT, body).await?).await?;
+    caller.access.memory.shrink();
+    let answer = Answer::new(is_streamed, Arc::clone(&caller.access.memory));
+    let translation = Translation { reply, running, lines: Lines::new(gateway.limits.max_body_bytes), answer };
+    if !is_streamed {
+        return Ok(json_response(&translation.read(None).await?));
+    }
+    Ok(streams::events(|client| async move {
+        if let Err(error) = translation.read(Some(&client)).await {
+            tracing::warn!(code = error.code, "a streamed message has failed: {error}");
+            caller.report.fail(&error);
+            client.write(answer::event(&error.to_anthropic())).await;
+        }
+    }))
+}
+
+struct Translation {
+    reply: reqwest::Response,
+    running: RunningTurn,
+    lines: Lines,
+    answer: Answer,
+}
+
+impl Translation {
+    /// Sends the events to a client, or without one returns the whole message.
+    async fn read(self, client: Option<&BodyWriter>) -> Result<Value> {
+        let Self { mut reply, mut running, mut lines, mut answer } = self;
+        while let Some(chunk) = next_chunk(&mut reply).await? {
+            for line in lines.push(&chunk)? {
+                let Some(data) = streams::data(&line).filter(|data| *data != DONE) else { continue };
+                let mut chunk: Value = serde_json::from_slice(data)
+                    .map_err(|error| ApiError::engine(format!("The engine sent an event that is no JSON: {error}.")))?;
+                if !chunk["error"].is_null() {
+                    return Err(refusal(StatusCode::BAD_GATEWAY, &chunk));
+                }
+                running.observe(&mut chunk);
+                answer.add(&chunk)?;
+            }
+            answer.flush(client).await;
+        }
+        let (message, ending) = answer.finish()?;
+        running.end(ending);
+        answer.flush(client).await;
+        Ok(message)
+    }
+}
+
+fn field<'a>(body: &'a Map<String, Value>, name: &str) -> &'a Value {
+    body.get(name).unwrap_or(&Value::Null)
+}
+
+fn cache_controls(body: &Map<String, Value>) -> Vec<&Value> {
+    let blocks = list(field(body, "messages")).iter().flat_map(|message| list(&message["content"]));
+    let blocks = blocks.flat_map(|block| list(&block["content"]).iter().chain([block]));
+    let marked = blocks.chain(list(field(body, "system"))).chain(list(field(body, "tools")));
+    marked.map(|part| &part["cache_control"]).chain(body.get("cache_control")).filter(|it| it.is_object()).collect()
+}
+
+/// Returns what all turns of a chat have in common, although `cache_control` moves from block to block.
+fn beginning_of(body: &Map<String, Value>) -> Value {
+    let tools: Vec<_> = list(field(body, "tools")).iter().map(|tool| &tool["name"]).collect();
+    let (system, question) =
+        (chat::system_text(field(body, "system")), text_of(&field(body, "messages")[0]["content"]));
+    json!([body.get("model"), tools, system, question])
+}
+
+fn kind_of(body: &Map<String, Value>) -> RequestKind {
+    match list(field(body, "messages")).last() {
+        Some(last) if list(&last["content"]).iter().any(|block| block["type"] == "tool_result") => RequestKind::Tool,
+        _ if list(field(body, "tools")).is_empty() => RequestKind::Chat,
+        _ => RequestKind::User,
+    }
+}

@@ -18,6 +18,8 @@ mod database;
 mod documents;
 mod engine;
 mod error;
+#[cfg(test)]
+mod fuzzing;
 mod headers;
 mod http;
 mod ids;

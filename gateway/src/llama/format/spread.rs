@@ -57,6 +57,8 @@ impl Caches {
 
     /// Writes a slot file for a longer prompt.
     pub fn write_spread(&self, file: &File, tokens: &[u32]) -> Result<()> {
+        let (short, long) = (self.tokens.len(), tokens.len());
+        ensure!((3..=long / 2).contains(&short), "{short} tokens of a slot file cannot be spread over {long}");
         let (mut writer, count) = (Writer { file, at: 0 }, tokens.len() as u32);
         let (spread, mut starts) = (spread(self.tokens.len() as u32, count), Vec::new());
         writer.preamble(&self.geometry, tokens)?;

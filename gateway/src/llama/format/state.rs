@@ -135,6 +135,7 @@ impl StateLayout {
         variant: usize,
     ) -> Result<()> {
         let count = sample.last.tokens;
+        ensure!(count >= 3, "the slot file has {count} tokens, and the trial needs 3");
         let full = sample.file.read_blocks(count - 2..count, 1)?;
         let mut window = sample.last.read(&sample.file, count - 3..count, 1)?;
         window.remove(variant);

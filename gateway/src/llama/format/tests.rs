@@ -78,7 +78,7 @@ impl Writer {
 }
 
 fn file_of(bytes: &[u8]) -> File {
-    let mut file = tempfile::tempfile().unwrap();
+    let mut file = File::from(rustix::fs::memfd_create("slot", rustix::fs::MemfdFlags::CLOEXEC).unwrap());
     file.write_all(bytes).unwrap();
     file
 }
@@ -204,4 +204,65 @@ fn blocks_that_do_not_fit_the_file_are_refused() {
     let (file, token) = (create(vec![1, 0]).unwrap(), geometry.token_bytes());
     assert!(file.write_blocks(0, &[vec![0; token + 1].into()]).is_err());
     assert!(file.write_blocks(1, &[vec![0; 2 * token].into()]).is_err());
+}
+
+/// Returns a file that ends with nothing, a window or a recurrent state, and every other time with a checkpoint of it.
+fn with_state(seed: u64) -> Vec<u8> {
+    let writer = Writer { state: Vec::new(), has_values: true, ..Writer::random(seed) };
+    let count = writer.positions.len() as u32;
+    let state = match seed % 3 {
+        0 => return writer.bytes(),
+        1 => {
+            let window = Writer { is_wrapped: false, positions: (1..count).collect(), ..writer.clone() };
+            window.bytes().split_off(4 * (3 + window.positions.len()))
+        }
+        _ => to_bytes(&[1, count - 1, 0, 0, 1, 0, 8, 0, 11, 12]),
+    };
+    let head = to_bytes(&[0x504b_4353, 1, 1, count, 0, 0, count, state.len() as u32 + 8, 0, 0xaf14_3cd8, 0]);
+    let checkpoint = [head, state.clone(), vec![0; 16]].concat().repeat(seed as usize % 2);
+    [writer.bytes(), state, checkpoint].concat()
+}
+
+/// Does with a file whatever the gateway does with one.
+fn use_file(bytes: &[u8]) -> Result<()> {
+    let source = file_of(bytes);
+    let (geometry, file) = SlotFile::examine(source.try_clone()?)?;
+    if let Ok(caches) = spread::Caches::open(source.try_clone()?, geometry.clone()) {
+        drop((caches.read_from(1), caches.write_spread(&file_of(&[]), &[7; 256])));
+    }
+    let blocks: Vec<_> = file.read_blocks(0..file.tokens.len(), BLOCK)?.into_iter().map(Bytes::from).collect();
+    let copy = SlotFile::create(file_of(&[]), &geometry, file.tokens.clone(), file.cells.clone(), 0)?;
+    copy.write_blocks(0, &blocks).and(file.shorten(&blocks[0], 1))?;
+    let layout = state::StateLayout::of(&file, &geometry)?;
+    let parts = layout.dissect(file)?;
+    drop((layout.read_sparse(&source, &geometry), layout.write_sparse(&file_of(&[]), &geometry, &parts, 64, 1)));
+    for state in parts.checkpoints.iter().map(|(_, state)| state).chain([&parts.last]) {
+        state.read_bytes(&parts.file, 0, usize::MAX)?;
+        if layout.window_bytes().is_some() {
+            let blocks = state.read(&parts.file, state.first..state.tokens, BLOCK)?;
+            let window = layout.add_window(&copy, state.first)?;
+            window.write(&copy, state.first, &blocks.into_iter().map(Bytes::from).collect::<Vec<_>>())?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn varied_slot_files_cause_no_panic() {
+    let short = to_bytes(&[MAGIC, 2, 2, 7, 7, 1, 1, 0, 0, 1]);
+    let parser = crate::fuzzing::Parser {
+        samples: (0..24).map(with_state).chain([short]).collect(),
+        mutate: |input, donor, rng| {
+            let (mut fields, donor) = (to_numbers(input), to_numbers(donor));
+            let at = rng.random_range(0..=fields.len());
+            match (fields.get_mut(at), rng.random_range(0..6)) {
+                (Some(field), 0 | 1) => *field = field.wrapping_add_signed(rng.random_range(-2..3)),
+                (Some(field), 2..5) => *field = u32::MAX.unbounded_shr(rng.random_range(0..40)),
+                _ => drop(fields.splice(at.., donor[rng.random_range(0..=donor.len())..].to_vec())),
+            }
+            to_bytes(&fields)
+        },
+        parse: Box::new(|bytes| use_file(bytes).is_ok()),
+    };
+    parser.fuzz(500);
 }

@@ -1,0 +1,159 @@
+//! Varies what clients and the engine send to whole gateways, one with tenants and one without, so that no parser on the way is left out.
+
+use std::convert::Infallible;
+use std::os::unix::fs::PermissionsExt as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use axum::Router;
+use axum::body::Body;
+use axum::http::{Request, StatusCode};
+use axum::routing::get;
+use clap::Parser as _;
+use http_body_util::BodyExt as _;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tempfile::TempDir;
+use tokio::runtime::{Builder, Runtime};
+use tower::ServiceExt as _;
+
+use super::{Parser, mutate_json};
+use crate::api::Gateway;
+use crate::args::Args;
+use crate::cache::Cache;
+use crate::database::Database;
+use crate::engine::Engine;
+use crate::http::{self, Admission, Monitor, Port};
+use crate::tenants::Tenants;
+
+/// Sequences of requests. `route` is not sent, and `$ID` stands for the first id that a reply has returned.
+const REQUESTS: &str = include_str!("requests.json");
+/// Streams of chat completions.
+const EVENTS: &str = include_str!("events.json");
+const TOKEN: &str = "0123456789abcdef0123456789abcdef";
+/// The runtime would hide the panic of a task.
+static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
+
+struct Gateways {
+    runtime: Runtime,
+    routers: [Router; 2],
+    /// What the engine answers.
+    stream: Arc<Mutex<Vec<u8>>>,
+    _folder: TempDir,
+}
+
+impl Gateways {
+    fn start() -> Self {
+        let report = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            HAS_PANICKED.store(true, Ordering::Relaxed);
+            report(panic);
+        }));
+        let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+        let (runtime, folder) =
+            (Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap(), TempDir::new().unwrap());
+        let (stream, tokens) = (Arc::new(Mutex::new(stream_of(&samples(EVENTS)[0]))), folder.path().join("tokens"));
+        std::fs::write(&tokens, format!("shop {TOKEN}\n")).unwrap();
+        std::fs::set_permissions(&tokens, std::fs::Permissions::from_mode(0o600)).unwrap();
+        let (engine, path) = (runtime.block_on(start_engine(Arc::clone(&stream))), folder.path().display());
+        let routers =
+            [format!("{path}/open.db"), format!("{path}/tenants.db --tokens-file {path}/tokens")].map(|rest| {
+                let line = format!("gateway --engine {engine} --endpoint unix:{path}/down.sock --database {rest}");
+                runtime.block_on(router(&Args::parse_from(line.split(' '))))
+            });
+        Self { runtime, routers, stream, _folder: folder }
+    }
+
+    /// Returns the body of a successful reply.
+    fn send(&self, gateway: usize, route: &str, body: impl Into<Body>) -> Option<String> {
+        let (method, path) = route.split_once(' ')?;
+        let request = Request::builder().method(method).uri(path).header("x-api-key", TOKEN);
+        let request = request.header("content-type", "multipart/form-data; boundary=b").body(body.into()).ok()?;
+        let (status, body) = self.runtime.block_on(async {
+            let reply = self.routers[gateway % 2].clone().oneshot(request).await.unwrap();
+            (reply.status(), reply.into_body().collect().await)
+        });
+        assert!(!HAS_PANICKED.load(Ordering::Relaxed), "a task has panicked");
+        let text = String::from_utf8_lossy(&body.ok()?.to_bytes()).into_owned();
+        assert!(status != StatusCode::INTERNAL_SERVER_ERROR && !text.contains("store_unavailable"), "{text}");
+        status.is_success().then_some(text)
+    }
+
+    fn play(&self, input: &[u8]) -> bool {
+        let Ok(requests) = serde_json::from_slice::<Vec<serde_json::Map<_, _>>>(input) else {
+            return self.send(0, "POST /v1/responses", input.to_vec()).is_some();
+        };
+        let mut id = None;
+        requests.into_iter().take(6).all(|mut request| {
+            let text = |value: Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+            let parts = [request.remove("route").unwrap_or_default(), request.remove("form").unwrap_or(request.into())];
+            let [route, body] = parts.map(|part| text(part).replace("$ID", id.as_deref().unwrap_or_default()));
+            let Some(reply) = self.send(input.len(), &route, body) else { return false };
+            id = id.take().or_else(|| Some(reply.split_once(r#""id":""#)?.1.split_once('"')?.0.to_owned()));
+            true
+        })
+    }
+}
+
+async fn router(args: &Args) -> Router {
+    let (tenants, engine) = (Tenants::open(args).unwrap(), Engine::new(args).unwrap());
+    let database = Database::open(&args.database, true).await.unwrap();
+    let cache = Arc::new(Cache::new(args, &engine, &tenants).unwrap());
+    let monitor = Monitor::new(engine.clone(), database.clone(), tenants.own().client.clone());
+    http::router(&Arc::new(Gateway::new(args, engine, cache, database)), Admission::new(tenants, args), &monitor)
+}
+
+async fn start_engine(stream: Arc<Mutex<Vec<u8>>>) -> String {
+    let answer = move |_: bytes::Bytes| async move {
+        let pieces: Vec<_> = stream.lock().chunks(509).map(|piece| Ok::<_, Infallible>(piece.to_vec())).collect();
+        Body::from_stream(tokio_stream::iter(pieces))
+    };
+    let models = get(async || r#"{"data": [{"id": "m", "owned_by": "vllm"}]}"#);
+    let port = Port::for_monitors("127.0.0.1:0").await.unwrap();
+    let url = port.url().unwrap();
+    tokio::spawn(port.serve(Router::new().route("/v1/models", models).fallback(answer), Default::default()));
+    url
+}
+
+fn samples(list: &str) -> Vec<Vec<u8>> {
+    serde_json::from_str::<Vec<Value>>(list).unwrap().iter().map(|sample| sample.to_string().into()).collect()
+}
+
+/// A string in the list is sent as it is, and so is an input that is no list.
+fn stream_of(input: &[u8]) -> Vec<u8> {
+    let event = |event: &Value| event.as_str().map_or_else(|| format!("data: {event}\n\n"), str::to_owned);
+    let events = serde_json::from_slice::<Vec<Value>>(input);
+    events.map_or_else(|_| [b"data: ", input, b"\n"].concat(), |all| all.iter().map(event).collect::<String>().into())
+}
+
+#[test]
+fn varied_requests_cause_no_panic() {
+    let gateways = Gateways::start();
+    Parser { samples: samples(REQUESTS), mutate: mutate_json, parse: Box::new(move |input| gateways.play(input)) }
+        .fuzz(300);
+}
+
+#[test]
+fn varied_events_cause_no_panic() {
+    let (gateways, tools) = (Gateways::start(), serde_json::from_str::<Value>(REQUESTS).unwrap()[0][0]["tools"].take());
+    let parse = move |input: &[u8]| {
+        *gateways.stream.lock() = stream_of(input);
+        let (gateway, is_streamed) = (input.len(), input.len() & 2 == 0);
+        let chat = json!({"model": "m", "stream": is_streamed, "messages": [{"role": "user", "content": "Hi"}]});
+        let mut request =
+            json!({"model": "m", "stream": is_streamed, "input": "Hi", "tools": tools, "top_logprobs": 2});
+        request["store"] = (input.len() & 12 == 0).into();
+        match input.len() % 7 {
+            0 => drop(gateways.send(gateway, "POST /v1/chat/completions", chat.to_string())),
+            1 | 2 => drop(gateways.send(gateway, "POST /v1/messages", chat.to_string())),
+            3 => {
+                request["tool_choice"] = json!({"type": "allowed_tools", "tools": [{"type": "function", "name": "f"}]})
+            }
+            _ => request["reasoning"] = json!({"summary": "auto"}),
+        }
+        gateways
+            .send(gateway, "POST /v1/responses", request.to_string())
+            .is_some_and(|it| !it.contains("response.failed"))
+    };
+    Parser { samples: samples(EVENTS), mutate: mutate_json, parse: Box::new(parse) }.fuzz(300);
+}

@@ -93,6 +93,12 @@ pub enum Command {
     Migrate(MigrateArgs),
     /// List, export and erase end users. The output is JSON Lines
     User(UserArgs),
+    /// Exit with 0 if a running gateway reaches its engine and its database, as the health check of a container
+    Ready {
+        /// Its --metrics-listen, or its --listen if that has no TLS
+        #[arg(value_name = "HOST:PORT")]
+        address: String,
+    },
     #[command(flatten)]
     Help(HelpCommand),
 }

@@ -1,9 +1,10 @@
-//! The commands for operators. They work on the database itself, whether or not gateways are running.
+//! The commands for operators. All but `ready` work on the database itself, whether or not gateways are running.
 
 use std::collections::HashSet;
 use std::io::{Write as _, stdout};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use futures_util::{StreamExt as _, stream};
@@ -23,6 +24,17 @@ use crate::tenants::Tenant;
 const MAX_MOVING: usize = 8;
 const PAGE: usize = 1000;
 const MAX_ERASURES_FILE: ByteSize = ByteSize(1 << 30);
+const READY_WITHIN: Duration = Duration::from_secs(10);
+
+#[tokio::main(flavor = "current_thread")]
+pub async fn ready(address: &str) -> Result<()> {
+    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(READY_WITHIN).build()?;
+    let reply = client.get(format!("http://{}/ready", address.trim_start_matches("http://"))).send().await;
+    let mut reply = reply.with_context(|| format!("no gateway answers at {address}: name its --metrics-listen"))?;
+    let parts = reply.chunk().await?.unwrap_or_default();
+    ensure!(reply.status().is_success(), "the gateway is not ready: {}", String::from_utf8_lossy(&parts));
+    Ok(())
+}
 
 #[tokio::main]
 pub async fn migrate(database: &DatabaseArgs, args: &MigrateArgs) -> Result<()> {

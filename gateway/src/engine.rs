@@ -24,9 +24,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest message of the engine that is passed on, in characters.
 const MAX_MESSAGE: usize = 2000;
-/// How vLLM, SGLang and llama.cpp say that a prompt is too long.
-const TOO_LONG: [&str; 5] =
-    ["context length", "context size", "maximum model length", "max_model_len", "maximum allowed length"];
+/// How vLLM, SGLang, Ollama and llama.cpp say that a prompt is too long.
+const TOO_LONG: [&str; 6] = [
+    "context length",
+    "context size",
+    "maximum model length",
+    "max_model_len",
+    "maximum allowed length",
+    "kv memory budget",
+];
 
 /// Clones share their connections. Dropping a reply closes its connection, which makes the engine cancel the request.
 #[derive(Clone)]
@@ -37,7 +43,6 @@ pub struct Engine {
     has_key: bool,
     max_reply_bytes: usize,
     is_llama_server: Arc<AtomicBool>,
-    has_slot_dir: bool,
 }
 
 impl Engine {
@@ -73,7 +78,6 @@ impl Engine {
             has_key,
             max_reply_bytes: usize::try_from(args.limits.max_body_bytes)?,
             is_llama_server: Arc::default(),
-            has_slot_dir: args.llama.slot_dir.is_some(),
         })
     }
 
@@ -109,9 +113,12 @@ impl Engine {
     }
 
     /// As [`Self::get`]. A body that is passed by value is freed before the wait.
-    pub async fn post_with(&self, path: &str, body: impl Serialize, mut headers: HeaderMap) -> Result<Response> {
-        let json = serde_json::to_vec(&body).map_err(|error| ApiError::engine(error.to_string()))?;
-        drop(body);
+    pub async fn post_with(&self, path: &str, body: impl Serialize, headers: HeaderMap) -> Result<Response> {
+        self.post_json(path, serialized(body)?, headers).await
+    }
+
+    /// As [`Self::get`].
+    pub async fn post_json(&self, path: &str, json: Bytes, mut headers: HeaderMap) -> Result<Response> {
         headers.remove(ACCEPT_ENCODING);
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         self.send(self.request(Method::POST, path, headers).body(json)).await
@@ -173,11 +180,7 @@ impl Engine {
         };
         let reply = reply.map_err(failure)?;
         let is_llama_server = reply.headers().get(SERVER).is_some_and(|name| name == "llama.cpp");
-        if !self.is_llama_server.swap(is_llama_server, Ordering::Relaxed) && is_llama_server && !self.has_slot_dir {
-            tracing::warn!(
-                "the engine is llama-server, whose KV cache is not stored: pass its --slot-save-path as --slot-dir"
-            );
-        }
+        self.is_llama_server.store(is_llama_server, Ordering::Relaxed);
         match reply.status() {
             // The client would take this for a refusal of its own key.
             StatusCode::UNAUTHORIZED => Err(ApiError::engine("The engine refuses the gateway: set KVKEEP_ENGINE_KEY.")),
@@ -195,6 +198,10 @@ impl Engine {
         }
         Ok(bytes)
     }
+}
+
+pub fn serialized(body: impl Serialize) -> Result<Bytes> {
+    serde_json::to_vec(&body).map(Bytes::from).map_err(|error| ApiError::engine(error.to_string()))
 }
 
 pub async fn next_chunk(reply: &mut Response) -> Result<Option<Bytes>> {

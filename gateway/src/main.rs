@@ -71,6 +71,7 @@ fn main() -> ExitCode {
     let result = match &args.command {
         Some(Command::Migrate(migrate)) => commands::migrate(&args.database, migrate),
         Some(Command::User(user)) => commands::user(&args.database, user),
+        Some(Command::Ready { address }) => commands::ready(address),
         Some(Command::Help(help)) => help.run(Args::command()).map_err(Into::into),
         None => serve(&args),
     };

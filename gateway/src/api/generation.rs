@@ -2,24 +2,21 @@
 
 use std::sync::Arc;
 
-use axum::http::StatusCode;
 use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value};
 
+use super::dialect::{CHAT_ROUTE, Chunks};
 use super::output::Output;
-use super::streams::{self, BodyWriter, DONE, Lines};
+use super::streams::BodyWriter;
 use super::tools::restriction::Restriction;
 use super::tools::{Toolbox, choice};
 use super::{Caller, Gateway, prompt};
 use crate::cache::RunningTurn;
-use crate::engine::{next_chunk, refusal};
 use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
 use crate::item::Item;
 use crate::store::Access;
 use crate::truncation;
 use crate::turn::{CacheSession, Ending, Turn};
-
-const ROUTE: &str = "/v1/chat/completions";
 
 /// The parameters of a chat completion on which the tokens and the cache of its prompt depend.
 const PROMPT_PARAMETERS: [&str; 4] = ["model", "cache_salt", "chat_template_kwargs", "reasoning_effort"];
@@ -118,9 +115,8 @@ pub struct Prompt<'a> {
 
 /// A request that the engine has accepted. Dropping it cancels the request.
 pub struct Generation {
-    reply: reqwest::Response,
+    chunks: Chunks,
     running: RunningTurn,
-    lines: Lines,
     must_call: bool,
     /// With the request that is repeated if the model violates it.
     restriction: Option<(Restriction, Turn, Map<String, Value>)>,
@@ -160,28 +156,16 @@ impl Generation {
     }
 
     async fn send(gateway: &Gateway, turn: &Turn, mut body: Map<String, Value>) -> Result<Self> {
-        let Gateway { engine, cache, limits, .. } = gateway;
-        let running = cache.begin(turn, ROUTE, &mut body).await;
+        let running = gateway.cache.begin(turn, CHAT_ROUTE, &mut body).await;
         let must_call = body.get("tool_choice").is_some_and(|choice| choice != "auto" && choice != "none");
-        let reply = engine.accepted(engine.post_for(&turn.report, ROUTE, body).await?).await?;
-        Ok(Self { reply, running, lines: Lines::new(limits.max_body_bytes), must_call, restriction: None, cut: 0 })
+        let chunks = gateway.dialect.chat(body, &turn.report).await?;
+        Ok(Self { chunks, running, must_call, restriction: None, cut: 0 })
     }
 
     /// Reads the answer to its end, and sends its events to the client.
     pub async fn read(mut self, gateway: &Gateway, output: &mut Output, client: Option<&BodyWriter>) -> Result<()> {
         loop {
-            output.flush(client).await;
-            let Some(chunk) = next_chunk(&mut self.reply).await? else { break };
-            for line in self.lines.push(&chunk)? {
-                let Some(data) = streams::data(&line).filter(|data| *data != DONE) else { continue };
-                let mut chunk: Value = serde_json::from_slice(data)
-                    .map_err(|error| ApiError::engine(format!("The engine sent an event that is no JSON: {error}.")))?;
-                if !chunk["error"].is_null() {
-                    return Err(refusal(StatusCode::BAD_GATEWAY, &chunk));
-                }
-                if let Some(reason @ ("abort" | "error")) = chunk["choices"][0]["finish_reason"].as_str() {
-                    return Err(ApiError::engine(format!("The engine has given up its answer ({reason}).")));
-                }
+            while let Some((mut chunk, bytes)) = self.chunks.arrived()? {
                 self.running.observe(&mut chunk);
                 if let Some((mut allowed, turn, mut body)) =
                     self.restriction.take_if(|(it, ..)| it.is_violated_by(&chunk))
@@ -194,13 +178,17 @@ impl Generation {
                     }
                     self = Self::send(gateway, &turn, body).await?;
                     self.restriction = Some((allowed, turn, Map::new()));
-                    break;
+                    continue;
                 }
                 let passed = match &mut self.restriction {
-                    Some((allowed, ..)) => allowed.hold(chunk, data.len(), gateway.limits.max_body_bytes as usize)?,
+                    Some((allowed, ..)) => allowed.hold(chunk, bytes, gateway.limits.max_body_bytes as usize)?,
                     None => Some(chunk),
                 };
                 passed.iter().try_for_each(|chunk| output.add(chunk))?;
+            }
+            output.flush(client).await;
+            if !self.chunks.receive().await? {
+                break;
             }
         }
         if let Some((allowed, ..)) = self.restriction.take() {

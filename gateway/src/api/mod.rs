@@ -1,10 +1,11 @@
 //! The routes. `forward` and `relay` pass those of the engine through, and `messages` serves Anthropic's.
 //!
 //! `draft` makes a response in these steps: `request` checks it, `input` reads what it continues, `generation` sends the `prompt` to the engine
-//! as a chat completion, `output` turns the engine's chunks into items and events, and the store commits them before the last event is sent.
+//! in its `dialect`, `output` turns the engine's chunks into items and events, and the store commits them before the last event is sent.
 
 pub mod compaction;
 pub mod conversations;
+mod dialect;
 mod draft;
 mod events;
 mod fields;
@@ -38,6 +39,7 @@ use bytes::Bytes;
 use serde_json::{Map, Value};
 use tokio::sync::Semaphore;
 
+use self::dialect::Dialect;
 use self::fields::Fields;
 use crate::args::{Args, Limits};
 use crate::cache::Cache;
@@ -58,6 +60,7 @@ const ENGINE_FIELDS: [&str; 7] =
 /// What all routes share.
 pub struct Gateway {
     engine: Engine,
+    dialect: Arc<Dialect>,
     pub cache: Arc<Cache>,
     store: Box<dyn Conversations>,
     database: Option<Database>,
@@ -76,7 +79,8 @@ impl Gateway {
         };
         let (documents, prefills) = (Documents::new(), Arc::new(Semaphore::new(prefill::MAX_RUNNING)));
         let (limits, cache_ttl, has_metrics) = (args.limits, args.cache_ttl, args.metrics_listen.is_some());
-        Self { engine, cache, store, database, documents, prefills, limits, cache_ttl, has_metrics }
+        let dialect = Dialect::start(args, &engine);
+        Self { engine, dialect, cache, store, database, documents, prefills, limits, cache_ttl, has_metrics }
     }
 
     /// For what only a database can do.

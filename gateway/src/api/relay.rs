@@ -5,18 +5,19 @@ use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 
 use axum::body::{Body, HttpBody};
+use axum::http::HeaderValue;
 use axum::http::header::{CONTENT_LENGTH, LOCATION};
-use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse as _, Response};
 use bytes::Bytes;
 use hyper::body::Frame;
 use memchr::memmem::Finder;
 use serde_json::{Map, Value};
 
+use super::dialect::error_in;
 use super::streams::{self, DONE};
 use super::{Caller, Gateway};
 use crate::cache::RunningTurn;
-use crate::engine::{failure, refusal};
+use crate::engine::failure;
 use crate::error::{ApiError, Result, without_addresses};
 use crate::headers;
 use crate::memory::{Reservation, working_bytes};
@@ -165,8 +166,8 @@ impl WatchedReply {
         if data == Some(DONE) || reply["type"] == "message_stop" {
             self.end();
         }
-        if !reply["error"].is_null() {
-            self.report.fail(&refusal(StatusCode::BAD_GATEWAY, &reply));
+        if let Some(error) = error_in(&reply) {
+            self.report.fail(&error);
             return Some(without_addresses(&String::from_utf8_lossy(line)));
         }
         self.running.as_mut().filter(|_| reply.is_object())?.observe(&mut reply);

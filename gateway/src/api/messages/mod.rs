@@ -6,22 +6,19 @@ mod chat;
 
 use std::sync::Arc;
 
-use axum::http::StatusCode;
 use axum::response::Response;
 use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value, json};
 
 use self::answer::Answer;
 use self::chat::{list, text_of};
+use super::dialect::{CHAT_ROUTE, Chunks};
 use super::kv_sessions::CacheWish;
 use super::relay::{accepted, relay_turn};
-use super::streams::{self, BodyWriter, DONE, Lines};
+use super::streams::{self, BodyWriter};
 use super::{Caller, Gateway};
 use crate::cache::RunningTurn;
-use crate::engine::{next_chunk, refusal};
-use crate::error::{ApiError, Result, json_response};
-
-const CHAT: &str = "/v1/chat/completions";
+use crate::error::{Result, json_response};
 
 pub async fn create(gateway: &Gateway, mut caller: Caller) -> Result<Response> {
     let mut body = std::mem::take(&mut caller.body);
@@ -33,11 +30,11 @@ pub async fn create(gateway: &Gateway, mut caller: Caller) -> Result<Response> {
     }
     let is_streamed = field(&body, "stream") == true;
     let mut body = chat::translate(body, gateway.cache.may_be_llama_server().await)?;
-    let running = gateway.cache.begin(&turn, CHAT, &mut body).await;
-    let reply = accepted(gateway, gateway.engine.post_for(&caller.report, CHAT, body).await?).await?;
+    let running = gateway.cache.begin(&turn, CHAT_ROUTE, &mut body).await;
+    let reply = accepted(gateway, gateway.engine.post_for(&caller.report, CHAT_ROUTE, body).await?).await?;
     caller.access.memory.shrink();
     let answer = Answer::new(is_streamed, Arc::clone(&caller.access.memory));
-    let translation = Translation { reply, running, lines: Lines::new(gateway.limits.max_body_bytes), answer };
+    let translation = Translation { chunks: gateway.dialect.read(reply).await?, running, answer };
     if !is_streamed {
         return Ok(json_response(&translation.read(None).await?));
     }
@@ -51,28 +48,24 @@ pub async fn create(gateway: &Gateway, mut caller: Caller) -> Result<Response> {
 }
 
 struct Translation {
-    reply: reqwest::Response,
+    chunks: Chunks,
     running: RunningTurn,
-    lines: Lines,
     answer: Answer,
 }
 
 impl Translation {
     /// Sends the events to a client, or without one returns the whole message.
     async fn read(self, client: Option<&BodyWriter>) -> Result<Value> {
-        let Self { mut reply, mut running, mut lines, mut answer } = self;
-        while let Some(chunk) = next_chunk(&mut reply).await? {
-            for line in lines.push(&chunk)? {
-                let Some(data) = streams::data(&line).filter(|data| *data != DONE) else { continue };
-                let mut chunk: Value = serde_json::from_slice(data)
-                    .map_err(|error| ApiError::engine(format!("The engine sent an event that is no JSON: {error}.")))?;
-                if !chunk["error"].is_null() {
-                    return Err(refusal(StatusCode::BAD_GATEWAY, &chunk));
-                }
+        let Self { mut chunks, mut running, mut answer } = self;
+        loop {
+            while let Some((mut chunk, _)) = chunks.arrived()? {
                 running.observe(&mut chunk);
                 answer.add(&chunk)?;
             }
             answer.flush(client).await;
+            if !chunks.receive().await? {
+                break;
+            }
         }
         let (message, ending) = answer.finish()?;
         running.end(ending);

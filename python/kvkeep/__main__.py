@@ -4,7 +4,7 @@ import argparse
 import sys
 from typing import NoReturn
 
-from . import _chat, _native, _serve, doctor
+from . import _chat, _native, _serve, _stack, doctor
 
 
 class _Parser(argparse.ArgumentParser):
@@ -22,7 +22,7 @@ def _seconds(text: str) -> float:
 
 def main() -> int:
     """Runs the command line."""
-    parser = _Parser(prog="kvkeep", description="Runs vLLM with KVKeep, chats with a model, and checks the installation.")
+    parser = _Parser(prog="kvkeep", description="Runs an engine with KVKeep, chats with a model, and checks the installation.")
     parser.add_argument("--version", action="version", version=f"kvkeep {_native.__version__}")
     commands = parser.add_subparsers(dest="command", required=True)
     check = commands.add_parser("doctor", help="check the installation and the server, and print the next step")
@@ -30,13 +30,14 @@ def main() -> int:
     check.add_argument("--timeout", type=_seconds, default=5.0, help="time to wait for a server, such as 30s (default: 5s)")
     serve = commands.add_parser(
         "serve",
-        help="start vLLM with KVKeep",
-        usage="kvkeep serve MODEL [flags] [flags of vllm serve]",
+        help="start vLLM or llama-server with KVKeep",
+        usage="kvkeep serve MODEL [flags] [flags of the engine]",
         description=_serve.ABOUT,
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=False,
     )
     _serve.add_flags(serve)
+    _stack.add_flags(serve)
     chat = commands.add_parser(
         "chat",
         help="chat through kvkeep-gateway, or continue a stored conversation",
@@ -47,6 +48,9 @@ def main() -> int:
     args, others = parser.parse_known_args()
     if args.command == "serve":
         try:
+            if _stack.is_wanted(args, others):
+                _stack.serve(args, others)
+                return 0
             _serve.serve(args, others)
         except _serve.ServeError as e:
             sys.exit(f"kvkeep serve: {_native._printable(str(e))}")

@@ -22,8 +22,10 @@ from . import _native, _programs, _vllm
 
 ABOUT = """\
 Starts vLLM with KVKeep as its external KV cache. The model and all other flags go to `vllm serve`.
+With --conversations, a gateway in front also stores the messages, and a GGUF model selects llama-server.
 
-example: kvkeep serve Qwen/Qwen3-0.6B --persistent --port 8001"""
+example: kvkeep serve Qwen/Qwen3-0.6B --persistent --port 8001
+example: kvkeep serve model.gguf --conversations"""
 _SESSION_KINDS = {
     "persistent": "sessions survive a power cut. On a full disk, the KV cache of rarely used ones gives way",
     "durable": "sessions survive a power cut, and are never evicted",
@@ -40,7 +42,7 @@ class ServeError(Exception):
     """The command cannot continue. The message says what to change."""
 
 
-class _NoCache(Exception):
+class NoCache(Exception):
     """vLLM can start, but only without KVKeep."""
 
 
@@ -75,23 +77,33 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
-    """Raises ServeError."""
+def say(name: str, what: str) -> None:
+    # A closed terminal must not keep the programs from being stopped.
+    with contextlib.suppress(OSError):
+        print(f"kvkeep: {name:<9} {_native._printable(what)}", flush=True)
+
+
+def check_vllm(for_vllm: Sequence[str]) -> None:
     if not for_vllm:
         raise ServeError("name a model, as in: kvkeep serve Qwen/Qwen3-0.6B")
     if importlib.util.find_spec("vllm") is None:
         raise ServeError(f"vLLM is not installed for {sys.executable}. Install it there: pip install vllm")
+
+
+def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
+    """Raises ServeError."""
+    check_vllm(for_vllm)
     plain = Launch(list(for_vllm))
     if _is_for_cpus():
         _limit_cpu_cache(plain)
-    if _names_kvkeep(for_vllm):
+    if names_kvkeep(for_vllm):
         if flags.sessions or flags.option or _names_server(flags):
             raise ServeError(f"{_TRANSFER} configures KVKeep already. Leave out either it or kvkeep's own flags")
         print(f"kvkeep: {_TRANSFER} configures KVKeep already, so vLLM starts with its flags unchanged")
     else:
         try:
             _serve_with_cache(flags, for_vllm, plain.environment)
-        except _NoCache as e:
+        except NoCache as e:
             print(_vllm.WITHOUT_CACHE, _native._printable(str(e)))
     _vllm.become(plain.arguments, os.environ | plain.environment)
 
@@ -99,15 +111,15 @@ def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
 def _serve_with_cache(flags: argparse.Namespace, for_vllm: Sequence[str], variables: dict[str, str]) -> NoReturn:
     # These would otherwise fail only after minutes of loading.
     if refused := _refusing_part(for_vllm):
-        raise _NoCache(f"vLLM accepts only its own connectors with {refused}")
-    if _has_flag(for_vllm, "--kv-offloading-size"):
-        raise _NoCache("--kv-offloading-size replaces every connector. Leave it out, and give that memory to --dram")
+        raise NoCache(f"vLLM accepts only its own connectors with {refused}")
+    if has_flag(for_vllm, "--kv-offloading-size"):
+        raise NoCache("--kv-offloading-size replaces every connector. Leave it out, and give that memory to --dram")
     try:
         client = _native.Client(endpoint_of(flags), name="kvkeep serve")
     except _native.Error as e:
         raise ServeError(str(e)) from None
     launch = launch_of(flags, client.endpoint, for_vllm)
-    lines = [("server", client.public_endpoint), ("cache", _start(client, flags))]
+    lines = [("server", client.public_endpoint), ("cache", start_server(client, flags))]
     launch.environment |= variables
     if replaced := _fix_segments(launch):
         why = f"vLLM refuses connectors with {_EXPANDABLE}, so it is off. --enable-cumem-allocator keeps it on"
@@ -115,19 +127,17 @@ def _serve_with_cache(flags: argparse.Namespace, for_vllm: Sequence[str], variab
     sessions = flags.sessions or "cached (with --persistent, their KV cache survives a power cut)"
     lines += [
         ("sessions", f"{sessions}. A request names its own in the header X-Session-ID"),
-        ("engine", _masked(launch)),
+        ("engine", str(Launch(masked(launch.arguments), launch.environment))),
     ]
-    if _has_flag(for_vllm, "--kv-events-config") and not _has_flag(for_vllm, "--enable-scale-out"):
+    if has_flag(for_vllm, "--kv-events-config") and not has_flag(for_vllm, "--enable-scale-out"):
         lines += [("routers", "vllm-router routes chats by their prefix only if you add --enable-scale-out")]
     for name, what in lines:
-        print(
-            f"kvkeep: {name:<9} {_native._printable(what.replace(client.endpoint, client.public_endpoint))}", flush=True
-        )
+        say(name, what.replace(client.endpoint, client.public_endpoint))
     keeper = _keep_server(client) if client.endpoint.startswith("local:") else None
     _vllm.become(launch.arguments, os.environ | launch.environment, _vllm.SecondStart(for_vllm, replaced, keeper))
 
 
-def _names_kvkeep(for_vllm: Sequence[str]) -> bool:
+def names_kvkeep(for_vllm: Sequence[str]) -> bool:
     return "KVKeep" in json.dumps(_without_transfer(for_vllm)[1])
 
 
@@ -138,7 +148,7 @@ def _names_server(flags: argparse.Namespace) -> bool:
 def _fix_segments(launch: Launch) -> dict[str, str]:
     """Turns off PyTorch's expandable segments where vLLM refuses them. Returns the variables that it has replaced."""
     given = os.environ.get(_ALLOCATOR, "")
-    if _EXPANDABLE not in given or _has_flag(launch.arguments, "--enable-cumem-allocator", "--enable-sleep-mode"):
+    if _EXPANDABLE not in given or has_flag(launch.arguments, "--enable-cumem-allocator", "--enable-sleep-mode"):
         return {}
     launch.environment[_ALLOCATOR] = given.replace(_EXPANDABLE, "expandable_segments:False")
     return {_ALLOCATOR: given}
@@ -155,6 +165,10 @@ def _refusing_part(for_vllm: Sequence[str]) -> str | None:
     return "Step-5" if is_step_5 else None
 
 
+def default_folder() -> Path:
+    return Path(os.environ.get("XDG_DATA_HOME") or "~/.local/share").expanduser() / "kvkeep"
+
+
 def endpoint_of(flags: argparse.Namespace) -> str:
     sizes = {name: value for name in ("dram", "nvme") if (value := getattr(flags, name)) is not None}
     is_private = bool(sizes) or flags.data_dir is not None
@@ -162,8 +176,7 @@ def endpoint_of(flags: argparse.Namespace) -> str:
         raise ServeError("--endpoint names a server that has its own settings. Leave out --data-dir, --dram and --nvme")
     if named := flags.endpoint or (None if is_private else os.environ.get("KVKEEP_ENDPOINT")):
         return str(named)
-    data = Path(os.environ.get("XDG_DATA_HOME") or "~/.local/share") / "kvkeep"
-    folder = Path(flags.data_dir or data).expanduser().absolute()
+    folder = Path(flags.data_dir or default_folder()).expanduser().absolute()
     if "?" in str(folder):
         raise ServeError(f"the path of the data folder cannot contain a question mark: {folder}")
     return f"local:{folder}?{urllib.parse.urlencode(sizes)}".removesuffix("?")
@@ -183,7 +196,7 @@ def launch_of(flags: argparse.Namespace, endpoint: str, for_vllm: Sequence[str])
         transfer = common | outer | {"kv_connector_extra_config": {"connectors": [theirs, transfer]}}
     # Finished requests are appended to their sessions in the background.
     for default in (["--shutdown-timeout", "10"], ["--enable-prompt-tokens-details"]):
-        if not _has_flag(arguments, default[0], f"--no-{default[0][2:]}"):
+        if not has_flag(arguments, default[0], f"--no-{default[0][2:]}"):
             arguments += default
     return Launch([*arguments, _TRANSFER, json.dumps(transfer)])
 
@@ -213,13 +226,13 @@ def _options(given: Sequence[str]) -> dict[str, Any]:
     return found
 
 
-def _name_of(argument: str) -> str:
+def name_of(argument: str) -> str:
     """vLLM accepts underscores in a flag."""
     return argument.partition("=")[0].replace("_", "-")
 
 
-def _has_flag(arguments: Sequence[str], *flags: str) -> bool:
-    return any(_name_of(argument) in flags for argument in arguments)
+def has_flag(arguments: Sequence[str], *flags: str) -> bool:
+    return any(name_of(argument) in flags for argument in arguments)
 
 
 def _without_transfer(given: Sequence[str]) -> tuple[list[str], dict[str, Any] | None]:
@@ -229,7 +242,7 @@ def _without_transfer(given: Sequence[str]) -> tuple[list[str], dict[str, Any] |
     for argument in rest:
         name, is_pair, text = argument.partition("=")
         flag, *path = name.split(".")
-        if _name_of(flag) != _TRANSFER:
+        if name_of(flag) != _TRANSFER:
             arguments.append(argument)
             continue
         text = text if is_pair else next(rest, "")
@@ -262,16 +275,16 @@ def _set_field(fields: dict[str, Any], path: list[str], text: str) -> None:
         fields[name] = json.loads(text)
 
 
-def _start(client: _native.Client, flags: argparse.Namespace) -> str:
+def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
     """Starts a private server, and describes the tiers. The engine does not need a server of others at its start."""
     is_private = client.endpoint.startswith("local:")
     try:
         client.namespaces(timeout=_START_SECONDS if is_private else 2.0)
     except _native.Error as e:
         if is_private:
-            kind = ServeError if flags.sessions or _names_server(flags) else _NoCache
+            kind = ServeError if flags.sessions or _names_server(flags) else NoCache
             raise kind(f"the KVKeep server does not start: {e}") from None
-        return f"none at the moment, so vLLM computes all prompts until the server answers: {e}"
+        return f"none at the moment, so the engine computes all prompts until the server answers: {e}"
     command = [_programs.find("kvkeepctl") or "kvkeepctl", "--json", "status"]
     try:
         environment = os.environ | {"KVKEEP_ENDPOINT": client.endpoint}
@@ -299,24 +312,24 @@ def _is_for_cpus() -> bool:
 def _limit_cpu_cache(launch: Launch) -> None:
     """vLLM would take nearly all memory of the host for its own cache."""
     sizing = ("--kv-cache-memory-bytes", "--gpu-memory-utilization", "--config")
-    if _CPU_CACHE not in os.environ and not _has_flag(launch.arguments, *sizing):
+    if _CPU_CACHE not in os.environ and not has_flag(launch.arguments, *sizing):
         import psutil
 
         launch.environment[_CPU_CACHE] = str(max(1, psutil.virtual_memory().available // 8 // _GIB))
 
 
-def _masked(launch: Launch) -> str:
+def masked(given: Sequence[str]) -> list[str]:
     arguments, is_secret = [], False
-    for argument in launch.arguments:
+    for argument in given:
         if argument.startswith("-"):
-            is_secret = any(word in _name_of(argument) for word in ("-key", "password")) or _name_of(argument).endswith(
-                "-token"
+            is_secret = any(word in name_of(argument) for word in ("-key", "password")) or name_of(argument).endswith(
+                ("-token", "-hft")
             )
             name, is_pair, _ = argument.partition("=")
             arguments.append(f"{name}=..." if is_secret and is_pair else argument)
         else:
             arguments.append("..." if is_secret else argument)
-    return str(Launch(arguments, launch.environment))
+    return arguments
 
 
 def _keep_server(client: _native.Client) -> int:

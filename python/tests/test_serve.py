@@ -144,6 +144,12 @@ def test_a_command_that_configures_kvkeep_itself_is_unchanged(serve):
     assert started(done) == {"arguments": ["serve", "model"], "transfer": ours}
 
 
+def test_a_gguf_model_stays_with_vllm_unless_conversations_are_asked_for(serve, tmp_path):
+    flags = ["model.gguf", "--endpoint", f"unix:{tmp_path}/none"]
+    assert started(serve(*flags))["arguments"][:2] == ["serve", "model.gguf"]
+    assert "needs llama-server on the PATH" in serve(*flags, "--conversations", PATH=str(tmp_path)).stderr
+
+
 def test_the_engine_starts_although_the_default_server_does_not(serve, tmp_path):
     (tmp_path / "kvkeep").write_text("not a folder")
     done = serve("model")
@@ -161,6 +167,13 @@ def test_the_engine_starts_although_the_default_server_does_not(serve, tmp_path)
         (["model", "--dram", "64MiB", "--nvme", "off", "--durable"], "needs a server with disk space"),
         (["model", "--kv-transfer-config", "{"], "not valid JSON"),
         (["model", "--durable", "--kv-transfer-config.kv_connector", "KVKeepConnector"], "configures KVKeep already"),
+        (["--conversations"], "name a model"),
+        (["model", "--database", "chats.db"], "need --conversations"),
+        (["model", "--conversations", "--host", "0.0.0.0"], "Add --api-key"),
+        (["model", "--conversations", "--port", "80000"], "from 0 to 65535"),
+        (["model", "--conversations", "--api-key", ""], "--api-key needs a value"),
+        (["model", "--conversations", "--api-key-file", os.devnull], "has no key"),
+        (["model", "--conversations", "--ssl-cert-reqs=2"], "nothing like --ssl-cert-reqs"),
     ],
 )
 def test_wrong_flags_are_refused_before_the_engine_starts(serve, arguments, message):

@@ -166,8 +166,9 @@ test-engines: debug ## Test with vLLM, SGLang, LMCache and transformers (install
 	@$(MAKE) test-slow SUITES=simulated-gpu
 
 .PHONY: test-monitoring
-test-monitoring: ## Test the web console with Chromium, and the dashboard and the alerts with Prometheus (installs both)
+test-monitoring: debug ## Test the web console with Chromium, and the dashboard and the alerts with Prometheus (installs both)
 	@tests/rust --run-ignored only -E 'not binary(archive)'
+	@tests/run tests/packages/monitoring.py
 
 .PHONY: test-archive
 test-archive: ## Test the archive with a real S3 server and injected faults (installs MinIO)

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: add this file to `rule_files`. The job that scrapes kvkeepd must have the name `kvkeep`.
+# Alert rules for Prometheus: add this file to `rule_files`. The jobs must have the names `kvkeep` and `kvkeep-gateway`.
 groups:
   - name: kvkeep
     rules:
@@ -103,3 +103,66 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use its archive"
           description: New changes of sessions would not survive the loss of the cluster. `kvkeepctl archive status` has the reason.
+      - alert: KvkeepUploadsLate
+        expr: kvkeep_archive_upload_lag_seconds > 600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: A session on {{ $labels.instance }} has waited {{ $value | humanizeDuration }} for its upload
+          description: >-
+            Its changes would not survive the loss of the cluster. Unless `kvkeepctl archive status` names a problem, raise
+            archive.write_bytes_per_s or archive.max_writes.
+      - alert: KvkeepFullOfDurableData
+        expr: kvkeep_durable_bytes > 0.9 * kvkeep_durable_limit_bytes
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: Durable data takes over 90 % of its space on {{ $labels.instance }}
+          description: >-
+            At 100 %, durable KV cache is refused. Delete sessions, run `kvkeepctl namespace drop-blocks`, use persistent sessions,
+            or add space or an archive.
+  - name: kvkeep-gateway
+    rules:
+      - alert: KvkeepGatewayDown
+        expr: up{job="kvkeep-gateway"} == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: The gateway on {{ $labels.instance }} does not answer
+          description: Its clients get no replies. See the log of the gateway.
+      - alert: KvkeepGatewayNotReady
+        expr: kvkeep_gateway_up{component=~"engine|store"} == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: The gateway on {{ $labels.instance }} cannot reach its {{ $labels.component }}
+          description: Requests fail until it is back. The store is the gateway's database, or KVKeep if it has none.
+      - alert: KvkeepGatewayWithoutCache
+        expr: kvkeep_gateway_up{component="kvkeep"} == 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: The gateway on {{ $labels.instance }} cannot reach KVKeep
+          description: Histories may be computed again, and deletions of KV cache wait. Check --endpoint and KVKEEP_TOKEN.
+      - alert: KvkeepGatewayErrors
+        expr: >-
+          sum by (instance) (rate(kvkeep_gateway_requests_total{status=~"5.."}[5m]))
+          > 0.05 * sum by (instance) (rate(kvkeep_gateway_requests_total[5m]))
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: Over 5 % of the requests to the gateway on {{ $labels.instance }} fail
+          description: kvkeep_gateway_errors_total and the log of the gateway name the reasons.
+      - alert: KvkeepGatewayOverloaded
+        expr: rate(kvkeep_gateway_errors_total{code=~"rate_limit_exceeded|too_many_connections"}[5m]) > 0
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: The gateway on {{ $labels.instance }} refuses requests with {{ $labels.code }}
+          description: Add a gateway, or raise --max-buffered-bytes or --max-connections.
+      - alert: KvkeepGatewayCertificateExpires
+        expr: (kvkeep_gateway_certificate_expires_timestamp_seconds > 0) - time() < 14 * 86400
+        labels: { severity: warning }
+        annotations:
+          summary: The TLS certificate of the gateway on {{ $labels.instance }} expires within 14 days, or has expired
+          description: Replace the files of --tls-cert and --tls-key. The gateway needs no restart.

@@ -79,12 +79,13 @@ fn free_address() -> String {
     listener.local_addr().expect("its address").to_string()
 }
 
-/// Returns the queries of all panels.
+/// Returns the queries of the server's panels. tests/packages/monitoring.py runs those of the gateway.
 fn dashboard_queries() -> Vec<String> {
     let dashboard: Value = serde_json::from_str(DASHBOARD).expect("the dashboard is JSON");
     let panels = dashboard["panels"].as_array().expect("panels");
     let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
-    targets.map(|target| target["expr"].as_str().expect("a query").to_owned()).collect()
+    let queries = targets.map(|target| target["expr"].as_str().expect("a query").to_owned());
+    queries.filter(|query| !query.contains("$gateway")).collect()
 }
 
 /// Returns the conditions of all alerts. With `bool`, a comparison returns 0 instead of nothing, so a condition with the name of a

@@ -109,7 +109,7 @@ pub async fn user(database: &DatabaseArgs, args: &UserArgs) -> Result<()> {
 }
 
 async fn open(args: &DatabaseArgs, may_create: bool) -> Result<Database> {
-    Database::open(args, may_create).await?.context("this command needs --database, or KVKEEP_DATABASE")
+    Database::open(args, may_create, u64::MAX).await?.context("this command needs --database, or KVKEEP_DATABASE")
 }
 
 async fn list(scope: &Scope, user: Option<&str>) -> Result<()> {

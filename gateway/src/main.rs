@@ -94,9 +94,8 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
         None => None,
     };
     let port = Port::for_clients(args, tenants.check_keys()).await?;
-    sql::limit_caches(args.limits.max_buffered_bytes / 8)?;
     let engine = Engine::new(args)?;
-    let database = Database::open(&args.database, true).await?;
+    let database = Database::open(&args.database, true, args.limits.max_buffered_bytes).await?;
     let cache = Arc::new(Cache::new(args, &engine, &tenants)?);
     if let Some(database) = &database {
         database::worker::start(database, &args.cluster, &tenants, &cache).await?;

@@ -88,6 +88,12 @@ impl Reservation {
         self.grow_within(bytes, |limit| limit.saturating_add(limit / 4))
     }
 
+    /// Notes that the request holds at least this much already, so that a refusal would free nothing.
+    pub fn cover(&self, bytes: u64) {
+        let lacking = bytes.saturating_sub(self.share.lock().in_use);
+        let _ = self.grow_for_answer(lacking);
+    }
+
     fn grow_within(&self, bytes: u64, ceiling: fn(u64) -> u64) -> Result<()> {
         let mut share = self.share.lock();
         let needed = share.in_use.saturating_add(bytes);

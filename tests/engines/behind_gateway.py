@@ -27,8 +27,8 @@ class Deployment(contextlib.ExitStack):
         super().__init__()
         self._folder, self._port, self._engine = folder, free_port(), self.enter_context(contextlib.ExitStack())
         self.server = self.enter_context(Server(dram="1GiB", nvme="2GiB"))
-        engine, self.database = f"http://127.0.0.1:{self._port}", Sqlite(Path(folder))
-        self.gateway = self.enter_context(Gateway(engine, self.server.endpoint, *self.database.flags))
+        self.engine_url, self.database = f"http://127.0.0.1:{self._port}", Sqlite(Path(folder))
+        self.gateway = self.enter_context(Gateway(self.engine_url, self.server.endpoint, *self.database.flags))
         self.client = self.gateway.client()
 
     def restart(self, *flags, context=2048):

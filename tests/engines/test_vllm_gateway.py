@@ -6,6 +6,10 @@ import openai
 import pytest
 from behind_gateway import Deployment, eventually, rooms
 from inputs import about, handbook, user
+from programs import Gateway
+from raw_http import send
+from test_messages import ROUTE, marked, message_of
+from test_safety import token
 
 TOOL_FLAGS = ("--enable-auto-tool-choice", "--tool-call-parser", "hermes")
 TOOL = {
@@ -23,6 +27,23 @@ TOOL = {
 
 def cached(response):
     return response.usage.input_tokens_details.cached_tokens
+
+
+def check_messages_of_tenants(deployment, folder):
+    """Salt and session must arrive through vLLM's own route for Anthropic's API."""
+    ada, bob = ({"x-api-key": token(folder / "tokens", name)} for name in ("ada", "bob"))
+    flags = ["--tokens-file", folder / "tokens", "--database", folder / "tenants.db"]
+    body = {"model": "smol", "max_tokens": 4, "temperature": 0, "messages": [marked(f"Remember: {rooms(20)}")]}
+    alone, sessions = message_of(send(deployment.engine_url, ROUTE, body)), len(deployment.kv_sessions("key_"))
+    with Gateway(deployment.engine_url, deployment.server.endpoint, *flags) as gateway:
+        replies = [message_of(send(gateway, ROUTE, body | {"stream": key is ada}, key)) for key in (ada, ada, bob)]
+        assert [reply["usage"].get("cache_read_input_tokens", 0) for reply in replies] == [0, 128, 0]
+        assert all(reply["content"] == alone["content"] and reply["id"].startswith("chatcmpl") for reply in replies)
+        eventually(lambda: len(deployment.kv_sessions("key_")) == sessions + 2, 120)
+        counted = send(gateway, f"{ROUTE}/count_tokens", body, ada).json["input_tokens"]
+        assert f"cached_tokens=128 computed_tokens={counted - 128} " in gateway.log()
+        assert send(gateway, "/ready").start == 200
+    assert b"vllm:" in send(deployment.gateway, "/metrics").body
 
 
 def test_a_conversation_outlives_all_programs_and_its_kv_cache(tmp_path):
@@ -72,6 +93,8 @@ def test_a_conversation_outlives_all_programs_and_its_kv_cache(tmp_path):
             ask(too_long)
         assert error.value.code == "context_length_exceeded"
         assert ask(too_long, truncation="auto").usage.input_tokens < 100
+
+        check_messages_of_tenants(deployment, tmp_path)
 
         # Another computation finds nothing, and computes the history once.
         deployment.restart("--dtype", "bfloat16")

@@ -33,8 +33,8 @@ pub struct Scope {
 }
 
 impl Database {
-    /// Returns `None` without `--database`.
-    pub async fn open(args: &DatabaseArgs, may_create: bool) -> anyhow::Result<Option<Self>> {
+    /// Returns `None` without `--database`. Its connections may keep an eighth of `max_buffered_bytes`.
+    pub async fn open(args: &DatabaseArgs, may_create: bool, max_buffered_bytes: u64) -> anyhow::Result<Option<Self>> {
         let Some(address) = &args.database else {
             anyhow::ensure!(
                 args.key_file.is_none(),
@@ -43,7 +43,7 @@ impl Database {
             return Ok(None);
         };
         let masters = MasterKeys::open(&EncryptionSection { key_file: args.key_file.clone(), ..Default::default() })?;
-        let pool = Pool::new(address, args.database_connections.into(), may_create)?;
+        let pool = Pool::new(address, args.database_connections.into(), may_create, max_buffered_bytes / 8)?;
         let prepare = move |sql: &dyn Sql| upgrade(sql).and_then(|()| Keyring::load(sql, masters.as_ref()));
         Ok(Some(Self { keys: Arc::new(pool.transaction(Mode::Schema, prepare).await?), pool }))
     }

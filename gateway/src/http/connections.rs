@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::ServiceExt as _;
 
+use super::short_reads::ShortReads;
 use super::tls;
 use crate::args::Args;
 use crate::error::ApiError;
@@ -218,7 +219,8 @@ impl OpenConnection {
         });
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
-        let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service).with_upgrades());
+        let mut connection =
+            std::pin::pin!(builder.serve_connection(TokioIo::new(ShortReads(stream)), service).with_upgrades());
         let serving = async {
             if stopping.run_until_cancelled(connection.as_mut()).await.is_none() {
                 connection.as_mut().graceful_shutdown();

@@ -111,9 +111,14 @@ impl HttpBody for FollowedBody {
         } else if frame.is_none() || body.is_end_stream() {
             entry.report.outcome.lock().is_answered = true;
         }
+        // Two more can wait in the buffers of the engine's connection.
+        let waiting_pieces = if body.is_end_stream() { 1 } else { 3 };
         let reserved = |bytes: Bytes| match bytes.len() {
             ..LARGE_PIECE_BYTES => bytes,
-            _ => Bytes::from_owner(ReservedBytes { bytes, _memory: entry.memory.clone() }),
+            length => {
+                entry.memory.iter().for_each(|memory| memory.cover(waiting_pieces * length as u64));
+                Bytes::from_owner(ReservedBytes { bytes, _memory: entry.memory.clone() })
+            }
         };
         Poll::Ready(frame.map(|frame| frame.map(|frame| frame.map_data(reserved))))
     }

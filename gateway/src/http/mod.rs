@@ -4,6 +4,7 @@ mod admission;
 mod connections;
 mod journal;
 mod monitor;
+mod short_reads;
 mod tls;
 
 use std::sync::Arc;

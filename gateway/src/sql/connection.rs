@@ -54,6 +54,11 @@ pub trait Sql: Send {
 
     /// Removes the former versions of changed rows from the files, as far as a client can.
     fn purge(&self) -> Result<()>;
+
+    /// Estimates the memory that only closing the connection frees.
+    fn buffer_bytes(&self) -> usize {
+        0
+    }
 }
 
 impl dyn Sql + '_ {

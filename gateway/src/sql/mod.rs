@@ -7,4 +7,3 @@ mod sqlite;
 
 pub use self::connection::{Mode, Param, Row, Sql};
 pub use self::pool::Pool;
-pub use self::sqlite::limit_caches;

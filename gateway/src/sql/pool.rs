@@ -31,10 +31,12 @@ pub struct Pool {
     connections: Arc<Semaphore>,
     /// SQLite's own lock would make writers poll.
     writers: Arc<Semaphore>,
+    /// The most that the connections keep between transactions.
+    memory_bytes: u64,
 }
 
 impl Pool {
-    pub fn new(address: &str, connections: usize, may_create: bool) -> anyhow::Result<Arc<Self>> {
+    pub fn new(address: &str, connections: usize, may_create: bool, memory_bytes: u64) -> anyhow::Result<Arc<Self>> {
         let address = address.trim();
         ensure!(
             !address.starts_with("sqlite:") && address != ":memory:",
@@ -47,10 +49,11 @@ impl Pool {
                 let path = std::path::absolute(address).context("--database is empty")?;
                 ensure!(may_create || path.exists(), "the file of --database does not exist");
                 sqlite::create(&path).context("cannot open the file of --database")?;
+                sqlite::limit_caches(memory_bytes)?;
                 (Location::Sqlite(path), 1)
             };
         let [connections, writers] = [connections, writers].map(|count| Arc::new(Semaphore::new(count)));
-        Ok(Arc::new(Self { location, idle: Mutex::default(), connections, writers }))
+        Ok(Arc::new(Self { location, idle: Mutex::default(), connections, writers, memory_bytes }))
     }
 
     /// Returns when the transaction is durable. `work` can run several times, and finishes even if the caller leaves.
@@ -96,8 +99,10 @@ impl Pool {
             (error.code == CONFLICT || error.status != StatusCode::SERVICE_UNAVAILABLE)
                 && sql.script("ROLLBACK").is_ok()
         });
-        if is_usable {
-            self.idle.lock().push(sql);
+        let mut idle = self.idle.lock();
+        if is_usable && idle.iter().chain([&sql]).map(|sql| sql.buffer_bytes() as u64).sum::<u64>() <= self.memory_bytes
+        {
+            idle.push(sql);
         }
         result
     }

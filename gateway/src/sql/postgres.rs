@@ -1,17 +1,18 @@
 //! The driver for PostgreSQL. No error quotes the address, which can contain a password.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use bytes::BytesMut;
 use futures_util::TryStreamExt as _;
 use tokio::runtime::Handle;
 use tokio_postgres::config::{Host, SslMode};
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::ToSql;
+use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, NoTls, Statement};
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tokio_util::task::AbortOnDropHandle;
@@ -32,6 +33,7 @@ pub struct PostgresAddress {
 }
 
 struct PostgresClient {
+    largest_row: Cell<usize>,
     client: Client,
     prepared: RefCell<HashMap<&'static str, Statement>>,
     socket: AbortOnDropHandle<Result<(), tokio_postgres::Error>>,
@@ -74,7 +76,12 @@ impl PostgresAddress {
             }
         };
         let (client, socket) = in_time(connecting)?.map_err(|error| unavailable(cause(&error)))?;
-        let client = PostgresClient { client, prepared: RefCell::default(), socket: AbortOnDropHandle::new(socket) };
+        let client = PostgresClient {
+            largest_row: Cell::new(0),
+            client,
+            prepared: RefCell::default(),
+            socket: AbortOnDropHandle::new(socket),
+        };
         client.script(SETTINGS)?;
         Ok(Box::new(client))
     }
@@ -105,20 +112,33 @@ impl Sql for PostgresClient {
         let known = self.prepared.borrow().get(statement).cloned();
         let prepared = known.map_or_else(|| self.wait(self.client.prepare(statement)), Ok)?;
         self.prepared.borrow_mut().insert(statement, prepared.clone());
+        let note = |bytes: usize| self.largest_row.update(|largest| largest.max(bytes));
+        note(params.iter().zip(prepared.params()).map(|(param, kind)| encoded_bytes(*param, kind)).sum());
         self.wait(async {
             let mut rows =
                 pin!(self.client.query_raw(&prepared, params.iter().map(|param| *param as &dyn ToSql)).await?);
             while let Some(row) = rows.try_next().await? {
+                note(row.raw_size_bytes());
                 visit(Row::Postgres(&row))?;
             }
             Ok::<_, ApiError>(())
         })
     }
 
+    /// The driver's buffers for encoding, writing and reading never shrink.
+    fn buffer_bytes(&self) -> usize {
+        3 * self.largest_row.get()
+    }
+
     /// That is left to the server's vacuum.
     fn purge(&self) -> Result<()> {
         Ok(())
     }
+}
+
+fn encoded_bytes(param: &dyn Param, kind: &Type) -> usize {
+    let mut encoded = BytesMut::new();
+    param.to_sql_checked(kind, &mut encoded).map_or(0, |_| encoded.len())
 }
 
 fn is_local(host: &Host) -> bool {

@@ -83,6 +83,14 @@ impl Reservation {
         self.grow_within(bytes, |limit| limit)
     }
 
+    /// Takes bytes that later steps will use.
+    pub fn take_ahead(&self, bytes: u64) -> Result<()> {
+        self.grow(bytes)?;
+        let mut share = self.share.lock();
+        share.in_use = share.in_use.saturating_sub(bytes);
+        Ok(())
+    }
+
     /// May exceed the limits by a quarter, so that new requests are refused before a running one fails.
     pub fn grow_for_answer(&self, bytes: u64) -> Result<()> {
         self.grow_within(bytes, |limit| limit.saturating_add(limit / 4))

@@ -27,7 +27,7 @@ pub struct Origins {
 
 impl Origins {
     /// For a gateway without keys. A foreign page shows in `Origin`, or in `Host` if its own name resolves to loopback.
-    pub fn check(&self, request: &HeaderMap) -> Result<()> {
+    pub fn check(&self, request: &HeaderMap, is_page: bool) -> Result<()> {
         let host = request.get(HOST);
         if let Some(host) = host.filter(|host| !is_loopback(host) && !lists(&self.allow_host, host_of(host).as_bytes()))
         {
@@ -40,8 +40,8 @@ impl Origins {
         let has = |name, wanted: &str| request.get(name).is_some_and(|value| value == wanted);
         match request.get(ORIGIN) {
             Some(origin) if !self.allows(origin) && !is_own(origin) => Err(refusal("origin", origin)),
-            // Images and scripts are requested without an origin.
-            None if has("sec-fetch-site", "cross-site") && has("sec-fetch-mode", "no-cors") => {
+            // Images, frames and links come without an origin. They may lead only to the web UI.
+            None if has("sec-fetch-site", "cross-site") && !has("sec-fetch-mode", "cors") && !is_page => {
                 let message = "The gateway serves pages of other sites only through CORS.";
                 Err(ApiError::new(StatusCode::FORBIDDEN, "permission_denied", message))
             }

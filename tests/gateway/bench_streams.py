@@ -21,7 +21,12 @@ from testbed import own_host
 STREAMS, STEPS, ROUNDS = 1000, 30, 7
 WORD = " word"
 EVENT = stream_of(
-    {"id": f"chatcmpl-{'0' * 32}", "object": "chat.completion.chunk", "created": 1_700_000_000, "model": "Qwen/Qwen3-8B"}
+    {
+        "id": f"chatcmpl-{'0' * 32}",
+        "object": "chat.completion.chunk",
+        "created": 1_700_000_000,
+        "model": "Qwen/Qwen3-8B",
+    }
     | {"choices": [{"index": 0, "delta": {"content": WORD}, "logprobs": None, "finish_reason": None}]}
 )
 CHAT = {"model": "m", "stream": True, "messages": [{"role": "user", "content": "hi"}]}
@@ -51,7 +56,9 @@ def accept(listener: socket.socket, streams: queue.Queue[socket.socket]) -> None
         connection = listener.accept()[0]
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         if connection.recv(65536).startswith(b"POST /v1/chat"):
-            connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n")
+            connection.sendall(
+                b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
+            )
             streams.put(connection)
         else:
             connection.sendall(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\nConnection: close\r\n\r\n")

@@ -73,7 +73,9 @@ LOADS: dict[str, Callable[[Gateway, int], Load]] = {
     "log probabilities": lambda _, n: probabilities(min(5 * n, 200)),
     "chat": lambda _, n: Load("chat/completions", {"messages": messages(100 * n), "user": "ada"}),
     "token ids": lambda _, n: Load("completions", {"prompt": [1] * 700 * n, "user": "ada"}),
-    "Anthropic's messages": lambda _, n: Load("messages", {"messages": messages(50 * n, [{"type": "text", "text": LINE}])}),
+    "Anthropic's messages": lambda _, n: Load(
+        "messages", {"messages": messages(50 * n, [{"type": "text", "text": LINE}])}
+    ),
     "audio": lambda _, n: upload("audio/transcriptions", 2000 * n),
 }
 
@@ -133,7 +135,11 @@ def peak_ratio(name: str, limit: int, endpoint: str, *flags: object, crowd: int 
         for state in (engine.begin, engine.finish, engine.arrived, engine.answered):
             state.clear()
         engine.answer = stream_of(*({"choices": [choice]} for choice in load.answer))
-        body = json.dumps({"model": "m", "stream": True} | load.body).encode() if isinstance(load.body, dict) else load.body
+        body = (
+            json.dumps({"model": "m", "stream": True} | load.body).encode()
+            if isinstance(load.body, dict)
+            else load.body
+        )
         admitted = []
 
         def request() -> HTTPConnection:

@@ -111,9 +111,10 @@ def test_only_local_and_named_pages_may_use_the_gateway(recorder, server):
                 reply = send(gateway, "/tools", None, {"Origin": origin} | PREFLIGHT, method)
                 assert (reply.start, reply.headers["Access-Control-Allow-Origin"]) == (403, None)
         rebound = {"Host": "page.example", "Origin": "http://page.example"}
-        for headers in (rebound, {"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": "no-cors"}):
+        image, link = ({"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Mode": mode} for mode in ("no-cors", "navigate"))
+        for headers in (rebound, image, link):
             assert send(gateway, "/props", None, headers).start == 403
-        assert not recorder.requests
+        assert not recorder.requests and send(gateway, "/", None, link).start == 200
     for flag, value in [("--allow-origin", "chat.example"), ("--allow-host", "http://box"), ("--allow-host", "*.a")]:
         with pytest.raises(StartError, match="such as"):
             Gateway(recorder.url, server.endpoint, flag, value)

@@ -4,7 +4,7 @@ import subprocess
 
 import pytest
 from llama_stack import ONE_SLOT, Stack, ask, continued, opening, text
-from programs import LLAMA_BUILD, Gateway, http, program
+from programs import LLAMA_BUILD, Gateway, eventually, http, program
 from tiny_models import write_model
 
 SECRET = opening(text(1, 600), "Who is there?")
@@ -67,7 +67,8 @@ def test_a_second_choice_leaves_no_hit_in_the_slot_of_another_tenant(start, keys
 def test_without_a_slot_folder_tenants_reuse_only_their_own_slots(start, keys, tmp_path):
     with start() as stack:
         stack.gateway.kill()
-        with Gateway(stack.engine.url, stack.server.endpoint, "--tokens-file", tmp_path / "tokens") as gateway:
+        flags, verbose = ["--tokens-file", tmp_path / "tokens"], {"KVKEEP_LOG": "kvkeep_gateway=debug"}
+        with Gateway(stack.engine.url, stack.server.endpoint, *flags, environment=verbose) as gateway:
             assert [ask(gateway, SECRET, key).cached_tokens for key in keys] == [0, 0]
             ada, bob = keys
             secret, other = (opening(text(3, 100), text(seed, 500)) for seed in (4, 5))
@@ -75,5 +76,7 @@ def test_without_a_slot_folder_tenants_reuse_only_their_own_slots(start, keys, t
             assert ask(gateway, continued(secret, first), ada).cached_tokens == first.slot_tokens
             assert ask(gateway, other, bob).cached_tokens == 0
             assert 100 < ask(gateway, secret, bob).cached_tokens < 100 + TEMPLATE_TOKENS
+            # The gateway notes the number of its own task only after the reply.
+            eventually(lambda: gateway.log().count("its saves have ended") == gateway.log().count("has taken a slot"))
             ask(stack.engine, SECRET)
             assert ask(gateway, SECRET, bob).cached_tokens == 0

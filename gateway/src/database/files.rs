@@ -52,7 +52,9 @@ impl FileRow {
     /// Returns its text, and notes who has used it.
     pub fn use_text(&self, tx: &Tx<'_>, users: &[Key]) -> Result<String> {
         link(tx, self.id, if users.is_empty() { &[Key([0; 16])] } else { users }, false)?;
-        texts::read_string(tx, self.extracted)
+        let text = texts::read_string(tx, self.extracted)?;
+        // It passes the driver's buffers again, as a part of its item.
+        tx.reserve(2 * text.len() as u64).map(|()| text)
     }
 
     pub fn delete(&self, tx: &Tx<'_>) -> Result<()> {

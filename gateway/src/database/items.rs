@@ -1,5 +1,6 @@
 //! The items of threads.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::LazyLock;
 
@@ -17,23 +18,25 @@ use crate::truncation;
 /// Items that one statement looks up.
 const BATCH: usize = 32;
 
+/// For [`each_row`], which supplies the first parameter.
 macro_rules! select {
     ($rest:literal) => {
-        concat!("SELECT i.name, i.is_complete, (SELECT body FROM texts WHERE id = i.body), i.ordinal, i.thread FROM items i ", $rest)
+        concat!("SELECT i.name, i.is_complete, (SELECT body FROM texts WHERE id = i.body AND length(body) <= $1), i.ordinal, i.thread,
+            (SELECT length(body) FROM texts WHERE id = i.body) FROM items i ", $rest)
     };
 }
 
 const ASCENDING: &str = select!(
-    "WHERE thread = $1 AND ordinal >= $2 AND ordinal < $3 AND (ordinal >= $4 OR NOT is_reasoning) ORDER BY ordinal LIMIT $5"
+    "WHERE thread = $2 AND ordinal >= $3 AND ordinal < $4 AND (ordinal >= $5 OR NOT is_reasoning) ORDER BY ordinal LIMIT $6"
 );
 const DESCENDING: &str = select!(
-    "WHERE thread = $1 AND ordinal >= $2 AND ordinal < $3 AND (ordinal >= $4 OR NOT is_reasoning) ORDER BY ordinal DESC LIMIT $5"
+    "WHERE thread = $2 AND ordinal >= $3 AND ordinal < $4 AND (ordinal >= $5 OR NOT is_reasoning) ORDER BY ordinal DESC LIMIT $6"
 );
 /// Branches repeat the names of their items, and the oldest thread answers for them.
 static BY_NAMES: LazyLock<String> = LazyLock::new(|| {
-    let names: Vec<_> = (0..BATCH).map(|index| format!("${}", index + 3)).collect();
+    let names: Vec<_> = (0..BATCH).map(|index| format!("${}", index + 4)).collect();
     let oldest = "SELECT o.thread FROM items o JOIN threads t ON t.id = o.thread
-        WHERE o.name = i.name AND t.tenant = $1 AND coalesce(t.expires_at, $2) >= $2 ORDER BY o.thread LIMIT 1";
+        WHERE o.name = i.name AND t.tenant = $2 AND coalesce(t.expires_at, $3) >= $3 ORDER BY o.thread LIMIT 1";
     format!("{} ({}) AND i.thread = ({oldest})", select!("WHERE i.name IN"), names.join(", "))
 });
 
@@ -87,8 +90,7 @@ impl Span {
         let (mut rows, mut bytes, mut memory, mut reserved) = (Vec::<ItemRow>::new(), 0, 0_u64, 0);
         let singles = excerpt.kept.iter().map(|ordinal| *ordinal..ordinal + 1);
         for Range { start, end } in singles.chain(Some(excerpt.from..self.ordinals.end)).collect::<Vec<_>>() {
-            tx.sql.each(ASCENDING, &[&self.thread, &start, &end, &self.reasoning_from, &i64::MAX], &mut |row| {
-                let row = decode(tx, &row)?;
+            each_row(tx, ASCENDING, &[&self.thread, &start, &end, &self.reasoning_from, &i64::MAX], &mut |row| {
                 let mut is_compacted = row.item.body.is_compaction();
                 bytes += row.bytes;
                 memory += row.memory;
@@ -130,7 +132,10 @@ impl Span {
 
     fn read(&self, tx: &Tx<'_>, statement: &'static str, limit: i64) -> Result<Vec<Item>> {
         let Self { thread, ordinals: Range { start, end }, reasoning_from } = self;
-        tx.sql.all(statement, &[thread, start, end, reasoning_from, &limit], |row| Ok(reserved(tx, &row)?.item))
+        Ok(all_rows(tx, statement, &[thread, start, end, reasoning_from, &limit])?
+            .into_iter()
+            .map(|row| row.item)
+            .collect())
     }
 }
 
@@ -155,14 +160,38 @@ pub fn find(tx: &Tx<'_>, ids: &[String]) -> Result<Vec<ItemRow>> {
         let names: Vec<_> = ids.iter().cycle().take(BATCH).map(|id| member_bytes(id)).collect();
         let mut params: Vec<&dyn Param> = vec![&tx.tenant, &tx.now];
         params.extend(names.iter().map(|name| name as &dyn Param));
-        found.extend(tx.sql.all(BY_NAMES.as_str(), &params, |row| reserved(tx, &row))?);
+        found.extend(all_rows(tx, BY_NAMES.as_str(), &params)?);
     }
     Ok(found)
 }
 
-fn reserved(tx: &Tx<'_>, row: &Row<'_>) -> Result<ItemRow> {
-    let row = decode(tx, row)?;
-    tx.reserve(row.memory).map(|()| row)
+fn all_rows(tx: &Tx<'_>, statement: &'static str, params: &[&dyn Param]) -> Result<Vec<ItemRow>> {
+    let mut rows = Vec::new();
+    each_row(tx, statement, params, &mut |row| tx.reserve(row.memory).map(|()| rows.push(row)))?;
+    Ok(rows)
+}
+
+/// From the first large item on, the statement only finds the largest. It runs again once the request has the memory for that.
+fn each_row(
+    tx: &Tx<'_>,
+    statement: &'static str,
+    params: &[&dyn Param],
+    visit: &mut dyn FnMut(ItemRow) -> Result<()>,
+) -> Result<()> {
+    let (mut allowed, mut visited) = (texts::SMALL_BYTES, HashSet::<(i64, i64)>::new());
+    loop {
+        let mut largest = allowed;
+        tx.sql.each(statement, &[&[&allowed as &dyn Param], params].concat(), &mut |row| {
+            largest = largest.max(row.get::<Option<i32>>(5)?.unwrap_or(0));
+            let is_next = largest == allowed && visited.insert((row.get(3)?, row.get(4)?));
+            if is_next { visit(decode(tx, &row)?) } else { Ok(()) }
+        })?;
+        if largest == allowed {
+            return Ok(());
+        }
+        tx.prepare_for(largest)?;
+        allowed = largest;
+    }
 }
 
 fn decode(tx: &Tx<'_>, row: &Row<'_>) -> Result<ItemRow> {

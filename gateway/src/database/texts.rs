@@ -18,6 +18,8 @@ const FREE: u8 = 2;
 /// Bytes of the scope with which a digest continues, so that one user's texts are close in the index.
 const SCOPE_BYTES: usize = 3;
 const MIN_SIZE_STEP: usize = 32;
+/// A larger text is loaded only once the request has the memory for it.
+pub const SMALL_BYTES: i32 = 48 << 10;
 
 /// Stores a text unless it exists within `scope`, which stands for a tenant and end user. [`release`] is the counterpart.
 pub fn share(tx: &Tx<'_>, scope: Key, text: &str) -> Result<i64> {
@@ -32,7 +34,14 @@ pub fn add(tx: &Tx<'_>, text: impl AsRef<[u8]>) -> Result<i64> {
 }
 
 pub fn read(tx: &Tx<'_>, id: i64) -> Result<Vec<u8>> {
-    let stored: Vec<u8> = tx.sql.one("SELECT body FROM texts WHERE id = $1", &[&id])?;
+    let small = "SELECT body FROM texts WHERE id = $1 AND length(body) <= $2";
+    let stored: Vec<u8> = match tx.sql.optional(small, &[&id, &SMALL_BYTES])? {
+        Some(stored) => stored,
+        None => {
+            tx.prepare_for(tx.sql.one("SELECT length(body) FROM texts WHERE id = $1", &[&id])?)?;
+            tx.sql.one("SELECT body FROM texts WHERE id = $1", &[&id])?
+        }
+    };
     tx.reserve(COPIES * stored.len() as u64)?;
     tx.keys.unseal(&stored)
 }

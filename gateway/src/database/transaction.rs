@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use super::keys::{Keyring, unreadable};
 use crate::error::{ApiError, Result};
 use crate::ids::Key;
-use crate::memory::Reservation;
+use crate::memory::{COPIES, Reservation};
 use crate::sql::Sql;
 
 pub struct Tx<'a> {
@@ -30,6 +30,11 @@ impl Tx<'_> {
 
     pub(super) fn after(&self, time: Duration) -> i64 {
         self.now.saturating_add(millis(time))
+    }
+
+    /// Comes before a large text is loaded, which [`Self::reserve`] then counts.
+    pub(super) fn prepare_for(&self, length: i32) -> Result<()> {
+        self.memory.map_or(Ok(()), |memory| memory.take_ahead(COPIES * u64::from(length.unsigned_abs())))
     }
 
     pub(super) fn reserve(&self, bytes: u64) -> Result<()> {

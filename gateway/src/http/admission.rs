@@ -96,11 +96,12 @@ impl Admission {
             let message = "The gateway's --engine names a gateway. Point it at the engine.";
             return Err(ApiError::new(StatusCode::LOOP_DETECTED, "engine_error", message));
         }
+        let is_page = route.kind == RouteKind::Page && body.is_end_stream();
         if !self.tenants.check_keys() {
-            self.origins.check(&head.headers)?;
+            self.origins.check(&head.headers, is_page)?;
         }
         // The web UI must load before it can ask for a key.
-        let is_public = route.kind == RouteKind::Page && body.is_end_stream() && !self.tenants.need_tokens();
+        let is_public = is_page && !self.tenants.need_tokens();
         let tenant = if is_public { Arc::clone(self.tenants.own()) } else { self.authorize(&head)? };
         entry.report.tenant.get_or_init(|| tenant.stored_name().to_owned());
         let copies = if route.takes_json() || route.kind == RouteKind::Own { COPIES } else { 1 };

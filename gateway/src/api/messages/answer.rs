@@ -83,7 +83,7 @@ impl Answer {
     pub fn finish(&mut self) -> Result<(Value, Ending)> {
         let has_call = self.blocks.iter().any(|block| matches!(block.kind, BlockKind::Call(_)));
         let reason = match self.finish_reason.as_deref() {
-            None | Some("abort" | "error") => {
+            None => {
                 return Err(ApiError::engine("The engine's stream has ended before its answer."));
             }
             Some("length") => "max_tokens",

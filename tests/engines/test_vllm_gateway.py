@@ -88,6 +88,17 @@ def test_a_conversation_outlives_all_programs_and_its_kv_cache(tmp_path):
         result = [{"type": "function_call_output", "call_id": call.call_id, "output": "a key"}]
         assert ask(result, previous_response_id=called.id).usage.input_tokens > called.usage.input_tokens
 
+        # Whichever tool the model prefers, one of these choices forbids it.
+        tools = [TOOL | {"name": name} for name in ("open", "close", "lift", "drop")]
+        for allowed in (tools[:2], tools[2:]):
+            choice = {"type": "allowed_tools", "mode": "required", "tools": allowed}
+            call = ask("Open the blue box.", tools=tools, tool_choice=choice, max_output_tokens=60).output[0]
+            assert (TOOL | {"name": call.name} in allowed, list(json.loads(call.arguments))) == (True, ["box"])
+        built_in = [{"type": kind} for kind in ("shell", "local_shell", "apply_patch", "computer")]
+        [part] = ask("Hello", tools=built_in, top_logprobs=2).output[0].content
+        assert "".join(token.token for token in part.logprobs) == part.text
+        assert {len(token.top_logprobs) for token in part.logprobs} == {2}
+
         too_long = [{"role": "user", "content": rooms(300)}, {"role": "user", "content": "Hello"}]
         with pytest.raises(openai.BadRequestError) as error:
             ask(too_long)

@@ -2,7 +2,7 @@
 
 import pytest
 from agent_chats import FOUND, STYLES, USES, WEATHER, AgentChat, respond
-from cued_model import engine_flags, write_cued_model
+from cued_model import ANSWER, engine_flags, write_cued_model
 from databases import Sqlite
 from inputs import user
 from llama_stack import ONE_SLOT, Stack
@@ -22,7 +22,7 @@ TEXT_USES = [use for use in USES.values() if use.function != "computer"]
 
 @pytest.fixture(scope="module")
 def model(tmp_path_factory):
-    return write_model(tmp_path_factory.mktemp("model") / "plain.gguf", size=SMALLEST, for_any_request=True)
+    return write_model(tmp_path_factory.mktemp("model") / "plain.gguf", size=SMALLEST)
 
 
 def rendered(llama, request, **changes):
@@ -67,12 +67,14 @@ def test_the_engine_parses_each_kind_of_call_and_finds_it_cached_in_the_next_tur
     with Stack(write_cued_model(tmp_path / "cued.gguf", calls), engine_flags()) as stack:
         for cue, use in zip(calls, uses, strict=True):
             history += user(cue)
-            response, _ = respond(stack.gateway, input=history, tools=tools, store=False)
+            response, _ = respond(stack.gateway, input=history, tools=tools, store=False, top_logprobs=len(history) % 3)
             reasoning, item = response["output"]
             assert (item["type"], item.get("namespace")) == (use.item["type"], use.item.get("namespace"))
             assert response["usage"]["input_tokens_details"]["cached_tokens"] >= total - 1, cue
             history += [reasoning, item, use.result | {"call_id": item["call_id"]}]
             total = response["usage"]["total_tokens"]
+        response, _ = respond(stack.gateway, input="Hello", tools=tools, top_logprobs=1)
+        assert [token["token"] for token in response["output"][1]["content"][0]["logprobs"]] == [ANSWER]
 
 
 def test_a_model_that_insists_on_a_forbidden_tool_calls_the_named_one_and_keeps_its_hits(tmp_path):
@@ -90,14 +92,17 @@ def test_a_model_that_insists_on_a_forbidden_tool_calls_the_named_one_and_keeps_
 
 
 def test_log_probabilities_are_those_of_the_engine_alone_also_beside_tools(model):
+    # The engine holds a "<" back, because it could begin a call.
+    sampling = {"temperature": 2, "seed": 1, "logit_bias": {ord("<"): 100, ord("1"): 100}}
     with Stack(model, (*ONE_SLOT, "--chat-template-file", template("qwen2_5"))) as stack:
         for tools, top in (([WEATHER], 3), ([], 0)):
-            options = {"temperature": 0, "include": ["message.output_text.logprobs"], "top_logprobs": top}
+            options = sampling | {"include": ["message.output_text.logprobs"], "top_logprobs": top}
             response, _ = respond(stack.gateway, input="Hello", tools=tools, max_output_tokens=6, **options)
             check_response(response)
             body = {"messages": user("Hello"), "tools": [{"type": "function", "function": tool} for tool in tools]}
-            body |= {"temperature": 0, "max_tokens": 6, "logprobs": True}
+            body |= sampling | {"max_tokens": 6, "logprobs": True}
             alone = http(f"{stack.engine.url}/v1/chat/completions", body)[1]["choices"][0]["logprobs"]["content"]
+            assert "1<1" in "".join(token["token"] for token in alone) or not tools
             for ours, own in zip(response["output"][0]["content"][0]["logprobs"], alone, strict=True):
                 assert (ours["token"], ours["bytes"]) == (own["token"], own["bytes"])
                 expected = [token["logprob"] for token in (own, *own["top_logprobs"][:top])]

@@ -115,19 +115,15 @@ impl ResponseRequest {
             "stream_options": {"include_usage": true},
             "temperature": temperature,
             "top_p": top_p,
+            "logprobs": top_logprobs.map(|_| true),
+            // llama-server reports nothing without an alternative.
+            "top_logprobs": top_logprobs.map(|top| top.max(1)),
             "max_tokens": max_output_tokens,
             "reasoning_effort": reasoning["effort"],
             "response_format": response_format(text["format"].clone())?,
         }));
         if text["format"]["type"] == "json_schema" {
             fill_in(&mut text["format"], json!({"name": "response", "description": "", "strict": false}));
-        }
-        if let Some(top) = top_logprobs {
-            // llama-server reports nothing without an alternative, and streams them beside tools only under its own name.
-            chat.extend(object(match gateway.cache.engine_takes_named_tool() {
-                true => json!({"logprobs": true, "top_logprobs": top.max(1)}),
-                false => json!({"n_probs": top.max(1)}),
-            }));
         }
         chat.extend(ENGINE_PARAMETERS.iter().filter_map(|&name| Some((name.to_owned(), body.value(name)?))));
         chat.retain(|_, value| !value.is_null());

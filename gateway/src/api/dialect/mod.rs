@@ -2,6 +2,7 @@
 
 mod kind;
 mod ollama;
+mod unstreamed;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -68,6 +69,9 @@ impl Dialect {
             }
             self.note(EngineKind::of(&self.engine).await?);
         }
+        if self.engine.is_llama_server() && unstreamed::is_needed(&body) {
+            return self.ask_unstreamed(body, report).await;
+        }
         // The text takes much less memory than its tree during the wait.
         let json = serialized(body)?;
         let chunks = self.read(self.post(CHAT_ROUTE, json.clone(), report).await?).await?;
@@ -94,6 +98,16 @@ impl Dialect {
     async fn ask_ollama(&self, body: Map<String, Value>, report: &Report) -> Result<Chunks> {
         let reply = self.post(ollama::ROUTE, serialized(ollama::request(body.into())?)?, report).await?;
         Ok(Chunks::new(reply, self.max_line_bytes, Some(ollama::NativeAnswer::default())))
+    }
+
+    async fn ask_unstreamed(&self, mut body: Map<String, Value>, report: &Report) -> Result<Chunks> {
+        body.retain(|name, _| name != "stream" && name != "stream_options");
+        let mut chunk = self.engine.json(self.post(CHAT_ROUTE, serialized(body)?, report).await?).await?;
+        if let Some(Value::Object(choice)) = chunk.pointer_mut("/choices/0") {
+            unstreamed::into_delta(choice);
+        }
+        let nothing_more = axum::http::Response::new("").into();
+        Ok(Chunks { first: Some((chunk, 0)), ..Chunks::new(nothing_more, self.max_line_bytes, None) })
     }
 
     async fn post(&self, route: &str, json: Bytes, report: &Report) -> Result<reqwest::Response> {

@@ -1,10 +1,14 @@
 //! The events of a streamed response.
 
-use std::fmt::Write as _;
+use serde::Serialize;
 
-use serde_json::{Value, json};
-
-use super::request::object;
+#[derive(Serialize)]
+struct Event<'a, Fields> {
+    r#type: &'a str,
+    sequence_number: u64,
+    #[serde(flatten)]
+    fields: Fields,
+}
 
 /// Events in their wire format. A response that is not streamed has none.
 #[derive(Default)]
@@ -20,16 +24,17 @@ impl Events {
         Self { pending: is_streamed.then(String::new), sent: 0, is_open_responses }
     }
 
-    pub fn push(&mut self, kind: &str, fields: impl FnOnce() -> Value) {
+    pub fn push<Fields: Serialize>(&mut self, kind: &str, fields: impl FnOnce() -> Fields) {
         let Some(pending) = &mut self.pending else { return };
         let kind = match kind {
             "response.reasoning_text.delta" if self.is_open_responses => "response.reasoning.delta",
             "response.reasoning_text.done" if self.is_open_responses => "response.reasoning.done",
             _ => kind,
         };
-        let mut event = object(json!({"type": kind, "sequence_number": self.sent}));
-        event.extend(object(fields()));
-        let _ = write!(pending, "event: {kind}\ndata: {}\n\n", Value::Object(event));
+        let event = Event { r#type: kind, sequence_number: self.sent, fields: fields() };
+        let parts = ["event: ", kind, "\ndata: ", &serde_json::to_string(&event).unwrap_or_default(), "\n\n"];
+        pending.reserve(parts.iter().map(|part| part.len()).sum());
+        pending.extend(parts);
         self.sent += 1;
     }
 

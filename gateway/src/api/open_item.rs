@@ -1,5 +1,6 @@
 //! An item of the output whose text is still arriving, and its events.
 
+use serde::ser::{Serialize, SerializeMap as _, Serializer};
 use serde_json::{Value, json};
 
 use super::events::Events;
@@ -72,7 +73,7 @@ impl OpenItem {
         self.append(&rest, Vec::new(), events);
         if let Some((name, field)) = self.kind.map(TextKind::names) {
             events.push(&format!("response.{name}.done"), || {
-                let mut event = self.text_event(field, &self.text, &self.logprobs);
+                let mut event = json!(self.text_event(field, &self.text, &self.logprobs));
                 if let ItemBody::FunctionCall { name, .. } = &item.body {
                     event["name"] = name.as_str().into();
                 }
@@ -115,26 +116,48 @@ impl OpenItem {
             TextKind::Answer => ("content_part", Content::OutputText { text, annotations: Vec::new(), logprobs }),
             TextKind::Arguments | TextKind::Input => return None,
         };
-        events.push(&format!("response.{name}.{stage}"), || self.event("part", json!(part)));
+        events.push(&format!("response.{name}.{stage}"), || ItemEvent {
+            item: self,
+            field: "part",
+            value: json!(part),
+            logprobs: None,
+        });
         Some(part)
     }
 
-    fn text_event(&self, field: &str, text: &str, logprobs: &[LogProb]) -> Value {
-        let mut event = self.event(field, text.into());
-        if self.kind == Some(TextKind::Answer) {
-            event["logprobs"] = json!(logprobs);
+    fn text_event<'a>(&'a self, field: &'a str, text: &'a str, logprobs: &'a [LogProb]) -> ItemEvent<'a, &'a str> {
+        ItemEvent {
+            item: self,
+            field,
+            value: text,
+            logprobs: (self.kind == Some(TextKind::Answer)).then_some(logprobs),
         }
-        event
     }
+}
 
-    fn event(&self, field: &str, value: Value) -> Value {
-        let mut event = json!({"item_id": self.id, "output_index": self.index});
-        event[field] = value;
-        match self.kind {
-            Some(TextKind::Summary) => event["summary_index"] = 0.into(),
-            Some(TextKind::Reasoning | TextKind::Answer) => event["content_index"] = 0.into(),
+/// Each token has one, so it is written without building a `Value`.
+struct ItemEvent<'a, Payload> {
+    item: &'a OpenItem,
+    field: &'a str,
+    value: Payload,
+    logprobs: Option<&'a [LogProb]>,
+}
+
+impl<Payload: Serialize> Serialize for ItemEvent<'_, Payload> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut event = serializer.serialize_map(None)?;
+        event.serialize_entry("item_id", &self.item.id)?;
+        event.serialize_entry("output_index", &self.item.index)?;
+        event.serialize_entry(self.field, &self.value)?;
+        match self.item.kind {
+            Some(TextKind::Summary) => event.serialize_entry("summary_index", &0)?,
+            Some(TextKind::Reasoning | TextKind::Answer) => event.serialize_entry("content_index", &0)?,
             _ => {}
         }
-        event
+        if let Some(logprobs) = self.logprobs {
+            // A `Value` widens the numbers, as in the final response.
+            event.serialize_entry("logprobs", &json!(logprobs))?;
+        }
+        event.end()
     }
 }

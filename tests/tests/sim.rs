@@ -7,8 +7,7 @@ use kvkeep_sim::{Bug, Scenario, SeedReport, run};
 
 /// Runs seeds on two threads until one breaks a promise.
 fn first_broken(seeds: u64, scenario: Scenario, bug: Option<Bug>) -> Option<SeedReport> {
-    // Few seeds notice this bug. `kvkeep-sim --archive --plant last-upload-wins` finds the first one.
-    let next = AtomicU64::new(if bug == Some(Bug::LastUploadWins) { 242 } else { 1 });
+    let next = AtomicU64::new(1);
     let search = || {
         while let Some(seed) = Some(next.fetch_add(1, Ordering::Relaxed)).filter(|seed| *seed <= seeds) {
             let report = run(seed, scenario, bug, false);

@@ -1,13 +1,20 @@
 """A conversation continues by its id in front of vLLM."""
 
 import json
+import os
+import signal
+import subprocess
 
+import kvkeep
 import openai
+import psutil
 import pytest
 from behind_gateway import Deployment, eventually, rooms
+from download import download
 from inputs import about, handbook, user
 from programs import Gateway
 from raw_http import send
+from services import Services
 from test_messages import ROUTE, marked, message_of
 from test_safety import token
 
@@ -116,3 +123,34 @@ def test_a_conversation_outlives_all_programs_and_its_kv_cache(tmp_path):
         eventually(lambda: len(deployment.kv_sessions(conversation)) == 2)
         client.conversations.delete(conversation)
         eventually(lambda: not deployment.server.ctl("session", "list", "--prefix", conversation)["sessions"])
+
+
+def test_one_command_runs_all_three_programs_until_ctrl_c(tmp_path):
+    flags = [
+        "--conversations",
+        "--api-key",
+        "s3cret",
+        "--data-dir",
+        tmp_path / "data",
+        "--dram=256MiB",
+        "--nvme=512MiB",
+    ]
+    with Services(tmp_path) as services:
+        port = services.engine(model := download(), "--tokenizer", model, "--max-model-len=512", "--persistent", *flags)
+        [(process, _, log)] = services._started
+        awaited = ("gateway   ready at", "the engine is vLLM, whose KV cache is stored", "the engine is warmed up")
+        eventually(lambda: process.poll() is not None or all(each in log.read_text() for each in awaited), 900, every=1)
+        assert process.poll() is None, log.read_text()
+        client = openai.OpenAI(base_url=f"http://127.0.0.1:{port}/v1", api_key="s3cret")
+        conversation = client.conversations.create().id
+        client.responses.create(conversation=conversation, input=rooms(20), max_output_tokens=4)
+        children = psutil.Process(process.pid).children(recursive=True)
+        os.killpg(process.pid, signal.SIGINT)
+        assert process.wait(180) == 0 and not psutil.wait_procs(children, 30)[1]
+    assert not (tmp_path / "data/kvkeepd.sock").exists() and "s3cret" not in log.read_text()
+    endpoint = f"local:{tmp_path}/data?dram=256MiB&nvme=512MiB&idle=2"
+    kvkeep.Client(endpoint).namespaces(timeout=60)
+    listed = subprocess.check_output(
+        ["kvkeepctl", "--endpoint", endpoint, "--json", "session", "list", "--prefix", conversation]
+    )
+    assert json.loads(listed)["sessions"][0]["blocks"] > 0

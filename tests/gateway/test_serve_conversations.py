@@ -8,6 +8,7 @@ import socket
 import ssl
 import subprocess
 import sys
+from http.client import HTTPSConnection
 from pathlib import Path
 
 import openai
@@ -151,6 +152,9 @@ def test_keys_and_tls_guard_the_one_port_and_the_engine_accepts_only_the_gateway
         with pytest.raises(openai.AuthenticationError):
             serve.client(verify=trust).conversations.retrieve(conversation)
         assert http(f"http://127.0.0.1:{serve.engine_flag('--port')}/v1/completions", {"prompt": "a"})[0] == 401
+        page = HTTPSConnection(serve.host, 8200, context=trust)
+        page.request("GET", "/props", headers={"Authorization": "Bearer secret-1"})
+        assert json.load(page.getresponse())["total_slots"] == 1
         commands = [Path(f"/proc/{process}/cmdline").read_text() for process in serve.programs().values()]
         assert "secret-" not in json.dumps([serve.log(), commands])
         assert serve.stop() == 0 and server.ctl("status") and (tmp_path / "own.db").exists()

@@ -79,7 +79,7 @@ impl Gateway {
         };
         let (documents, prefills) = (Documents::new(), Arc::new(Semaphore::new(prefill::MAX_RUNNING)));
         let (limits, cache_ttl, has_metrics) = (args.limits, args.cache_ttl, args.metrics_listen.is_some());
-        let dialect = Dialect::start(args, &engine);
+        let dialect = Dialect::start(args, engine.clone(), cache.client().clone());
         Self { engine, dialect, cache, store, database, documents, prefills, limits, cache_ttl, has_metrics }
     }
 

@@ -45,6 +45,10 @@ impl Connector {
         })
     }
 
+    pub fn client(&self) -> &kvkeep_client::Client {
+        &self.own.client
+    }
+
     /// Starts to load a stored session into DRAM.
     pub fn preload(self: &Arc<Self>, session: &str) {
         let (this, id) = (Arc::clone(self), session.to_owned());

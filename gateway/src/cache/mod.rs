@@ -79,6 +79,11 @@ impl Cache {
         !self.stores_slots() && (tenant.name.is_none() || self.salt.is_heeded_in_messages().await)
     }
 
+    /// Returns the connection to KVKeep that has the engine's credentials.
+    pub fn client(&self) -> &kvkeep_client::Client {
+        self.connector.client()
+    }
+
     /// Starts to load the KV cache of a stored conversation whose request has just arrived.
     pub fn preload(&self, tenant: &Arc<Tenant>, session: &CacheSession) {
         match self.slots.has_folder() {

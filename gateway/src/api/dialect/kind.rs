@@ -1,7 +1,10 @@
 //! Finds out what the engine is, and whether its KV cache is stored.
 
+use std::time::Duration;
+
 use axum::http::{HeaderMap, Method};
 use bytes::Bytes;
+use kvkeep_client::{Call, Client};
 use serde_json::Value;
 
 use crate::engine::Engine;
@@ -9,6 +12,8 @@ use crate::error::Result;
 
 /// The first release of Ollama whose requests have `truncate` and `shift`.
 const STRICT_OLLAMA: [u64; 3] = [0, 12, 6];
+/// A connector registers its namespace only after it has read the weights.
+const NAMESPACE_SECONDS: usize = 60;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum EngineKind {
@@ -47,7 +52,7 @@ impl EngineKind {
         Ok(Some(if is_strict { Self::Ollama } else { Self::ForgetfulOllama }))
     }
 
-    pub async fn announce(self, engine: Engine, has_slot_dir: bool) {
+    pub async fn announce(self, engine: Engine, kvkeep: Client, has_slot_dir: bool) {
         let (name, is_stored, remedy) = match self {
             Self::LlamaServer => ("llama-server", Some(has_slot_dir), "pass its --slot-save-path as --slot-dir"),
             Self::Vllm => {
@@ -55,7 +60,9 @@ impl EngineKind {
                 let is_stored = metrics.contains("vllm:").then(|| metrics.contains("vllm:kvkeep_"));
                 ("vLLM", is_stored, "start it with `kvkeep serve`")
             }
-            Self::Sglang => ("SGLang", inspect_sglang(&engine).await, "make KVKeep its --hicache-storage-backend"),
+            Self::Sglang => {
+                ("SGLang", inspect_sglang(&engine, &kvkeep).await, "make KVKeep its --hicache-storage-backend")
+            }
             Self::Ollama | Self::ForgetfulOllama => {
                 ("Ollama", Some(false), "only messages are. `kvkeep serve MODEL.gguf --conversations` stores both")
             }
@@ -77,22 +84,28 @@ impl EngineKind {
     }
 }
 
-/// Returns whether it stores its KV cache in KVKeep, if it says so.
-async fn inspect_sglang(engine: &Engine) -> Option<bool> {
+/// Returns whether it stores its KV cache in KVKeep, if that can be told.
+async fn inspect_sglang(engine: &Engine, kvkeep: &Client) -> Option<bool> {
     let flags: Value = serde_json::from_str(&text_of(engine, "/server_info").await.ok()?).ok()?;
     if flags["allow_auto_truncate"] == true {
         tracing::warn!("SGLang cuts a long conversation without an error: start it without --allow-auto-truncate");
     }
-    if !flags["enable_hierarchical_cache"].as_bool()? {
+    if !flags["enable_hierarchical_cache"].as_bool()? || flags["hicache_storage_backend"] != "dynamic" {
         return Some(false);
     }
-    let storage: Value = serde_json::from_str(&text_of(engine, "/hicache/storage-backend").await.ok()?).ok()?;
-    if *storage.get("hicache_storage_backend")? != "dynamic" {
-        return Some(false);
+    // SGLang tells only its administrator which dynamic backend it has.
+    for _ in 0..NAMESPACE_SECONDS {
+        let namespaces = kvkeep.admin().namespaces(&Call::default()).await.unwrap_or_default();
+        if namespaces
+            .iter()
+            .filter_map(|each| each.layout.as_ref())
+            .any(|layout| layout.memory_layout.starts_with("sglang-"))
+        {
+            return Some(true);
+        }
+        tokio::time::sleep(Duration::from_secs(1)).await;
     }
-    // It can also name a file. It must not be logged, because it can hold credentials.
-    let config = storage["hicache_storage_backend_extra_config"].as_str().filter(|text| text.contains('{'))?;
-    Some(config.contains("KVKeepStorage"))
+    None
 }
 
 /// A refusal is an answer too, since the engine's key may be known only to the clients.

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use bytes::Bytes;
+use kvkeep_client::Client;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
@@ -29,6 +30,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 pub struct Dialect {
     engine: Engine,
+    kvkeep: Client,
     kind: Mutex<Option<EngineKind>>,
     has_slot_dir: bool,
     max_line_bytes: u64,
@@ -36,9 +38,9 @@ pub struct Dialect {
 
 impl Dialect {
     /// Logs what the engine is as soon as it answers.
-    pub fn start(args: &Args, engine: &Engine) -> Arc<Self> {
+    pub fn start(args: &Args, engine: Engine, kvkeep: Client) -> Arc<Self> {
         let (has_slot_dir, max_line_bytes) = (args.llama.slot_dir.is_some(), args.limits.max_body_bytes);
-        let dialect = Arc::new(Self { engine: engine.clone(), kind: Mutex::default(), has_slot_dir, max_line_bytes });
+        let dialect = Arc::new(Self { engine, kvkeep, kind: Mutex::default(), has_slot_dir, max_line_bytes });
         let this = Arc::clone(&dialect);
         tokio::spawn(async move {
             while this.kind().is_none() {
@@ -57,7 +59,7 @@ impl Dialect {
 
     fn note(&self, kind: EngineKind) {
         if self.kind.lock().replace(kind) != Some(kind) {
-            tokio::spawn(kind.announce(self.engine.clone(), self.has_slot_dir));
+            tokio::spawn(kind.announce(self.engine.clone(), self.kvkeep.clone(), self.has_slot_dir));
         }
     }
 

@@ -1,4 +1,4 @@
-"""Errors that follow the status 200, in the form of SGLang. tests/engines/test_sglang_gateway.py runs the real one."""
+"""What engines report in streams and about themselves. test_ollama.py and tests/engines run the real ones."""
 
 import json
 
@@ -11,6 +11,9 @@ WORD = {"choices": [{"index": 0, "delta": {"content": "One"}}]}
 
 
 class Events(Handler):
+    def do_GET(self):
+        return self.reply(200, self.server.pages[self.path]) if self.path in self.server.pages else super().do_GET()
+
     def do_POST(self):
         if not self.server.streams:
             return super().do_POST()
@@ -24,7 +27,7 @@ class Events(Handler):
 @pytest.fixture(scope="module")
 def shared_engine():
     with ScriptedEngine() as engine:
-        engine.RequestHandlerClass, engine.streams = Events, []
+        engine.RequestHandlerClass, engine.streams, engine.pages = Events, [], {}
         yield engine
 
 
@@ -57,6 +60,22 @@ def test_truncation_acts_on_an_error_within_the_stream(client, engine):
     engine.streams.append([error(400, "It exceeds the KV memory budget")])
     *_, last = client.responses.create(input="Two", previous_response_id=first.id, truncation="auto", stream=True)
     assert (last.response.output_text, engine.prompt()) == ("re: Two", [("user", "Two")])
+
+
+@pytest.mark.parametrize(
+    ("owner", "pages", "line"),
+    [
+        ("vllm", {"/metrics": "vllm:num_requests_running 0"}, "vLLM, whose KV cache is not stored"),
+        ("vllm", {}, "vLLM, and does not say"),
+        ("llamacpp", {}, "llama-server, whose KV cache is not stored"),
+        ("sglang", {"/server_info": {"enable_hierarchical_cache": False}}, "SGLang, whose KV cache is not stored"),
+        ("sglang", {"/server_info": {"allow_auto_truncate": True}}, "without --allow-auto-truncate"),
+    ],
+)
+def test_the_start_names_what_the_engine_lacks(engine, server, monkeypatch, owner, pages, line):
+    monkeypatch.setattr(engine, "pages", pages | {"/v1/models": {"data": [{"owned_by": owner}]}})
+    with Gateway(engine.url, server.endpoint) as gateway:
+        eventually(lambda: line in gateway.log())
 
 
 def test_an_ollama_behind_a_proxy_is_named(engine, server):

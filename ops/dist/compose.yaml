@@ -1,4 +1,4 @@
-# One KVKeep server beside vLLM on a host with a GPU. docs/install.md has the commands.
+# One KVKeep server beside vLLM on a host with a GPU, and optionally the gateway. docs/install.md has the commands.
 services:
   kvkeepd:
     image: kvkeep:0.3.0
@@ -30,6 +30,7 @@ services:
     command:
       - Qwen/Qwen3-0.6B
       - --shutdown-timeout=10
+      - --enable-prompt-tokens-details
       - --kv-transfer-config
       - >-
         {"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": {
@@ -50,7 +51,33 @@ services:
         reservations:
           devices: [{driver: nvidia, count: 1, capabilities: [gpu]}]
 
+  gateway:
+    profiles: [gateway]
+    image: kvkeep:0.3.0
+    entrypoint: [kvkeep-gateway]
+    command: --engine http://vllm:8000 --listen 0.0.0.0:8100 --metrics-listen 0.0.0.0:8101 ${GATEWAY_FLAGS:-}
+    environment:
+      - KVKEEP_API_KEY          # the key that clients must send
+      - KVKEEP_DATABASE=${KVKEEP_DATABASE:-/var/lib/kvkeep/conversations.db}
+    volumes:
+      - conversations:/var/lib/kvkeep
+      - socket:/run/kvkeep
+      - ./tls:/tls:ro
+    ports: ["${GATEWAY_HOST:-127.0.0.1}:8100:8100", "127.0.0.1:8101:8101"]
+    healthcheck:
+      test: [CMD, kvkeep-gateway, ready, "127.0.0.1:8101"]
+      interval: 5s
+      start_period: 1h          # the engine downloads and loads its model first
+    depends_on: [kvkeepd, vllm]
+    stop_grace_period: 45s
+    restart: unless-stopped
+    read_only: true
+    tmpfs: [/tmp]               # for SQLite
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+
 volumes:
+  conversations:
   data:
   socket:
   models:

@@ -206,5 +206,26 @@ class Chart(unittest.TestCase):
         self.assertEqual(container["env"][0]["valueFrom"]["secretKeyRef"], {"name": "chats", "key": "KVKEEP_DATABASE"})
         self.assertEqual([mount["name"] for mount in container["volumeMounts"]], ["tls", "tokens"])
 
+    def test_the_gateway_has_tls_only_with_its_own_secret_and_names_bad_values(self):
+        def values(**more):
+            return STORAGE | {"tokens": "tokens", "gateway": {"engine": "http://vllm:8000", "secret": "chats"} | more}
+
+        new = ["tls", "service", "metricsFrom", "annotations", "nodeSelector", "tolerations"]
+        self.assertEqual(render(values(**dict.fromkeys(new))), render(values()))
+        self.assertNotRegex(helm(values()).stdout, "--tls-cert|NetworkPolicy")
+        own = values(tls="public", service={"type": "LoadBalancer"}, annotations={"prometheus.io/scrape": "false"})
+        self.assertIn('type: "LoadBalancer"', helm(own).stdout)
+        found = render(own)["Deployment"]["spec"]["template"]
+        self.assertEqual(found["spec"]["volumes"][0]["secret"]["secretName"], "public")
+        self.assertEqual(
+            found["metadata"]["annotations"], {"prometheus.io/scrape": "false", "prometheus.io/port": "8101"}
+        )
+        for wrong, message in [
+            ({"tsl": "public"}, "gateway.tsl is unknown"),
+            ({"tls": True}, "gateway.tls must be a string"),
+            ({"args": "--cache-ttl=7d"}, "gateway.args must be a list"),
+        ]:
+            self.assertIn(message, helm(values(**wrong)).stderr)
+
 
 unittest.main()

@@ -85,6 +85,16 @@ gateway:
   secret: ""
   # Name of a Secret whose keys appear as files in /etc/kvkeep/gateway, for --key-file and SSL_CERT_FILE.
   files: ""
+  # Name of a Secret with the keys tls.crt and tls.key, for the names under which clients reach the gateways. Without it, they speak
+  # plain HTTP, as behind an ingress that ends TLS.
+  tls: ""
+  service: {type: ClusterIP, annotations: {}}
+  # Who may read the metrics on the port 8101, which need no token and name the tenants: peers of a NetworkPolicy. Default: all pods.
+  metricsFrom: []       # [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]
   replicas: 2
   args: []              # [--cache-ttl=7d]
   resources: {requests: {cpu: 500m, memory: 1Gi}}
+  # Of the pods.
+  annotations: {}
+  nodeSelector: {}
+  tolerations: []

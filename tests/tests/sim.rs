@@ -112,6 +112,17 @@ fn no_disaster_loses_a_turn_silently_or_resurrects_a_conversation() {
 }
 
 #[test]
+fn rare_disasters_break_no_promise() {
+    for (seed, what) in [
+        (5224, "a backup from before an accepted loss and a deletion"),
+        (5465, "a backup with a wrong clock, from before another cluster has removed its namespace"),
+        (6964, "a receipt during a deletion, shortly before the loss of the cluster"),
+    ] {
+        assert_eq!(run(seed, Scenario::Disasters, None, false).broken, None, "{what}");
+    }
+}
+
+#[test]
 fn the_simulation_notices_each_missing_precaution() {
     use Bug::*;
     let bugs = [OneObservation, OneClock, SharedArchive, ImpatientCalls, ShorteningReads, ForgetfulPrune, BlindFsck];

@@ -3,7 +3,7 @@
 //! ```text
 //! left/NAMESPACE/SESSION/UID-TIME          receipt: the session has left the cluster with the object of this time
 //! deleted/NAMESPACE-SESSION-UID            this session was deleted
-//! removed/NAMESPACE/CLUSTER-TIME[-done]    the namespace was removed
+//! removed/NAMESPACE/CLUSTER-TERM-TIME[-done]   the namespace was removed
 //! due/DAY/TIME-NAMESPACE-SESSION           reminder: something in this folder expires at this time
 //! ```
 //! No mark is ever overwritten, so a put that arrives late cannot undo a later one, and a cold storage class does not hide it.
@@ -79,6 +79,8 @@ pub struct RemovalMark {
     pub namespace: NameHash,
     /// The cluster that has removed it.
     pub cluster: u64,
+    /// The term in which that cluster has owned the archive.
+    pub term: u64,
     /// The time of the removal, on the clock of that cluster.
     pub removed_ms: u64,
     /// Its objects are gone, so that any others belong to a later namespace with the same name.
@@ -87,16 +89,22 @@ pub struct RemovalMark {
 
 impl RemovalMark {
     fn parse(listed: &ListedObject) -> Option<Self> {
-        let [_, namespace, cluster, removed_ms, ref rest @ ..] = fields(&listed.path)[..] else { return None };
+        let [_, namespace, cluster, term, removed_ms, ref rest @ ..] = fields(&listed.path)[..] else { return None };
         let (namespace, cluster) = (NameHash::parse(namespace)?, u64::from_str_radix(cluster, 16).ok()?);
-        Some(Self { namespace, cluster, removed_ms: removed_ms.parse().ok()?, is_done: !rest.is_empty() })
+        Some(Self {
+            namespace,
+            cluster,
+            term: term.parse().ok()?,
+            removed_ms: removed_ms.parse().ok()?,
+            is_done: !rest.is_empty(),
+        })
     }
 }
 
 impl fmt::Display for RemovalMark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let done = if self.is_done { "-done" } else { "" };
-        write!(f, "removed/{}/{:016x}-{}{done}", self.namespace, self.cluster, self.removed_ms)
+        write!(f, "removed/{}/{:016x}-{}-{}{done}", self.namespace, self.cluster, self.term, self.removed_ms)
     }
 }
 
@@ -221,7 +229,7 @@ impl ArchiveMarks {
         let folder = format!("removed/{namespace}");
         let mut all: Vec<_> =
             self.0.list_twice(&folder, urgency).await?.iter().rev().filter_map(RemovalMark::parse).collect();
-        all.dedup_by_key(|mark| (mark.namespace, mark.cluster, mark.removed_ms));
+        all.dedup_by_key(|mark| (mark.namespace, mark.cluster, mark.term, mark.removed_ms));
         Ok(all)
     }
 
@@ -249,9 +257,9 @@ mod tests {
             Receipt::parse(&listed(&receipt, format!("left/{namespace}/{session}/000000000000000a-7"))),
             Some(receipt)
         );
-        let removal = RemovalMark { namespace: copy.namespace, cluster: 11, removed_ms: 7, is_done: true };
+        let removal = RemovalMark { namespace: copy.namespace, cluster: 11, term: 2, removed_ms: 7, is_done: true };
         assert_eq!(
-            RemovalMark::parse(&listed(&removal, format!("removed/{namespace}/000000000000000b-7-done"))),
+            RemovalMark::parse(&listed(&removal, format!("removed/{namespace}/000000000000000b-2-7-done"))),
             Some(removal)
         );
         let reminder = Reminder { due_ms: DAY_MS, folder: copy.scope() };

@@ -66,6 +66,15 @@ impl SessionFolder {
         })
     }
 
+    /// Returns the receipts that the one for an upload replaces. The last trace of a former uid stays, because a deletion must mark
+    /// every uid that a backup can bring back.
+    pub fn receipts_replaced_by(&self, last: &ObjectName) -> Vec<Receipt> {
+        let is_last_trace = |receipt: &Receipt| {
+            receipt.written_ms <= last.written_ms && self.objects.newest_first(receipt.copy).next().is_none()
+        };
+        self.receipts.iter().filter(|receipt| !receipt.names(last) && !is_last_trace(receipt)).copied().collect()
+    }
+
     /// Returns the state from which the session continues. `None`: there is no such session.
     ///
     /// # Errors

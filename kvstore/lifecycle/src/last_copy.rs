@@ -56,9 +56,8 @@ impl LastCopy<'_> {
         if !is_sound || ports.archive.was_hidden(&folder.hold) || !is_unchanged() {
             return Ok(None);
         }
-        let (own, old_receipts): (Vec<Receipt>, _) =
-            folder.receipts.iter().filter(|_| !only_blocks).partition(|receipt| receipt.names(&copy.last.name));
-        if !only_blocks && own.is_empty() {
+        let old_receipts = if only_blocks { Vec::new() } else { folder.receipts_replaced_by(&copy.last.name) };
+        if !only_blocks && !folder.receipts.iter().any(|receipt| receipt.names(&copy.last.name)) {
             ports.archive.marks.add(Receipt::of(copy.last.name)).await?;
         }
         if let Some(due_ms) = next_due_ms(&folder.objects, ports.config()).filter(|_| !only_blocks) {

@@ -60,7 +60,7 @@ impl ArchiveRole {
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct OwnerRecord {
-    term: u64,
+    pub term: u64,
     pub claim: u64,
     count: u64,
     nonce: u64,
@@ -69,6 +69,8 @@ pub(crate) struct OwnerRecord {
     pub cluster: u64,
     /// When the cluster last took over. A session that has not changed since can have been continued by another one.
     taken_ms: u64,
+    /// Its term before that takeover.
+    former_term: u64,
     /// Since this time of the log, the cluster has taken over only from its own later self.
     sole_since_ms: u64,
     is_taking_over: bool,
@@ -91,6 +93,14 @@ impl OwnerRecord {
     /// Returns whether the cluster has owned the archive before its last or its next takeover.
     pub fn was_owner(&self, is_alone: bool) -> bool {
         self.cluster != self.claim || (self.term > 0 && !self.is_taking_over && !is_alone)
+    }
+
+    /// Returns whether a term lies between the cluster's former ownership and its last or its next takeover.
+    pub fn has_missed(&self, term: u64, is_alone: bool) -> bool {
+        match is_alone || self.is_taking_over {
+            true => self.former_term > 0 && (self.former_term + 1..self.term).contains(&term),
+            false => self.term > 0 && term > self.term,
+        }
     }
 
     fn has_written(&self, beat: &Heartbeat) -> bool {
@@ -390,6 +400,9 @@ impl Ownership {
             if record.term != term || record.count > 0 {
                 if !former.is_some_and(|former| record.has_term_of(&former)) {
                     record.sole_since_ms = now_ms + 1;
+                }
+                if !record.is_taking_over {
+                    record.former_term = record.term;
                 }
                 (record.term, record.claim, record.count) = (term, ports.new_uid(), 0);
             }

@@ -142,7 +142,9 @@ impl Repairs {
         // Of two events with the same time, one that the log does not have is the later one.
         let is_later = |ms: u64| entered_ms < ms || (entered_ms == ms && LogTime::REMOVAL.get(&self.ports) < ms);
         let includes = |mark: &RemovalMark| {
-            (session.residence.is_archived && entered_ms <= mark.removed_ms)
+            // Terms order the events of two clusters even if their clocks do not.
+            let is_missed = is_from_backup(mark) && owner.has_missed(mark.term, is_alone);
+            (session.residence.is_archived && (is_missed || entered_ms <= mark.removed_ms))
                 || (is_from_backup(mark) && is_later(mark.removed_ms))
         };
         Ok(self.ports.archive.marks.removals(place.folder.namespace, urgency).await?.iter().any(includes))

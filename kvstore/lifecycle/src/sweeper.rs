@@ -122,9 +122,12 @@ impl Sweeper {
             // Only a takeover finds this mark, so every backup without the tombstone must lead to one.
             self.ownership.note_tombstone(tombstone.folder);
             self.ownership.check_upload(tombstone.folder).await?;
-            let cluster = OwnerRecord::read(&self.ports).cluster;
+            let OwnerRecord { cluster, term, .. } = OwnerRecord::read(&self.ports);
             marks
-                .add_for(urgency, RemovalMark { namespace, cluster, removed_ms: tombstone.created_ms, is_done: false })
+                .add_for(
+                    urgency,
+                    RemovalMark { namespace, cluster, term, removed_ms: tombstone.created_ms, is_done: false },
+                )
                 .await?;
         }
         self.progress.lock().entry(tombstone.name.clone()).or_default().is_marked = true;
@@ -201,11 +204,6 @@ impl Sweeper {
             return end().await.map(drop);
         }
         self.mark(&tombstone, Urgency::Background).await?;
-        // The receipts go first, or an interruption would look like a loss.
-        let (receipts, has_more) = archive.marks.certain_receipts(Some(folder), None, Urgency::Background).await?;
-        if !receipts.is_empty() && is_wanted().await? {
-            self.census.remove(&receipts).await?;
-        }
         let mark_others = |copies: BTreeSet<CopyId>| async {
             let is_wanted: Result<bool> = is_wanted().await;
             if let (Some(TombstoneCause::Deleted(uids)), Some(_), Ok(true)) =
@@ -217,6 +215,11 @@ impl Sweeper {
             }
             is_wanted
         };
+        // The receipts go first, or an interruption would look like a loss.
+        let (receipts, has_more) = archive.marks.certain_receipts(Some(folder), None, Urgency::Background).await?;
+        if !receipts.is_empty() && mark_others(receipts.iter().map(|receipt| receipt.copy).collect()).await? {
+            self.census.remove(&receipts).await?;
+        }
         if !archive.delete_folder(folder, mark_others).await? || has_more {
             return Ok(());
         }

@@ -209,7 +209,10 @@ impl Upkeep {
                 FolderStep::Receipt(last) => {
                     self.remind(scope, visit.due_ms).await?;
                     archive.marks.add(Receipt::of(last)).await?;
-                    archive.marks.remove(&folder.receipts).await?;
+                    let mut needless = folder.receipts_replaced_by(&last);
+                    // A deletion that has begun meanwhile would leave it without its objects, which looks like a loss.
+                    needless.extend(ports.has_tombstone(scope).then(|| Receipt::of(last)));
+                    archive.marks.remove(&needless).await?;
                 }
                 FolderStep::DeleteOrphans(names) | FolderStep::DeleteAbandoned(names) => {
                     archive.delete(&names).await?;

@@ -1,4 +1,4 @@
-//! Varies what clients and the engine send to whole gateways, one with tenants and one without, so that no parser on the way is left out.
+//! Varies what clients and the engine send to whole gateways, with and without tenants and before each kind of engine, so that no parser on the way is left out.
 
 use std::convert::Infallible;
 use std::os::unix::fs::PermissionsExt as _;
@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::Router;
 use axum::body::Body;
-use axum::http::{Request, StatusCode};
-use axum::routing::get;
+use axum::http::header::SERVER;
+use axum::http::{Request, StatusCode, Uri};
+use axum::routing::{get, post};
 use clap::Parser as _;
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
@@ -28,7 +29,7 @@ use crate::tenants::Tenants;
 
 /// Sequences of requests. `route` is not sent, and `$ID` stands for the first id that a reply has returned.
 const REQUESTS: &str = include_str!("requests.json");
-/// Streams of chat completions.
+/// Streams whose events combine the fields of OpenAI, Anthropic and Ollama.
 const EVENTS: &str = include_str!("events.json");
 const TOKEN: &str = "0123456789abcdef0123456789abcdef";
 /// The runtime would hide the panic of a task.
@@ -36,7 +37,7 @@ static HAS_PANICKED: AtomicBool = AtomicBool::new(false);
 
 struct Gateways {
     runtime: Runtime,
-    routers: [Router; 2],
+    routers: [Router; 4],
     /// What the engine answers.
     stream: Arc<Mutex<Vec<u8>>>,
     _folder: TempDir,
@@ -56,11 +57,16 @@ impl Gateways {
         std::fs::write(&tokens, format!("shop {TOKEN}\n")).unwrap();
         std::fs::set_permissions(&tokens, std::fs::Permissions::from_mode(0o600)).unwrap();
         let (engine, path) = (runtime.block_on(start_engine(Arc::clone(&stream))), folder.path().display());
+        let tenants = format!(" --tokens-file {path}/tokens");
         let routers =
-            [format!("{path}/open.db"), format!("{path}/tenants.db --tokens-file {path}/tokens")].map(|rest| {
-                let line = format!("gateway --engine {engine} --endpoint unix:{path}/down.sock --database {rest}");
-                runtime.block_on(router(&Args::parse_from(line.split(' '))))
-            });
+            [("open", ""), ("llama", "/llama"), ("tenants", &tenants), ("ollama", &format!("/ollama{tenants}"))].map(
+                |(name, rest)| {
+                    let line = format!(
+                        "gateway --endpoint unix:{path}/down.sock --database {path}/{name} --engine {engine}{rest}"
+                    );
+                    runtime.block_on(router(&Args::parse_from(line.split(' '))))
+                },
+            );
         Self { runtime, routers, stream, _folder: folder }
     }
 
@@ -70,7 +76,7 @@ impl Gateways {
         let request = Request::builder().method(method).uri(path).header("x-api-key", TOKEN);
         let request = request.header("content-type", "multipart/form-data; boundary=b").body(body.into()).ok()?;
         let (status, body) = self.runtime.block_on(async {
-            let reply = self.routers[gateway % 2].clone().oneshot(request).await.unwrap();
+            let reply = self.routers[gateway % 4].clone().oneshot(request).await.unwrap();
             (reply.status(), reply.into_body().collect().await)
         });
         assert!(!HAS_PANICKED.load(Ordering::Relaxed), "a task has panicked");
@@ -97,21 +103,38 @@ impl Gateways {
 
 async fn router(args: &Args) -> Router {
     let (tenants, engine) = (Tenants::open(args).unwrap(), Engine::new(args).unwrap());
-    let database = Database::open(&args.database, true).await.unwrap();
+    let database = Database::open(&args.database, true, args.limits.max_buffered_bytes).await.unwrap();
     let cache = Arc::new(Cache::new(args, &engine, &tenants).unwrap());
     let monitor = Monitor::new(engine.clone(), database.clone(), tenants.own().client.clone());
     http::router(&Arc::new(Gateway::new(args, engine, cache, database)), Admission::new(tenants, args), &monitor)
 }
 
 async fn start_engine(stream: Arc<Mutex<Vec<u8>>>) -> String {
-    let answer = move |_: bytes::Bytes| async move {
-        let pieces: Vec<_> = stream.lock().chunks(509).map(|piece| Ok::<_, Infallible>(piece.to_vec())).collect();
-        Body::from_stream(tokio_stream::iter(pieces))
+    let events = Arc::clone(&stream);
+    let lines = move |_: bytes::Bytes| async move {
+        let events = String::from_utf8_lossy(&events.lock()).into_owned();
+        let lines: String = events.split_inclusive('\n').filter_map(|line| line.strip_prefix("data: ")).collect();
+        format!("{lines}{}\n", json!({"done": true, "done_reason": "stop"}))
     };
-    let models = get(async || r#"{"data": [{"id": "m", "owned_by": "vllm"}]}"#);
+    let answer = move |uri: Uri, request: String| async move {
+        let server = [(SERVER, if uri.path().starts_with("/llama") { "llama.cpp" } else { "other" })];
+        if !request.contains(r#""stream":true"#) {
+            let events = String::from_utf8_lossy(&stream.lock()).replace("delta", "message");
+            let last = events.lines().find(|line| line.contains("finish_reason")).unwrap_or_default();
+            return (server, last.trim_start_matches("data: ").to_owned().into());
+        }
+        let pieces: Vec<_> = stream.lock().chunks(509).map(|piece| Ok::<_, Infallible>(piece.to_vec())).collect();
+        (server, Body::from_stream(tokio_stream::iter(pieces)))
+    };
+    let routes = Router::new()
+        .route("/v1/models", get(async || r#"{"data": [{"id": "m", "owned_by": "vllm"}]}"#))
+        .route("/{engine}/v1/models", get(async || r#"{"data": [{"id": "m"}]}"#))
+        .route("/ollama/", get(async || "Ollama is running"))
+        .route("/ollama/api/version", get(async || r#"{"version": "0.24.0"}"#))
+        .route("/ollama/api/chat", post(lines));
     let port = Port::for_monitors("127.0.0.1:0").await.unwrap();
     let url = port.url().unwrap();
-    tokio::spawn(port.serve(Router::new().route("/v1/models", models).fallback(answer), Default::default()));
+    tokio::spawn(port.serve(routes.fallback(answer), Default::default()));
     url
 }
 
@@ -138,22 +161,19 @@ fn varied_events_cause_no_panic() {
     let (gateways, tools) = (Gateways::start(), serde_json::from_str::<Value>(REQUESTS).unwrap()[0][0]["tools"].take());
     let parse = move |input: &[u8]| {
         *gateways.stream.lock() = stream_of(input);
-        let (gateway, is_streamed) = (input.len(), input.len() & 2 == 0);
+        let (gateway, is_streamed) = (input.len(), input.len() & 4 == 0);
         let chat = json!({"model": "m", "stream": is_streamed, "messages": [{"role": "user", "content": "Hi"}]});
         let mut request =
             json!({"model": "m", "stream": is_streamed, "input": "Hi", "tools": tools, "top_logprobs": 2});
-        request["store"] = (input.len() & 12 == 0).into();
-        match input.len() % 7 {
-            0 => drop(gateways.send(gateway, "POST /v1/chat/completions", chat.to_string())),
-            1 | 2 => drop(gateways.send(gateway, "POST /v1/messages", chat.to_string())),
-            3 => {
-                request["tool_choice"] = json!({"type": "allowed_tools", "tools": [{"type": "function", "name": "f"}]})
-            }
-            _ => request["reasoning"] = json!({"summary": "auto"}),
+        request["store"] = (input.len() & 24 == 0).into();
+        request["reasoning"] = json!({"summary": input.len().is_multiple_of(3).then_some("auto")});
+        let reply = gateways.send(gateway, "POST /v1/responses", request.to_string());
+        request["tool_choice"] = json!({"type": "allowed_tools", "tools": [{"type": "function", "name": "f"}]});
+        let others = [("chat/completions", &chat), ("messages", &chat), ("responses", &request)];
+        if let Some((route, body)) = others.get(input.len() % 5) {
+            gateways.send(gateway, &format!("POST /v1/{route}"), body.to_string());
         }
-        gateways
-            .send(gateway, "POST /v1/responses", request.to_string())
-            .is_some_and(|it| !it.contains("response.failed"))
+        reply.is_some_and(|reply| !reply.contains("response.failed"))
     };
     Parser { samples: samples(EVENTS), mutate: mutate_json, parse: Box::new(parse) }.fuzz(300);
 }

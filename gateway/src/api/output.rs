@@ -21,7 +21,7 @@ use crate::turn::Ending;
 /// What an item holds besides its text, in bytes.
 const ITEM_BYTES: usize = 256;
 /// The memory for each byte of an answer, which its last events repeat. Log probabilities have many small nodes.
-const TEXT_FACTOR: usize = 8;
+const TEXT_FACTOR: usize = 12;
 const LOGPROB_FACTOR: usize = 24;
 
 /// Where the next piece of text belongs.

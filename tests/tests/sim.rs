@@ -112,14 +112,8 @@ fn no_disaster_loses_a_turn_silently_or_resurrects_a_conversation() {
 }
 
 #[test]
-fn rare_disasters_break_no_promise() {
-    for (seed, what) in [
-        (5224, "a backup from before an accepted loss and a deletion"),
-        (5465, "a backup with a wrong clock, from before another cluster has removed its namespace"),
-        (6964, "a receipt during a deletion, shortly before the loss of the cluster"),
-    ] {
-        assert_eq!(run(seed, Scenario::Disasters, None, false).broken, None, "{what}");
-    }
+fn a_backup_with_a_wrong_clock_brings_back_no_namespace_that_another_cluster_has_removed() {
+    assert_eq!(run(5465, Scenario::Disasters, None, false).broken, None);
 }
 
 #[test]

@@ -1,10 +1,10 @@
 //! Empty objects beside `v1`, whose names record what has happened to sessions. They outlive the cluster and its backups.
 //!
 //! ```text
-//! left/NAMESPACE/SESSION/UID-TIME          receipt: the session has left the cluster with the object of this time
-//! deleted/NAMESPACE-SESSION-UID            this session was deleted
+//! left/NAMESPACE/SESSION/UID-TIME              receipt: the session has left the cluster with the object of this time
+//! deleted/NAMESPACE-SESSION-UID                this session was deleted
 //! removed/NAMESPACE/CLUSTER-TERM-TIME[-done]   the namespace was removed
-//! due/DAY/TIME-NAMESPACE-SESSION           reminder: something in this folder expires at this time
+//! due/DAY/TIME-NAMESPACE-SESSION               reminder: something in this folder expires at this time
 //! ```
 //! No mark is ever overwritten, so a put that arrives late cannot undo a later one, and a cold storage class does not hide it.
 

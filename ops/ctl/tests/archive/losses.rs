@@ -89,6 +89,43 @@ async fn a_lost_session_can_be_deleted_and_a_backup_of_its_deletion_neither_repo
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_backup_from_before_an_accepted_loss_does_not_undo_a_deletion() {
+    let (vault, call) = (Vault::new(), Call::default());
+    let mut node = Node::start(large(vault.options(), ""));
+    let ns = engine(&node).await;
+    session(&ns, "a", 1, 1).await;
+    archived(&node).await;
+    back_up(&mut node).await;
+    extend(&engine(&node).await, "a", 1, 1..2).await.unwrap();
+    archived(&node).await;
+    put_back(&mut node).await;
+    let backup = [node.data_dir(), node.beside("backup")];
+    assert!(std::process::Command::new("cp").arg("-a").args(backup).status().unwrap().success());
+    let rebuild_until_receipt = async || {
+        let (before, other) = (files_of(&vault, "left", "a"), Node::start(large(vault.options(), "")));
+        let ns = engine(&other).await;
+        let has_receipt = async || files_of(&vault, "left", "a").iter().any(|receipt| !before.contains(receipt));
+        eventually(&other, "the idle session gets a receipt", has_receipt).await;
+        (other, ns)
+    };
+    rebuild_until_receipt().await.0.terminate().await;
+    files_of(&vault, "v1", "a").into_iter().try_for_each(fs::remove_file).unwrap();
+    node.restart();
+    reported(&node, "1 sessions have lost their newest state").await;
+    assert_eq!(ask(&node, "archive accept-loss a --yes")["continued_sessions"], 1);
+    archived(&node).await;
+    put_back(&mut node).await;
+
+    let (mut other, ns) = rebuild_until_receipt().await;
+    assert_eq!(ns.sessions().open("a", &durable(), &call).await.unwrap().0.blocks, 1);
+    assert!(ns.sessions().delete("a", &call).await.unwrap());
+    archived(&other).await;
+    other.terminate().await;
+    node.restart();
+    assert_eq!(engine(&node).await.sessions().open("a", &durable(), &call).await.unwrap().0.blocks, 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sessions_that_vanish_with_their_receipts_are_counted() {
     let vault = Vault::new();
     let mut options = large(vault.options(), RECORDS_LEAVE);

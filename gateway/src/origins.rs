@@ -17,7 +17,7 @@ const ANY: &str = "*";
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Browsers")]
 pub struct Origins {
-    /// Let pages of this origin use the gateway, such as https://chat.example.com, or * for all. Those on loopback always may
+    /// Let pages of this origin use the gateway, such as `https://chat.example.com`, or * for all. Those on loopback always may
     #[arg(long, value_name = "ORIGIN", value_delimiter = ',', value_parser = origin)]
     allow_origin: Vec<String>,
     /// Answer under this name, such as host.docker.internal, or * for all. With keys or tokens, every name works

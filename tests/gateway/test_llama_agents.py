@@ -109,3 +109,15 @@ def test_log_probabilities_are_those_of_the_engine_alone_also_beside_tools(model
                 assert [token["logprob"] for token in (ours, *ours["top_logprobs"])] == pytest.approx(
                     expected, abs=0.04
                 )
+
+
+def test_log_probabilities_beside_tools_and_a_grammar_keep_their_hits_after_a_restart(model):
+    with Stack(model, (*ONE_SLOT, "--chat-template-file", template("qwen2_5"))) as stack:
+        requests = [{"tools": [WEATHER], "top_logprobs": 1}, {"grammar": 'root ::= "7"+'}]
+        requests = [fields | {"input": "Hello " * 50, "max_output_tokens": 1} for fields in requests]
+        for fields in requests:
+            respond(stack.gateway, **fields)
+            stack.restart_engine()
+            response, _ = respond(stack.gateway, **fields)
+            assert response["usage"]["input_tokens_details"]["cached_tokens"] > 0.8 * response["usage"]["input_tokens"]
+        assert response["output"][0]["content"][0]["text"] == "7"

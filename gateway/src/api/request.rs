@@ -12,20 +12,12 @@ use crate::error::{ApiError, Result, quoted};
 use crate::store::Continues;
 
 /// Parameters of the engines that OpenAI's Responses lack. They are passed on unchecked.
-const ENGINE_PARAMETERS: [&str; 12] = [
-    "cache_salt",
-    "chat_template_kwargs",
-    "frequency_penalty",
-    "ignore_eos",
-    "logit_bias",
-    "min_p",
-    "presence_penalty",
-    "repeat_penalty",
-    "repetition_penalty",
-    "seed",
-    "stop",
-    "top_k",
-];
+const ENGINE_PARAMETERS: &str = "\
+    allowed_token_ids bad_words cache_prompt cache_salt chat_template_kwargs dry_allowed_length dry_base dry_multiplier \
+    dry_penalty_last_n dry_sequence_breakers dynatemp_exponent dynatemp_range frequency_penalty grammar id_slot ignore_eos \
+    include_stop_str_in_output logit_bias max_tokens min_keep min_p min_tokens mirostat mirostat_eta mirostat_tau presence_penalty \
+    repeat_last_n repeat_penalty repetition_penalty samplers seed skip_special_tokens stop stop_token_ids structured_outputs \
+    thinking_budget_tokens timings_per_token top_k top_n_sigma typical_p xtc_probability xtc_threshold";
 /// Parameters for OpenAI's billing and monitoring, which change no answer here.
 const WITHOUT_EFFECT: [&str; 4] = ["client_metadata", "prompt_cache_options", "service_tier", "stream_options"];
 /// These have an effect, and appear in the response, only with a database.
@@ -125,7 +117,7 @@ impl ResponseRequest {
         if text["format"]["type"] == "json_schema" {
             fill_in(&mut text["format"], json!({"name": "response", "description": "", "strict": false}));
         }
-        chat.extend(ENGINE_PARAMETERS.iter().filter_map(|&name| Some((name.to_owned(), body.value(name)?))));
+        chat.extend(ENGINE_PARAMETERS.split(' ').filter_map(|name| Some((name.to_owned(), body.value(name)?))));
         chat.retain(|_, value| !value.is_null());
 
         // Open Responses requires numbers, and the engines do not tell their defaults, so those of the API stand for them.

@@ -157,7 +157,10 @@ impl Server {
 
     /// Returns the token ids that the engine will compute for the body of a Chat Completion.
     pub async fn tokenize_chat(&self, body: &Map<String, Value>) -> Result<Vec<u32>> {
-        self.tokenize(&self.post("/apply-template", body.clone().into()).await?["prompt"]).await
+        let mut body = body.clone();
+        // The engine refuses some parameters in a stream, which the gateway then does without.
+        body.shift_remove("stream");
+        self.tokenize(&self.post("/apply-template", body.into()).await?["prompt"]).await
     }
 
     pub async fn tokenize(&self, text: &Value) -> Result<Vec<u32>> {

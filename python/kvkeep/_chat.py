@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shlex
+import ssl
 import sys
 import urllib.parse
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from . import _native
 ABOUT = """\
 Chats with a model through kvkeep-gateway, which stores the conversation. Each line is a message.
 Ctrl-C cancels an answer, and Ctrl-D leaves. If the gateway requires a token, set KVKEEP_TOKEN.
+For a certificate from your own CA, name the CA's file in SSL_CERT_FILE.
 
 example: echo 'What is my name?' | kvkeep chat CONVERSATION"""
 DEFAULT_URL = "http://127.0.0.1:8100/v1"
@@ -81,6 +83,8 @@ class _Gateway:
                     if reply.status != http.HTTPStatus.OK:
                         raise ChatError(_refusal(reply))
                     yield reply
+        except ssl.SSLCertVerificationError as e:
+            raise ChatError(f"{self.url} is not trusted ({e.verify_message}). SSL_CERT_FILE can name its CA") from None
         except (OSError, http.client.HTTPException, ValueError) as e:
             advice = "Check that kvkeep-gateway runs there, or name its address with --url"
             raise ChatError(f"no complete reply from {self.url}: {e}. {advice}") from None
@@ -178,7 +182,8 @@ def _converse(gateway: _Gateway, flags: argparse.Namespace, conversation: str) -
 
 def chat(flags: argparse.Namespace) -> int:
     """Returns the exit code."""
-    gateway, again = _Gateway(flags.url, os.environ.get("KVKEEP_TOKEN", "").strip()), None
+    token = os.environ.get("KVKEEP_TOKEN") or os.environ.get("KVKEEP_API_KEY", "").partition(",")[0]
+    gateway, again = _Gateway(flags.url, token.strip()), None
     try:
         if not re.fullmatch(r"[ -~]*", gateway.token):
             raise ChatError("KVKEEP_TOKEN must be one line of ASCII characters")

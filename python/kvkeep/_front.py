@@ -18,8 +18,10 @@ _NAMES = {
     "key-files": ("--api-key-file", "LLAMA_ARG_API_KEY_FILE"),
     "tls-cert": ("--tls-cert", "--ssl-certfile", "--ssl-cert-file", "LLAMA_ARG_SSL_CERT_FILE"),
     "tls-key": ("--tls-key", "--ssl-keyfile", "--ssl-key-file", "LLAMA_ARG_SSL_KEY_FILE"),
+    "allow-origin": ("--allow-origin", "--allowed-origins", "--cors-origins", "LLAMA_ARG_CORS_ORIGINS"),
+    "allow-host": ("--allow-host",),
 }
-_UNSUPPORTED = re.compile(r"--(uds|api-prefix|headless|grpc|ssl-.*)")
+_UNSUPPORTED = re.compile(r"--(uds|api-prefix|headless|grpc|ssl-.*)|LLAMA_ARG_API_PREFIX")
 _MAX_PORT = 65535
 
 
@@ -61,7 +63,7 @@ class Front:
     def take_from(cls, engine: Command, options: Sequence[str]) -> Self:
         """`options` are further flags of the gateway, as NAME=VALUE."""
         given = {setting: engine.take(*names) for setting, names in _NAMES.items()}
-        for flag in filter(_UNSUPPORTED.fullmatch, map(name_of, engine.arguments)):
+        for flag in filter(_UNSUPPORTED.fullmatch, [*map(name_of, engine.arguments), *engine.environment]):
             raise ServeError(f"the gateway has nothing like {flag}. Leave out either it or --conversations")
         host, port = ["127.0.0.1", *given["host"]][-1].strip("[]"), ["8100", *given["port"]][-1]
         if not re.fullmatch(r"[0-9]{1,5}", port) or int(port) > _MAX_PORT:
@@ -71,10 +73,18 @@ class Front:
         if not all(re.fullmatch(r"[!-~]+", key) and "," not in key for key in keys):
             raise ServeError("an API key must consist of ASCII characters, without spaces and commas")
         flags = [f"--{name}={given[name][-1]}" for name in ("tls-cert", "tls-key") if given[name]]
+        flags += [f"--allow-host={name}" for name in given["allow-host"]]
+        flags += [f"--allow-origin={origin}" for text in given["allow-origin"] for origin in _origins_in(text)]
         flags += [f"--{name_of(text).lstrip('-')}{text[len(name_of(text)) :]}" for text in options]
         if not _is_loopback(host) and not keys and "--tokens-file" not in map(name_of, flags):
             raise ServeError(f"--host {host} would let other hosts read all conversations. Add --api-key KEY")
         return cls([f"--listen=[{host}]:{port}" if ":" in host else f"--listen={host}:{port}", *flags], keys)
+
+
+def _origins_in(text: str) -> list[str]:
+    """vLLM takes a list in JSON. llama-server takes commas, and `localhost` for what the gateway always allows."""
+    origins = re.findall(r'"([^"]*)"', text) if text.lstrip().startswith("[") else text.split(",")
+    return [origin for origin in origins if origin != "localhost"]
 
 
 def _keys_in(path: str) -> list[str]:

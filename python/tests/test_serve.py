@@ -179,3 +179,19 @@ def test_the_engine_starts_although_the_default_server_does_not(serve, tmp_path)
 def test_wrong_flags_are_refused_before_the_engine_starts(serve, arguments, message):
     done = serve(*arguments)
     assert done.returncode == 1 and message in done.stderr and "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        ["--allow-origin", "https://a.example", "--allow-origin=app://b"],
+        ["--cors-origins", "https://a.example,localhost,app://b"],
+        ["--allowed-origins", '["https://a.example", "app://b"]'],
+    ],
+)
+def test_the_origins_of_an_engine_go_to_the_gateway(arguments):
+    from kvkeep._front import Command, Front
+
+    engine = Command(["model", *arguments], {})
+    assert Front.take_from(engine, []).flags[1:] == ["--allow-origin=https://a.example", "--allow-origin=app://b"]
+    assert engine.arguments == ["model"]

@@ -45,6 +45,14 @@ pub struct TokenCounts {
 impl TokenCounts {
     /// Takes a reply or event in the format of OpenAI, Anthropic or llama.cpp. Their counts are cumulative.
     pub fn observe(&mut self, reply: &Value) {
+        // llama-server answers several prompts with a list.
+        for answer in reply.as_array().into_iter().flatten() {
+            let mut one = Self::default();
+            one.observe(answer);
+            self.prompt = self.prompt.saturating_add(one.prompt);
+            self.cached = self.cached.saturating_add(one.cached);
+            self.generated = self.generated.saturating_add(one.generated);
+        }
         let (usage, timings) = (reply.get("usage").unwrap_or(&reply["message"]["usage"]), &reply["timings"]);
         if usage.is_null() && timings.is_null() {
             return;

@@ -70,6 +70,10 @@ def history(count):
     return [{"role": ("user", "assistant")[n % 2], "content": text(n, 100)} for n in range(count)]
 
 
+def test_a_model_is_found_without_its_default_tag(gateway, ollama):
+    assert [http(f"{url}/models/tiny")[0] for url in (gateway.url, f"{ollama.url}/v1")] == [200, 200]
+
+
 def test_the_start_names_ollama_and_its_missing_cache(gateway):
     eventually(lambda: "the engine is Ollama, whose KV cache is not stored" in gateway.log())
     eventually(lambda: http(gateway.url.replace("/v1", "/ready"))[0] == 200)

@@ -2,14 +2,17 @@
 
 import gzip
 import itertools
+import json
 import random
 import socket
+import zlib
 
 import pytest
+import zstandard
 from programs import Gateway
 from raw_http import send, stream_of
 from test_safety import CHAT, token
-from testbed import seeds
+from testbed import eventually, seeds
 from testbed.process import StartError
 
 PREFLIGHT = {"Access-Control-Request-Method": "POST", "Access-Control-Request-Headers": "x-api-key"}
@@ -49,6 +52,28 @@ def test_a_stream_is_the_same_wherever_its_chunks_end(recorder, proxy):
         cuts = [0, *sorted(random.Random(seed).sample(range(1, len(stream)), seed % 40)), len(stream)]
         recorder.replies["/chat/completions"] = 200, {}, [stream[a:b] for a, b in itertools.pairwise(cuts)]
         assert send(proxy, "/chat/completions", CHAT | {"stream": True}).body == stream, seed
+
+
+def test_compressed_json_is_read_within_the_limit_of_a_body(recorder, server):
+    with Gateway(recorder.url, server.endpoint, "--max-body-bytes", "100KiB") as gateway:
+
+        def status(encoding, body):
+            return send(gateway, "/tokenize", body, {"Content-Encoding": encoding}).start
+
+        for name, compress in {"gzip": gzip.compress, "deflate": zlib.compress, "zstd": zstandard.compress}.items():
+            text = json.dumps({"content": name.ljust(90_000)}).encode()
+            assert status(name, compress(text)) == 200
+            got = [request for request in recorder.requests if request.start == "POST /tokenize"][-1]
+            assert (json.loads(got.body), got.headers["Content-Encoding"]) == (json.loads(text), None)
+            assert [status(name, compress(body)[:end]) for body, end in ((text, 20), (text * 9, None))] == [400, 413]
+        assert (status("br", b"\x0b"), status("UTF-8", b"{}")) == (415, 200)
+
+
+def test_the_answers_to_several_prompts_are_counted_together(recorder, proxy):
+    answers = [{"timings": {"cache_n": n, "prompt_n": 10 * n, "predicted_n": 100 * n}} for n in (1, 2)]
+    recorder.replies["/completion"] = 200, {}, json.dumps(answers).encode()
+    assert json.loads(send(proxy, "/completion", {"prompt": ["a", "b"]}).body) == answers
+    eventually(lambda: "cached_tokens=3 computed_tokens=30 generated_tokens=300" in proxy.log())
 
 
 def test_a_websocket_is_tunnelled(recorder, proxy):
@@ -122,9 +147,15 @@ def test_only_local_and_named_pages_may_use_the_gateway(recorder, server):
 
 def test_a_key_without_tenants_guards_all_but_the_files_of_the_web_ui(recorder, server):
     with Gateway(recorder.url, server.endpoint, environment={"KVKEEP_API_KEY": "first, second"}) as gateway:
-        assert {send(gateway, path).start for path in ("/", "/bundle.js", "/_app/immutable/a.css")} == {200}
+        assert {send(gateway, path).start for path in ("/", "/v1/health", "/bundle.js", "/_app/immutable/a.css")} == {
+            200
+        }
         for path in ("/props", "/v1/users/a.js", "/_app/../slots/a.js", "/slots%3F.js", "/v1/models"):
             assert {send(gateway, path, None, key).start for key in ({}, {"x-api-key": ""})} == {401}, path
-        for key in ({"Authorization": "Bearer first"}, {"Authorization": "Bearer none", "x-api-key": "second"}):
+        for key in (
+            {"Authorization": "Bearer first"},
+            {"Authorization": "first"},
+            {"Authorization": "Bearer none", "x-api-key": "second"},
+        ):
             assert send(gateway, "/props", None, key | {"Host": "box.example"}).start == 200
             assert not any(name in recorder.requests[-1].headers for name in key)

@@ -60,7 +60,9 @@ pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller, requ
 /// The id is looked up in the list, because as a part of a path it could name another route of the engine.
 pub async fn model(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
     let models = gateway.engine.json(gateway.engine.get_for(&caller.report, "/v1/models").await?).await?;
-    let found = models["data"].as_array().into_iter().flatten().find(|model| model["id"] == caller.id(0));
+    let named = |id: String| models["data"].as_array().into_iter().flatten().find(|model| model["id"] == id);
+    // Ollama's default tag.
+    let found = named(caller.id(0)).or_else(|| named(caller.id(0) + ":latest"));
     found.map(json_response).ok_or_else(|| ApiError::not_found("Model", &caller.id(0)))
 }
 

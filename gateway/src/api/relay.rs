@@ -170,7 +170,7 @@ impl WatchedReply {
             self.report.fail(&error);
             return Some(without_addresses(&String::from_utf8_lossy(line)));
         }
-        self.running.as_mut().filter(|_| reply.is_object())?.observe(&mut reply);
+        self.running.as_mut().filter(|_| reply.is_object() || reply.is_array())?.observe(&mut reply);
         if ["delta", "message"].iter().any(|field| reply["choices"][0][field]["tool_calls"][0].is_object())
             || [&reply, &reply["delta"]].iter().any(|part| part["stop_reason"] == "tool_use")
         {

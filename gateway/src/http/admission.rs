@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{Request, State};
-use axum::http::header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, CONTENT_LENGTH, VARY, VIA};
+use axum::http::header::{ACCESS_CONTROL_REQUEST_METHOD, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, VARY, VIA};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::Next;
@@ -16,6 +16,7 @@ use kvkeep_core::Role;
 use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
+use super::encoding::decode;
 use super::journal::JournalEntry;
 use crate::api::Caller;
 use crate::args::Args;
@@ -61,7 +62,10 @@ pub async fn cors(State(admission): State<Arc<Admission>>, request: Request, nex
 pub async fn admit(State(admission): State<Arc<Admission>>, request: Request, next: Next) -> Response {
     let (route, tenants) = (Route::of(request.method(), request.uri().path()), &admission.tenants);
     let is_anthropic = route.is_anthropic() || request.headers().contains_key("anthropic-version");
-    let passed = headers::for_engine(request.headers(), tenants.need_tokens(), tenants.check_keys());
+    let mut passed = headers::for_engine(request.headers(), tenants.need_tokens(), tenants.check_keys());
+    if route.takes_json() {
+        passed.remove(CONTENT_ENCODING);
+    }
     let mut entry = JournalEntry::begin(request.method(), route.name, passed);
     let mut response = match admission.check(request, route, &mut entry).await {
         Ok(request) => next.run(request).await,
@@ -100,12 +104,16 @@ impl Admission {
         if !self.tenants.check_keys() {
             self.origins.check(&head.headers, is_page)?;
         }
-        // The web UI must load before it can ask for a key.
-        let is_public = is_page && !self.tenants.need_tokens();
+        // The web UI must load before it can ask for a key, and health checks of llama-server have none.
+        let is_public = (is_page || (route.name == "health" && body.is_end_stream())) && !self.tenants.need_tokens();
         let tenant = if is_public { Arc::clone(self.tenants.own()) } else { self.authorize(&head)? };
         entry.report.tenant.get_or_init(|| tenant.stored_name().to_owned());
         let copies = if route.takes_json() || route.kind == RouteKind::Own { COPIES } else { 1 };
-        let (bytes, memory) = self.read(&mut body, &tenant, copies).await?;
+        let (mut bytes, memory) = self.read(&mut body, &tenant, copies).await?;
+        if let Some(encoding) = head.headers.get(CONTENT_ENCODING).filter(|_| route.takes_json()) {
+            bytes = tokio::task::block_in_place(|| decode(encoding, &bytes, self.max_body_bytes, &memory))?;
+            self.check_length(bytes.len() as u64)?;
+        }
         let (json, raw) =
             if route.takes_json() { (parse(&bytes, &memory)?, Bytes::new()) } else { (Map::new(), bytes) };
         let access = Access { tenant, memory: Arc::clone(entry.memory.insert(Arc::new(memory))) };
@@ -120,7 +128,11 @@ impl Admission {
             self.tenants.identify(bearer(&head.headers)).or_else(|_| self.tenants.identify(api_key))?;
         // A token that may only read must know the id of what it reads.
         let (is_files, is_users) = (head.uri.path() == "/v1/files", head.uri.path().starts_with("/v1/users"));
-        let needed = if head.method == Method::GET && !is_files && !is_users { Role::Read } else { Role::Write };
+        let needed = if matches!(head.method, Method::GET | Method::HEAD) && !is_files && !is_users {
+            Role::Read
+        } else {
+            Role::Write
+        };
         if !role.includes(needed) {
             let message = format!("The token has the role {role}, and this request needs the role {needed}.");
             return Err(ApiError::new(StatusCode::FORBIDDEN, "permission_denied", message));
@@ -133,11 +145,7 @@ impl Admission {
         let mut kept = Reservation::for_request(&self.memory, &tenant.memory).map(|memory| (Vec::new(), memory));
         let mut length = 0;
         loop {
-            if body.size_hint().lower().saturating_add(length) > self.max_body_bytes {
-                let message =
-                    format!("The body exceeds {} bytes, the gateway's --max-body-bytes.", self.max_body_bytes);
-                return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "request_too_large", message));
-            }
+            self.check_length(body.size_hint().lower().saturating_add(length))?;
             match tokio::time::timeout(BODY_TIMEOUT, body.frame()).await {
                 Ok(None) => return kept.map(|(bytes, memory)| (bytes.into(), memory)),
                 Ok(Some(Ok(frame))) => {
@@ -157,6 +165,14 @@ impl Admission {
                 }
             }
         }
+    }
+
+    fn check_length(&self, length: u64) -> Result<()> {
+        if length > self.max_body_bytes {
+            let message = format!("The body exceeds {} bytes, the gateway's --max-body-bytes.", self.max_body_bytes);
+            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "request_too_large", message));
+        }
+        Ok(())
     }
 
     fn warn(&self, error: &ApiError, id: &HeaderValue) {
@@ -181,7 +197,9 @@ fn parse(json: &[u8], memory: &Reservation) -> Result<Map<String, Value>> {
     })
 }
 
+/// As in llama-server, the key can also stand alone.
 fn bearer(headers: &HeaderMap) -> Option<&str> {
-    let (scheme, key) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let value = headers.get(AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, key) = value.split_once(' ').unwrap_or(("bearer", value));
     scheme.eq_ignore_ascii_case("bearer").then_some(key.trim())
 }

@@ -2,6 +2,7 @@
 
 mod admission;
 mod connections;
+mod encoding;
 mod journal;
 mod monitor;
 mod short_reads;

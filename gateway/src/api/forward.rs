@@ -102,6 +102,11 @@ async fn unchanged(gateway: &Gateway, mut caller: Caller, request: Request) -> R
     let headers = caller.engine_headers(gateway);
     let headers = if is_websocket { upgrading(headers) } else { headers };
     let reply = gateway.engine.pass(method, &caller.target(), headers, std::mem::take(&mut caller.form)).await?;
+    // Clients of OpenAI's API recognize a missing route by this code.
+    if reply.status() == StatusCode::NOT_FOUND && caller.route.path.starts_with("/v1/") {
+        let message = gateway.engine.accepted(reply).await.err().map(|error| error.message).unwrap_or_default();
+        return Err(ApiError::new(StatusCode::NOT_FOUND, "unknown_url", message));
+    }
     if !is_websocket || reply.status() != StatusCode::SWITCHING_PROTOCOLS {
         return relay(gateway, &caller, reply).await;
     }

@@ -1,4 +1,4 @@
-"""The CPU time that the gateway and nginx take for each token of 1,000 concurrent streams. nginx must be on the PATH.
+"""The CPU time that the gateway and nginx take for each token of 1,000 concurrent streams. Debian's nginx must be on the PATH.
 
   PROFILE=release tests/run --script tests/gateway/bench_streams.py
 

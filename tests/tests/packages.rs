@@ -44,11 +44,10 @@ fn every_package_gives_the_server_the_time_to_stop() {
     let settings = kvkeepd(&["config", "show"]);
     let (_, shutdown) = settings.split_once("[shutdown]\ntimeout_ms = ").expect("the setting");
     let timeout_ms: u64 = shutdown.lines().next().unwrap_or_default().parse().expect("a number");
-    let given = [
-        values(UNIT, "TimeoutStopSec="),
-        values(POD, "terminationGracePeriodSeconds:"),
-        values(COMPOSE, "stop_grace_period:"),
-    ];
+    let mut of_compose = values(COMPOSE, "stop_grace_period:");
+    let of_gateway = values("ops/dist/deb/kvkeep-gateway.service", "TimeoutStopSec=");
+    assert_eq!(of_compose.pop(), Some(format!("{}s", of_gateway[0])), "the gateway is the last service");
+    let given = [values(UNIT, "TimeoutStopSec="), values(POD, "terminationGracePeriodSeconds:"), of_compose];
     for seconds in given.into_iter().flatten() {
         let seconds: u64 = seconds.trim_end_matches('s').parse().expect("a number");
         assert!(seconds == 30 && timeout_ms < 30_000, "{seconds} s for a stop of {timeout_ms} ms");
@@ -58,15 +57,21 @@ fn every_package_gives_the_server_the_time_to_stop() {
 #[test]
 fn packages_set_only_variables_that_the_server_has() {
     let help = kvkeepd(&["--help"]).split_whitespace().collect::<Vec<_>>().join(" ");
+    let gateway_help = Command::new(binary("kvkeep-gateway")).arg("--help").output().expect("it starts").stdout;
+    let gateway_help = String::from_utf8_lossy(&gateway_help);
     for path in [UNIT, COMPOSE, POD, "ops/dist/image/Containerfile"] {
         let text = read(path);
-        let names =
-            text.split(|c: char| !c.is_ascii_uppercase() && c != '_').filter(|name| name.starts_with("KVKEEP_"));
+        let (server, gateway) = text.split_once("\n  gateway:\n").unwrap_or((&text, ""));
         // The image also has the variable of kvkeepctl.
-        for name in names.filter(|name| *name != "KVKEEP_ENDPOINT").collect::<BTreeSet<_>>() {
+        for name in variables(server).into_iter().filter(|name| *name != "KVKEEP_ENDPOINT") {
             assert!(help.contains(&format!("[env: {name}]")), "{path}: kvkeepd does not have {name}");
         }
+        assert!(variables(gateway).is_subset(&variables(&gateway_help)), "{path}: {:?}", variables(gateway));
     }
+}
+
+fn variables(text: &str) -> BTreeSet<&str> {
+    text.split(|c: char| !c.is_ascii_uppercase() && c != '_').filter(|name| name.starts_with("KVKEEP_")).collect()
 }
 
 #[test]
@@ -97,7 +102,7 @@ fn help_stays_narrow_in_a_wide_terminal() {
 fn the_chart_and_the_compose_file_have_the_version_of_the_server() {
     let chart = "ops/helm/kvkeep/Chart.yaml";
     assert_eq!([values(chart, "version:"), values(chart, "appVersion:")].concat(), [VERSION, VERSION]);
-    assert_eq!(values(COMPOSE, "image:"), [format!("kvkeep:{VERSION}")]);
+    assert_eq!(values(COMPOSE, "image:"), vec![format!("kvkeep:{VERSION}"); 2]);
 }
 
 #[test]

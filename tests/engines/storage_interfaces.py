@@ -8,7 +8,9 @@ from __future__ import annotations
 import hashlib
 import mmap
 import os
-from pathlib import Path
+import tempfile
+from collections.abc import Iterable
+from itertools import compress, takewhile
 from types import SimpleNamespace
 
 import chunks
@@ -29,65 +31,75 @@ from vllm.v1.kv_offload.tiering.base import TransferJob
 from vllm.v1.kv_offload.tiering.fs.manager import FileSystemTierManager
 
 POLL_SECONDS = 0.0002
+BLOCK_BYTES = 2 << 20
+WORDS_PER_MARK = (64 << 10) // 8
 
 
-def fill_with_values(memory: torch.Tensor) -> None:
-    """Writes bf16 values that compress like a KV cache."""
-    memory.view(torch.bfloat16).normal_(generator=torch.Generator().manual_seed(1))
+def hashes(prompt: int, count: int) -> list[bytes]:
+    return [hashlib.sha256(f"{prompt} {n}".encode()).digest() for n in range(count)]
 
 
-def hashes(batch: int, count: int) -> list[bytes]:
-    return [hashlib.sha256(f"{batch} {n}".encode()).digest() for n in range(count)]
+def prefix(hits: Iterable[bool]) -> int:
+    return sum(takewhile(bool, hits))
 
 
 class Interface:
-    """`open(store, place)` connects it to a store: `place` is an endpoint, a port or a folder. `store`, `look_up` and `load` then take the
-    number of a batch, and fail unless they succeed for all of its blocks."""
+    """`open(store, place)` connects it to a store: `place` is an endpoint or a folder. `store` and `load` take the number of a prompt.
+    `store` returns whether all blocks were accepted. `load` looks them up, loads the prefix that it found, and returns its length."""
 
-    source: torch.Tensor
-    target: torch.Tensor
+    def __init__(self, count: int, memory: torch.Tensor):
+        """Each row of `memory` has a piece of every block."""
+        self.count = count
+        source, target = memory.view(torch.int64).unflatten(1, (2, count, -1)).unbind(1)
+        # These values compress like a KV cache.
+        source.view(torch.bfloat16).normal_(generator=torch.Generator().manual_seed(1))
+        self._source, self._target = source.numpy(), target.numpy()
+        self._unmarked = self._source[..., ::WORDS_PER_MARK].copy()
 
-    def clear(self) -> None:
-        self.target.zero_()
+    def mark(self, prompt: int) -> None:
+        """Makes the blocks to be stored differ from those of every other prompt."""
+        self._source[..., ::WORDS_PER_MARK] = self._unmarked ^ prompt
 
-    def is_loaded(self) -> bool:
-        return torch.equal(self.source.view(torch.int64), self.target.view(torch.int64))
+    def clear(self, whole: bool) -> None:
+        self._target[..., :: 1 if whole else WORDS_PER_MARK] = 0
 
-    def release(self, batch: int) -> None:
-        """Ends the request of a batch that was loaded."""
+    def holds(self, prompt: int, blocks: int, whole: bool) -> bool:
+        """Compares the marks of the first loaded blocks, or all their bytes."""
+        self.mark(prompt)
+        step = 1 if whole else WORDS_PER_MARK
+        return numpy.array_equal(self._source[:, :blocks, ::step], self._target[:, :blocks, ::step])
 
 
 class L2Adapter(Interface):
-    """LMCache's L2 adapters, with the objects of `lmcache bench l2`: heap memory, each with one repeated byte, unless `bf16` is set."""
+    """LMCache's L2 adapters, with objects on the heap."""
 
-    def __init__(self, object_bytes: int, count: int, bf16: bool = False):
-        self.memory = l2_data.make_aligned_tensor(2 * count * object_bytes)
-        self.source, self.target = self.memory.chunk(2)
-        self.objects = [l2_data.make_memory_objects(half, count, object_bytes, 0) for half in self.memory.chunk(2)]
-        if bf16:
-            fill_with_values(self.source)
-            for each in self.objects[0] + self.objects[1]:
-                each.meta.shape, each.meta.dtype = torch.Size([object_bytes // 2]), torch.bfloat16
-        meta = self.objects[0][0].meta
-        self._layouts = {0: MemoryLayoutDesc([meta.shape], [meta.dtype])}
-        self._keys = {batch: [ObjectKey(key, "bench", 0) for key in hashes(batch, count)] for batch in range(16)}
+    def __init__(self, count: int):
+        self._memory = l2_data.make_aligned_tensor(2 * count * BLOCK_BYTES)
+        self._objects = [l2_data.make_memory_objects(half, count, BLOCK_BYTES, 0) for half in self._memory.chunk(2)]
+        super().__init__(count, self._memory[None])
+        shape = torch.Size([BLOCK_BYTES // 2])
+        for each in self._objects[0] + self._objects[1]:
+            each.meta.shape, each.meta.dtype = shape, torch.bfloat16
+        self._layouts = {0: MemoryLayoutDesc([shape], [torch.bfloat16])}
 
     def open(self, store: str, place: str) -> None:
-        settings = {"base_path": place} if store == "fs_native" else {"host": "127.0.0.1", "port": place}
+        settings = {"base_path": place}
         config = chunks.plugin(place) if store == "KVKeep" else get_l2_adapter_config_class(store).from_dict(settings)
-        self._adapter = create_l2_adapter(config, l1_memory_desc=l2_data.create_l1_memory_desc(self.memory))
+        self._adapter = create_l2_adapter(config, l1_memory_desc=l2_data.create_l1_memory_desc(self._memory))
 
-    def store(self, batch: int) -> None:
-        assert chunks.store(self._adapter, self._keys[batch], self.objects[0]).is_successful()
+    def _keys(self, prompt: int) -> list[ObjectKey]:
+        return [ObjectKey(key, "bench", 0) for key in hashes(prompt, self.count)]
 
-    def look_up(self, batch: int) -> None:
-        assert all(chunks.lookup(self._adapter, self._keys[batch], self._layouts))
+    def store(self, prompt: int) -> bool:
+        return chunks.store(self._adapter, self._keys(prompt), self._objects[0]).is_successful()
 
-    def load(self, batch: int) -> None:
-        assert all(chunks.load(self._adapter, self._keys[batch], self.objects[1]))
-
-    def release(self, batch: int) -> None:
-        self._adapter.submit_unlock(self._keys[batch])
+    def load(self, prompt: int) -> int:
+        keys = self._keys(prompt)
+        locked = chunks.lookup(self._adapter, keys, self._layouts)
+        found = prefix(locked)
+        loaded = found and prefix(chunks.load(self._adapter, keys[:found], self._objects[1][:found]))
+        self._adapter.submit_unlock(list(compress(keys, locked)))
+        return loaded
 
     def close(self) -> None:
         self._adapter.close()
@@ -98,17 +110,15 @@ class VllmTier(Interface):
 
     TOKENS = 16
 
-    def __init__(self, chunk_bytes: int, count: int, file: Path):
-        with file.open("w+b") as opened:
-            opened.truncate(2 * count * chunk_bytes)
-            memory = numpy.frombuffer(mmap.mmap(opened.fileno(), 0), numpy.uint8)
-        self._view, self._count = memoryview(memory.reshape(2 * count, chunk_bytes)), count
-        self.source, self.target = torch.from_numpy(memory).chunk(2)
-        fill_with_values(self.source)
-        self._requests: dict[int, ReqContext] = {}
+    def __init__(self, count: int):
+        self._file = tempfile.NamedTemporaryFile(prefix="kvkeep-bench-", dir="/dev/shm")  # noqa: SIM115
+        self._file.truncate(2 * count * BLOCK_BYTES)
+        memory = numpy.frombuffer(mmap.mmap(self._file.fileno(), 0), numpy.uint8)
+        self._view = memoryview(memory.reshape(2 * count, BLOCK_BYTES))
+        super().__init__(count, torch.from_numpy(memory)[None])
         config = offloading.OffloadingConfig(
             groups=(offloading.OffloadingGroupConfig(self.TOKENS, ("0",), 0),),
-            worker_kv_bytes_per_block=chunk_bytes,
+            worker_kv_bytes_per_block=BLOCK_BYTES,
             enable_kv_cache_events=False,
             extra_config={},
             engine_id="bench",
@@ -126,41 +136,40 @@ class VllmTier(Interface):
         else:
             self._tier = FileSystemTierManager(self._spec, self._view, store, place)
 
-    def _begin(self, batch: int) -> ReqContext:
-        request = self._requests[batch] = ReqContext(os.urandom(8).hex())
-        for n, key in enumerate(hashes(batch, self._count)):
+    def _begin(self, prompt: int) -> ReqContext:
+        request = ReqContext(os.urandom(8).hex())
+        for n, key in enumerate(hashes(prompt, self.count)):
             request.set_offload_key_position(make_offload_key(key, 0), (n + 1) * self.TOKENS)
         self._tier.on_new_request(request)
         return request
 
-    def _run(self, submit, request: ReqContext, first_chunk: int) -> None:
-        chunk_ids = numpy.arange(first_chunk, first_chunk + self._count)
-        submit(TransferJob(0, list(request._offload_key_positions), chunk_ids, first_chunk > 0, request))
+    def _run(self, submit, request: ReqContext, first_chunk: int, count: int) -> bool:
+        chunk_ids = numpy.arange(first_chunk, first_chunk + count)
+        submit(TransferJob(0, list(request._offload_key_positions)[:count], chunk_ids, first_chunk > 0, request))
         [result] = wait_until(lambda: list(self._tier.get_finished_jobs()), 60, "the job ends", POLL_SECONDS)
-        assert result.success
+        return result.success
 
-    def store(self, batch: int) -> None:
-        self._run(self._tier.submit_store, self._begin(batch), 0)
-        self.release(batch)
+    def store(self, prompt: int) -> bool:
+        request = self._begin(prompt)
+        is_stored = self._run(self._tier.submit_store, request, 0, self.count)
+        self._tier.on_request_finished(request)
+        return is_stored
 
-    def look_up(self, batch: int) -> None:
-        request = self._begin(batch)
+    def load(self, prompt: int) -> int:
+        request = self._begin(prompt)
 
-        def step() -> bool:
-            found = {self._tier.lookup(key, request) for key in request._offload_key_positions}
+        def step() -> list[bool] | None:
+            results = [self._tier.lookup(key, request) for key in request._offload_key_positions]
             self._tier.on_schedule_end(None)
-            assert LookupResult.MISS not in found
-            return found == {LookupResult.HIT}
+            return None if LookupResult.RETRY in results else [result == LookupResult.HIT for result in results]
 
-        wait_until(step, 60, "the lookup ends", POLL_SECONDS)
-
-    def load(self, batch: int) -> None:
-        self._run(self._tier.submit_load, self._requests[batch], self._count)
-
-    def release(self, batch: int) -> None:
-        self._tier.on_request_finished(self._requests.pop(batch))
+        found = prefix(wait_until(step, 60, "the lookup ends", POLL_SECONDS))
+        is_loaded = found and self._run(self._tier.submit_load, request, self.count, found)
+        self._tier.on_request_finished(request)
+        return found if is_loaded else 0
 
     def close(self) -> None:
+        self._file.close()
         self._tier.shutdown()
 
 
@@ -170,11 +179,8 @@ class SglangStorage(Interface):
     def __init__(self, count: int):
         self._pool = pools.mha_pool("page_first", pages=2 * count, layers=8, heads=8, dim=128)
         self._indices = pools.indices(self._pool, range(2 * count)).chunk(2)
-        self._count = count
         # The first dimension has the keys and the values, and the second the tokens.
-        as_bytes, tokens = self._pool.kv_buffer.flatten(2).view(torch.uint8), count * pools.PAGE
-        self.source, self.target = as_bytes[:, :tokens], as_bytes[:, tokens : 2 * tokens]
-        fill_with_values(self.source)
+        super().__init__(count, self._pool.kv_buffer[:, : 2 * count * pools.PAGE].flatten(1))
 
     def open(self, store: str, place: str) -> None:
         if store == "KVKeep":
@@ -188,20 +194,19 @@ class SglangStorage(Interface):
         self._controller = SimpleNamespace(storage_backend=backend, storage_host_pool=self._pool, page_size=pools.PAGE)
         self._copies = store == "file"
 
-    def _keys(self, batch: int) -> list[str]:
-        return [key.hex() for key in hashes(batch, self._count)]
+    def _keys(self, prompt: int) -> list[str]:
+        return [key.hex() for key in hashes(prompt, self.count)]
 
-    def store(self, batch: int) -> None:
+    def store(self, prompt: int) -> bool:
         store = HiCacheController._generic_page_set if self._copies else HiCacheController._page_set_zero_copy
-        assert store(self._controller, self._keys(batch), self._indices[0])
+        return store(self._controller, self._keys(prompt), self._indices[0])
 
-    def look_up(self, batch: int) -> None:
-        assert self._controller.storage_backend.batch_exists(self._keys(batch)) == self._count
-
-    def load(self, batch: int) -> None:
+    def load(self, prompt: int) -> int:
+        keys = self._keys(prompt)
+        found = self._controller.storage_backend.batch_exists(keys)
         load = HiCacheController._generic_page_get if self._copies else HiCacheController._page_get_zero_copy
         operation = SimpleNamespace(request_id="bench", is_terminated=lambda: False)
-        assert load(self._controller, operation, self._keys(batch), self._indices[1]) == self._count
+        return found and load(self._controller, operation, keys[:found], self._indices[1][: found * pools.PAGE])
 
     def close(self) -> None:
         getattr(self._controller.storage_backend, "close", lambda: None)()

@@ -68,9 +68,9 @@ class CargoHook(BuildHookInterface):
             build_data["force_include"][str(package / name)] = f"kvkeep/{name}"
         # pip installs the man pages and the completion into the `share` beside the `bin` of the environment.
         share = Path(self._staging, "share")
-        subprocess.run(
-            [Path(self.root, "ops/dist/share"), share, *(package / "bin" / name for name in PROGRAMS)], check=True
-        )
+        (command := Path(self._staging, "kvkeep")).symlink_to(package / "bin/kvkeepctl")
+        programs = [command, *(package / "bin" / name for name in PROGRAMS)]
+        subprocess.run([Path(self.root, "ops/dist/share"), share, *programs], check=True)
         build_data["shared_data"][str(share)] = "share"
         build_data["pure_python"] = False
         build_data["tag"] = f"cp311-abi3-{platform_tag([package / name for name in binaries])}"

@@ -5,7 +5,7 @@
     found = ns.lookup(keys, lease=30, call=kvkeep.Call("request 1"))
     got = ns.get_into(keys[: found.prefix_blocks], buffers, lease=found.lease_id)
 
-The type stubs in `_native.pyi` describe all calls. `python -m kvkeep doctor` checks the installation and the server. If the server is
+The type stubs in `_native.pyi` describe all calls. `kvkeep doctor` checks the installation and the server. If the server is
 unreachable, lookups and gets return misses and raise nothing.
 """
 

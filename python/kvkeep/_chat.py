@@ -7,6 +7,7 @@ import json
 import os
 import re
 import shlex
+import socket
 import ssl
 import sys
 import urllib.parse
@@ -14,10 +15,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from . import _native
+from . import _native, _running
 
 ABOUT = """\
-Chats with a model through kvkeep-gateway, which stores the conversation. Each line is a message.
+Chats with a model through the gateway, which stores the conversation. Each line is a message.
 Ctrl-C cancels an answer, and Ctrl-D leaves. If the gateway requires a token, set KVKEEP_TOKEN.
 For a certificate from your own CA, name the CA's file in SSL_CERT_FILE.
 
@@ -39,7 +40,9 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
     start = parser.add_mutually_exclusive_group()
     start.add_argument("conversation", nargs="?", help="id of the conversation to continue (default: a new one)")
     start.add_argument("--system", metavar="TEXT", help="system prompt of a new conversation")
-    parser.add_argument("--url", type=_url, default=DEFAULT_URL, help="address of the gateway (default: %(default)s)")
+    parser.add_argument(
+        "--url", type=_url, help=f"address of the gateway (default: {DEFAULT_URL}, else that of `kvkeep serve`)"
+    )
     parser.add_argument("--model", help="name of the model (default: the engine's first)")
     parser.add_argument("--max-tokens", type=int, metavar="N", help="longest answer (default: the engine's limit)")
     parser.add_argument("--temperature", type=float, metavar="T", help="0 always picks the most likely token")
@@ -107,7 +110,7 @@ def _printable(text: str) -> str:
     return re.sub(r"[^\n\t]+", lambda run: _native._printable(run[0]), text)
 
 
-def _note(text: str) -> None:
+def note(text: str) -> None:
     print(_printable(text), file=sys.stderr, flush=True)
 
 
@@ -120,11 +123,11 @@ def _show_end(gateway: _Gateway, conversation: str) -> None:
     name = urllib.parse.quote(conversation, safe="", errors="replace")
     page = gateway.call(f"/conversations/{name}/items?order=desc&limit={_SHOWN_ITEMS}")
     if page["has_more"]:
-        _note("...")
+        note("...")
     for item in reversed(page["data"]):
         if item["type"] == "message":
             text = "".join(part.get("text", f"[{part['type']}]") for part in item["content"])
-            _note(f"{item['role']}: {text[:_SHOWN_CHARACTERS]}{' ...' * (len(text) > _SHOWN_CHARACTERS)}")
+            note(f"{item['role']}: {text[:_SHOWN_CHARACTERS]}{' ...' * (len(text) > _SHOWN_CHARACTERS)}")
 
 
 def _answer(gateway: _Gateway, request: dict[str, object]) -> None:
@@ -146,7 +149,7 @@ def _answer(gateway: _Gateway, request: dict[str, object]) -> None:
     if usage := event["response"].get("usage"):
         cached = usage["input_tokens_details"]["cached_tokens"]
         cut = ", cut off at the limit" * (event["type"] == "response.incomplete")
-        _note(f"[{usage['input_tokens']} tokens in, {cached} of them cached, {usage['output_tokens']} out{cut}]")
+        note(f"[{usage['input_tokens']} tokens in, {cached} of them cached, {usage['output_tokens']} out{cut}]")
 
 
 def _messages() -> Iterator[str]:
@@ -163,7 +166,7 @@ def _messages() -> Iterator[str]:
                 print("> ", end="", file=sys.stderr, flush=True)
                 yield input()
         except (EOFError, KeyboardInterrupt):
-            _note("")
+            note("")
             return
 
 
@@ -177,27 +180,41 @@ def _converse(gateway: _Gateway, flags: argparse.Namespace, conversation: str) -
             # A script's later lines build on the message that has failed.
             if not sys.stdin.isatty():
                 raise
-            _note(f"kvkeep chat: {e}" if isinstance(e, ChatError) else "[cancelled]")
+            note(f"kvkeep chat: {e}" if isinstance(e, ChatError) else "[cancelled]")
+
+
+def _find_gateway() -> str:
+    served, default = _running.addresses("gateway"), urllib.parse.urlsplit(DEFAULT_URL)
+    # The gateway on the default port may speak TLS.
+    if on_default := [url for url in served if urllib.parse.urlsplit(url).netloc == default.netloc]:
+        return on_default[0]
+    with socket.socket() as probe:
+        if not served or probe.connect_ex((default.hostname, default.port)) == 0:
+            return DEFAULT_URL
+    if len(served) > 1:
+        raise ChatError(f"{len(served)} gateways run on this host. Choose one with --url: {', '.join(served)}")
+    return served[0]
 
 
 def chat(flags: argparse.Namespace) -> int:
     """Returns the exit code."""
     token = os.environ.get("KVKEEP_TOKEN") or os.environ.get("KVKEEP_API_KEY", "").partition(",")[0]
-    gateway, again = _Gateway(flags.url, token.strip()), None
+    again = None
     try:
+        gateway = _Gateway(flags.url or _find_gateway(), token.strip())
         if not re.fullmatch(r"[ -~]*", gateway.token):
             raise ChatError("KVKEEP_TOKEN must be one line of ASCII characters")
         if conversation := flags.conversation:
             _show_end(gateway, conversation)
         else:
             conversation = _create(gateway, flags.system)
-            _note(f"[conversation {conversation}]")
+            note(f"[conversation {conversation}]")
         again = ["kvkeep", "chat", conversation]
-        again += ["--url", flags.url] if flags.url != DEFAULT_URL else []
+        again += ["--url", flags.url] if flags.url not in (None, DEFAULT_URL) else []
         again += ["--model", flags.model] if flags.model else []
         _converse(gateway, flags, conversation)
     except ChatError as e:
-        _note(f"kvkeep chat: {e}")
+        note(f"kvkeep chat: {e}")
         return 1
     except KeyboardInterrupt:
         return _INTERRUPTED
@@ -207,5 +224,5 @@ def chat(flags: argparse.Namespace) -> int:
         return 1
     finally:
         if again:
-            _note(f"[continue with: {shlex.join(again)}]")
+            note(f"[continue with: {shlex.join(again)}]")
     return 0

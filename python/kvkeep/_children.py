@@ -42,6 +42,7 @@ class Children:
         environment: Mapping[str, str],
         if_orphaned: signal.Signals,
         stdout: int | None = None,
+        stderr: int | None = None,
     ) -> subprocess.Popen[bytes]:
         """The program gets a session of its own, because Ctrl-C would otherwise stop all programs at once."""
         prctl = ctypes.CDLL(None).prctl
@@ -51,6 +52,7 @@ class Children:
                 env=environment,
                 stdin=subprocess.DEVNULL,
                 stdout=stdout,
+                stderr=stderr,
                 start_new_session=True,
                 preexec_fn=lambda: prctl(_PR_SET_PDEATHSIG, int(if_orphaned)),  # noqa: PLW1509 (it takes no lock)
             )

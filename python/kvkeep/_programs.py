@@ -4,6 +4,7 @@ import os
 import shutil
 import sys
 from pathlib import Path
+from typing import NoReturn
 
 VARIABLE = "KVKEEP_KVKEEPD"
 """Environment variable with the path of the `kvkeepd` that `local:` endpoints start."""
@@ -23,14 +24,15 @@ def _is_launcher(path: str) -> bool:
 
 
 def find(name: str) -> str | None:
-    """Returns the path of a program: from the environment variable (only `kvkeepd`), from this package, or from the PATH, in this order."""
+    """Returns the path of a program: from the environment variable (only `kvkeepd`), from this package, from the folder of that `kvkeepd`, or from the PATH, in this order."""
     named = os.environ.get(VARIABLE) if name == "kvkeepd" else None
     if named and not _is_launcher(shutil.which(named) or named):
         return named
     carried = _CARRIED / name
     if os.access(carried, os.X_OK):
         return str(carried)
-    on_path = (shutil.which(name, path=folder) for folder in os.get_exec_path())
+    folders = [os.path.dirname(os.environ.get(VARIABLE, "")), *os.get_exec_path()]
+    on_path = (shutil.which(name, path=folder) for folder in folders)
     return next((path for path in on_path if path and not _is_launcher(path)), None)
 
 
@@ -41,14 +43,20 @@ def announce() -> None:
         os.environ[VARIABLE] = str(carried)
 
 
-def _run(name: str) -> None:
+def _run(name: str, called: str | None = None) -> NoReturn:
     program = find(name)
     if program is None:
         sys.exit(f"{name} was not found: it is neither in {_CARRIED} nor on the PATH. Install the package kvkeep again")
     # A wrapper on the PATH, such as a shim of pyenv, can lead back here.
     if os.environ.get(_STARTED) == name:
         sys.exit(f"{name} was not found: {program} only starts this script again. Install the package kvkeep again")
-    os.execve(program, [name, *sys.argv[1:]], os.environ | {_STARTED: name})
+    os.execve(program, [called or name, *sys.argv[1:]], os.environ | {_STARTED: name})
+
+
+def kvkeep(variables: dict[str, str]) -> NoReturn:
+    """Runs those commands of `kvkeep` that need no Python."""
+    os.environ.update(variables)
+    _run("kvkeepctl", "kvkeep")
 
 
 def kvkeepd() -> None:

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
-from . import _native, _programs, _vllm
+from . import _native, _programs, _running, _vllm
 
 ABOUT = """\
 Starts vLLM with KVKeep as its external KV cache. The model and all other flags go to `vllm serve`.
@@ -285,6 +285,10 @@ def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
             kind = ServeError if flags.sessions or _names_server(flags) else NoCache
             raise kind(f"the KVKeep server does not start: {e}") from None
         return f"none at the moment, so the engine computes all prompts until the server answers: {e}"
+    if is_private:
+        _running.announce(
+            "server", f"local:{Path(client.endpoint.removeprefix('local:').partition('?')[0]).absolute()}"
+        )
     command = [_programs.find("kvkeepctl") or "kvkeepctl", "--json", "status"]
     try:
         environment = os.environ | {"KVKEEP_ENDPOINT": client.endpoint}

@@ -17,7 +17,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from . import _chat, _llama, _native, _programs, _serve
+from . import _chat, _llama, _native, _programs, _running, _serve
 from ._children import Children
 from ._front import Command, Front
 from ._serve import ServeError, say
@@ -30,7 +30,7 @@ _LOOPBACK = "127.0.0.1"
 def add_flags(parser: argparse.ArgumentParser) -> None:
     about = "--host (default: 127.0.0.1), --port (default: 8100), --api-key and TLS then apply to the gateway."
     group = parser.add_argument_group("conversations", about)
-    group.add_argument("--conversations", action="store_true", help="put kvkeep-gateway in front of the engine")
+    group.add_argument("--conversations", action="store_true", help="put the gateway in front of the engine")
     group.add_argument(
         "--database", metavar="FILE|URL", help="SQLite or PostgreSQL (default: conversations.db in the data folder)"
     )
@@ -39,7 +39,7 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="NAME=VALUE",
-        help="a flag of kvkeep-gateway, such as cache-ttl=7d. Can be repeated",
+        help="a flag of `kvkeep gateway`, such as cache-ttl=7d. Can be repeated",
     )
 
 
@@ -50,6 +50,15 @@ def is_wanted(flags: argparse.Namespace, for_engine: Sequence[str]) -> bool:
     if flags.database is not None or flags.gateway:
         raise ServeError("--database and --gateway need --conversations")
     return False
+
+
+def server_process(folder: Path) -> int:
+    """Returns the id of a private server's process while it accepts connections, or 0."""
+    with socket.socket(socket.AF_UNIX) as connection, contextlib.suppress(OSError):
+        connection.settimeout(1)
+        connection.connect(str(folder / "kvkeepd.sock"))
+        return int(struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0])
+    return 0
 
 
 class _Server:
@@ -82,17 +91,9 @@ class _Server:
                 self._client.namespaces(timeout=1)
             self._asked = time.monotonic()
 
-    def _process(self) -> int:
-        """Returns the id of the private server's process while it accepts connections, or 0."""
-        with socket.socket(socket.AF_UNIX) as connection, contextlib.suppress(OSError):
-            connection.settimeout(1)
-            connection.connect(str(self.folder / "kvkeepd.sock"))
-            return int(struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0])
-        return 0
-
     def leave(self, children: Children) -> None:
         del self._client
-        if not (process := self._is_private and self._process()):
+        if not (process := self._is_private and server_process(self.folder)):
             return
 
         def has_ended() -> bool:
@@ -100,7 +101,7 @@ class _Server:
             return not os.path.exists(f"/proc/{process}/exe")
 
         children.wait_for_end(has_ended, 3 * _IDLE_SECONDS)
-        if self._process():
+        if server_process(self.folder):
             say("server", "runs until its last client has left")
         else:
             children.wait_for_end(has_ended)
@@ -181,6 +182,7 @@ def serve(flags: argparse.Namespace, for_engine: Sequence[str]) -> None:
                 say(name, what)
         children.start(engine.name, engine.command, common | engine.variables, signal.SIGTERM)
         children.run_until(engine.is_ready)
+        _running.announce("gateway", url)
         say("messages", "in PostgreSQL" if "://" in database else database)
         needs_key = bool(front.keys) or _serve.has_flag(front.flags, "--tokens-file")
         chat = "KVKEEP_TOKEN=KEY " * needs_key + "kvkeep chat" + f" --url {url}" * (url != _chat.DEFAULT_URL)

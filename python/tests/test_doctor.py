@@ -30,5 +30,5 @@ def test_a_driver_that_is_too_old_for_pytorch_is_named_without_importing_it(
     }
     command = [sys.executable, "-m", "kvkeep", "doctor", server.endpoint]
     printed = subprocess.run(command, env=environment, capture_output=True, text=True, check=True).stdout
-    lines = [line for line in printed.splitlines() if line.startswith(("CUDA", "to do"))]
+    lines = [line for line in printed.splitlines() if " CUDA " in line]
     assert all(text in line for text, line in zip(expected, lines, strict=True)), printed

@@ -65,9 +65,9 @@ def test_a_refusal_names_the_value_and_the_remedy(call: Callable[[], object], re
     ("arguments", "code", "expected"),
     [
         (["unix:{}/\x1b[2J\n\u202e", "--timeout", "100ms"], 1, r"/\u{1b}[2J\n\u{202e}"),
-        (["unix:{}/\udcff"], 1, "wrong: "),
+        (["unix:{}/\udcff"], 2, "invalid UTF-8"),
         (["unix:{}/s", "--timeout", "\x1b[2J"], 2, r"`\u{1b}[2J` is not a duration"),
-        (["unix:{}/s", "\x1b[2J"], 2, r"unrecognized arguments: \u{1b}[2J"),
+        (["unix:{}/s", "\x1b[2J"], 2, "unexpected argument"),
     ],
 )
 def test_doctor_prints_what_the_user_wrote_as_text(

@@ -93,13 +93,13 @@ def test_a_namespace_is_closed_once_and_for_all(server):
 def test_doctor_says_what_is_there_and_what_to_do(server, tmp_path):
     said = io.StringIO()
     assert kvkeep.doctor(server.endpoint, timeout=30, file=said)
-    assert "straight into regions" in said.getvalue() and kvkeep.__version__ in said.getvalue()
+    assert "shared memory" in said.getvalue() and kvkeep.__version__ in said.getvalue()
     said = io.StringIO()
     assert not kvkeep.doctor(f"unix:{tmp_path}/s", timeout=0.1, file=said)
-    assert "start kvkeepd" in said.getvalue()
+    assert "start a server" in said.getvalue()
     said = io.StringIO()
     assert not kvkeep.doctor("ftp://host", file=said)
-    assert "wrong" in said.getvalue()
+    assert "bad   endpoint" in said.getvalue()
 
 
 def test_the_stubs_say_what_there_is():

@@ -1,5 +1,6 @@
 """`kvkeep serve MODEL --conversations` with the real llama-server. tests/engines/test_vllm_gateway.py has vLLM."""
 
+import io
 import json
 import os
 import re
@@ -13,6 +14,7 @@ from pathlib import Path
 
 import openai
 import pytest
+from kvkeep.__main__ import main
 from llama_stack import text
 from programs import LlamaServer, Server, eventually, http, llama
 from testbed import Process, StartError, own_host, program
@@ -171,3 +173,20 @@ def test_a_repository_of_gguf_files_goes_to_llama_server_whose_failure_ends_the_
         with pytest.raises(StartError, match="llama-server has ended"):
             serve.start("--no-such-flag")
         assert serve.engine_flag("--hf-repo") == serve.model and not serve.programs()
+
+
+def test_chat_finds_the_gateway_on_any_port(serve, monkeypatch, capsys):
+    monkeypatch.setenv("XDG_STATE_HOME", str(serve.folder))
+    monkeypatch.setattr("kvkeep._chat.DEFAULT_URL", serve.url)
+    monkeypatch.setattr("sys.argv", ["kvkeep", "chat", "--max-tokens=2"])
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"Hello")))
+    serve.start("--port=0")
+    assert main() == 0 and "tokens in" in capsys.readouterr().err
+    serve.kill()
+    assert main() == 1 and f"no complete reply from {serve.url}" in capsys.readouterr().err
+
+
+def test_the_demo_continues_from_disk_and_leaves_no_program(serve):
+    with Process(sys.executable, "-m", "kvkeep", "demo", serve.model, environment=serve.environment) as demo:
+        assert demo.start().process.wait(300) == 0 and "tokens were loaded from disk" in demo.output()
+    assert not serve.programs()

@@ -7,7 +7,7 @@ use std::process::Command;
 use kvkeep_tests::node::binary;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const PROGRAMS: [&str; 5] = ["kvkeepd", "kvkeepctl", "kvkeep-bench", "kvkeep-gateway", "kvkeep-agent"];
+const PROGRAMS: [&str; 6] = ["kvkeep", "kvkeepd", "kvkeepctl", "kvkeep-bench", "kvkeep-gateway", "kvkeep-agent"];
 const UNIT: &str = "ops/dist/deb/kvkeepd.service";
 const COMPOSE: &str = "ops/dist/compose.yaml";
 const POD: &str = "ops/helm/kvkeep/templates/_pod.tpl";

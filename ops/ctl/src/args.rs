@@ -24,7 +24,7 @@ const EXAMPLES: &[&str] = &[
     "kvkeepctl --endpoint https://kv1:7070 --ca ca.pem --json session list",
 ];
 
-const NOTES: &str = "\
+pub const NOTES: &str = "\
 Values:
   keys       hexadecimal (0x is optional), or text:ANY TEXT
   sizes      512MiB, 16G, 7.68TB
@@ -111,7 +111,7 @@ pub enum Command {
         "kvkeepctl tier show nvme",
     ]))]
     Tier(TierCommand),
-    /// Show how much the blocks on NVMe are compressed, or try the codecs on a file or a block
+    /// Show the compression on NVMe, or try the codecs on a file or a block
     #[command(subcommand)]
     Codec(CodecCommand),
     /// Show, restore, prune or check the sessions in object storage
@@ -178,13 +178,13 @@ pub enum Command {
         #[arg(long, default_value = "10min", value_name = "TIME", value_parser = duration(SECOND, Duration::ZERO..=FOREVER))]
         wait_s: Duration,
     },
-    /// Check that all blocks of durable sessions are stored, and that the NVMe index is complete
+    /// Check that nothing is lost: all blocks of durable sessions are stored, and the NVMe index is complete
     #[command(after_help = examples(&[
         "kvkeepctl fsck",
         "kvkeepctl fsck --collect-garbage --wait-s 30min",
     ]))]
     Fsck {
-        /// First release durable blocks that no session refers to. A block is released by the second run that finds it
+        /// First release durable blocks that no session refers to
         #[arg(long)]
         collect_garbage: bool,
         /// Time to wait for the result: seconds, or a duration
@@ -198,9 +198,9 @@ pub enum Command {
         "kvkeepctl token list --file tokens",
     ]))]
     Token(TokenCommand),
-    /// Start a private server, store blocks, kill the server with SIGKILL, and read the blocks back
+    /// Show that the cache survives a crash: start a private server, store blocks, kill it with SIGKILL, and read them back
     Demo(DemoArgs),
-    /// Check whether this machine is ready for a server, and whether the server replies
+    /// Check the installation, this machine and the server, and say what to change
     #[command(after_help = examples(&[
         "kvkeepctl doctor --offline --data-dir /var/lib/kvkeep",
         "kvkeepctl doctor unix:/run/kvkeep/kvkeepd.sock",
@@ -404,7 +404,10 @@ pub struct EventsArgs {
 
 #[derive(Debug, ClapArgs)]
 pub struct DemoArgs {
-    /// Server program to start [default: kvkeepd in the folder of kvkeepctl]
+    /// GGUF file of a chat model, whose conversation then continues after the kill. Needs the Python package and llama-server
+    #[arg(conflicts_with_all = ["kvkeepd", "blocks", "json"], value_hint = ValueHint::FilePath)]
+    pub model: Option<PathBuf>,
+    /// Server program to start [default: kvkeepd in the folder of this program]
     #[arg(long, value_name = "FILE")]
     pub kvkeepd: Option<PathBuf>,
     /// Number of blocks to store, 256 KiB each
@@ -414,7 +417,7 @@ pub struct DemoArgs {
 
 #[derive(Debug, ClapArgs)]
 pub struct DoctorArgs {
-    /// Server to check, instead of the one of --endpoint
+    /// Server to check, instead of the one of --endpoint. `kvkeep doctor` starts that of local:FOLDER, as an engine would
     #[arg(value_name = "ENDPOINT", conflicts_with = "offline")]
     pub server: Option<String>,
     /// Data folder of the server to check [default: the one of the endpoint, or the current folder]
@@ -426,6 +429,9 @@ pub struct DoctorArgs {
     /// Check only this machine, and do not connect to a server
     #[arg(long)]
     pub offline: bool,
+    /// Time to wait for a server that is starting: seconds, or a duration [default: 5s, but 0 for kvkeepctl]
+    #[arg(long, value_name = "TIME", value_parser = duration(SECOND, Duration::ZERO..=FOREVER))]
+    pub timeout: Option<Duration>,
 }
 
 /// Fails if an environment variable is probably a misspelt one of this program. Others belong to `kvkeepd`.

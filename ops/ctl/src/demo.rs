@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use crate::args::DemoArgs;
 use crate::failure::{Failure, Outcome};
-use crate::kvkeepd;
 use crate::output::Output;
+use crate::{delegates, kvkeepd};
 
 /// Size of one block, in bytes: the KV cache of 16 tokens of a small model.
 const BLOCK_BYTES: usize = 256 * 1024;
@@ -27,6 +27,9 @@ const ARENA_BYTES: &str = "256MiB";
 
 /// `demo`
 pub async fn run(args: &DemoArgs, out: Output) -> Outcome {
+    if let Some(model) = &args.model {
+        return Err(delegates::run_in_python("demo", &[std::path::absolute(model)?.into()]));
+    }
     // Dropping the demo kills the server and removes its folders, also after an interrupt.
     tokio::select! {
         done = demo(args, out) => done,

@@ -1,12 +1,16 @@
 //! Search for the servers of this host, for commands without an endpoint.
 
-use std::io;
+use std::fs::{File, TryLockError};
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use kvkeep_client::config::DEFAULT_ENDPOINT;
 use kvkeep_client::embedded::LocalEndpoint;
+use kvkeep_input::printable;
 use tokio::net::{TcpStream, UnixStream};
 
 use crate::failure::{Failure, Outcome};
+use crate::output::{Output, own_name};
 
 /// Name of the Unix socket that each server has in its data folder.
 const SOCKET: &str = "kvkeepd.sock";
@@ -14,7 +18,7 @@ const SOCKET: &str = "kvkeepd.sock";
 const LISTENS: &str = "00010000";
 
 /// Whether nothing listens on the port of an endpoint on this host.
-pub async fn is_port_free(endpoint: &str) -> bool {
+async fn is_port_free(endpoint: &str) -> bool {
     let address = endpoint.rsplit('/').next().unwrap_or(endpoint);
     matches!(TcpStream::connect(address).await, Err(e) if e.kind() == io::ErrorKind::ConnectionRefused)
 }
@@ -34,9 +38,42 @@ pub async fn private_server(local: &LocalEndpoint) -> Outcome<String> {
     }
 }
 
-/// Returns the endpoint of the only server on this host. `default`: the endpoint that did not answer.
-pub fn only_server(default: &str) -> Outcome<String> {
-    choose(&sockets_of_host(), default, own_arguments())
+/// Returns the endpoint for a command that names none: the server of the user's `kvkeep serve`, else the default port, else the
+/// only server of this host. `kvkeepctl` skips the first, because scripts rely on its order.
+pub async fn default_server(out: Output) -> Outcome<String> {
+    let all = sockets_of_host();
+    let served = if kvkeep_help::is_called_as_kvkeep() { sockets_of_serve().unwrap_or_default() } else { Vec::new() };
+    if !served.is_empty() {
+        let chosen = choose(&served, DEFAULT_ENDPOINT, own_arguments())?;
+        if all.len() > 1 && !out.json {
+            let note = "this host has several servers; using that of `kvkeep serve`";
+            let _ = writeln!(io::stderr(), "kvkeep: {note}, {}", printable(&chosen));
+        }
+        Ok(chosen)
+    } else if is_port_free(DEFAULT_ENDPOINT).await {
+        choose(&all, DEFAULT_ENDPOINT, own_arguments())
+    } else {
+        // A server that is only busy or starting accepts the connection. Then no other one may get the command.
+        Ok(DEFAULT_ENDPOINT.to_owned())
+    }
+}
+
+/// Reads the files of `python/kvkeep/_running.py`, each of which is locked while its `kvkeep serve` runs.
+fn sockets_of_serve() -> Option<Vec<PathBuf>> {
+    let named = std::env::var_os("XDG_STATE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
+    let state = named.or_else(|| Some(std::env::home_dir()?.join(".local/state")))?;
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+    let socket = |path: PathBuf| {
+        let file =
+            File::open(path).ok().filter(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))?;
+        Some(io::read_to_string(file).ok()?.parse::<LocalEndpoint>().ok()?.socket())
+    };
+    let paths = std::fs::read_dir(state.join("kvkeep").join(host.trim_end())).ok()?.flatten().map(|entry| entry.path());
+    let mut sockets: Vec<_> =
+        paths.filter(|path| path.extension().is_some_and(|kind| kind == "server")).filter_map(socket).collect();
+    sockets.sort();
+    sockets.dedup();
+    Some(sockets)
 }
 
 /// `std::env::args` would panic at a file name that is not UTF-8.
@@ -73,7 +110,7 @@ fn commands(sockets: &[PathBuf], arguments: impl Iterator<Item = String>) -> Str
         !was_value && !["--token", "--endpoint"].iter().any(|option| argument.starts_with(option))
     };
     let arguments = arguments.filter(is_kept).map(|argument| quoted(&argument)).collect::<Vec<_>>().join(" ");
-    let command = |socket: &PathBuf| format!("  kvkeepctl --endpoint {} {arguments}", quoted(&endpoint(socket)));
+    let command = |socket: &PathBuf| format!("  {} --endpoint {} {arguments}", own_name(), quoted(&endpoint(socket)));
     sockets.iter().map(command).collect::<Vec<_>>().join("\n")
 }
 
@@ -88,7 +125,7 @@ fn choose(sockets: &[PathBuf], default: &str, arguments: impl Iterator<Item = St
             "no KVKeep server runs on this host: nothing answers at {default}, and no engine has started a private server"
         ))
         .advise(
-            "start a server (`kvkeepd --data-dir DIR`), or an engine with the endpoint local:DIR, whose server ends with it\n\
+            "start a server (`kvkeepd --data-dir DIR`), or an engine (`kvkeep serve MODEL`), whose server ends with it\n\
              name a server on another host or in a container with --endpoint (KVKEEP_ENDPOINT)",
         )),
         [only] => Ok(endpoint(only)),

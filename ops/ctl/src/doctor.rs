@@ -1,9 +1,14 @@
 //! `doctor`: checks this machine, the connection to the server, and the versions of both.
+//!
+//! Scripts rely on the exit code under both names. `kvkeep doctor` asks whether an engine would get its server, so it starts a
+//! private one and waits. `kvkeepctl doctor` asks whether this machine could run a server, and starts nothing.
 
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use kvkeep_client::embedded::LocalEndpoint;
 use kvkeep_client::{Client, Route, Transport};
+use kvkeep_help::is_called_as_kvkeep;
 use serde_json::{Value, json};
 
 use crate::args::DoctorArgs;
@@ -11,10 +16,14 @@ use crate::checks::{self, Check, Severity};
 use crate::common_args::Connection;
 use crate::failure::{Failure, Outcome};
 use crate::kvkeepd;
-use crate::output::{Output, cell};
-use crate::server::Server;
+use crate::output::{Output, cell, own_name};
+use crate::server::{self, Server};
 
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
+/// What only Python can find out, from `python/kvkeep/_doctor.py`.
+const PYTHON_CHECKS: &str = "_KVKEEP_PYTHON_CHECKS";
+const START_WAIT: Duration = Duration::from_secs(5);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 /// `doctor`
 pub async fn run(args: &DoctorArgs, connection: &Connection, out: Output) -> Outcome {
@@ -22,10 +31,19 @@ pub async fn run(args: &DoctorArgs, connection: &Connection, out: Output) -> Out
     if !args.offline {
         let mut connection = connection.clone();
         connection.endpoint = args.server.clone().unwrap_or(connection.endpoint);
-        (about_server, data_dir) = check_server(&connection, out).await;
+        let wait = args.timeout.unwrap_or(if is_called_as_kvkeep() { START_WAIT } else { Duration::ZERO });
+        (about_server, data_dir) = check_server(&connection, wait, out).await;
     }
     let data_dir = args.data_dir.clone().or(data_dir).unwrap_or_else(|| PathBuf::from("."));
     let mut all = checks::machine(&data_dir, &args.dram_dir);
+    let replies = about_server.first().is_some_and(|endpoint| endpoint.level == Severity::Ok);
+    if replies && is_called_as_kvkeep() && args.data_dir.is_none() {
+        // The server may run elsewhere, and an engine's container needs no room for another.
+        for check in &mut all {
+            check.level = check.level.min(Severity::Warn);
+        }
+    }
+    all.extend(python_checks());
     all.extend(program().await);
     all.extend(about_server);
 
@@ -45,16 +63,40 @@ pub async fn run(args: &DoctorArgs, connection: &Connection, out: Output) -> Out
     }
 }
 
+fn python_checks() -> impl Iterator<Item = Check> {
+    let all: Value = serde_json::from_str(&std::env::var(PYTHON_CHECKS).unwrap_or_default()).unwrap_or_default();
+    ["Python package", "CUDA"].into_iter().filter_map(move |name| {
+        let (found, advice) = (all[name][0].as_str()?, all[name][1].as_str()?);
+        Some(Check::new(name, if advice.is_empty() { Severity::Ok } else { Severity::Warn }, found, advice))
+    })
+}
+
+async fn connect(connection: &Connection, wait: Duration, out: Output) -> Outcome<Server> {
+    let began = Instant::now();
+    // A private server runs while it has a client.
+    let _starter = if is_called_as_kvkeep() && connection.endpoint.parse::<LocalEndpoint>().is_ok() {
+        Some(Client::connect(server::config(connection, &connection.endpoint)).await?)
+    } else {
+        None
+    };
+    loop {
+        match Server::connect(connection, out).await {
+            Err(e) if e.is_unreachable() && began.elapsed() < wait => tokio::time::sleep(RETRY_PAUSE).await,
+            connected => return connected,
+        }
+    }
+}
+
 /// Checks the connection, the version and the warnings of the server. Also returns its data folder.
-async fn check_server(connection: &Connection, out: Output) -> (Vec<Check>, Option<PathBuf>) {
+async fn check_server(connection: &Connection, wait: Duration, out: Output) -> (Vec<Check>, Option<PathBuf>) {
     const NAME: &str = "endpoint";
-    let server = match Server::connect(connection, out).await {
+    let server = match connect(connection, wait, out).await {
         Ok(server) => server,
         Err(e) => {
             let advice = e.advice.as_deref().unwrap_or("use --offline to skip this check");
             // A private server runs only while an engine uses it.
             let private = connection.endpoint.parse::<LocalEndpoint>().ok();
-            let level = if private.is_some() { Severity::Warn } else { Severity::Bad };
+            let level = if private.is_some() && !is_called_as_kvkeep() { Severity::Warn } else { Severity::Bad };
             return (vec![Check::new(NAME, level, e.message, advice)], private.map(|local| local.folder().to_owned()));
         }
     };
@@ -119,7 +161,7 @@ fn judge_version(what: &'static str, name: &str) -> Check {
     let version = name.rsplit(['/', ' ']).find(|w| w.starts_with(|c: char| c.is_ascii_digit()));
     let level = if version == Some(OWN_VERSION) { Severity::Ok } else { Severity::Warn };
     let advice = "use the same version for both; different versions work together if the major version is the same";
-    Check::new(what, level, format!("{name}, and kvkeepctl is {OWN_VERSION}"), advice)
+    Check::new(what, level, format!("{name}, and {} is {OWN_VERSION}", own_name()), advice)
 }
 
 #[cfg(test)]

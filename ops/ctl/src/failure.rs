@@ -62,6 +62,11 @@ impl Failure {
         Self { code: UNREACHABLE, kind: "unreachable", ..Self::failed(message) }
     }
 
+    /// Returns whether the server did not reply.
+    pub fn is_unreachable(&self) -> bool {
+        self.code == UNREACHABLE
+    }
+
     /// Adds the next step for the user.
     #[must_use]
     pub fn advise(self, advice: impl Into<String>) -> Self {
@@ -105,7 +110,7 @@ impl From<kvkeep_client::Error> for Failure {
         let (code, advice) = match e.kind() {
             ErrorKind::Unreachable if e.to_string().contains("no access to the Unix socket") => (
                 UNREACHABLE,
-                "run kvkeepctl as the user of kvkeepd, or name the port of the server with --endpoint, if it has one",
+                "run this command as the user of kvkeepd, or name the port of the server with --endpoint, if it has one",
             ),
             ErrorKind::Late => (
                 UNREACHABLE,
@@ -125,7 +130,7 @@ impl From<kvkeep_client::Error> for Failure {
                 return Self { kind: e.kind().word(), ..Self::failed(e.to_string()) }.advise(advice);
             }
             ErrorKind::Refused(CoreKind::Config) => (USAGE, ""),
-            ErrorKind::Version => (FAILED, "use the kvkeepctl that has the version of the server"),
+            ErrorKind::Version => (FAILED, "use the kvkeep that has the version of the server"),
             _ => (FAILED, ""),
         };
         let advice = Some(advice.to_owned()).filter(|advice| !advice.is_empty());

@@ -1,4 +1,5 @@
-//! `kvkeepctl`: the command line tool for operators of KVKeep.
+//! `kvkeepctl`: the command line tool for operators of KVKeep. Under the name `kvkeep`, it also leads to the other programs
+//! (`overview`, `delegates`).
 //!
 //! `args` and `common_args` define the command line, and `units` reads its sizes and durations.
 //! `server` connects to the server, and `discovery` finds it if the command line names none.
@@ -18,6 +19,7 @@ mod cluster;
 mod codecs;
 mod common_args;
 mod confirm;
+mod delegates;
 mod demo;
 mod discovery;
 mod doctor;
@@ -29,6 +31,7 @@ mod live;
 mod namespaces;
 mod node;
 mod output;
+mod overview;
 mod probe;
 mod server;
 mod session_count;
@@ -41,8 +44,6 @@ mod units;
 
 use std::process::ExitCode;
 
-use clap::CommandFactory as _;
-
 use crate::args::{
     Args, BlockCommand, ClusterCommand, CodecCommand, Command, LeaseCommand, NamespaceCommand, NodeCommand,
     TenantCommand, TierCommand,
@@ -52,21 +53,24 @@ use crate::failure::{Failure, Outcome};
 use crate::output::Output;
 use crate::server::Server;
 
-#[tokio::main(worker_threads = 2)]
-async fn main() -> ExitCode {
-    let args: Args = kvkeep_deprecated::parse("kvkeepctl");
+fn main() -> ExitCode {
+    let args = match overview::parse() {
+        Ok(args) => args,
+        Err(failure) => return Output { json: false }.failed(&failure),
+    };
     let out = Output { json: args.json };
-    match run(&args, out).await {
+    match run(&args, out) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => out.failed(&failure),
     }
 }
 
+#[tokio::main(worker_threads = 2)]
 async fn run(args: &Args, out: Output) -> Outcome {
     args::check_environment(std::env::vars_os().filter_map(|(name, _)| name.into_string().ok()))?;
     // These connect to a server by themselves, if they need one.
     match &args.command {
-        Command::Help(help) => return Ok(help.run(Args::command())?),
+        Command::Help(help) => return overview::write_help(help),
         Command::Demo(demo) => return demo::run(demo, out).await,
         Command::Doctor(doctor) => return doctor::run(doctor, &args.connection, out).await,
         Command::Token(token) => return tokens::run(token, out),

@@ -73,13 +73,18 @@ impl Output {
                 let fields = json!({ "kind": kind, "message": message, "advice": advice, "exit_code": code });
                 with_schema("error", fields).to_string()
             } else {
-                format!("kvkeepctl: {}\n{}", printable(message), advice.as_deref().unwrap_or_default())
+                format!("{}: {}\n{}", own_name(), printable(message), advice.as_deref().unwrap_or_default())
             };
             // If standard error is closed, the failure cannot be reported.
             let _ = writeln!(io::stderr(), "{}", self.escaped(printed.trim_end()));
         }
         ExitCode::from(*code)
     }
+}
+
+/// Returns the name by which the user has called this program.
+pub fn own_name() -> &'static str {
+    if kvkeep_help::is_called_as_kvkeep() { kvkeep_help::KVKEEP } else { "kvkeepctl" }
 }
 
 /// Returns the fields as an object of the schema `kvkeepctl/NAME`.

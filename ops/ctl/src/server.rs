@@ -4,7 +4,6 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvkeep_client::config::DEFAULT_ENDPOINT;
 use kvkeep_client::embedded::LocalEndpoint;
 use kvkeep_client::{Call, Client, ClientConfig, EngineConfig, ErrorKind, Namespace, OnUnreachable, proto};
 use kvkeep_core::ids::{NamespaceId, WeightsVersion};
@@ -14,7 +13,7 @@ use kvkeep_core::{ErrorKind as CoreKind, Handle};
 use crate::common_args::Connection;
 use crate::discovery;
 use crate::failure::{Failure, Outcome};
-use crate::output::Output;
+use crate::output::{Output, own_name};
 
 /// Time without a sign of life after which a server counts as unreachable.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(2);
@@ -31,8 +30,7 @@ pub struct Server {
 }
 
 impl Server {
-    /// Connects to the server of the command line. Without an endpoint, connects to the default port of this host, or to the
-    /// only other server of this host if nothing listens there.
+    /// Connects to the server of the command line. Without an endpoint, connects to [`discovery::default_server`].
     pub async fn connect(connection: &Connection, out: Output) -> Outcome<Self> {
         let public = ClientConfig::to(&connection.endpoint).public_endpoint();
         let endpoint = match connection.endpoint.as_str() {
@@ -40,13 +38,12 @@ impl Server {
             named if named.matches('@').count() > public.matches('@').count() => {
                 let _ = writeln!(
                     std::io::stderr(),
-                    "kvkeepctl: warning: the endpoint's user and password are ignored: set KVKEEP_TOKEN"
+                    "{}: warning: the endpoint's user and password are ignored: set KVKEEP_TOKEN",
+                    own_name()
                 );
                 public
             }
-            // A server that is only busy or starting accepts the connection. Then no other one may get the command.
-            "" if discovery::is_port_free(DEFAULT_ENDPOINT).await => discovery::only_server(DEFAULT_ENDPOINT)?,
-            "" => DEFAULT_ENDPOINT.to_owned(),
+            "" => discovery::default_server(out).await?,
             named => match named.parse::<LocalEndpoint>() {
                 Ok(local) => discovery::private_server(&local).await?,
                 Err(_) => named.to_owned(),
@@ -129,7 +126,7 @@ fn is_named(namespace: &proto::NamespaceInfo, name: &str) -> bool {
 }
 
 /// Returns the configuration of a client for this endpoint.
-fn config(connection: &Connection, endpoint: &str) -> ClientConfig {
+pub fn config(connection: &Connection, endpoint: &str) -> ClientConfig {
     let deadline = connection.timeout_ms;
     ClientConfig {
         on_unreachable: OnUnreachable::Errors,

@@ -4,10 +4,12 @@ use clap::Command;
 use clap::builder::{StyledStr, Styles};
 
 use crate::WIDTH;
+use crate::names::as_called;
 
 /// Returns the section `Examples` for `after_help`. Each line is a command of the program, or a comment that begins with `#`.
 pub fn examples(lines: &[&str]) -> StyledStr {
     let header = *Styles::default().get_header();
+    let lines: Vec<_> = lines.iter().copied().map(as_called).collect();
     format!("{header}Examples:{header:#}\n  {}", lines.join("\n  ")).into()
 }
 

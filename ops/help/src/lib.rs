@@ -7,6 +7,7 @@ mod completion;
 mod examples;
 mod log;
 mod man;
+mod names;
 
 use std::io::{self, Write as _};
 use std::path::PathBuf;
@@ -17,6 +18,7 @@ use kvkeep_input::printable_lines;
 
 pub use self::examples::{assert_help, examples};
 pub use self::log::log_to_stderr;
+pub use self::names::{KVKEEP, is_called_as_kvkeep};
 
 /// Most columns that a help text uses.
 pub const WIDTH: usize = 100;

@@ -64,8 +64,15 @@ def walk(build: Build, command: tuple[str, ...]) -> Iterator[tuple[str, set[str]
 
 
 def walk_python(build: Build, words: tuple[str, ...] = ()) -> Iterator[tuple[str, set[str]]]:
-    """The command `kvkeep` has the help of argparse, which lists all aliases."""
-    text = run(sys.executable, "-Bm", "kvkeep", *words, "--help", PYTHONPATH=build.package, NO_COLOR=1).stdout
+    """The commands of `kvkeep` that are written in Python have the help of argparse, which lists all aliases."""
+    text = run(
+        sys.executable, "-Bm", "kvkeep", *words, "--help", PYTHONPATH=build.package, NO_COLOR=1, PATH=build.programs
+    ).stdout
+    if re.search("^Usage: ", text, re.MULTILINE):
+        yield " ".join(["kvkeep", *words]), set(arguments(text))
+        for name in [] if words else re.findall(r"^  ([a-z-]+)  +[A-Z]", text, re.MULTILINE):
+            yield from walk_python(build, (name,))
+        return
     facts = set()
     for head in re.findall(r"^  (-\S+(?: \S+)*)", section(text, "options"), re.MULTILINE):
         takes_value = not head.split()[-1].startswith("-")

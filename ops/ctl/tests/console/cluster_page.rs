@@ -29,8 +29,7 @@ const CHANGE_WAIT: Duration = Duration::from_secs(60);
 fn documented_blocks() -> Vec<&'static str> {
     let (_, section) = PAGE.split_once(SECTION).expect("the page has this section");
     let mut blocks: Vec<_> = section.split("```sh\n").skip(1).filter_map(|text| text.split("```").next()).collect();
-    let console =
-        blocks.iter().position(|block| block.contains("kvkeepctl console")).expect("a block with the console");
+    let console = blocks.iter().position(|block| block.contains(" console")).expect("a block with the console");
     blocks.truncate(console + 1);
     blocks
 }
@@ -108,12 +107,12 @@ async fn few_documented_commands_lead_to_a_console_with_all_nodes_and_the_tenant
     let network = format!("127.{}.{}.", rand::random_range(1..=254), rand::random_range(1..=254));
     let adapt = |text: &str| {
         let text = text.replace(FOLDER, &folder.display().to_string()).replace(NETWORK, &network);
-        text.replace("kvkeepctl console", "kvkeepctl console --listen 127.0.0.1:0")
+        text.replace(" console", " console --listen 127.0.0.1:0")
     };
     let mut terminal = Terminal::open(memory.path());
     for block in page {
         terminal.type_in(&adapt(block));
-        for _ in 0..block.matches("kvkeepd --").count() {
+        for _ in 0..block.matches(" --node-name ").count() {
             terminal.wait_for("kvkeepd ready");
         }
     }

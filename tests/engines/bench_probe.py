@@ -35,7 +35,7 @@ class Series(NamedTuple):
 
 def from_transformers(share: float) -> Iterator[Series]:
     import transformers
-    from kvkeep.connectors.transformers_probe import compute
+    from kvkeep.connectors.transformers.probe import compute
 
     def experts(dtype):
         torch.manual_seed(1)
@@ -76,7 +76,7 @@ def from_transformers(share: float) -> Iterator[Series]:
 @torch.no_grad()
 def in_another_way(model, numbers: random.Random, length: int) -> tuple[Sketch, Sketch]:
     """Computes the probe among other sequences, in chunks, and with other threads and kernels."""
-    from kvkeep.connectors.transformers_probe import SkippingCache, sketch_of
+    from kvkeep.connectors.transformers.probe import SkippingCache, sketch_of
 
     torch.set_num_threads(numbers.choice((1, 1, 2)))
     model.set_attn_implementation(numbers.choice(("sdpa", "eager")))

@@ -13,9 +13,9 @@ from pathlib import Path
 import torch
 from harness import Server
 from kvkeep.connectors.transformers import PrefixStore
-from kvkeep.connectors.transformers_digest import bytes_of, digests_of, on_new_threads
-from kvkeep.connectors.transformers_probe import compute
-from kvkeep.connectors.transformers_watcher import Watcher
+from kvkeep.connectors.transformers.digest import bytes_of, digests_of, on_new_threads
+from kvkeep.connectors.transformers.probe import compute
+from kvkeep.connectors.transformers.watcher import Watcher
 from transformers import AutoModelForCausalLM
 
 

@@ -10,7 +10,7 @@ import time
 import pytest
 import torch
 from harness import ON_DEVICE, Server, wait_until
-from kvkeep.connectors import transformers as connector
+from kvkeep.connectors.transformers import prefix_store as connector
 from kvkeep.connectors.transformers import PrefixStore, Unsupported, of_parameters
 from transformers import DynamicCache, Gemma3TextConfig, LlamaConfig, LlamaForCausalLM, Qwen3Config, Qwen3ForCausalLM
 

@@ -58,7 +58,7 @@ def test_one_wrong_token_in_a_cache_changes_the_outcome(server, kind):
 
 def test_random_sequences_are_never_wrong_and_never_worse(server, monkeypatch, caplog):
     # Allocating this memory and searching the configuration for legacy options would take half of the time.
-    monkeypatch.setattr("kvkeep.connectors.transformers.STAGING_BYTES", 16 << 10)
+    monkeypatch.setattr("kvkeep.connectors.transformers.prefix_store.STAGING_BYTES", 16 << 10)
     monkeypatch.setattr(transformers.PreTrainedConfig, "_get_generation_parameters", lambda _: {})
     caplog.set_level("ERROR", "kvkeep")
     counts, drawn = Counter(), seeds(80)

@@ -24,9 +24,11 @@ import torch
 import transformers
 from changes import HIT, RELEASE_0_3, Bench, released_package, with_transformers
 from harness import HERE, Server, wait_until
-from kvkeep.connectors import transformers_digest, transformers_probe, transformers_state
 from kvkeep.connectors.transformers import PrefixStore, Unsupported
-from kvkeep.connectors.transformers_digest import digests_of
+from kvkeep.connectors.transformers import digest as transformers_digest
+from kvkeep.connectors.transformers import probe as transformers_probe
+from kvkeep.connectors.transformers import state as transformers_state
+from kvkeep.connectors.transformers.digest import digests_of
 from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedConfig, PreTrainedModel
 
 TINY = {

@@ -1,11 +1,11 @@
-"""Connectors for inference engines. The engine loads its module, which needs the package of this engine only.
+"""Connectors for inference engines. Each is a folder, which needs the package of its engine only. The modules beside them are shared.
 
-* `vllm` (a package): a KV connector for vLLM. The server reads and writes vLLM's KV memory.
+* `vllm`: a KV connector for vLLM. The server reads and writes vLLM's KV memory.
 * `vllm_tier`: a secondary tier below vLLM's OffloadingConnector, which copies blocks between GPU and host memory.
 * `sglang`: a storage backend for SGLang's HiCache.
 * `lmcache`: an L2 adapter for LMCache.
 * `transformers`: saves and restores `Cache` objects.
-* `identity`, `checkpoint`: what decides the values of a KV cache. `namespaces`, `binding`: the namespace that belongs to it.
+* `identity`, `checkpoint`: what decides the values of a KV cache. `binding`: the namespace that belongs to it.
 * `comparison`: detects changes that the identity does not cover. `weights`: a quick weights id from samples.
 * `conversations`: saves finished requests to their sessions.
 * `versions`: the supported releases of the engines. `interfaces`: what the connectors use of them.

@@ -36,6 +36,10 @@ RequestedDurability = Literal["persistent", "durable"] | None
 """None: a new session is `cached`, and an existing one keeps its durability."""
 
 
+class SessionNotSaved(RuntimeError):
+    """The session lacks token ids or blocks of the conversation. Repeating the `save` is safe."""
+
+
 def session_durability(of_blocks: str, durable_sessions: bool, persistent_sessions: bool) -> RequestedDurability:
     """Returns the strongest durability for which the options of a connector ask."""
     if durable_sessions or of_blocks == "durable":

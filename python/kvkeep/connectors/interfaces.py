@@ -111,9 +111,9 @@ WAYS = {
     ),
     "vllm tier": EngineUse(
         engines=("vllm",),
-        module="vllm_tier.py",
+        module="vllm_tier/tier.py",
         implements={
-            "vllm_tier.py KVKeepTier": "vllm.v1.kv_offload.tiering.base.SecondaryTierManager",
+            "vllm_tier/tier.py KVKeepTier": "vllm.v1.kv_offload.tiering.base.SecondaryTierManager",
         },
         reads={
             "vllm.v1.kv_offload.base.OffloadingEvent": "keys medium removed locality ownership",
@@ -191,7 +191,7 @@ WAYS = {
     ),
     "transformers store": EngineUse(
         engines=("transformers",),
-        module="transformers.py",
+        module="transformers/prefix_store.py",
         implements={},
         reads={
             "transformers.cache_utils.DynamicLayer": "keys values crop reset batch_select_indices batch_repeat_interleave",

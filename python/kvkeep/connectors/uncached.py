@@ -10,13 +10,14 @@ import contextlib
 import importlib
 import inspect
 import itertools
+import logging
 import os
 import sys
 from collections.abc import Callable, Mapping, Sized
 from types import SimpleNamespace
 from typing import Any, NoReturn, Self
 
-from .transformers_sessions import SessionNotSaved, log
+from .conversations import SessionNotSaved
 from .versions import UnknownVersion
 
 
@@ -199,5 +200,5 @@ class PrefixStore:
             error = SessionNotSaved(f"session {session} was not saved: {self.why}")
             if check:
                 raise error
-            log.warning("kvkeep: %s", error)
+            logging.getLogger("kvkeep.transformers").warning("kvkeep: %s", error)
         return 0

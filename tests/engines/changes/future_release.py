@@ -13,10 +13,9 @@ def change(engine, what=None, patch=None):
     patch = patch or pytest.MonkeyPatch()
     patch.setattr(importlib.import_module(engine), "__version__", "99.0.0")
     for name in [name for name in sys.modules if name.startswith(f"kvkeep.connectors.{engine}")]:
-        if not name.endswith("_sessions"):
-            parent, _, last = name.rpartition(".")
-            patch.delattr(sys.modules.get(parent), last, raising=False)
-            patch.delitem(sys.modules, name)
+        parent, _, last = name.rpartition(".")
+        patch.delattr(sys.modules.get(parent), last, raising=False)
+        patch.delitem(sys.modules, name)
     if what:
         module, _, path = what[1:].partition(":")
         *owners, name = path.split(".")

@@ -13,7 +13,7 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 
 * `connector`: vLLM's interface. It raises no exceptions on the engine's threads.
 * `options`: the options in `kv_connector_extra_config`.
-* `layout`: the layout of vLLM's KV cache. `placement`: its memory. `workers`: the start of the workers. `releases`, `tier_releases`: the differences between releases of vLLM.
+* `layout`: the layout of vLLM's KV cache. `placement`: its memory. `workers`: the start of the workers. `releases`: the differences between releases of vLLM.
 * `identity`, `settings`: the identity of the engine. `contact`: finds its namespace.
 * `sharing`: the keys of each request, after resets and with `adapters`. `engine`: notices new weights. `probe`, `values`: the comparison.
 * `scheduler`, `worker`: the two sides of the connector. `lookups`: running lookups and their results.

@@ -1,4 +1,4 @@
-"""The differences between the releases of vLLM, which are recognized by what they have. Only this module and `tier_releases` depend on the release."""
+"""The differences between the releases of vLLM, which are recognized by what they have. Only this module and `vllm_tier.releases` depend on the release."""
 
 from __future__ import annotations
 

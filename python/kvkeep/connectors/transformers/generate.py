@@ -14,9 +14,9 @@ import torch
 from transformers import GenerationConfig, GenerationMixin
 from transformers.generation.utils import GenerateDecoderOnlyOutput
 
-from .transformers_contents import Contents, warn_once
-from .transformers_forward import inputs_of
-from .transformers_inputs import UNKNOWN, has_media
+from .contents import Contents, warn_once
+from .forward import inputs_of
+from .inputs import UNKNOWN, has_media
 
 _OMITTED = object()
 _OUTPUT = "cache" if "cache" in GenerateDecoderOnlyOutput.__annotations__ else "past_key_values"

@@ -17,9 +17,9 @@ from typing import Any, NamedTuple, cast
 import torch
 from transformers import Cache, DynamicCache, PreTrainedConfig, PreTrainedModel
 
-from .speed import Speed
-from .transformers_inputs import UNKNOWN, Inputs, Unsupported, by_name, has_media
-from .transformers_state import State
+from ..speed import Speed
+from .inputs import UNKNOWN, Inputs, Unsupported, by_name, has_media
+from .state import State
 
 log = logging.getLogger("kvkeep.transformers")
 

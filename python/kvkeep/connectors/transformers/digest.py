@@ -18,7 +18,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
-from .identity import Unknown, digest_of
+from ..identity import Unknown, digest_of
 
 _ROW_WORDS = 2048
 _FACTORS = np.frombuffer(hashlib.shake_128(b"kvkeep tensors").digest(8 * _ROW_WORDS), "<i8") | 1

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import torch
 from transformers import PreTrainedConfig
 
-from .comparison import sample_of
-from .identity import digest_of, model_settings
+from ..comparison import sample_of
+from ..identity import digest_of, model_settings
 
 HARMLESS_IN_MODELS = ("architectures", "dtype")
 """`save_pretrained` writes them. The classes of the modules and the types of the tensors count instead."""

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from transformers import DynamicCache
 
-from .transformers_inputs import UNKNOWN, Inputs, Unsupported, has_media, media_of, sliced
+from .inputs import UNKNOWN, Inputs, Unsupported, has_media, media_of, sliced
 
 log = logging.getLogger("kvkeep.transformers")
 

@@ -13,8 +13,8 @@ import numpy as np
 import torch
 import transformers
 
-from .identity import digest_of
-from .transformers_digest import bytes_of
+from ..identity import digest_of
+from .digest import bytes_of
 
 UNKNOWN = -1
 """In place of a token whose KV cache does not follow from the token ids, or differs between the rows of a batch."""

@@ -12,15 +12,11 @@ from dataclasses import dataclass
 
 import kvkeep
 
-from .conversations import RequestedDurability
+from ..conversations import RequestedDurability, SessionNotSaved
 
 log = logging.getLogger("kvkeep.transformers")
 
 _ANY_KEY = bytes(32)
-
-
-class SessionNotSaved(RuntimeError):
-    """The session lacks token ids or blocks of the conversation. Repeating the `save` is safe."""
 
 
 @dataclass(frozen=True)

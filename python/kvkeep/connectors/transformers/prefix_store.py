@@ -23,27 +23,27 @@ import torch
 
 import kvkeep
 
-from .. import _deprecated
-from . import gpu, guard
-from .comparison import Sketch, tolerance_of
-from .conversations import session_durability
-from .idle_sessions import stored_blocks
-from .option_values import microseconds, seconds
-from .store import Calls
-from .transformers_inputs import Prompt, Unsupported
-from .transformers_sessions import Conversation, SessionNotSaved
+from ... import _deprecated
+from .. import gpu, guard
+from ..comparison import Sketch, tolerance_of
+from ..conversations import SessionNotSaved, session_durability
+from ..idle_sessions import stored_blocks
+from ..option_values import microseconds, seconds
+from ..store import Calls
+from .inputs import Prompt, Unsupported
+from .sessions import Conversation
 
 _import_error = None
 try:
     from transformers import Cache, DynamicCache, PreTrainedConfig, PreTrainedModel
     from transformers.cache_utils import DynamicLayer
 
-    from .transformers_contents import Contents
-    from .transformers_forward import wrap_calls
-    from .transformers_generate import wrap_generate
-    from .transformers_probe import Probe, sketch_of
-    from .transformers_sharing import Admission, Sharing, Target
-    from .transformers_watcher import Watcher, mark
+    from .contents import Contents
+    from .forward import wrap_calls
+    from .generate import wrap_generate
+    from .probe import Probe, sketch_of
+    from .sharing import Admission, Sharing, Target
+    from .watcher import Watcher, mark
 except Exception as e:
     # The end of this module replaces the class.
     _import_error = e

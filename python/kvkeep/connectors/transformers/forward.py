@@ -14,8 +14,8 @@ import torch
 from torch._dynamo import eval_frame
 from transformers import PreTrainedModel
 
-from .transformers_contents import Contents
-from .transformers_inputs import Inputs, by_name
+from .contents import Contents
+from .inputs import Inputs, by_name
 
 _INPUTS: weakref.WeakKeyDictionary[PreTrainedModel, Inputs] = weakref.WeakKeyDictionary()
 

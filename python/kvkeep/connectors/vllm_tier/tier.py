@@ -29,15 +29,15 @@ from dataclasses import dataclass, field
 
 import kvkeep
 
-from .. import _deprecated
-from . import guard, versions, weights
-from .binding import Binding, unknown_weights
-from .hints import HintReader, SessionHints, in_envelope
-from .identity import Identity, Named, Unknown, digest_of
-from .leases import look_up
-from .memory import Chunks
-from .option_values import Default, microseconds, seconds, switch, time_limit
-from .speed import Speed
+from ... import _deprecated
+from .. import guard, versions, weights
+from ..binding import Binding, unknown_weights
+from ..hints import HintReader, SessionHints, in_envelope
+from ..identity import Identity, Named, Unknown, digest_of
+from ..leases import look_up
+from ..memory import Chunks
+from ..option_values import Default, microseconds, seconds, switch, time_limit
+from ..speed import Speed
 
 _import_error = None
 try:
@@ -54,19 +54,19 @@ try:
     )
     from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
 
-    from .vllm.adapters import Adapters
-    from .vllm.announcer import Announcer
-    from .vllm.engine import Engine
-    from .vllm.identity import former_id_of
-    from .vllm.lookups import request_name
-    from .vllm.metrics import COUNTERS
-    from .vllm.probe import Probe
-    from .vllm.publisher import residence_of
-    from .vllm.releases import Unsupported
-    from .vllm.segments import Spacing
-    from .vllm.settings import adapter_settings_of
-    from .vllm.sharing import Share, Sharing
-    from .vllm.tier_releases import CAN_RELEASE_LATER, AsyncLookupManager, TierRequestContext, has_memory, keys_of, origin_of_event
+    from ..vllm.adapters import Adapters
+    from ..vllm.announcer import Announcer
+    from ..vllm.engine import Engine
+    from ..vllm.identity import former_id_of
+    from ..vllm.lookups import request_name
+    from ..vllm.metrics import COUNTERS
+    from ..vllm.probe import Probe
+    from ..vllm.publisher import residence_of
+    from ..vllm.releases import Unsupported
+    from ..vllm.segments import Spacing
+    from ..vllm.settings import adapter_settings_of
+    from ..vllm.sharing import Share, Sharing
+    from .releases import CAN_RELEASE_LATER, AsyncLookupManager, TierRequestContext, has_memory, keys_of, origin_of_event
 except Exception as e:
     # The end of this module replaces the class.
     _import_error = e

@@ -13,13 +13,13 @@ from transformers import Cache
 
 import kvkeep
 
-from .binding import Binding, unknown_weights
-from .comparison import sample_of
-from .identity import Identity, Named, Unknown, digest_of
-from .transformers_digest import digests_of
-from .transformers_probe import Probe
-from .transformers_state import Stamp, State
-from .transformers_watcher import CHANGED, Origin, Watcher
+from ..binding import Binding, unknown_weights
+from ..comparison import sample_of
+from ..identity import Identity, Named, Unknown, digest_of
+from .digest import digests_of
+from .probe import Probe
+from .state import Stamp, State
+from .watcher import CHANGED, Origin, Watcher
 
 log = logging.getLogger("kvkeep.transformers")
 

@@ -13,8 +13,8 @@ from transformers import Cache, DynamicCache
 import kvkeep
 from kvkeep import _native
 
-from .comparison import PROBE_TOKENS, Comparison, Sketch, probe_ids
-from .transformers_digest import on_new_threads
+from ..comparison import PROBE_TOKENS, Comparison, Sketch, probe_ids
+from .digest import on_new_threads
 
 log = logging.getLogger("kvkeep.transformers")
 

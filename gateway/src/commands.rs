@@ -134,7 +134,7 @@ fn read_erasures(file: &Path) -> Result<Vec<Erasure>> {
         value.and_then(|value| serde_json::from_value(value.get("erasure").unwrap_or(&value).clone()))
     };
     let all: Result<_, _> = serde_json::Deserializer::from_str(&text).into_iter().map(read).collect();
-    all.context("expected the output of `kvkeep-gateway user erasures`")
+    all.context("expected the output of `kvkeep gateway user erasures`")
 }
 
 fn print(line: &Value) -> Result<()> {

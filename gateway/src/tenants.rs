@@ -106,7 +106,7 @@ impl Tenants {
                 "KVKEEP_API_KEY is for a gateway without tenants: unset it, or drop --tokens-file"
             );
             let count = tenants.read(path)?;
-            ensure!(count > 0, "{} has no token: add one with `kvkeepctl token create`", path.display());
+            ensure!(count > 0, "{} has no token: add one with `kvkeep token create`", path.display());
             tokio::spawn(Self::follow_file(Arc::downgrade(&tenants), path.clone()));
         }
         Ok(tenants)
@@ -152,7 +152,7 @@ impl Tenants {
             return if is_known { Ok((Arc::clone(&self.own), Role::Admin)) } else { Err(wrong("the gateway's key")) };
         };
         let token = hash.and_then(|hash| tokens.read().get(&hash).cloned());
-        let token = token.ok_or_else(|| wrong("a token from `kvkeepctl token create`"))?;
+        let token = token.ok_or_else(|| wrong("a token from `kvkeep token create`"))?;
         if let Some(tenant) = token.connected.get() {
             return Ok((Arc::clone(tenant), token.role));
         }

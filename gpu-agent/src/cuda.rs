@@ -186,7 +186,7 @@ fn device(number: u32) -> Result<sys::CUdevice> {
     // SAFETY: see the module.
     match unsafe { sys::cuDeviceGet(&mut device, number as c_int) } {
         sys::INVALID_DEVICE => {
-            let message = "this process has no such GPU: `kvkeep-agent probe` lists them";
+            let message = "this process has no such GPU: `kvkeep agent probe` lists them";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("gpu", number));
         }
         code => check("cuDeviceGet", code).map_err(|error| error.with("gpu", number))?,

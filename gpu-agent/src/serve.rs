@@ -114,7 +114,7 @@ async fn run(args: &ServeArgs) -> Result<()> {
     }
     let mut gpus = cuda::gpus()?;
     if let Some(missing) = args.gpu.iter().find(|number| !gpus.iter().any(|gpu| gpu.number == **number)) {
-        let message = "this host has no such GPU: `kvkeep-agent probe` lists them";
+        let message = "this host has no such GPU: `kvkeep agent probe` lists them";
         return Err(Error::new(ErrorKind::Config, message).with("gpu", missing));
     }
     gpus.retain(|gpu| args.gpu.is_empty() || args.gpu.contains(&gpu.number));

@@ -68,7 +68,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: A changed tokens file or certificate on {{ $labels.instance }} cannot be used
-          description: The old one stays valid. `kvkeepctl status` has the reason.
+          description: The old one stays valid. `kvkeep status` has the reason.
       - alert: KvkeepCertificateExpires
         expr: kvkeep_certificate_expires_timestamp_seconds > 0 and kvkeep_certificate_expires_timestamp_seconds - time() < 14 * 86400
         labels: { severity: warning }
@@ -81,28 +81,28 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: Sessions do not work on {{ $labels.instance }}
-          description: Most of the voting nodes do not answer. `kvkeepctl cluster status` says which ones to start.
+          description: Most of the voting nodes do not answer. `kvkeep cluster status` says which ones to start.
       - alert: KvkeepNodeLost
         expr: kvkeep_nodes_reachable < max_over_time(kvkeep_nodes_reachable[1h])
         for: 5m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} reaches only {{ $value }} other nodes"
-          description: "`kvkeepctl cluster status` says which node does not answer, and what to do."
+          description: "`kvkeep cluster status` says which node does not answer, and what to do."
       - alert: KvkeepSessionsShortOfCopies
         expr: sum(kvkeep_sessions_short_of_copies) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: "{{ $value }} durable sessions have too few copies"
-          description: The loss of one more disk can lose them. `kvkeepctl cluster status` has the reason.
+          description: The loss of one more disk can lose them. `kvkeep cluster status` has the reason.
       - alert: KvkeepArchiveFailing
         expr: kvkeep_archive_problems > 0
         for: 15m
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} cannot use its archive"
-          description: New changes of sessions would not survive the loss of the cluster. `kvkeepctl archive status` has the reason.
+          description: New changes of sessions would not survive the loss of the cluster. `kvkeep archive status` has the reason.
       - alert: KvkeepUploadsLate
         expr: kvkeep_archive_upload_lag_seconds > 600
         for: 5m
@@ -110,7 +110,7 @@ groups:
         annotations:
           summary: A session on {{ $labels.instance }} has waited {{ $value | humanizeDuration }} for its upload
           description: >-
-            Its changes would not survive the loss of the cluster. Unless `kvkeepctl archive status` names a problem, raise
+            Its changes would not survive the loss of the cluster. Unless `kvkeep archive status` names a problem, raise
             archive.write_bytes_per_s or archive.max_writes.
       - alert: KvkeepFullOfDurableData
         expr: kvkeep_durable_bytes > 0.9 * kvkeep_durable_limit_bytes
@@ -119,7 +119,7 @@ groups:
         annotations:
           summary: Durable data takes over 90 % of its space on {{ $labels.instance }}
           description: >-
-            At 100 %, durable KV cache is refused. Delete sessions, run `kvkeepctl namespace drop-blocks`, use persistent sessions,
+            At 100 %, durable KV cache is refused. Delete sessions, run `kvkeep namespace drop-blocks`, use persistent sessions,
             or add space or an archive.
   - name: kvkeep-gateway
     rules:

@@ -251,7 +251,7 @@ class Call:
     """The context of a call. Create one per inference request and pass it to all calls of this request.
 
     `request_id`: at most 64 bytes; a str is encoded as UTF-8. It names the leases of the request. `deadline`: seconds for the
-    whole call; None: the deadline of the client. `label`: for accounting, such as the name of the conversation; `kvkeepctl
+    whole call; None: the deadline of the client. `label`: for accounting, such as the name of the conversation; `kvkeep
     status` lists the labels that load most.
 
     `compute_us_per_token`: microseconds that the engine needs to compute a token of a prompt; 0: unknown. With it, the server

@@ -294,7 +294,7 @@ def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
         environment = os.environ | {"KVKEEP_ENDPOINT": client.endpoint}
         status = subprocess.run(command, env=environment, capture_output=True, check=True, timeout=10)
     except (OSError, subprocess.SubprocessError):
-        return "the server answers, but `kvkeepctl status` does not show its sizes"
+        return "the server answers, but `kvkeep status` does not show its sizes"
     sizes = {tier["tier"]: tier["capacity_bytes"] for tier in json.loads(status.stdout)["tiers"]}
     if flags.sessions and not sizes.get("nvme"):
         raise ServeError(f"--{flags.sessions} needs a server with disk space, and this one has none")

@@ -174,7 +174,7 @@ def test_a_server_that_starts_later_is_named_and_then_used(own, caplog):
     assert bound.usable is None
     own.start()
     assert found(fill(bound.wait(60))) == 2
-    assert f"kvkeepctl --endpoint {own.endpoint} status" in caplog.text
+    assert f"kvkeep --endpoint {own.endpoint} status" in caplog.text
     engines.close()
 
 

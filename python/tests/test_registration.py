@@ -34,7 +34,7 @@ def test_a_server_that_is_not_there_is_named_again_and_again_and_so_is_its_retur
     assert all(r.levelno == logging.WARNING for r in caplog.records)
     own.start()
     waiting.join(30)
-    assert f"kvkeepctl --endpoint {own.endpoint} status" in caplog.messages[-1]
+    assert f"kvkeep --endpoint {own.endpoint} status" in caplog.messages[-1]
 
 
 def test_one_process_of_an_engine_speaks(server, caplog):

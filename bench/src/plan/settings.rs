@@ -206,7 +206,7 @@ impl FromStr for Setting {
                 Some((similar, 0.8..)) => format!("The most similar one is {similar}. "),
                 _ => String::new(),
             };
-            format!("there is no setting `{}`. {hint}`kvkeep-bench plan --list` shows all", printable(written.trim()))
+            format!("there is no setting `{}`. {hint}`kvkeep plan --list` shows all", printable(written.trim()))
         })
     }
 }

@@ -138,7 +138,7 @@ fn comparison(trace: &Prepared, description: &Description) -> anyhow::Result<Str
     let both = [trace, &generated];
     let row = |name: &str, [own, fitted]: [String; 2]| format!("#   {name:<34}{own:>14}{fitted:>14}\n");
     let mut text =
-        "# `kvkeep-bench characterise` has fitted this description to a trace. They compare as follows:\n".to_owned();
+        "# `kvkeep characterise` has fitted this description to a trace. They compare as follows:\n".to_owned();
     text += &row("", ["trace", "description"].map(String::from));
     text += &row("requests", both.map(|trace| trace.requests.len().to_string()));
     text += &row("input tokens", both.map(|trace| trace.input_tokens.to_string()));

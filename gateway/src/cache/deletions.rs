@@ -61,7 +61,7 @@ impl Deletions {
                 }
             }
             if let Err(error) = result {
-                let (session, advice) = (deletion.session, "find it with `kvkeepctl session list`, and delete it");
+                let (session, advice) = (deletion.session, "find it with `kvkeep session list`, and delete it");
                 tracing::warn!(%error, %session, "the KV cache of a deleted conversation may remain: {advice}");
             }
         });
@@ -73,7 +73,7 @@ impl Deletions {
         self.stop.cancel();
         self.tasks.close();
         if tokio::time::timeout(MAX_WAIT, self.tasks.wait()).await.is_err() {
-            let (count, advice) = (self.tasks.len(), "check `kvkeepctl session list`");
+            let (count, advice) = (self.tasks.len(), "check `kvkeep session list`");
             tracing::warn!(count, "stopping before the KV cache of all deleted conversations is gone: {advice}");
         }
     }

@@ -61,7 +61,7 @@ impl Port {
         if found.iter().any(|address| !address.ip().is_loopback()) {
             ensure!(
                 checks_keys,
-                "--listen {listen} is open to other hosts, which needs KVKEEP_API_KEY, or a --tokens-file from `kvkeepctl token create`"
+                "--listen {listen} is open to other hosts, which needs KVKEEP_API_KEY, or a --tokens-file from `kvkeep token create`"
             );
             if tls.is_none() {
                 tracing::warn!(

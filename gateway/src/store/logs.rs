@@ -84,7 +84,7 @@ impl Logs {
         let restoring = async { self.sessions.restore(&name, &Restore::default(), &call).await?.finish().await };
         let restored = match restoring.await {
             Err(error) if error.kind() == Refused(ErrorKind::Corrupt) => {
-                return Err(unreadable(id, "has lost data in the archive. Run `kvkeepctl archive fsck`"));
+                return Err(unreadable(id, "has lost data in the archive. Run `kvkeep archive fsck`"));
             }
             restored => if_known(restored)?,
         };
@@ -99,7 +99,7 @@ impl Logs {
         if words.damaged {
             // A deletion in the meantime also makes token ids unreadable.
             return match if_known(self.sessions.get(&name, &call).await)? {
-                Some(_) => Err(unreadable(id, "has lost data, or its nodes do not answer. Run `kvkeepctl fsck`")),
+                Some(_) => Err(unreadable(id, "has lost data, or its nodes do not answer. Run `kvkeep fsck`")),
                 None => Ok(None),
             };
         }

@@ -171,7 +171,7 @@ impl ArchiveBucket {
 
     pub(crate) async fn begin_write(&self, urgency: Urgency) -> Result<()> {
         self.wait_unless_urgent(urgency).await;
-        let message = "this cluster does not own the archive, so it only reads: see `kvkeepctl archive status`";
+        let message = "this cluster does not own the archive, so it only reads: see `kvkeep archive status`";
         if self.is_read_only.load(Ordering::Relaxed) {
             Err(Error::new(ErrorKind::Unavailable, message))
         } else {

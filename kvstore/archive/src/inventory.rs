@@ -339,7 +339,7 @@ impl Inventory {
         let Some((name, _)) = lost else { return Ok(newest) };
         // An object that is only refused is not lost.
         self.check_accessible(folder, Some(name.copy.uid), 0)?;
-        let message = "the newest archived state of the session is damaged or incomplete: `kvkeepctl archive restore` restores an older one \
+        let message = "the newest archived state of the session is damaged or incomplete: `kvkeep archive restore` restores an older one \
                        if there is one, or delete the session";
         Err(Error::new(ErrorKind::Corrupt, message).with("object", name))
     }

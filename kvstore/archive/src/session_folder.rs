@@ -84,7 +84,7 @@ impl SessionFolder {
         let Some(receipt) = self.unmet_receipt() else { return Ok(copy) };
         self.objects.check_accessible(self.scope(), None, 0)?;
         let message = "the archive has lost the newest state of the idle session: put its objects back, or give it up with \
-                       `kvkeepctl archive accept-loss`";
+                       `kvkeep archive accept-loss`";
         Err(Error::new(ErrorKind::Corrupt, message).with("folder", receipt.copy.scope()))
     }
 }

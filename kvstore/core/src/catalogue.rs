@@ -581,7 +581,7 @@ impl Catalogue {
         if owned >= MAX_NAMESPACES_PER_TENANT {
             return Err(Error::new(
                 ErrorKind::TooLarge,
-                "the tenant has the maximum number of namespaces: remove an unused one (kvkeepctl namespace remove NAME)",
+                "the tenant has the maximum number of namespaces: remove an unused one (kvkeep namespace remove NAME)",
             )
             .with("max_namespaces_per_tenant", MAX_NAMESPACES_PER_TENANT));
         }

@@ -88,7 +88,7 @@ impl TokenLine {
             _ => {
                 return Err(bad(
                     "a line of the tokens file must be `tenant sha256:HEX [role]`, with no space in the tenant and `#` before a \
-                     comment: `kvkeepctl token create` makes one",
+                     comment: `kvkeep token create` makes one",
                 ));
             }
         };
@@ -104,7 +104,7 @@ impl TokenLine {
             None if (MIN_TOKEN_BYTES..=MAX_TOKEN_BYTES).contains(&token.len()) => TokenHash::of(token.as_bytes()),
             None => {
                 return Err(bad(
-                    "the second field must be `sha256:HEX`, or a token of 16 to 1024 bytes without `#`: `kvkeepctl token create` \
+                    "the second field must be `sha256:HEX`, or a token of 16 to 1024 bytes without `#`: `kvkeep token create` \
                      makes a line",
                 ));
             }
@@ -148,7 +148,7 @@ pub fn parse_tokens(text: &str) -> Result<Vec<(usize, TokenLine)>> {
         }
     }
     if tokens.is_empty() {
-        return Err(bad("the tokens file has no token: `kvkeepctl token create TENANT --file FILE` adds one"));
+        return Err(bad("the tokens file has no token: `kvkeep token create TENANT --file FILE` adds one"));
     }
     Ok(tokens)
 }

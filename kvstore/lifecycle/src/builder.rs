@@ -238,7 +238,7 @@ pub(crate) fn is_eviction(error: &Error) -> bool {
 }
 
 pub(crate) fn damaged_copy(id: &SessionId, readable_blocks: u64) -> Error {
-    let message = "the archived copy of the session is damaged: `kvkeepctl archive restore` restores the rest, or delete the session";
+    let message = "the archived copy of the session is damaged: `kvkeep archive restore` restores the rest, or delete the session";
     Error::new(ErrorKind::Corrupt, message).with("session", id).with("readable_blocks", readable_blocks)
 }
 

@@ -63,7 +63,7 @@ pub(crate) async fn replace(
     ports.log.change(SessionCommand::Replace { name: by, id, expected, uid, properties: Box::new(new) }).await?;
     if uid != old.uid {
         let copy = place.folder.copy(old.uid);
-        tracing::warn!(namespace = ?place.namespace.name, session = %place.name.id, %copy, "the archived copy of a session differs from it, and stays as `replaced`: `kvkeepctl archive restore ID --as NEW_ID` restores it");
+        tracing::warn!(namespace = ?place.namespace.name, session = %place.name.id, %copy, "the archived copy of a session differs from it, and stays as `replaced`: `kvkeep archive restore ID --as NEW_ID` restores it");
     }
     Ok(())
 }

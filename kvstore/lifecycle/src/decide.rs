@@ -107,7 +107,7 @@ pub(crate) fn standing(session: &Session, folder: &SessionFolder, may_be_continu
         // An object that is only refused is not lost.
         objects.check_accessible(folder.scope(), None, 0)?;
         let message = "the session may be older than its archived copy, whose newest state is damaged or missing: put its objects back, \
-                       or continue without them with `kvkeepctl archive accept-loss`";
+                       or continue without them with `kvkeep archive accept-loss`";
         return Err(Error::new(ErrorKind::Corrupt, message).with("folder", folder.scope()));
     }
     // A backup that is younger than the last heartbeat looks like a restart, so an unread upload after this state counts in any case.

@@ -52,8 +52,8 @@ impl Deletions {
         else {
             return Ok(());
         };
-        let message = "the archive has a better copy of the session, which this would delete: `kvkeepctl archive restore ID` brings it back. \
-                       To delete both, run `kvkeepctl archive prune ID` first";
+        let message = "the archive has a better copy of the session, which this would delete: `kvkeep archive restore ID` brings it back. \
+                       To delete both, run `kvkeep archive prune ID` first";
         Err(Error::new(ErrorKind::Conflict, message)
             .with("session", &place.name.id)
             .with("archived_blocks", copy.blocks()))

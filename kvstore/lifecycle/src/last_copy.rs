@@ -44,7 +44,7 @@ impl LastCopy<'_> {
             found = self.whole_copy().await?;
         }
         let Some((folder, copy)) = found else {
-            let message = "the archive does not have an idle session whole, so it stays: see `kvkeepctl archive fsck`";
+            let message = "the archive does not have an idle session whole, so it stays: see `kvkeep archive fsck`";
             return if is_unchanged() { Err(Error::new(ErrorKind::Conflict, message)) } else { Ok(None) };
         };
         let parent = branches::session_of(&place.name, session).filter(|_| !only_blocks).map(|parent| parent.id);
@@ -111,7 +111,7 @@ impl LastCopy<'_> {
         {
             return Ok(());
         }
-        let message = "a branch stays, because the archived copy of its session does not name it: `kvkeepctl session show` of that session mends this";
+        let message = "a branch stays, because the archived copy of its session does not name it: `kvkeep session show` of that session mends this";
         Err(Error::new(ErrorKind::Conflict, message).with("parent", parent))
     }
 

@@ -134,7 +134,7 @@ impl Lifecycle {
         if unreadable > 0 {
             let first = self.ports.archive.inventory().within(None).find_map(|(_, head)| head.as_ref().err().cloned());
             let example = first.map(|error| format!(", for example {error}")).unwrap_or_default();
-            problems.push(format!("{unreadable} objects cannot be read: `kvkeepctl archive fsck` shows why{example}"));
+            problems.push(format!("{unreadable} objects cannot be read: `kvkeep archive fsck` shows why{example}"));
         }
         problems.extend(self.survey.problem());
         problems
@@ -147,12 +147,12 @@ impl Lifecycle {
             (
                 self.census.lost(),
                 "sessions have lost their newest state in the archive, or have diverged from it",
-                "`kvkeepctl archive fsck` names them. Put their objects back, or continue without them with `kvkeepctl archive accept-loss`",
+                "`kvkeep archive fsck` names them. Put their objects back, or continue without them with `kvkeep archive accept-loss`",
             ),
             (
                 counts.behind * u64::from(self.ownership.alone_since_ms().is_some()),
                 "sessions are behind their archived copy",
-                "`kvkeepctl archive restore --all` gives them their newer state, or names those that have diverged from it",
+                "`kvkeep archive restore --all` gives them their newer state, or names those that have diverged from it",
             ),
             (
                 damaged as u64,
@@ -161,14 +161,14 @@ impl Lifecycle {
                 } else {
                     "or more sessions have lost data, and have a copy in the archive"
                 },
-                "`kvkeepctl archive restore --all` repairs them, and names those whose end was lost before it was archived. For a \
-                 fork or a branch that `archive list` lacks, run `kvkeepctl archive accept-loss ID`",
+                "`kvkeep archive restore --all` repairs them, and names those whose end was lost before it was archived. For a \
+                 fork or a branch that `archive list` lacks, run `kvkeep archive accept-loss ID`",
             ),
             (
                 counts.diverged,
                 "archived copies are newer than their session, and have diverged from it",
-                "`kvkeepctl archive list` shows them as `replaced`. Keep one with `kvkeepctl archive restore ID --as NEW_ID` if \
-                 you need it, then delete it with `kvkeepctl archive prune ID`",
+                "`kvkeep archive list` shows them as `replaced`. Keep one with `kvkeep archive restore ID --as NEW_ID` if \
+                 you need it, then delete it with `kvkeep archive prune ID`",
             ),
         ];
         all.into_iter()

@@ -165,7 +165,7 @@ pub fn keeps_moving(name: &SessionName) -> Error {
 
 pub(crate) fn unreadable() -> Error {
     let message =
-        "the archive, which may have the newest state of the session, cannot be read: see `kvkeepctl archive status`";
+        "the archive, which may have the newest state of the session, cannot be read: see `kvkeep archive status`";
     Error::new(ErrorKind::Unavailable, message)
 }
 

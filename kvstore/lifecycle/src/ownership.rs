@@ -496,7 +496,7 @@ impl Ownership {
     pub(crate) fn problems(&self) -> Vec<String> {
         let (is_reader, skew_ms) = (self.role() == Some(ArchiveRole::Reader), self.watch.lock().skew_ms);
         let reader = "another cluster owns the archive, so nothing is uploaded, and archived sessions cannot be changed: give this \
-                      cluster a path of its own, or run `kvkeepctl archive take-over`";
+                      cluster a path of its own, or run `kvkeep archive take-over`";
         let unconditional = "the storage has no conditional writes, so two clusters that start at the same moment can both write for a \
                              few seconds: make sure that only one uses this path";
         let clock = || {
@@ -517,7 +517,7 @@ impl Ownership {
 
 pub(crate) fn not_owner() -> Error {
     let message =
-        "another cluster owns the archive, so this one cannot change what is in it: see `kvkeepctl archive status`";
+        "another cluster owns the archive, so this one cannot change what is in it: see `kvkeep archive status`";
     Error::new(ErrorKind::Unavailable, message)
 }
 

@@ -186,7 +186,7 @@ impl Repair<'_> {
                 // With a clock that was behind, the longer state can have the earlier time.
                 let has_more = is_later || copy.session.appends > session.appends;
                 if !(has_more && found.is_beginning_of_copy) {
-                    let message = "the session and its archived copy have diverged: `kvkeepctl archive accept-loss` continues with the \
+                    let message = "the session and its archived copy have diverged: `kvkeep archive accept-loss` continues with the \
                                    later one, and keeps the other";
                     match goal {
                         Goal::Accepted if is_later => self.keep_as_branch().await?,
@@ -348,7 +348,7 @@ impl Repair<'_> {
         };
         let copy = copy.as_ref();
         if copy.is_none() && self.goal < Goal::Accepted {
-            let message = "the archive has nothing of a damaged session: import it again, delete it, or run `kvkeepctl archive accept-loss ID`";
+            let message = "the archive has nothing of a damaged session: import it again, delete it, or run `kvkeep archive accept-loss ID`";
             return Err(Error::new(ErrorKind::Corrupt, message));
         }
         let found = &self.compare(copy, is_own).await?;
@@ -396,7 +396,7 @@ impl Repair<'_> {
         {
             return Ok(LostEnd { blocks, tokens, later_state: false });
         }
-        let message = "the end of a damaged session was lost before it was archived: `kvkeepctl archive accept-loss ID` continues without it";
+        let message = "the end of a damaged session was lost before it was archived: `kvkeep archive accept-loss ID` continues without it";
         Err(Error::new(ErrorKind::Corrupt, message).with("lost_blocks", blocks).with("lost_tokens", tokens))
     }
 

@@ -187,7 +187,7 @@ impl Uploads {
         let mut upload = writer.begin(&digests[..archived as usize], previous).await?;
         let end = writer.add_blocks(&mut upload, wanted, archived as usize, is_durable).await?;
         if end < wanted.len() && is_durable {
-            let message = "a block of a durable session cannot be read: see `kvkeepctl session explain`";
+            let message = "a block of a durable session cannot be read: see `kvkeep session explain`";
             return Err(Error::new(ErrorKind::Unavailable, message).with("block", end));
         }
         while span.end < session.tokens {

@@ -64,7 +64,7 @@ pub struct DramSection {
     /// Folder on tmpfs or hugetlbfs for the memory of the DRAM tier. Blocks in it survive a restart of the server, but not
     /// of the machine.
     pub dir: PathBuf,
-    /// Use huge pages as far as the kernel has any, which needs Linux 6.1 or huge pages on the tmpfs. `kvkeepctl status` shows the page size that is in use.
+    /// Use huge pages as far as the kernel has any, which needs Linux 6.1 or huge pages on the tmpfs. `kvkeep status` shows the page size that is in use.
     pub huge_pages: bool,
     /// Free memory that is prepared in advance, so that puts do not wait for the kernel to clear pages. At least two arena
     /// files are always prepared (0: only these), and the rest is replaced once no put has needed a new file for a second. With the value of

@@ -393,7 +393,7 @@ impl DramEvictor {
                     fits(len, quota)?;
                     if now >= deadline {
                         let message = "the tenant has used its quota in DRAM, and its blocks there are leased, pinned, or not on \
-                                       NVMe yet: retry, or raise the quota (kvkeepctl tenant set-quota)";
+                                       NVMe yet: retry, or raise the quota (kvkeep tenant set-quota)";
                         return Err(quota_error(ErrorKind::Throttled, message, used, quota));
                     }
                     let _ = tokio::time::timeout_at(deadline.min(now + ROOM_POLL), freed.as_mut()).await;

@@ -86,10 +86,10 @@ impl DurableSpace {
         let message = if has_quota {
             fits(len, share)?;
             "durable blocks fill the tenant's quota on NVMe, of which 5 % are only for token ids: remove some, use persistent \
-             sessions, or raise the quota (kvkeepctl tenant set-quota)"
+             sessions, or raise the quota (kvkeep tenant set-quota)"
         } else {
             "durable blocks of the tenants without a quota fill the part of NVMe that the quotas of others leave: remove some, use \
-             persistent sessions, or change the quotas (kvkeepctl tenant set-quota)"
+             persistent sessions, or change the quotas (kvkeep tenant set-quota)"
         };
         self.quotas.note_refused(tenant);
         Err(quota_error(ErrorKind::Full, message, used, share))
@@ -124,7 +124,7 @@ impl DurableSpace {
         let left = self.room_in_tier().checked_sub(bytes);
         self.refused.set(if left.is_some() { 0 } else { bytes });
         let message = "no room on NVMe: durable blocks may fill 95 % of nvme.bytes, or of what the file system has beyond \
-                       nvme.keep_free_bytes, and the rest is for token ids. Use persistent sessions, or see `kvkeepctl status`";
+                       nvme.keep_free_bytes, and the rest is for token ids. Use persistent sessions, or see `kvkeep status`";
         left.ok_or_else(|| Error::new(ErrorKind::Full, message).with("bytes", bytes).retry_after(NO_ROOM_RETRY))
     }
 }

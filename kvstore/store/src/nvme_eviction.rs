@@ -151,7 +151,7 @@ impl NvmeEvictor {
             if freed == 0 {
                 self.quotas.note_refused(tenant);
                 let message = "the tenant has used its quota on NVMe, and its blocks there are durable, pinned or leased: remove \
-                               some, or raise the quota (kvkeepctl tenant set-quota)";
+                               some, or raise the quota (kvkeep tenant set-quota)";
                 return Err(quota_error(ErrorKind::Full, message, used, quota));
             }
         }

@@ -156,7 +156,7 @@ pub(super) fn fits(len: u32, quota: u64) -> Result<()> {
     if u64::from(len) <= quota {
         return Ok(());
     }
-    let message = "the part is larger than the quota of its tenant: raise the quota (kvkeepctl tenant set-quota)";
+    let message = "the part is larger than the quota of its tenant: raise the quota (kvkeep tenant set-quota)";
     Err(Error::new(ErrorKind::TooLarge, message).with("bytes", len).with("quota_bytes", quota))
 }
 

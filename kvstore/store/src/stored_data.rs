@@ -53,7 +53,7 @@ impl DurableParts {
         let needed = self.needed_part_bytes();
         let message = "stored durable blocks could not be read, because their parts are larger than limits.max_part_bytes, which is \
                        at most 1/8 of dram.bytes: raise both settings to the needed values. To go lower, delete these blocks \
-                       or their sessions first, and run `kvkeepctl fsck --collect-garbage`";
+                       or their sessions first, and run `kvkeep fsck --collect-garbage`";
         Err(Error::new(ErrorKind::Config, message)
             .with("limits.max_part_bytes", config.limits.max_part_bytes)
             .with("needed_max_part_bytes", ByteSize(needed))
@@ -78,7 +78,7 @@ pub(super) fn refuse_unused_device(folder: &Path, is_outdated: impl Fn(Handle) -
     }
     let message = "the data folder has durable blocks or token ids on NVMe, which nvme.off (--no-nvme) would hide: start without \
                    it. To do without NVMe, use another --data-dir, or start once more with NVMe, delete these blocks and all sessions \
-                   with token ids, and run `kvkeepctl fsck --collect-garbage`, which also frees those of sessions that are deleted already";
+                   with token ids, and run `kvkeep fsck --collect-garbage`, which also frees those of sessions that are deleted already";
     Err(Error::new(ErrorKind::Config, message)
         .with("path", folder.display())
         .with("durable_parts", durable.count)

@@ -190,7 +190,7 @@ async fn check_readable(server: &Server) -> Outcome {
             counted(objects, "object is", "objects are")
         ))
         .advise(
-            "`kvkeepctl archive fsck` shows why. They may be lost, the server may lack the master key, or the storage may refuse them",
+            "`kvkeep archive fsck` shows why. They may be lost, the server may lack the master key, or the storage may refuse them",
         )),
     }
 }
@@ -219,7 +219,7 @@ fn session_fields(s: &ArchivedSessionInfo) -> Value {
 }
 
 fn no_session(id: &str) -> Failure {
-    Failure::failed(format!("the archive has no session {id}")).advise("`kvkeepctl archive list` shows all")
+    Failure::failed(format!("the archive has no session {id}")).advise("`kvkeep archive list` shows all")
 }
 
 fn progress(server: &Server, total: u64, template: &str) -> ProgressBar {
@@ -387,7 +387,7 @@ async fn prune(
         if let Some(id) = id.filter(|_| found.iter().all(is_in_cluster)) {
             let exists = || {
                 Failure::failed(format!("the cluster has the session {id}"))
-                    .advise("`kvkeepctl session delete` deletes it there and in the archive")
+                    .advise("`kvkeep session delete` deletes it there and in the archive")
             };
             return Err(if found.is_empty() { no_session(id) } else { exists() });
         }
@@ -476,6 +476,6 @@ async fn fsck(server: &Server, mut pass: ArchivePass<'_>, verify: bool) -> Outco
             counted(orphaned, "orphaned object", "orphaned objects")
         ))),
         _ => Err(Failure::damaged("the archive is damaged, or a key is missing")
-            .advise("sessions that the cluster has are archived again by themselves. For others, put the objects back, or run `kvkeepctl archive accept-loss`")),
+            .advise("sessions that the cluster has are archived again by themselves. For others, put the objects back, or run `kvkeep archive accept-loss`")),
     }
 }

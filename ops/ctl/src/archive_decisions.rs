@@ -14,7 +14,7 @@ pub async fn accept_loss(server: &Server, id: Option<&str>, yes: bool) -> Outcom
     }
     if !yes {
         let lost = counted(admin.archive(&server.call).await?.lost_sessions, "archived session", "archived sessions");
-        let all = format!("{lost}, and of the damaged ones that `kvkeepctl fsck` lists");
+        let all = format!("{lost}, and of the damaged ones that `kvkeep fsck` lists");
         confirm(&format!("give up the lost data of {}?", id.map_or(all, |id| format!("the session {id:?}"))))?;
     }
     loop {
@@ -22,7 +22,7 @@ pub async fn accept_loss(server: &Server, id: Option<&str>, yes: bool) -> Outcom
         (continued, deleted) = (continued + reply.continued_sessions, deleted + reply.deleted_sessions);
         if !reply.more {
             if continued + deleted == 0 && !server.out.json {
-                eprintln!("nothing was given up: `kvkeepctl archive fsck` shows the ids or folders of lost sessions");
+                eprintln!("nothing was given up: `kvkeep archive fsck` shows the ids or folders of lost sessions");
             }
             return server
                 .out
@@ -49,6 +49,6 @@ pub async fn check_nothing_lost(server: &Server) -> Outcome {
     match server.client.admin().archive(&server.call).await?.lost_sessions {
         0 => Ok(()),
         lost => Err(Failure::damaged(format!("{} lost or diverged", counted(lost, "session is", "sessions are")))
-            .advise("`kvkeepctl archive fsck` shows more")),
+            .advise("`kvkeep archive fsck` shows more")),
     }
 }

@@ -41,7 +41,7 @@ pub async fn show(server: &Server, namespace: Option<&str>, key: &KeyArg) -> Out
     match &reply.block {
         Some(block) => server.out.print("block", show::block(block)),
         None => Err(Failure::failed(format!("the block is not cached: {}", reply.summary))
-            .advise("`kvkeepctl explain` shows its history")),
+            .advise("`kvkeep explain` shows its history")),
     }
 }
 

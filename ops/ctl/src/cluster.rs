@@ -183,7 +183,7 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
         if let Some(other) = members.iter().find(replaced).filter(|_| s.has_majority) {
             let problem =
                 format!("node {} ({}) was replaced by node {}, at the same address", node.node, node.name, other.node);
-            problems.push((problem, format!("remove it: `kvkeepctl node remove {}`", node.node)));
+            problems.push((problem, format!("remove it: `kvkeep node remove {}`", node.node)));
             continue;
         }
         if let Some(refusal) = refusal(node) {
@@ -196,7 +196,7 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
             seconds => format!(" for {}", millis(seconds * 1000)),
         };
         let next_step = match s.has_majority {
-            true => format!("start it again. If it is lost for good: `kvkeepctl node remove {}`", node.node),
+            true => format!("start it again. If it is lost for good: `kvkeep node remove {}`", node.node),
             false => "start it again".to_owned(),
         };
         problems.push((format!("node {} ({}) has not answered{silent}", node.node, node.name), next_step));
@@ -230,9 +230,9 @@ fn after_refusal(reason: &str) -> &'static str {
         "open this port in the firewall, or correct cluster.address on that node. If it has never been ready, also empty its data \
          folder, so that it joins again"
     } else if reason.contains("does not connect to this node") {
-        "run `kvkeepctl cluster status` on that node: it may not accept the certificate of this one, or not reach its address"
+        "run `kvkeep cluster status` on that node: it may not accept the certificate of this one, or not reach its address"
     } else if reason.contains("different clusters") {
-        "run `kvkeepctl status` on that node. If it has lost its data folder, start it with an empty one and with --join"
+        "run `kvkeep status` on that node. If it has lost its data folder, start it with an empty one and with --join"
     } else {
         "compare the versions and the configuration of both nodes, and see their logs"
     }
@@ -259,16 +259,14 @@ pub async fn drain(server: &Server, node: u64, cancel: bool) -> Outcome {
 pub async fn remove(server: &Server, node: u64, yes: bool, force: bool) -> Outcome {
     let nodes = server.client.admin().nodes(&server.call).await?;
     let Some(known) = nodes.iter().find(|n| n.node == node) else {
-        return Err(Failure::failed(format!(
-            "the cluster has no node {node}: `kvkeepctl node list` shows all of them"
-        )));
+        return Err(Failure::failed(format!("the cluster has no node {node}: `kvkeep node list` shows all of them")));
     };
     let only_copies = if force { 0 } else { server.client.admin().node(node, &server.call).await?.only_copies };
     if only_copies > 0 {
         let sessions = counted(only_copies, "session", "sessions");
         let problem = format!("node {node} has the only complete copy of {sessions}, so it was not removed");
         return Err(Failure::failed(problem).advise(format!(
-            "start it if it is away, and run `kvkeepctl node drain {node}` first. If its disk is lost for good, add --force: this \
+            "start it if it is away, and run `kvkeep node drain {node}` first. If its disk is lost for good, add --force: this \
              gives these sessions up, unless the archive has them"
         )));
     }

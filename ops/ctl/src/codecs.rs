@@ -30,7 +30,7 @@ fn ratio(before: u64, after: u64) -> Option<f64> {
 pub async fn stats(server: &Server) -> Outcome {
     let Some(mut status) = server.client.admin().status(&server.call).await?.compression else {
         return Err(Failure::failed("the server compresses nothing: it has no NVMe tier, or it is too old")
-            .advise("`kvkeepctl codec probe KEY` shows what its blocks would gain"));
+            .advise("`kvkeep codec probe KEY` shows what its blocks would gain"));
     };
     status.codecs.retain(|codec| codec.parts > 0);
     let sum = |of: fn(&proto::CodecParts) -> u64| status.codecs.iter().map(of).sum::<u64>();
@@ -84,7 +84,7 @@ pub async fn probe_block(server: &Server, namespace: Option<&str>, key: &str, ne
     }
     if parts.is_empty() {
         return Err(Failure::failed("there is no such file, and no block with this key is cached")
-            .advise("`kvkeepctl block list` shows keys"));
+            .advise("`kvkeep block list` shows keys"));
     }
     probe(&parts, near_row_values.unwrap_or(layout.near_row_values), server.out)
 }

@@ -30,7 +30,7 @@ pub async fn private_server(local: &LocalEndpoint) -> Outcome<String> {
     match UnixStream::connect(&socket).await {
         Err(e) if [io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused].contains(&e.kind()) => {
             let next_step = format!(
-                "check the path. An engine with this endpoint starts the server. Without an engine: kvkeepd --data-dir {folder}"
+                "check the path. An engine with this endpoint starts the server. Without an engine: kvkeep server --data-dir {folder}"
             );
             Err(Failure::unreachable(format!("no server runs in {folder}")).advise(next_step))
         }
@@ -125,7 +125,7 @@ fn choose(sockets: &[PathBuf], default: &str, arguments: impl Iterator<Item = St
             "no KVKeep server runs on this host: nothing answers at {default}, and no engine has started a private server"
         ))
         .advise(
-            "start a server (`kvkeepd --data-dir DIR`), or an engine (`kvkeep serve MODEL`), whose server ends with it\n\
+            "start a server (`kvkeep server --data-dir DIR`), or an engine (`kvkeep serve MODEL`), whose server ends with it\n\
              name a server on another host or in a container with --endpoint (KVKEEP_ENDPOINT)",
         )),
         [only] => Ok(endpoint(only)),
@@ -181,6 +181,6 @@ Num       RefCount Protocol Flags    Type St Inode Path
     fn without_a_server_the_failure_says_how_to_start_one() {
         let none = chosen(&[]).unwrap_err();
         assert_eq!((none.code, none.kind), (3, "unreachable"));
-        assert!(none.advice.is_some_and(|advice| advice.contains("kvkeepd --data-dir")));
+        assert!(none.advice.is_some_and(|advice| advice.contains("kvkeep server --data-dir")));
     }
 }

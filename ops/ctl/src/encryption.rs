@@ -73,8 +73,7 @@ pub async fn run(server: &Server, command: &EncryptionCommand) -> Outcome {
         }
         let namespaces = server.client.admin().delete_keys(name, &server.long_call()).await?;
         server.out.print("encryption_delete_keys", json!({ "tenant": name, "namespaces": namespaces }))?;
-        let pending =
-            if server.has("archive") { ". `kvkeepctl archive status` shows the pending deletions" } else { "" };
+        let pending = if server.has("archive") { ". `kvkeep archive status` shows the pending deletions" } else { "" };
         return server.out.line(&format!("other nodes and the archive delete their keys in the background{pending}"));
     }
     let rotate = matches!(command, EncryptionCommand::Rotate);
@@ -93,7 +92,7 @@ pub async fn run(server: &Server, command: &EncryptionCommand) -> Outcome {
     server.out.print("encryption_status", json!({ "master_keys": list }))?;
     if keys.iter().any(|key| key.state == "missing") {
         return Err(Failure::failed("data keys need a master key that this node does not have")
-            .advise("add it as a further line to the master keys, and run `kvkeepctl encryption rotate`"));
+            .advise("add it as a further line to the master keys, and run `kvkeep encryption rotate`"));
     }
     if rotate || keys.iter().any(|key| key.state == "old") {
         server.out.line(

@@ -114,17 +114,17 @@ impl From<kvkeep_client::Error> for Failure {
             ),
             ErrorKind::Late => (
                 UNREACHABLE,
-                "the server is overloaded, or most nodes of its cluster do not answer: see `kvkeepctl cluster status`, and the log of the \
+                "the server is overloaded, or most nodes of its cluster do not answer: see `kvkeep cluster status`, and the log of the \
                  server. --timeout-ms waits longer",
             ),
             ErrorKind::Unreachable => (
                 UNREACHABLE,
-                "start a server (`kvkeepd --data-dir DIR`), or name another one with --endpoint (KVKEEP_ENDPOINT)",
+                "start a server (`kvkeep server --data-dir DIR`), or name another one with --endpoint (KVKEEP_ENDPOINT)",
             ),
             ErrorKind::Refused(CoreKind::Denied) => {
                 let role = e.context().find(|(name, _)| *name == "needed").map_or("write", |(_, role)| role);
                 let advice = format!(
-                    "set KVKEEP_TOKEN to a token with the role {role}. On the host of the server, this creates one: kvkeepctl token \
+                    "set KVKEEP_TOKEN to a token with the role {role}. On the host of the server, this creates one: kvkeep token \
                      create TENANT --role {role} --file TOKENS_FILE"
                 );
                 return Self { kind: e.kind().word(), ..Self::failed(e.to_string()) }.advise(advice);

@@ -74,7 +74,7 @@ pub async fn scrub(server: &Server, only: Option<Tier>, wait: Duration) -> Outco
         let message =
             format!("DAMAGED: {bad} of {checked} copies of parts are corrupt. They were removed from the cache");
         return Err(Failure::damaged(message).advise(
-            "check memory and disk (kernel log, SMART), and run `kvkeepctl fsck`: durable sessions may lack blocks now",
+            "check memory and disk (kernel log, SMART), and run `kvkeep fsck`: durable sessions may lack blocks now",
         ));
     }
     if !done {
@@ -128,12 +128,12 @@ fn verdict(reply: &proto::FsckReply) -> Option<(String, &'static str)> {
         bad.push(format!("the NVMe index lacks {parts}, which a restart would lose"));
     }
     let advice = match unindexed {
-        0 if reply.lost_archived_sessions != 0 => "`kvkeepctl archive fsck` shows more",
+        0 if reply.lost_archived_sessions != 0 => "`kvkeep archive fsck` shows more",
         0 => {
-            "`kvkeepctl archive restore --all` repairs sessions from the archive if the server has one, and `kvkeepctl session \
+            "`kvkeep archive restore --all` repairs sessions from the archive if the server has one, and `kvkeep session \
              import FILE` from a backup. Without a copy, delete the session, or let the engine compute its blocks again"
         }
-        _ => "write the durable sessions to files before the next restart (`kvkeepctl session export ID FILE`)",
+        _ => "write the durable sessions to files before the next restart (`kvkeep session export ID FILE`)",
     };
     (!bad.is_empty()).then(|| (bad.join("; "), advice))
 }

@@ -92,7 +92,8 @@ async fn explain_socket(path: &str) -> Option<(String, String)> {
 }
 
 fn unreachable(host: &str, error: &io::Error) -> (String, String) {
-    let start = "start a server (`kvkeepd --data-dir DIR`), or name another one with --endpoint (KVKEEP_ENDPOINT)";
+    let start =
+        "start a server (`kvkeep server --data-dir DIR`), or name another one with --endpoint (KVKEEP_ENDPOINT)";
     match error.kind() {
         ErrorKind::ConnectionRefused => (format!("no server listens on {host}"), start.to_owned()),
         ErrorKind::TimedOut => (

@@ -29,7 +29,7 @@ pub async fn list(server: &Server) -> Outcome {
 pub async fn show(server: &Server, name: &str) -> Outcome {
     let all = server.client.admin().tenants(&server.call).await?;
     let Some(one) = all.iter().find(|tenant| tenant.name == name) else {
-        return Err(Failure::failed(format!("there is no tenant {name}")).advise("`kvkeepctl tenant list` shows all"));
+        return Err(Failure::failed(format!("there is no tenant {name}")).advise("`kvkeep tenant list` shows all"));
     };
     server.out.print("tenant", tenant(one))
 }

@@ -90,7 +90,7 @@ fn remove(id: &str, path: &Path, out: Output) -> Outcome {
             return Err(Failure::failed(
                 "the file has no token with this id, which has 8 digits and is not the token itself",
             )
-            .advise(format!("list all: kvkeepctl token list --file {}", path.display())));
+            .advise(format!("list all: kvkeep token list --file {}", path.display())));
         };
         if found.iter().any(|(_, other)| other.hash != token.hash) {
             return Err(Failure::failed("several tokens have this id: remove the line of one of them with an editor"));

@@ -50,7 +50,7 @@ fn nobody_there_exits_with_3_and_says_what_to_do() {
         let output = ctl(&[&["--endpoint", &endpoint], args].concat());
         assert_eq!(output.status.code(), Some(3), "{args:?}");
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(text.contains("kvkeepd"), "{text}");
+        assert!(text.contains("kvkeep server"), "{text}");
         assert!(output.stdout.is_empty());
     }
 }
@@ -76,7 +76,7 @@ fn a_refused_certificate_or_token_is_named_with_the_next_step() {
     for (host, ca, token, reason, next_step) in [
         ("127.0.0.1", &other, TOKEN, "the authority in --ca has not signed", "KVKEEP_CA"),
         ("127.0.0.2", &cert, TOKEN, "has other host names than the endpoint", "docs/security.md#certificates"),
-        ("127.0.0.1", &cert, "wrong-0123456789abcdef", "no valid token", "kvkeepctl token create"),
+        ("127.0.0.1", &cert, "wrong-0123456789abcdef", "no valid token", "kvkeep token create"),
     ] {
         let output = ctl(&["--endpoint", &format!("https://{host}:{port}"), "--ca", ca, "--token", token, "status"]);
         let text = String::from_utf8_lossy(&output.stderr).into_owned();

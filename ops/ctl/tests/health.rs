@@ -89,7 +89,7 @@ async fn a_server_that_is_full_of_sessions_says_so_until_its_advice_is_followed(
         }
     }
     assert_says(&node, "status", 0, "durable sessions cannot be appended to");
-    assert_says(&node, "fsck", 1, "delete sessions and run `kvkeepctl fsck --collect-garbage`");
+    assert_says(&node, "fsck", 1, "delete sessions and run `kvkeep fsck --collect-garbage`");
     ns.sessions().open("next", &open, &call).await.unwrap();
     assert_says(&node, "session delete --yes chat", 0, "");
     assert_says(&node, "fsck --collect-garbage", 0, "OK");
@@ -163,7 +163,7 @@ async fn a_first_node_that_has_lost_its_data_folder_does_not_call_its_new_cluste
     std::fs::remove_dir_all(first.data_dir()).unwrap();
     first.options_mut().arguments.extend(join);
     first.restart();
-    wait_for(first, "cluster status", "remove it: `kvkeepctl node remove 1`");
+    wait_for(first, "cluster status", "remove it: `kvkeep node remove 1`");
     assert_says(first, "node remove 1 --yes", 0, "");
     assert_eq!(wait_for(first, "cluster status", "OK: "), 0);
 }

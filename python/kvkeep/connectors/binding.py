@@ -249,7 +249,7 @@ class Binding:
         self._say(
             logging.INFO,
             f"kvkeep: connected to the KVKeep server, namespace {namespace.name}. To see how much it helps: "
-            f"kvkeepctl --endpoint {shlex.quote(endpoint_of(namespace))} status",
+            f"kvkeep --endpoint {shlex.quote(endpoint_of(namespace))} status",
         )
 
     def _say(self, level: int, message: str) -> None:

@@ -107,7 +107,7 @@ class Comparison:
             "kvkeep: this engine computes another KV cache than namespace %s contains, although its settings and "
             "weights seem to be the same: %s differs by %.3g, and the tolerance is %.3g. The engine neither loads nor "
             'saves. If the difference is intended, give it another "namespace". If it is only rounding, raise the '
-            'option "tolerance". If the stored blocks are the wrong ones, run `kvkeepctl --endpoint %s namespace '
+            'option "tolerance". If the stored blocks are the wrong ones, run `kvkeep --endpoint %s namespace '
             "drop-blocks %s` and restart the engine",
             namespace.name,
             what,

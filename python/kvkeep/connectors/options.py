@@ -36,7 +36,7 @@ class ConnectorOptions:
     share_memory: bool = True
     """The server reads and writes the engine's memory itself, if possible. False: bytes go through the socket."""
     prefill_us_per_token: int = 0
-    """Microseconds that the engine needs to compute a token of a prompt; 0: unknown. `kvkeepctl status` estimates with it how much time the
+    """Microseconds that the engine needs to compute a token of a prompt; 0: unknown. `kvkeep status` estimates with it how much time the
     cache saves, until the connector has measured it. vLLM's connector also decides with it whether to load or to compute."""
     any_version: bool = False
     """Accept releases of the engine with other interfaces than those that the connector uses."""

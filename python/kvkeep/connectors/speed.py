@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 _MIN_TOKENS = 256
-"""Smaller steps are not timed: most of their time does not depend on their tokens. `kvkeepctl status` quotes this."""
+"""Smaller steps are not timed: most of their time does not depend on their tokens. `kvkeep status` quotes this."""
 _KEPT = 0.7
 """The weight of the former steps in the estimate."""
 _MAX_RUNNING = 64

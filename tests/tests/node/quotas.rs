@@ -135,7 +135,7 @@ async fn durable_blocks_beyond_a_quota_are_refused_with_its_name() {
     }
     assert_eq!(kept.len(), 7, "the eighth block would take the space for token ids");
     let refusal = refusal.expect("12 MiB do not fit into 8 MiB");
-    assert!(refusal.contains("quota on NVMe") && refusal.contains("kvkeepctl tenant set-quota"), "{refusal}");
+    assert!(refusal.contains("quota on NVMe") && refusal.contains("kvkeep tenant set-quota"), "{refusal}");
     assert_eq!(super::found(&zeno, &kept, MIB as usize).await, 7);
     zeno.sessions().open("chat", &OpenSession::default(), &call).await.unwrap();
     let tokens = Append { token_ids: (0..10_000).collect(), ..Append::default() };

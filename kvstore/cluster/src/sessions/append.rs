@@ -149,7 +149,7 @@ async fn store<N: SessionNode, F: Future<Output = Result<Option<PartList>>>>(
         acks.extend(ack(&mut copies, other, answer));
     }
     copies.check(
-        "too few nodes have stored a copy, so nothing was appended; try again, or see `kvkeepctl cluster status`",
+        "too few nodes have stored a copy, so nothing was appended; try again, or see `kvkeep cluster status`",
     )?;
     Ok(acks)
 }
@@ -211,7 +211,7 @@ async fn keep_one_whole<N: SessionNode>(
         }
     }
     Err(copies.error(
-        "no node can read all earlier blocks of the session, so nothing was appended; see `kvkeepctl cluster status`",
+        "no node can read all earlier blocks of the session, so nothing was appended; see `kvkeep cluster status`",
     ))
 }
 
@@ -246,7 +246,7 @@ async fn confirm<N: SessionNode>(node: &Arc<N>, name: &SessionName, uid: u64) ->
     let count = copies.count() as u8; // at most `cluster.copies`
     copies.check(
         "the session has the append, but too few nodes have the whole session; send the append again without changes, or see \
-         `kvkeepctl cluster status`",
+         `kvkeep cluster status`",
     )?;
     Ok(Some(count))
 }

@@ -66,7 +66,7 @@ async fn report_missing_once<N: SessionNode>(node: &Arc<N>) -> Result<bool> {
     };
     let missing = node.search(find).await;
     if !missing.is_empty() {
-        tracing::warn!(sessions = missing.len(), "this node has lost blocks of sessions: see `kvkeepctl status`");
+        tracing::warn!(sessions = missing.len(), "this node has lost blocks of sessions: see `kvkeep status`");
     }
     for missing in missing.chunks(MAX_REPORT) {
         let report = SessionCommand::Report { node: own, complete: Vec::new(), missing: missing.to_vec() };

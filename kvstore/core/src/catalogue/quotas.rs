@@ -30,7 +30,7 @@ impl Catalogue {
         let known = self.quotas.get(&quota.tenant);
         if known.is_none() && quota.is_set() && self.quotas.len() >= MAX_QUOTAS {
             let message =
-                "too many tenants have a quota: remove one (kvkeepctl tenant set-quota NAME --dram none --nvme none)";
+                "too many tenants have a quota: remove one (kvkeep tenant set-quota NAME --dram none --nvme none)";
             return Err(Error::new(ErrorKind::TooLarge, message).with("max_quotas", MAX_QUOTAS));
         }
         let is_same = known.map_or(!quota.is_set(), |known| known == quota);

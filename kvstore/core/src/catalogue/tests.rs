@@ -116,7 +116,7 @@ fn tenants_and_namespaces_are_bounded() {
     }
     let e = register(&mut c, 0, "one more", layout(), "w").unwrap_err();
     assert_eq!(e.kind(), ErrorKind::TooLarge);
-    assert!(e.to_string().contains("kvkeepctl namespace remove"), "the error names the next step: {e}");
+    assert!(e.to_string().contains("kvkeep namespace remove"), "the error names the next step: {e}");
     assert!(register(&mut c, 1, "n", layout(), "w").is_ok());
 }
 

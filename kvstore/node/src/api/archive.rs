@@ -225,7 +225,8 @@ async fn prune_copies(operator: &Operator, ids: &[CopyId], delete_idle: bool) ->
     let kept = pruned.iter().map(|(_, kept)| kept).sum();
     // A long run must not fail because a client has brought back one of its sessions.
     if let ([id], 1) = (ids, kept) {
-        let message = "the cluster has this session, or it is idle: `kvkeepctl session delete` deletes it there and in the archive";
+        let message =
+            "the cluster has this session, or it is idle: `kvkeep session delete` deletes it there and in the archive";
         return Err(Error::new(ErrorKind::Conflict, message).with("copy_id", id));
     }
     Ok((pruned.into_iter().flat_map(|(names, _)| names).collect(), kept))
@@ -280,6 +281,6 @@ fn copy_id(text: &str) -> Result<CopyId> {
 }
 
 fn unknown_copy(id: &str) -> Error {
-    Error::new(ErrorKind::UnknownSession, "the archive does not have this session: `kvkeepctl archive list` shows all")
+    Error::new(ErrorKind::UnknownSession, "the archive does not have this session: `kvkeep archive list` shows all")
         .with("copy_id", id.escape_default())
 }

@@ -135,7 +135,7 @@ fn check_page(tier: &ArchiveTier, page: &ArchivePage, will_verify: bool) -> v1::
     }
     orphans
         .iter()
-        .for_each(|name| add_problem(&mut reply, name, "no session needs it: `kvkeepctl archive prune` deletes it"));
+        .for_each(|name| add_problem(&mut reply, name, "no session needs it: `kvkeep archive prune` deletes it"));
     page.foreign
         .iter()
         .for_each(|path| add_problem(&mut reply, path, "no node has written this file, so none deletes it"));

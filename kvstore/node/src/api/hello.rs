@@ -46,8 +46,8 @@ impl Api {
                 (own_tenant, tenant)
             }
             None => {
-                let message = "there is no such tenant: `kvkeepctl tenant list` shows all of them. A tenant exists after the first \
-                               client with its token has connected, or after `kvkeepctl tenant set-quota`";
+                let message = "there is no such tenant: `kvkeep tenant list` shows all of them. A tenant exists after the first \
+                               client with its token has connected, or after `kvkeep tenant set-quota`";
                 return Err(Error::new(ErrorKind::InvalidArgument, message).with("tenant", request.tenant));
             }
         };

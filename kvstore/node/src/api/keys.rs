@@ -91,7 +91,7 @@ impl Api {
             tier.archive.check_unlocked(None)?;
         }
         if tenant.is_none() && namespaces == 0 {
-            let message = "neither the cluster nor the archive has this tenant: `kvkeepctl tenant list` shows all";
+            let message = "neither the cluster nor the archive has this tenant: `kvkeep tenant list` shows all";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("tenant", request.tenant.escape_default()));
         }
         Ok(v1::DeleteKeysReply { namespaces })

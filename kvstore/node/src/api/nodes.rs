@@ -53,7 +53,7 @@ impl Api {
         let mut nodes = self.list_nodes(call, v1::ListNodesRequest {}).await?.nodes;
         nodes.retain(|node| node.node == member.0);
         let (Some(info), Some(cluster)) = (nodes.pop(), &self.cluster) else {
-            let message = "the cluster has no node with this number: `kvkeepctl node list` shows all of them";
+            let message = "the cluster has no node with this number: `kvkeep node list` shows all of them";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("node", member));
         };
         let status = match info.is_this {

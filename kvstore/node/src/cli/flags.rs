@@ -94,7 +94,7 @@ pub(super) struct Flags {
     #[arg(long, env = "KVKEEP_EXIT_WHEN_IDLE_MS", global = true)]
     #[arg(value_name = "DURATION", value_parser = FlagValue(idle_time), help_heading = CLIENTS)]
     exit_when_idle_ms: Option<u32>,
-    /// File with access tokens, mode 0600. `kvkeepctl token create` adds one [default: none, clients on loopback need no token].
+    /// File with access tokens, mode 0600. `kvkeep token create` adds one [default: none, clients on loopback need no token].
     #[arg(long, env = "KVKEEP_TOKENS_FILE", global = true, value_name = "FILE", help_heading = SECURITY)]
     tokens_file: Option<PathBuf>,
     /// File with the TLS certificate chain (PEM) [default: none, no TLS].
@@ -154,7 +154,7 @@ pub(super) struct Flags {
     /// Record times, lengths and keyed hashes of all prompts in this folder, for `kvkeep-bench plan` [default: no recording].
     #[arg(long, env = "KVKEEP_RECORD_DIR", global = true, value_name = "DIR", help_heading = MONITORING)]
     record_dir: Option<PathBuf>,
-    /// Compare each day with this file of `kvkeep-bench plan --json` [default: no comparison].
+    /// Compare each day with this file of `kvkeep plan --json` [default: no comparison].
     #[arg(long, env = "KVKEEP_PLAN", global = true, value_name = "FILE", help_heading = MONITORING)]
     plan: Option<PathBuf>,
     /// Leave the session of the program that started this server, and close the files that were inherited from it.

@@ -138,7 +138,7 @@ fn warn_of_plain_tokens(path: &Path, lines: &[(usize, TokenLine)]) {
             lines = ?&plain[..plain.len().min(NAMED_LINES)],
             count = plain.len(),
             "lines of the tokens file have a token instead of its hash. If it is a hash, write sha256: before it. \
-             Otherwise replace them, and clients keep their tokens: kvkeepctl token hash --file {}",
+             Otherwise replace them, and clients keep their tokens: kvkeep token hash --file {}",
             path.display()
         );
     }

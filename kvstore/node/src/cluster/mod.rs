@@ -191,7 +191,7 @@ impl Cluster {
         let is_old = |node: &&Arc<RemoteNode>| node.catalogue_version.load(Ordering::Relaxed) < version;
         let Some(old) = self.nodes.read().values().find(is_old).map(|node| node.id) else { return Ok(()) };
         let message = "a node has an older version of kvkeepd that cannot apply this change, or it does not answer: upgrade or \
-                       start it, or remove a lost node with `kvkeepctl node remove`, then try again";
+                       start it, or remove a lost node with `kvkeep node remove`, then try again";
         Err(Error::new(ErrorKind::Unavailable, message).with("node", old))
     }
 

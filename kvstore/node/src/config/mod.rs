@@ -127,7 +127,7 @@ pub struct Listen {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AuthSection {
-    /// File with a line `tenant sha256:HEX [role]` for each token, mode 0600. `kvkeepctl token create` adds one. Not set: every
+    /// File with a line `tenant sha256:HEX [role]` for each token, mode 0600. `kvkeep token create` adds one. Not set: every
     /// client on loopback is an administrator of the tenant `default`.
     pub tokens_file: Option<PathBuf>,
     /// Ids of further users that can open the Unix socket, as the tenant `default`. The user of the server and root always

@@ -84,7 +84,7 @@ impl RecordSection {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PlanSection {
-    /// File that `kvkeep-bench plan --json` has written. `kvkeepctl status` shows its numbers beside the measured ones, and warns
+    /// File that `kvkeep plan --json` has written. `kvkeep status` shows its numbers beside the measured ones, and warns
     /// if they differ. Not set: no comparison.
     pub file: Option<PathBuf>,
 }

@@ -99,7 +99,7 @@ pub(crate) struct SessionHealth {
 impl SessionHealth {
     /// All problems, the worst first.
     pub(crate) fn problems(&self) -> Vec<v1::Problem> {
-        let more = "`kvkeepctl cluster status` shows the cause and the next step";
+        let more = "`kvkeep cluster status` shows the cause and the next step";
         let short = self.copies.short - self.copies.unreadable;
         let have = if short == 1 { "session has" } else { "sessions have" };
         let short = (short > 0)
@@ -252,14 +252,14 @@ impl SessionChecks {
         let (mut problems, members) = (Vec::new(), self.replicas.members());
         if copies.lost > 0 {
             let from_archive = match self.has_archive {
-                true => "`kvkeepctl archive restore --all` repairs them from the archive, and ",
+                true => "`kvkeep archive restore --all` repairs them from the archive, and ",
                 false => "",
             };
             let have = if copies.lost == 1 { "session has" } else { "sessions have" };
             problems.push(problem(
                 format!("{} {have} lost blocks or token ids", copies.lost),
                 format!(
-                    "`kvkeepctl fsck` lists them. {from_archive}`kvkeepctl session import FILE` repairs one from its backup. If there \
+                    "`kvkeep fsck` lists them. {from_archive}`kvkeep session import FILE` repairs one from its backup. If there \
                      is no copy, delete them"
                 ),
             ));
@@ -285,8 +285,8 @@ impl SessionChecks {
             let next_step = match answering().count() < required {
                 true => "start the nodes that are away, or remove those that are lost for good",
                 false => {
-                    "run engines with --persistent instead of --durable, so that old KV cache gives way. `kvkeepctl namespace drop-blocks \
-                     NAME` frees the stored KV cache and keeps all token ids. Or delete sessions and run `kvkeepctl fsck \
+                    "run engines with --persistent instead of --durable, so that old KV cache gives way. `kvkeep namespace drop-blocks \
+                     NAME` frees the stored KV cache and keeps all token ids. Or delete sessions and run `kvkeep fsck \
                      --collect-garbage` on each full node, add an archive, free disk space, or raise nvme.bytes"
                 }
             };
@@ -336,8 +336,8 @@ impl SessionChecks {
                     "tenant {}: durable blocks were refused, because its part of NVMe is full of blocks that cannot be evicted",
                     self.catalogue.tenant_name(tenant)
                 ),
-                "run its engines with --persistent instead of --durable, free its KV cache with `kvkeepctl namespace drop-blocks NAME`, \
-                 which keeps all token ids, or raise the quota (kvkeepctl tenant set-quota)",
+                "run its engines with --persistent instead of --durable, free its KV cache with `kvkeep namespace drop-blocks NAME`, \
+                 which keeps all token ids, or raise the quota (kvkeep tenant set-quota)",
             )
         });
         // A recovered cluster refuses its former nodes on purpose.

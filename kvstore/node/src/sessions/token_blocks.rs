@@ -258,7 +258,7 @@ impl TokenStore {
         let handle = self.text_handle(caller).await?;
         for text in texts {
             let lost =
-                || Error::new(ErrorKind::Unavailable, "token ids of the session cannot be read: see `kvkeepctl fsck`");
+                || Error::new(ErrorKind::Unavailable, "token ids of the session cannot be read: see `kvkeep fsck`");
             let mut block = self.read_text(caller, handle, text).await?.ok_or_else(lost)?;
             // The session may have been cut within the block.
             let end = text.first + u64::from(text.count);

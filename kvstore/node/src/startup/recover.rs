@@ -129,7 +129,7 @@ pub(crate) fn recover(data_dir: &Path, yes: bool) -> anyhow::Result<()> {
         "\nDone: this node is the only voting node. Next steps:\n\
          1. Start it as always.\n\
          2. Start every other remaining node with --rejoin ADDRESS. ADDRESS is the --nodes-listen of this node.\n\
-         3. Remove the lost nodes: kvkeepctl node remove NODE"
+         3. Remove the lost nodes: kvkeep node remove NODE"
     );
     Ok(())
 }

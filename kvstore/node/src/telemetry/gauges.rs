@@ -31,7 +31,7 @@ gauges! {
     archive_pending_sessions => "kvkeep_archive_pending_sessions",
     /// Longest time for which a session of this node has been due for its upload (archive.delay_ms).
     archive_upload_lag_seconds => "kvkeep_archive_upload_lag_seconds",
-    /// Problems of the archive. `kvkeepctl archive status` describes them.
+    /// Problems of the archive. `kvkeep archive status` describes them.
     archive_problems => "kvkeep_archive_problems",
     /// Objects that are being loaded from the archive, or wait for it (archive.max_reads).
     archive_loads => "kvkeep_archive_loads",

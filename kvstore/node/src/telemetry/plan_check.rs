@@ -48,8 +48,7 @@ impl PlanCheck {
     pub(crate) fn open(section: &PlanSection) -> Result<Option<Self>> {
         let Some(path) = &section.file else { return Ok(None) };
         let forecast = read(path).map_err(|cause| {
-            let message =
-                "cannot read the plan: name a file that `kvkeep-bench plan --json` of this version has written";
+            let message = "cannot read the plan: name a file that `kvkeep plan --json` of this version has written";
             Error::new(ErrorKind::Config, message).with("plan.file", path.display()).with("cause", cause)
         })?;
         Ok(Some(Self::new(forecast)))

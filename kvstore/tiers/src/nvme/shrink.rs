@@ -57,7 +57,7 @@ impl NvmeStore {
         let (map, quarantined) = self.map()?;
         let Some(plan) = map.plan(capacity) else {
             let message = "the durable blocks and token ids do not fit into nvme.bytes: set it to at least `smallest`. To go \
-                           lower, start with that size, delete sessions, and run `kvkeepctl fsck --collect-garbage`";
+                           lower, start with that size, delete sessions, and run `kvkeep fsck --collect-garbage`";
             return Err(Error::new(ErrorKind::Config, message)
                 .with("nvme.bytes", ByteSize(capacity))
                 .with("durable", ByteSize(map.durable_bytes().next_multiple_of(1 << 20)))

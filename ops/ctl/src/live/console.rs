@@ -97,7 +97,7 @@ impl Console {
             return text(StatusCode::FORBIDDEN, "the console replies only to requests for 127.0.0.1 or localhost\n");
         }
         if !bool::from(secret.as_bytes().ct_eq(self.secret.as_bytes())) {
-            return text(StatusCode::NOT_FOUND, "use the whole address that kvkeepctl console has printed\n");
+            return text(StatusCode::NOT_FOUND, "use the whole address that kvkeep console has printed\n");
         }
         match (request.method(), resource) {
             (&Method::GET, "") => page(),

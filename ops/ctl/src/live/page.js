@@ -204,7 +204,7 @@ async function refresh() {
     await Promise.all(CHARTS.map(showChart));
   } catch (error) {
     const reason = error.message.startsWith('open') ? error.message : 'start it again, and open its new address';
-    showConnection(`kvkeepctl console has not replied since ${time(repliedAt)}: ${reason}`);
+    showConnection(`kvkeep console has not replied since ${time(repliedAt)}: ${reason}`);
   }
   setTimeout(refresh, ASK_EVERY_MS);
 }

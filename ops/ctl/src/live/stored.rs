@@ -23,7 +23,7 @@ pub async fn list(server: &Server) -> Value {
             sessions,
             format!(
                 "The tenant {tenant} has more than these {MAX_LISTED}, which are the first by namespace and id. \
-                 `kvkeepctl session list` finds the others."
+                 `kvkeep session list` finds the others."
             ),
         ),
         Ok((sessions, false)) => {

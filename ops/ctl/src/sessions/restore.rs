@@ -55,7 +55,7 @@ pub async fn run(server: &Server, sessions: &Sessions, args: &RestoreArgs) -> Ou
     server.out.print("session_restore", result)?;
     match verdict(&restored) {
         None => Ok(()),
-        Some(why) => Err(Failure::failed(why).advise("`kvkeepctl session explain ID` shows the reasons")),
+        Some(why) => Err(Failure::failed(why).advise("`kvkeep session explain ID` shows the reasons")),
     }
 }
 

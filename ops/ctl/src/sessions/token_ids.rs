@@ -52,7 +52,7 @@ pub async fn print(server: &Server, sessions: &Sessions, id: &str) -> Outcome {
     }
     if tokens.damaged {
         return Err(Failure::damaged(format!("token ids are lost: only the first {read} of {total} were printed"))
-            .advise("`kvkeepctl archive restore` or `kvkeepctl session import FILE` repairs the session from a copy"));
+            .advise("`kvkeep archive restore` or `kvkeep session import FILE` repairs the session from a copy"));
     }
     Ok(())
 }

@@ -137,7 +137,7 @@ async fn the_page_shows_what_the_cache_does_and_when_the_server_stops() {
     // The chart was drawn again since, and has kept the focus and the chosen time.
     assert_eq!(browser.run("return document.activeElement.ariaValueText"), chosen);
     drop(console);
-    browser.wait_for("connection", "kvkeepctl console has not replied since");
+    browser.wait_for("connection", "kvkeep console has not replied since");
     assert_eq!(browser.run("return document.title"), "KVKeep: no connection");
 }
 

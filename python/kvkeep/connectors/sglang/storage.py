@@ -98,7 +98,7 @@ class KVKeepStorage(HiCacheStorage, metaclass=guard.Guarded):
             log.warning(
                 "kvkeep: SGLang cannot run a probe, so it can load stale blocks after a change that leaves no trace in "
                 "its files or arguments, such as an environment variable or weights that are patched while they are "
-                "loaded. After such a change, run `kvkeepctl namespace drop-blocks NAME`"
+                "loaded. After such a change, run `kvkeep namespace drop-blocks NAME`"
             )
         if self._engine is None and typed_arguments() is not None:
             log.warning("kvkeep: SGLang's scheduler was not found, so new weights and adapters are not noticed")

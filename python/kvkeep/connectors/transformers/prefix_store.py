@@ -93,7 +93,7 @@ class PrefixStore(metaclass=guard.Guarded):
         at first use from the parameters in memory, and again when they change. `dtype` None: the model's. `salt`: caches that
         were saved with another salt are not found. `liveness_timeout`: time without a sign of life after which the server counts as
         unreachable. `tolerance`: by how much the KV cache may differ from the stored one. None: by the rounding of its type.
-        `prefill_us_per_token`: the time to compute a token, for `kvkeepctl status`, until the store has measured it.
+        `prefill_us_per_token`: the time to compute a token, for `kvkeep status`, until the store has measured it.
         `durable_sessions`: sessions and their blocks are durable. Unlike with `durability`, other blocks can be evicted.
         `persistent_sessions`: the blocks of sessions survive a power cut, but can be evicted.
         `direct_copies`: a GPU copies straight from and to the server's memory, which it pins.

@@ -51,7 +51,7 @@ class Conversation:
         if missing := missing + len(self.keys) - self.stored_blocks:
             raise SessionNotSaved(
                 f"session {self.session} has all token ids, but the last {missing} of {len(self.keys)} blocks were "
-                "not stored. The next save adds them; `kvkeepctl status` shows whether the server is full"
+                "not stored. The next save adds them; `kvkeep status` shows whether the server is full"
             )
 
     def _append(self, namespace: kvkeep.Namespace, call: kvkeep.Call) -> int:

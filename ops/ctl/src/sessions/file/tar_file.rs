@@ -366,7 +366,7 @@ struct Version {
 impl Entries {
     fn open(file: File, masters: Option<&MasterKeys>) -> Result<Self> {
         if !is_tar(&file)? {
-            let message = "the file is no session backup: name one that `kvkeepctl session export` has written";
+            let message = "the file is no session backup: name one that `kvkeep session export` has written";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
         }
         let mut by_name = HashMap::new();

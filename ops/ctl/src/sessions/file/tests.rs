@@ -150,7 +150,7 @@ fn other_files_versions_and_contradictions_are_refused_by_name() {
     let mut file = tempfile::tempfile().unwrap();
     assert!(read(&file).unwrap_err().to_string().contains("no session backup"), "an empty file");
     file.write_all(&[b'x'; 4096]).unwrap();
-    assert!(read(&file).unwrap_err().to_string().contains("`kvkeepctl session export`"));
+    assert!(read(&file).unwrap_err().to_string().contains("`kvkeep session export`"));
 }
 
 #[test]

@@ -201,10 +201,6 @@ MINUTES ?= 60
 soak: build debug ## Repeat the crash tests with new seeds, and check that memory stays flat: make soak MINUTES=120
 	@tests/soak-cluster $(MINUTES) & cluster=$$!; status=0; tests/soak $(MINUTES) || status=1; wait $$cluster && exit $$status
 
-# Each prints its lower bound and its results. The comment at the beginning of each file has the flags.
-EXAMPLES := kvkeep-core/directory_cost kvkeep-tiers/arena_cost kvkeep-store/index_open kvkeep-tiers/device_bench \
-            kvkeep-node/cold_directory kvkeep-bench/generator_speed kvkeep-raft/appends kvkeep-raft/three_members
-
 .PHONY: bench-archive
 bench-archive: build ## Measure the archive with a real S3 server (installs MinIO)
 	@tests/with-s3 --start $(BIN)/kvkeep-bench archive --bucket kvkeep $(ARGS)
@@ -217,27 +213,12 @@ bench-pace: build ## Compare KVKeep with other stores in vLLM on a simulated H10
 bench-idle: build ## Measure a node with a million idle sessions in a real S3 server (installs MinIO, takes an hour, and three files for each session)
 	@tests/with-s3 --start $(BIN)/kvkeep-bench idle --bucket kvkeep $(ARGS)
 
-# Flags of bench_interfaces.py and bench_first_token.py in `make bench`. Without any, the latter takes half an hour on two cores.
-INTERFACES  ?=
-FIRST_TOKEN ?= --hours 1 --requests 20
+FIGURES := PYTHONPATH=bench python3 -B -m figures
 
 .PHONY: bench
-bench: build ## Compare KVKeep with other stores, also in the engines, and measure single crates (installs 7 GB, needs fio and Redis)
-	@for program in fio redis-server; do \
-	  command -v $$program >/dev/null || { printf 'kvkeep: the benchmarks need the package %s\n' $$program >&2; exit 1; }; \
-	done
-	@$(WITH) cargo release-build $(LOCK) $(foreach example,$(EXAMPLES),-p $(subst /, --example ,$(example)))
-	@$(SCRIPT) tests/engines/bench_interfaces.py $(INTERFACES)
-	@if [[ -n $${KVKEEP_TRACES:-} ]]; then $(SCRIPT) tests/engines/bench_first_token.py $(FIRST_TOKEN); \
-	  else printf 'kvkeep: the time to first token is left out, because KVKEEP_TRACES names no folder with the public traces\n' >&2; fi
-	@for size in 4KiB 16KiB 1MiB; do $(BIN)/kvkeep-bench device --mib 256 --part-bytes $$size; done
-	@if [[ $$(id -u) == 0 ]]; then bench/drives; else printf 'kvkeep: bench/drives is left out, because it needs root\n' >&2; fi
-	@$(BIN)/kvkeep-bench grpc
-	@$(BIN)/kvkeep-bench lookup
-	@$(BIN)/kvkeep-bench peers
-	@$(BIN)/kvkeep-bench codec
-	@$(BIN)/kvkeep-bench encryption
-	@for example in $(EXAMPLES); do \
-	  printf '\nkvkeep: %s\n' "$$example" >&2; \
-	  $(BIN)/examples/"$${example#*/}"; \
-	done
+bench: build ## Measure this commit, and rewrite the tables of the README and docs/benchmarks.md (needs root, installs 7 GB; ARGS=--help)
+	@$(FIGURES) $(ARGS)
+
+.PHONY: figures
+figures: ## Rewrite those tables from the files in bench/results
+	@$(FIGURES) --pages

@@ -1,16 +1,24 @@
-"""Compares KVKeep with its targets and its peers on a simulated H100. docs/benchmarks.md describes the method."""
+"""Compares KVKeep with its targets and its peers on a simulated H100. docs/benchmarks.md describes the method.
+
+A whole run, with no other flag than --jobs, replaces the simulated figures in bench/results, the README and the docs.
+"""
 
 from __future__ import annotations
 
 import argparse
 import contextlib
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import asdict
+
+from figures import pages, results, simulated
 
 from .cases import CaseFailed, Cases
 from .specs import LLAMA_8B, MODELS, PART_BYTES, Capacity
-from .targets import TARGETS, Effort, Targets
+from .targets import TARGETS, Effort, Row, Targets
 from .workloads import CHAT, CLIENTS, DOCUMENTS, HIT_TOKENS, REQUESTS, TRIES
+
+FAILED = "a case has failed"
 
 
 def _positive(word: str) -> int:
@@ -19,7 +27,7 @@ def _positive(word: str) -> int:
     return int(word)
 
 
-def _arguments() -> argparse.Namespace:
+def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="make bench-pace", description=__doc__)
     add = parser.add_argument
     add("--only", nargs="+", choices=TARGETS, default=list(TARGETS), help="these targets")
@@ -29,25 +37,14 @@ def _arguments() -> argparse.Namespace:
     add("--requests", type=_positive, help=f"for each number of clients [default: {REQUESTS}]")
     add("--tries", type=_positive, help=f"of each hit [default: {TRIES}]")
     add("--jobs", type=_positive, default=1, help="cases at a time [default: 1]")
-    return parser.parse_args()
+    return parser
 
 
-def _line(*cells: object) -> None:
-    print("|", " | ".join(map(str, cells)), "|", flush=True)
-
-
-def _head(*names: str) -> None:
-    print()
-    _line(*names)
-    _line(*["---"] * len(names))
-
-
-def _print_setup(targets: Targets, capacity: Capacity) -> None:
+def _setup(targets: Targets, capacity: Capacity) -> str:
     model, hardware = targets.model, targets.hardware
     gb = model.token_bytes * model.ranks / 1e9
     load, save, read, write = (f"{cost * 1e9:.3f}" for cost in hardware.cpu_per_byte)
-    print(
-        f"\n## Simulated: Llama {model.name} on {model.ranks} x H100\n\n"
+    return (
         f"No GPU was used. {PART_BYTES:,} bytes stand for the {model.part_bytes:,} of a block on one rank.\n"
         f"The traces have {capacity.gpu * gb:.0f} GB of KV cache, {capacity.dram * gb:.0f} GB of DRAM and "
         f"{capacity.disk * gb:.0f} GB of disk. Each link moves {hardware.to_gpu / 1e9:.0f} GB/s, and the disk reads "
@@ -57,34 +54,50 @@ def _print_setup(targets: Targets, capacity: Capacity) -> None:
     )
 
 
-def _print_targets(targets: Targets, names: Sequence[str]) -> bool:
-    """Returns whether all cases have run."""
-    _head("what", "simulated result", "target", "met")
-    is_whole = True
+def _rows(targets: Targets, names: Sequence[str]) -> Iterator[Row]:
     for name in names:
+        print(f"Llama {targets.model.name}: {name} ...", file=sys.stderr)
         try:
-            for row in TARGETS[name](targets):
-                _line(row.what, row.result, row.target, "yes" if row.is_met else "**no**")
+            yield from TARGETS[name](targets)
         except CaseFailed as failure:
             print(failure, file=sys.stderr)
-            _line(name, "a case has failed", "", "**no**")
-            is_whole = False
-    return is_whole
+            yield Row(name, FAILED, "", False)
 
 
-def _print_curves(targets: Targets) -> None:
-    print("\nSimulated requests per second (mean / p90 first token in ms), and bytes for each distinct one:")
-    _head("trace", "x DRAM", "store", *(f"{n} clients" for n in CLIENTS), "hits", "loaded", "saved", "read", "written")
+def _curves(targets: Targets) -> Iterator[results.Result]:
     for (trace, size, store), run in sorted(targets.served.items(), key=lambda each: (each[0][0].name, each[0][1])):
         if run.exception() is None:
             served = run.result()
-            moved = (f"{ratio:.2f}" for ratio in served.moved)
-            _line(trace.name, size or "", store, *served.points, f"{served.cached:.0%}", *moved)
+            yield {
+                "trace": trace.name,
+                "working_set": size,
+                "store": str(store),
+                "requests_per_s": [round(point.throughput, 2) for point in served.points],
+                "mean_ms": [round(point.mean * 1e3) for point in served.points],
+                "p90_ms": [round(point.p90 * 1e3) for point in served.points],
+                "hits": round(served.cached, 2),
+                "moved": [round(ratio, 2) for ratio in served.moved],
+            }
+
+
+def _measure(targets: Targets, capacity: Capacity, names: Sequence[str]) -> results.Result:
+    return {
+        "name": f"Llama {targets.model.name} on {targets.model.ranks} x H100",
+        "setup": _setup(targets, capacity),
+        "targets": [asdict(row) | {"is_met": bool(row.is_met)} for row in _rows(targets, names)],
+        "clients": list(CLIENTS),
+        "curves": list(_curves(targets)),
+    }
 
 
 def main(start_cases: Callable[[int], Cases]) -> int:
     """Returns 1 if a case has failed. A missed target is a result."""
-    given, is_whole = _arguments(), True
+    parser, models = _parser(), []
+    given = parser.parse_args()
+    try:
+        origin = results.origin(results.ROOT) if given == parser.parse_args([f"--jobs={given.jobs}"]) else None
+    except results.BenchError as error:
+        parser.error(str(error))
     capacity = Capacity().divided(given.divide)
     if given.quick:
         effort = Effort(capacity, (DOCUMENTS,), given.requests or 12, HIT_TOKENS[:-1], given.tries or 2)
@@ -92,9 +105,11 @@ def main(start_cases: Callable[[int], Cases]) -> int:
         effort = Effort(capacity, (CHAT, DOCUMENTS), given.requests or REQUESTS, HIT_TOKENS, given.tries or TRIES)
     with contextlib.closing(start_cases(given.jobs)) as cases:
         for name in given.models or ([LLAMA_8B.name] if given.quick else MODELS):
-            targets = Targets(cases, MODELS[name], effort)
-            _print_setup(targets, capacity)
-            is_whole &= _print_targets(targets, given.only)
-            if targets.served:
-                _print_curves(targets)
-    return int(not is_whole)
+            models.append(_measure(Targets(cases, MODELS[name], effort), capacity, given.only))
+            print(f"\n{simulated.section(models[-1])}\n", flush=True)
+    if any(row["result"] == FAILED for model in models for row in model["targets"]):
+        return 1
+    if origin:
+        command = f'make bench-pace ARGS="--jobs {given.jobs}"'
+        pages.publish(results.ROOT, results.SIMULATED, origin | {"command": command, "models": models})
+    return 0

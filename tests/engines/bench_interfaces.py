@@ -38,6 +38,7 @@ BLOCKS, QUICK_BLOCKS = 32, 2
 MEMORY, WORKING_SET, DISK, FILL = 16, 48, 80, 120
 # Requests.
 STORE_EVERY, WARM_UP, LEAD_IN, TIMED, COMPARED = 5, 60, 20, 80, 4
+COUNTERS = ("put_parts", "put_refused_parts", "write_behind_dropped", "evicted_parts")
 HEAP_BYTES = 256 << 20
 """The part of KVKeep's memory that is not its DRAM tier: heap, index and the client's buffers."""
 
@@ -107,6 +108,8 @@ def started(store: str, blocks: int) -> Iterator[tuple[str, Callable[[], object]
                 return server.metrics()["kvkeep_dirty_bytes"] == 0
 
             yield server.start().endpoint, lambda: wait_until(is_written, 120, "the blocks are written", 0.02)
+            counts = (f"{name} {server.total(f'kvkeep_{name}_total'):.0f}" for name in COUNTERS)
+            print("  KVKeep's server:", ", ".join(counts), flush=True)
 
 
 def trim(folder: Path, disk_bytes: int) -> None:

@@ -1,0 +1,193 @@
+"""The tables of `make bench`. Each has all its rows, whatever was measured, and a column for each processor."""
+
+from collections.abc import Callable, Iterator, Sequence
+from statistics import mean, median
+
+from .markdown import table
+from .parts import DEVICE_CASES, INTERFACES, L2_CASES, TRACES, WORKLOADS
+from .results import FOLDER, Result, Samples, name_of
+
+OURS, SPEED, MISSING = "KVKeep", "gb_per_s", "not measured"
+CAPACITIES = (1, 2, 5, 10, 20, 50)
+
+
+class Row:
+    def __init__(self, label: str, part: str, show: Callable[..., str], *arguments: object) -> None:
+        """`show` makes a cell from the part's samples and the `arguments`."""
+        self.label, self.part, self._show, self._arguments = label, part, show, arguments
+
+    def cell(self, result: Result) -> str:
+        try:
+            return self._show(result["parts"][self.part]["samples"], *self._arguments)
+        except KeyError:
+            return MISSING
+
+
+def _ratios(samples: Samples, of: str, over: str, figure: str) -> list[float]:
+    return [a / b for a, b in zip(samples[of][figure], samples[over][figure], strict=True)]
+
+
+def _ratio(samples: Samples, of: str, over: str, figure: str = SPEED) -> str:
+    ratios = _ratios(samples, of, over, figure)
+    speed = f" at {median(samples[of][figure]):.1f} GB/s" if figure.endswith(SPEED) else ""
+    return f"**{median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f}){speed}"
+
+
+def _spaced(size: str) -> str:
+    return f"{size[:-3]} {size[-3:]}"
+
+
+def _l2_ratio(samples: Samples, call: str) -> str:
+    return f"{median(_ratios(samples, OURS, 'fs_native', f'{call}_{SPEED}')):.2f}"
+
+
+def _against_fastest(samples: Samples) -> str:
+    peer = max(sorted(samples.keys() - {OURS}), key=lambda store: median(samples[store][SPEED]))
+    ours, theirs = (mean(samples[store]["miss_percent"]) for store in (OURS, peer))
+    return f"{_ratio(samples, OURS, peer)}; {ours:.1f} % misses, `{peer}` {theirs:.1f} %"
+
+
+def full_tiers() -> Iterator[Row]:
+    for name in INTERFACES:
+        yield Row(f"{name}'s interface, mixed load on full tiers", f"full-{name}", _against_fastest)
+
+
+def headline() -> Iterator[Row]:
+    def show(samples: Samples) -> str:
+        return f"store **{_l2_ratio(samples, 'store')}**, load **{_l2_ratio(samples, 'load')}**"
+
+    yield from full_tiers()
+    for size, rounds in L2_CASES:
+        yield Row(f"`lmcache bench l2`, {_spaced(size)}, {rounds} rounds", f"l2-{size}-{rounds}", show)
+
+
+def lmcache() -> Iterator[Row]:
+    def show(samples: Samples, call: str) -> str:
+        overall = _l2_ratio(samples, f"{call}_overall")
+        return f"{_ratio(samples, OURS, 'fs_native', f'{call}_{SPEED}')}; overall {overall}"
+
+    for call in ("store", "load"):
+        for size, rounds in L2_CASES:
+            yield Row(f"{call}, {_spaced(size)}, {rounds} rounds", f"l2-{size}-{rounds}", show, call)
+
+
+def transports() -> Iterator[Row]:
+    def show(samples: Samples, *cases: str) -> str:
+        return " / ".join(f"{median(samples[case][SPEED]):.1f}" for case in cases)
+
+    paths = {
+        "KVKeep, shared memory": "region_{}",
+        "Mooncake, shared memory": "mooncake_shm_agent {}",
+        "KVKeep, TCP": "port_{}",
+        "KVKeep, TLS": "port_{}_tls",
+        "Mooncake, TCP": "mooncake_tcp {}",
+    }
+    for blocks, suffix in (("64 blocks", " x64"), ("1 block", "")):
+        for label, path in paths.items():
+            yield Row(f"{blocks}: {label}", "transports", show, *(path.format(op) + suffix for op in ("get", "put")))
+    yield Row("1 block: Redis, minimal client", "transports", show, "redis get", "redis put")
+    yield Row("1 block: get from a minimal server with shared memory", "transports", show, "shm_copy get")
+    yield Row("`memcpy` on one core", "transports", show, "memcpy")
+
+
+def sockets() -> Iterator[Row]:
+    for protocol, tls in (("tcp", ""), ("tls", "_tls")):
+        for call in ("get", "put"):
+            for many in ("", ", 4 connections"):
+                cases = f"port_{call}{tls}{many}", f"raw_{protocol} {call}{many}"
+                yield Row(f"{protocol.upper()} {call}{many}", "transports", _ratio, *cases)
+
+
+def nvme() -> Iterator[Row]:
+    orders = {"random": "at random", "prompt": "in a prompt's order"}
+    for kind in ("raw", "compressed"):
+        for size, order, _ in DEVICE_CASES:
+            yield Row(f"{kind} parts of {_spaced(size)}, {orders[order]}", f"nvme-{size}-{order}", _ratio, kind, "fio")
+
+
+def codecs() -> Iterator[Row]:
+    def show(samples: Samples, codec: str, *isas: str) -> str:
+        cases = [f"{codec} {isa}" for isa in isas or ("avx512", "avx2", "scalar")]
+        best = samples[next((case for case in cases if case in samples), cases[0])]
+        cell = " / ".join(f"{best[figure][0]:.2f}" for figure in ("ratio", "encode_over_memcpy", "decode_over_memcpy"))
+        [error] = best["attention_error"]
+        return cell + (f"; changes attention's output by {100 * error:.2f} %" if error else "")
+
+    for codec in ("bf16x3", "bf16x4", "lz4", "zstd-huf", "int8g"):
+        yield Row(f"`{codec}`", "codecs", show, codec)
+    yield Row("`bf16x3` with only AVX2", "codecs", show, "bf16x3", "avx2")
+
+
+def encryption() -> Iterator[Row]:
+    for call, label in (("get", "gets from NVMe"), ("put", "puts to NVMe")):
+        yield Row(label, "encryption", _ratio, f"{call}, encrypted", f"{call}, plain")
+
+
+def cluster() -> Iterator[Row]:
+    label = "a get through another node, against one over TCP from the holder"
+    yield Row(label, "cluster", _ratio, "get on node 2 from node 1", "get over TCP, node 1")
+    for call in ("get", "put"):
+        local = f"{call}, node 1"
+        yield Row(f"a local {call}, against a single server", "cluster", _ratio, local, f"{call}, single node")
+        label = f"p99 of a {call} while both other nodes hang, against normal"
+        yield Row(label, "cluster", _ratio, f"{local}, others stopped", local, "p99_us")
+    label = "time until another node finds a new prefix"
+    yield Row(label, "cluster", lambda samples: f"{median(samples['found on node 2']['p50_us']) / 1000:.0f} ms")
+
+
+def pooling() -> Iterator[Row]:
+    def show(samples: Samples, case: str) -> str:
+        [ours], [single] = samples[case]["cluster_hit"], samples[case]["one_node_hit"]
+        return f"**{ours / single:.3f}** ({100 * ours:.1f} % against {100 * single:.1f} %)"
+
+    for trace in TRACES:
+        for nodes in (3, 7):
+            yield Row(f"{trace}, {nodes} nodes", "pooling", show, f"{trace}, {nodes}")
+
+
+def _hits(samples: Samples, policy: str) -> str:
+    return " / ".join(f"{samples[f'{policy} at {share} %']['token_hit_pct'][0]:.1f}" for share in CAPACITIES)
+
+
+def eviction() -> Iterator[Row]:
+    sources = {f"recorded {name}": f"trace-{name}" for name in TRACES}
+    for label, source in (sources | {f"generated {name}": f"generated-{name}" for name in WORKLOADS}).items():
+        for policy in ("lru", "sage", "belady"):
+            yield Row(f"{label}, `{policy}`", f"eviction-{source}", _hits, policy)
+
+
+def hints() -> Iterator[Row]:
+    for name in TRACES:
+        yield Row(f"recorded {name}, `sage` with hints", f"hints-trace-{name}", _hits, "sage")
+
+
+HITS = f"token hits in % at a capacity of {' / '.join(map(str, CAPACITIES))} %"
+TABLES = {
+    headline: "KVKeep's speed against the fastest file store",
+    full_tiers: "against the fastest file store",
+    lmcache: "against `fs_native`",
+    transports: "GB/s of gets / puts",
+    sockets: "against plain sockets",
+    nvme: "against fio",
+    codecs: "compression / encoding / decoding",
+    encryption: "against no encryption",
+    cluster: "three nodes",
+    pooling: "token hits against one large server",
+    eviction: HITS,
+    hints: HITS,
+}
+
+
+def _source(result: Result) -> str:
+    link = f"[{result['processor']}](../{FOLDER}/{name_of(result)}.json)"
+    return f"- {link}: commit `{result['commit']}` on {result['date']}, {result['machine']}"
+
+
+def texts(columns: Sequence[Result]) -> dict[str, str]:
+    """Returns each generated text by its name."""
+    found = {"runs": "\n".join(map(_source, columns)) or "No run is published."}
+    columns = columns or [{"processor": "result"}]
+    for rows, title in TABLES.items():
+        cells = ([row.label, *map(row.cell, columns)] for row in rows())
+        found[rows.__name__.replace("_", "-")] = table([title, *(each["processor"] for each in columns)], cells)
+    return found

@@ -3,8 +3,8 @@
     PROFILE=release tests/run --script tests/engines/bench.py                 all parts (an hour and a half)
     PROFILE=release tests/run --script tests/engines/bench.py ttft turns      some parts; the results of the others stay in the file
 
-It writes target/engines/bench.json, and its tables to bench.md beside it. The parts are in bench_speed.py, bench_faults.py (failing
-servers), bench_use.py (conversations and documents), beside.py (other stores), busy_host.py (vLLM's own tools on a busy host) and bench_hints.py.
+It prints the results, and keeps them in target/engines/bench.json. The parts are in bench_speed.py, bench_faults.py (failing
+servers), bench_use.py (conversations and documents), beside.py (other stores) and busy_host.py (vLLM's own tools on a busy host).
 """
 
 from __future__ import annotations
@@ -19,8 +19,6 @@ from importlib.metadata import version
 from pathlib import Path
 
 import bench_faults
-import bench_hints
-import bench_page
 import bench_speed
 import bench_use
 import beside
@@ -41,7 +39,6 @@ PARTS = {
     "holds": bench_faults.holds,
     "beside": lambda bench: beside.beside(bench.alone()),
     "busy_host": lambda bench: busy_host.busy_host(bench.alone()),
-    "hints": bench_hints.hints,
 }
 
 
@@ -163,7 +160,7 @@ def main() -> None:
                     result["tokens_identical"] = result[part]["tokens_identical"]
                 JSON.parent.mkdir(parents=True, exist_ok=True)
                 JSON.write_text(json.dumps(result, indent=1) + "\n")
-                bench_page.write(result, JSON.with_suffix(".md"))
+                print(json.dumps({part: result[part]}, indent=1), flush=True)
         finally:
             bench.close()
 

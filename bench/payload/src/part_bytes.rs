@@ -8,7 +8,7 @@
 //!                  ^ wyrand(seed + i * STEP) & SIGN_MANTISSA  random bits of this part
 //! ```
 //! Lower bound: one multiplication and two loads per 8 bytes. It must be much faster than a connection, or the benchmark would
-//! measure itself (`bench/examples/generator_speed.rs`).
+//! measure itself.
 
 use std::hash::Hasher as _;
 use std::sync::OnceLock;

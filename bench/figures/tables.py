@@ -8,6 +8,7 @@ from .parts import DEVICE_CASES, INTERFACES, L2_CASES, TRACES, WORKLOADS
 from .results import FOLDER, Result, Samples, name_of
 
 OURS, SPEED, MISSING = "KVKeep", "gb_per_s", "not measured"
+CALLS = ("store", "load")
 CAPACITIES = (1, 2, 5, 10, 20, 50)
 
 
@@ -41,6 +42,11 @@ def _l2_ratio(samples: Samples, call: str) -> str:
     return f"{median(_ratios(samples, OURS, 'fs_native', f'{call}_{SPEED}')):.2f}"
 
 
+def _l2_failures(samples: Samples, *calls: str) -> str:
+    shares = ((store, call, mean(samples[store][f"{call}_failed_percent"])) for store in samples for call in calls)
+    return "".join(f"; {share:.2g} % of {store}'s {call}s failed" for store, call, share in shares if share)
+
+
 def _against_fastest(samples: Samples) -> str:
     peer = max(sorted(samples.keys() - {OURS}), key=lambda store: median(samples[store][SPEED]))
     ours, theirs = (mean(samples[store]["miss_percent"]) for store in (OURS, peer))
@@ -54,7 +60,7 @@ def full_tiers() -> Iterator[Row]:
 
 def headline() -> Iterator[Row]:
     def show(samples: Samples) -> str:
-        return f"store **{_l2_ratio(samples, 'store')}**, load **{_l2_ratio(samples, 'load')}**"
+        return ", ".join(f"{call} **{_l2_ratio(samples, call)}**" for call in CALLS) + _l2_failures(samples, *CALLS)
 
     yield from full_tiers()
     for size, rounds in L2_CASES:
@@ -64,9 +70,11 @@ def headline() -> Iterator[Row]:
 def lmcache() -> Iterator[Row]:
     def show(samples: Samples, call: str) -> str:
         overall = _l2_ratio(samples, f"{call}_overall")
-        return f"{_ratio(samples, OURS, 'fs_native', f'{call}_{SPEED}')}; overall {overall}"
+        return (
+            f"{_ratio(samples, OURS, 'fs_native', f'{call}_{SPEED}')}; overall {overall}{_l2_failures(samples, call)}"
+        )
 
-    for call in ("store", "load"):
+    for call in CALLS:
         for size, rounds in L2_CASES:
             yield Row(f"{call}, {_spaced(size)}, {rounds} rounds", f"l2-{size}-{rounds}", show, call)
 

@@ -28,16 +28,13 @@ from harness import Server, wait_until
 from pairs import OURS, Results, folder_on_disk, in_turn, parse_flags
 from storage_interfaces import BLOCK_BYTES, Interface, L2Adapter, SglangStorage, VllmTier
 
-CASES = {
-    "vLLM": (VllmTier, ["fs"]),
-    "SGLang": (SglangStorage, ["fast_file", "file"]),
-    "LMCache": (L2Adapter, ["fs_native"]),
-}
+# The fastest store of each engine that can hold more than its memory. SGLang's `file` is slower than `fast_file`.
+CASES = {"vLLM": (VllmTier, "fs"), "SGLang": (SglangStorage, "fast_file"), "LMCache": (L2Adapter, "fs_native")}
 BLOCKS, QUICK_BLOCKS = 32, 2
-# Sizes in prompts. The fill also exceeds the disk if it is compressed.
+# Sizes in prompts. KVKeep's fill exceeds its disk even when compressed, so that it evicts from the first turn on.
 MEMORY, WORKING_SET, DISK, FILL = 16, 48, 80, 120
 # Requests.
-STORE_EVERY, WARM_UP, LEAD_IN, TIMED, COMPARED = 5, 60, 20, 80, 4
+STORE_EVERY, WARM_UP, LEAD_IN, TIMED, COMPARED = 5, 60, 15, 60, 2
 COUNTERS = ("put_parts", "put_refused_parts", "write_behind_dropped", "evicted_parts")
 HEAP_BYTES = 256 << 20
 """The part of KVKeep's memory that is not its DRAM tier: heap, index and the client's buffers."""
@@ -128,7 +125,7 @@ def take_turns(kind: type[Interface], store: str, blocks: int, group: Path, pare
     with started(store, blocks) as (place, settle), contextlib.closing(interface):
         interface.open(store, place)
         load = Load(interface)
-        for prompt in range(FILL):
+        for prompt in range(FILL if store == OURS else WORKING_SET):
             load.store_new()
             # KVKeep does not write what exceeds its queue, so a fill at full speed would leave its disk partly empty.
             if store == OURS and prompt % 3 == 2:
@@ -179,8 +176,8 @@ def main() -> None:
     gc.freeze()
     results, blocks = Results(flags.json), QUICK_BLOCKS if flags.quick else BLOCKS
     for case in flags.only:
-        kind, peers = CASES[case]
-        stores = [OURS] if flags.alone else [OURS, *peers]
+        kind, peer = CASES[case]
+        stores = [OURS] if flags.alone else [OURS, peer]
         with memory_limit.limited_groups(len(stores), memory_bytes(blocks)) as groups, contextlib.ExitStack() as stack:
             turns = {
                 store: stack.enter_context(filled(kind, store, blocks, group))

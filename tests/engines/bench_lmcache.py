@@ -3,7 +3,7 @@
     PROFILE=release tests/run --script tests/engines/bench_lmcache.py [--only 2MiB-30] [--pairs N]
 
 A case is named after the size of its objects and its rounds. Each run has an empty store with default settings. KVKeep's server has
-8 GiB of DRAM, and starts three seconds before the command. A run fails unless all keys succeed and the last round's bytes are right.
+8 GiB of DRAM, and starts three seconds before the command. The last round's bytes are compared, and keys that fail are reported.
 """
 
 import contextlib
@@ -52,6 +52,17 @@ def lmcache(words: list[str], log: Path) -> None:
     main(words)
 
 
+def figures_of(phase: dict, kib: int) -> dict[str, float]:
+    """LMCache averages the rates of its rounds, which hides slow ones. That figure also counts failed keys, so it is void if there are any."""
+    call, succeeded = phase["operation"].lower(), phase["total_success"] / phase["total_keys"]
+    overall = succeeded * phase["keys_per_round"] * kib * 1024 / phase["duration_avg_ms"] / 1e6
+    return {
+        f"{call}_gb_per_s": phase["throughput_avg_mbps"] * (1 << 20) / 1e9 if succeeded == 1 else overall,
+        f"{call}_overall_gb_per_s": overall,
+        f"{call}_failed_percent": 100 - 100 * succeeded,
+    }
+
+
 def measure(store: str, kib: int, keys: int, rounds: int) -> dict[str, float]:
     with folder_on_disk() as folder, adapter_of(store, Path(folder)) as adapter:
         log, output = Path(folder, "lmcache.log"), Path(folder, "result.json")
@@ -62,17 +73,13 @@ def measure(store: str, kib: int, keys: int, rounds: int) -> dict[str, float]:
         run.join()
         assert run.exitcode == 0, f"LMCache's benchmark has failed with {store}:\n{log.read_text()[-4000:]}"
         metrics = json.loads(output.read_text())["metrics"]
+        figures = figures_of(metrics["op_0"], kib) | figures_of(metrics["op_2"], kib)
+        if figures["store_failed_percent"] or figures["load_failed_percent"]:
+            lines = (line for file in Path(folder).glob("*.log") for line in file.read_text().splitlines())
+            print(*(line for line in lines if "WARN" in line or "kvkeep:" in line), sep="\n")
     # The next store must not pay for the writes of this one.
     os.sync()
-    speeds = {}
-    for phase in (metrics["op_0"], metrics["op_2"]):
-        # LMCache's throughput also counts the keys that failed.
-        assert phase["total_success"] == keys * rounds, f"{store} has lost keys: {phase}"
-        call = phase["operation"].lower()
-        speeds[f"{call}_gb_per_s"] = phase["throughput_avg_mbps"] * (1 << 20) / 1e9
-        # LMCache averages the rates of its rounds, which hides slow ones.
-        speeds[f"{call}_overall_gb_per_s"] = keys * kib * 1024 / phase["duration_avg_ms"] / 1e6
-    return speeds
+    return figures
 
 
 def main() -> None:

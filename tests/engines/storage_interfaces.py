@@ -192,19 +192,17 @@ class SglangStorage(Interface):
             backend = StorageBackendFactory.create_backend(store, config, self._pool)
             backend.register_mem_pool_host(self._pool)
         self._controller = SimpleNamespace(storage_backend=backend, storage_host_pool=self._pool, page_size=pools.PAGE)
-        self._copies = store == "file"
 
     def _keys(self, prompt: int) -> list[str]:
         return [key.hex() for key in hashes(prompt, self.count)]
 
     def store(self, prompt: int) -> bool:
-        store = HiCacheController._generic_page_set if self._copies else HiCacheController._page_set_zero_copy
-        return store(self._controller, self._keys(prompt), self._indices[0])
+        return HiCacheController._page_set_zero_copy(self._controller, self._keys(prompt), self._indices[0])
 
     def load(self, prompt: int) -> int:
         keys = self._keys(prompt)
         found = self._controller.storage_backend.batch_exists(keys)
-        load = HiCacheController._generic_page_get if self._copies else HiCacheController._page_get_zero_copy
+        load = HiCacheController._page_get_zero_copy
         operation = SimpleNamespace(request_id="bench", is_terminated=lambda: False)
         return found and load(self._controller, operation, keys[:found], self._indices[1][: found * pools.PAGE])
 

@@ -1,4 +1,7 @@
 //! Decides from its method and path how a request is treated.
+//!
+//! A path is judged as the engine would decode it. One with `.` or `..` as a segment, a backslash or an escaped percent
+//! sign is refused.
 
 use axum::http::Method;
 use percent_encoding::percent_decode_str;

@@ -1,4 +1,8 @@
 //! [`Lane`]: submits the runs of one direction to the driver, in as few pieces as possible.
+//!
+//! One strided copy (`cuMemcpy2DAsync`) moves all layers of a block, and `regroup` serves those that it cannot reach.
+//! Layers with 32 KiB or more of a block skip that buffer unless it halves the number of pieces. Drivers for CUDA 12.8
+//! or later take many pieces in one call (`cuMemcpyBatchAsync`).
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;

@@ -52,6 +52,9 @@ services:
           devices: [{driver: nvidia, count: 1, capabilities: [gpu]}]
 
   gateway:
+    # The vLLM above uses the tier, which has no sessions, so KV cache stays until it is evicted. KVKEEP_DATABASE replaces the volume.
+    # To serve other hosts, put tls.crt and tls.key into the folder tls, give the key to the user 7070 with mode 0600, and run
+    #   export GATEWAY_HOST=0.0.0.0 GATEWAY_FLAGS='--tls-cert /tls/tls.crt --tls-key /tls/tls.key'
     profiles: [gateway]
     image: kvkeep:0.3.0
     entrypoint: [kvkeep-gateway]

@@ -308,7 +308,7 @@ class Region:
         The server gets the file descriptor. The file must never be truncated.
 
         `also_at`: the address at which the engine has mapped the same bytes (MAP_SHARED); raises `Error` if this is not the
-        case. Buffers and raw addresses in this mapping then belong to the region as well. Each call checks that the file is
+        case. Buffers and raw addresses in this mapping then belong to the region as well. Each call takes up to 1 ms to check that the file is
         still mapped there. Do not unmap it while a `Geometry` or a `MemorySlice` of it exists."""
     @staticmethod
     def from_fd(fd: int, offset: int = 0, bytes: int | None = None, *, also_at: int | None = None) -> Region:

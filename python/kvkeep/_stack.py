@@ -28,11 +28,22 @@ _LOOPBACK = "127.0.0.1"
 
 
 def add_flags(parser: argparse.ArgumentParser) -> None:
-    about = "--host (default: 127.0.0.1), --port (default: 8100), --api-key and TLS then apply to the gateway."
+    about = """\
+These flags then apply to the gateway:
+  --host, --port             default: 127.0.0.1 and 8100; port 0 selects a free one
+  --api-key, --api-key-file  keys for clients, one on each line of the file
+                             (default: KVKEEP_API_KEY, VLLM_API_KEY or LLAMA_API_KEY)
+  --tls-cert, --tls-key      or the engines' names for them
+  --allow-origin             or --cors-origins, --allowed-origins
+  --allow-host
+It refuses --uds, --api-prefix, --grpc, --headless and the other --ssl-* flags.
+Unless you set them, llama-server gets --parallel 1 and a --slot-save-path in /dev/shm."""
     group = parser.add_argument_group("conversations", about)
     group.add_argument("--conversations", action="store_true", help="put the gateway in front of the engine")
     group.add_argument(
-        "--database", metavar="FILE|URL", help="SQLite or PostgreSQL (default: conversations.db in the data folder)"
+        "--database",
+        metavar="FILE|URL",
+        help="SQLite or PostgreSQL (default: KVKEEP_DATABASE, else conversations.db in the data folder)",
     )
     group.add_argument(
         "--gateway",

@@ -1,4 +1,25 @@
-"""Fixtures of the engine tests. An engine needs half a minute to start, so the tests of a module share one."""
+"""Fixtures of the engine tests. An engine needs half a minute to start, so the tests of a module share one.
+
+The tests check the interfaces of all supported releases, and run the following on a CPU. vLLM 0.36 uses its model
+runner for GPUs, in Triton's interpreter, and the compiled CPU kernels of 0.32.
+
+vLLM: Connector and tier. On 0.36: equal tokens after a restart and after a failed load. On 0.32, with the V1 runner
+and blocks of 32 tokens: equal tokens after a restore, 20 kills of the engine without leaks, killed and suspended
+servers, power cuts, corrupted disks, two ranks, asynchronous scheduling, sliding windows, two connectors, further
+deployments, and vLLM's tests of its filesystem tier, for all releases without a model. Not tested: the tier's
+copies to a GPU, which a substitute replaces.
+
+SGLang: Factory, cache controller and host pools (`page_first`, `page_first_direct`, `layer_first`; MHA and MLA),
+and the scheduler with a small model on one and two ranks. For 0.5.23, only interfaces and server arguments. Not
+tested: its start command and HTTP server, context parallelism with a model, and the copies to the host pool and the
+page hash, which substitutes replace.
+
+LMCache: Factory, shared memory, storage manager with both controllers, the start command, and its server with vLLM
+and a small model, also as two servers for two ranks. Of its own tests of L2 adapters and `bench l2`, 40 of 44 pass
+(see suites/lmcache_l2.py).
+
+transformers: LLaVA, Qwen2-VL, PEFT 0.22, and random Llama and Qwen3 models in bf16 and f32.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The rows of the table of deployments in docs/engines/vllm.md that a CPU can run. A restarted engine must find as many
+"""The deployments in docs/engines/vllm.md that a CPU can run. A restarted engine must find as many
 tokens in KVKeep as the first one found in its own cache, and generate the same tokens from them."""
 
 import functools

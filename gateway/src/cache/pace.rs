@@ -2,6 +2,9 @@
 //!
 //! A hint replaces what the eviction policy has learned about a block, so it must know more than the policy does. A fixed time for each ending
 //! does not, and neither do the few gaps of a chat: both cost hits in the public traces.
+//!
+//! Only agents get a time: from their second tool call on, and after an answer once they have returned from one. It is
+//! a moving mean, kept separately for tool calls and answers. No session is ever reported as finished.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};

@@ -1,4 +1,7 @@
 //! llama-server ignores `cache_salt`, so the gateway must keep tenants apart in its slots, even without `--slot-dir`.
+//!
+//! Without slot files, a tenant reuses only slots that it was the last to use. The gateway turns the cache off for a
+//! minute when it notices another client of the engine, but misses a request that directly follows one of its own.
 
 use std::sync::OnceLock;
 

@@ -1,4 +1,6 @@
 //! The scales of LoRA adapters. The engine keeps its slots and its prompt cache when they change, and then computes wrong tokens.
+//!
+//! From their first change on, each set of scales therefore counts as a new tenant.
 
 use serde_json::Value;
 

@@ -1,4 +1,8 @@
 //! Finds out what one process of the engine computes: its weights, its build, the geometry of its files, and the KV cache of the probe.
+//!
+//! The number of slots counts only for models with a state. After each restore and save, the gateway checks that
+//! process and files are unchanged. Only the probe can notice files that were replaced between the engine's start and
+//! the gateway's. Late positions cannot be probed with compressed caches, which causes a warning.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -1,4 +1,21 @@
 //! Chooses the slot of a request as the engine would, and learns from the engine what it contains.
+//!
+//! A request gets its `id_slot` if that slot is idle. Before a request, the gateway asks for the last task and the
+//! length of a slot, and reads the slot's file if either has changed. Two of its calls appear as errors in the engine's
+//! log:
+//!
+//! | message | cause |
+//! |---|---|
+//! | `Prompt contains invalid tokens` | the request with which the engine swaps a slot as it would for the prompt, without computing anything |
+//! | `failed to open .kvkeep-only-asks-for-the-length` | build 9222, or any with `--no-slots`, reports the length of a slot only for a save |
+//!
+//! Without `--parallel`, all slots share one KV cache. With a sliding window, the engine can then compute other
+//! probabilities for prompts that run together, and build 9222 aborts if other slots leave no room for a checkpoint.
+//! The gateway avoids such a checkpoint in the requests whose slots it chooses, if restores work.
+//!
+//! Where build 11549 could swap in another tenant's prompt, the gateway first cuts the slot, which computes one token
+//! again. Requests with several prompts or with media then run without a cache. With tenants or `--swa-full`, `/infill`
+//! counts as such a request, and moves no chunks.
 
 use std::cmp::Reverse;
 use std::sync::atomic::Ordering;

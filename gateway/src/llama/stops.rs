@@ -1,4 +1,35 @@
 //! Decides where within a prompt states are stored, and where the engine must stop for that.
+//!
+//! | state | serves | stored if it lies this far beyond the former one |
+//! |---|---|---|
+//! | after the answer | the next turn | always |
+//! | 4 tokens before the answer | regenerated answers, and templates that remove the reasoning | 32 tokens. If the engine must stop there, the prompt needs 256 new tokens |
+//! | after the system messages | new conversations | 256 tokens |
+//! | up to 32 tokens before two prompts branch | the third question on a document | 32 tokens |
+//! | the hit of a slot that a stop or the restore of a window could displace | later edits | always |
+//!
+//! - The engine cannot go back before a restored state, so an earlier edit continues from an earlier state. With
+//!   `--swa-full`, the engine would try and compute wrong tokens, in build 11549 also after a swap from its RAM. The
+//!   gateway prevents both.
+//! - Build 11549 saves only the last window. If it still holds the first question, the state therefore lies exactly
+//!   where the second one branches, and misses a third that branches earlier.
+//! - With `--ctx-checkpoints 0`, build 11549 does not continue a conversation that is shorter than its window.
+//!
+//! In these cases, a request can compute more than with the engine alone, or miss a state:
+//!
+//! | case | cost |
+//! |---|---|
+//! | an edit before a restored state | about the tokens that the restore has saved, or the hit of the window that it has replaced |
+//! | a restore over another conversation in build 9222, or a branch of a window in build 11549 | one token |
+//! | a tenant's edit within the first window in build 11549 | up to 5 tokens |
+//! | a stop or a restore moves a checkpoint of build 9222 | up to 68 tokens |
+//! | a stop skips a checkpoint of `--checkpoint-every-n-tokens`, or in build 11549 of a `--ubatch-size` that no stop has shown yet | the hit of that checkpoint |
+//! | in build 9222, a prompt ends where a recurrent checkpoint may be, which would abort the engine | the hit of the slot, unless a state is stored |
+//! | with LoRA adapters, a prompt that another client has sent to the engine | its hit |
+//! | the checkpoints of a stop exceed `--ctx-checkpoints` | up to 32 tokens, or the whole hit for a request with several prompts |
+//! | another `--slot-prompt-similarity`, which the engine does not report | the hit of the slot that the gateway has chosen instead |
+//! | a branch within tokens that the gateway has not watched: several prompts, another client of the engine, or before its own restart | no state until they are computed again. Build 9222 may also leave a stored one unused |
+//! | a request with several prompts or with media | the hit that a restore has replaced or would give. If the prompts take turns in one slot, only the last answer stays |
 
 use std::collections::BTreeMap;
 

@@ -6,6 +6,24 @@
 //! A *block* has the attention layers of 32 tokens. The *end* has a header and the attention layers of the remaining tokens, so that a
 //! conversation continues exactly where it stopped. The *pieces* have the state, if the model has one. Such a model can continue only
 //! from an end. Windows overlap, so most of their cells are in *slices*, which the ends share.
+//!
+//! The layout `llama.cpp-1` has one group, whose parts vary in size. A saved slot is one prefix of these blocks, and
+//! the session of a stored conversation names those of its last turn:
+//!
+//! | block | key: SHA-256 of | bytes |
+//! |---|---|---|
+//! | one for each 32 tokens | the key before it, `b`, the token ids | the keys of each layer, then the values, then the extensions of the cells, each in the order of the tokens. Transposed values stay transposed |
+//! | *end*, unless there are no further tokens and no state | the key before it, `e`, the remaining token ids | a nonce and the length of the state, then the remaining tokens as above |
+//! | *pieces*, if there is a state | the key of the end, `p`, the nonce, the piece's index | the cell of each token, then the state that follows the attention layers in the file |
+//! | *slices* of a window, one for each 16 tokens, or fewer if a part has no room | as for an end after its last token, with `w` | the window layers, as in a block |
+//!
+//! An end of version 2 has flags in the length of its state, and its pieces lack the engine's checkpoints. With bit 63,
+//! the cells are in the order of the tokens and are not listed. With bit 62, the first position of a window follows the
+//! length, and the pieces hold only the cells before and after its slices.
+//!
+//! The key before the first block is the SHA-256 of 32 zero bytes, `i`, and the identity, to which `/2` is appended if
+//! the build saves only the last window. Token ids and cells have 4 bytes and the other numbers 8, all little-endian.
+//! Ends, pieces and slices count as blocks in `kvkeep`.
 
 mod ends;
 mod parts;

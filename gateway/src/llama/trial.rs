@@ -1,4 +1,10 @@
 //! Finds the [`Traits`] of a new engine process with a few short prompts in one slot.
+//!
+//! The gateway tries each new process with about 100 tokens, or up to 450 if its checkpoints are hidden. It learns
+//! whether restores work, when the engine swaps a slot with its prompt cache in RAM, and how it treats checkpoints and
+//! windows, and logs what it turns off. This displaces the oldest slot, also when only the gateway has restarted. An
+//! engine that serves embeddings is not tried before a client asks it to generate, since that crashes build 11549 with
+//! LFM2.
 
 use std::sync::Arc;
 

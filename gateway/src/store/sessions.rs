@@ -7,6 +7,9 @@
 //! | a response that has a successor, or is part of a conversation | a new log, with a copy of the history |
 //!
 //! The copy keeps a log short however many branches begin at one response, and lets each branch expire by itself.
+//!
+//! A log of responses is the session `conv_` and the first 32 digits of their ids. It ends when all are deleted, or
+//! `--response-ttl` after its last change. Responses that continue a deleted one keep its messages in their history.
 
 use std::collections::HashSet;
 use std::sync::Arc;

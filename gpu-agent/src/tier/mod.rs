@@ -8,6 +8,10 @@
 //! has all of them, so a part is useful even if its neighbours are not in this tier.
 //!
 //! `slots` divides the memory.
+//!
+//! Lookups go to the server. The tier receives a copy of every part that an engine saves or loads, evicts by the
+//! server's policy, and never returns a removed block or one with old weights. While the agent is away, one call a
+//! second waits up to 10 ms for it.
 
 pub mod slots;
 

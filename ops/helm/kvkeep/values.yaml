@@ -7,7 +7,7 @@ dramGiB: 16
 nvmeGiB: 200
 cpu: 2
 
-# Further settings, as text of a configuration file (TOML). `kvkeepd config sample` prints all of them.
+# Further settings, as text of a configuration file (TOML). `kvkeep server config sample` prints all of them.
 config: ""
 
 # Further variables and volumes of the server's container, as in the specification of a pod. For example, credentials for the archive
@@ -18,6 +18,8 @@ volumes: []             # [{name: key, secret: {secretName: kvkeep-key, defaultM
 volumeMounts: []        # [{name: key, mountPath: /etc/kvkeep/key, readOnly: true}]
 
 # For the mode node without cluster.join: accept one archive path for all hosts, although only one of them can write to it.
+# The others read it and raise an alarm. Use this on a single host, or if the path already holds sessions, and export the idle
+# sessions that the servers need before you give them paths of their own.
 allowSharedArchive: false
 
 # The account of the pods, through which a cloud can grant access to the archive. The server does not use the API of Kubernetes.
@@ -41,13 +43,14 @@ host:
 replicas: 3
 storageClass: ""        # Default: that of the Kubernetes cluster
 # Whether storage servers run on different hosts, and evenly in all zones: required, preferred or none. With `required`, a pod stays
-# pending rather than break the rule.
+# pending rather than break the rule: it needs a host to itself, and no zone gets two servers more than another, for which hosts need
+# the label topology.kubernetes.io/zone. Both rules add to `affinity`.
 spread:
   hosts: preferred
   zones: preferred
 
 # The zone of all servers of this release. Default: the label topology.kubernetes.io/zone of each server's host, which Kubernetes
-# passes to pods from version 1.35.
+# passes to pods from version 1.35, or in 1.34 with the feature gate PodTopologyLabelsAdmission. `kvkeep node show` prints it.
 zone: ""
 
 cluster:
@@ -59,7 +62,8 @@ cluster:
 # Name of a Secret with the keys tls.crt, tls.key and ca.crt. For the mode storage, its certificate must name
 # *.<release>-nodes.<namespace>.svc.
 tls: ""
-# Name of a Secret with the key `tokens`: a tokens file. With it, clients on other hosts can use the ports 7070 and 7071.
+# Name of a Secret with the key `tokens`: a tokens file. With it, clients on other hosts can use the ports 7070 and 7071,
+# and the pods serve metrics on 7072, with annotations for Prometheus.
 tokens: ""
 # Allow connections between hosts without TLS, and clients and metrics without tokens. Only for networks that you trust.
 insecure: false

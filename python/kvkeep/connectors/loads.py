@@ -1,4 +1,12 @@
-"""Decides how much of a stored prefix to load, from the loads that this engine has seen. It has no clock and does no I/O."""
+"""Decides how much of a stored prefix to load, from the loads that this engine has seen. It has no clock and does no I/O.
+
+The connector measures how long its loads from each tier occupy the slowest rank, and how long tokens take to
+compute at each position, unless you set `prefill_us_per_token`. It computes a hit if loading would end more than a
+step later (`recomputed_by_advice`). A busy engine prefers to wait for other loads, because computing delays every
+running request. With only full attention, it can also load up to the first block on a slow tier. A tier counts as
+fast until it has been measured, and a slow one gets another trial after 30 s. Unless `max_load_seconds` is set, a
+load that has taken 10 s and twice the time of computing ends with what it has.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
 //! Finds out what the engine is, and whether its KV cache is stored.
+//!
+//! It tells from vLLM's `/metrics`, SGLang's `/server_info` and namespace, and Ollama's `/` and `/api/version`. An
+//! Ollama behind a proxy that hides these and removes `system_fingerprint` goes unnoticed.
 
 use std::time::Duration;
 

@@ -1,4 +1,14 @@
 //! Hides how engines differ in a streamed chat completion: with each of them, a prompt that does not fit fails before the answer begins.
+//!
+//! SGLang's scheduler refuses requests within a stream that has the status 200. For Responses, the gateway waits for
+//! the first event, and treats an error there like any other refusal:
+//!
+//! | SGLang reports | reply |
+//! |---|---|
+//! | a prompt beyond its context or its KV memory | 400 `context_length_exceeded`, on which truncation and compaction act |
+//! | another invalid request | 400 `invalid_value` |
+//! | a full queue | 503 `engine_busy` |
+//! | an error after the answer has begun | the turn fails, and is not stored |
 
 mod kind;
 mod ollama;

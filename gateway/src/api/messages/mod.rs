@@ -1,5 +1,8 @@
 //! Anthropic's Messages API. It passes through, unless the engine would drop the fields that choose a slot or keep tenants apart. Then `chat`
 //! translates the request into a chat completion, and `answer` translates the reply back.
+//!
+//! Unlike llama-server, the translation follows Anthropic's API in leaving a prefill out of the reply. With build 9222,
+//! `stop_sequences` end the answer, but the reply does not name the one that did.
 
 mod answer;
 mod chat;

@@ -1,4 +1,7 @@
 //! The tools of one turn, from its request and its history.
+//!
+//! An `additional_tools` item counts like the result of a search if a `tool_search` of the client precedes it.
+//! Otherwise it extends `tools`, which within a conversation changes the beginning of the prompt.
 
 use std::collections::HashMap;
 

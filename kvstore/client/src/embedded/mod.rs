@@ -12,6 +12,9 @@
 //!
 //! The server's lock on the data folder makes sure that there is only one server. `start.lock` only avoids unnecessary
 //! processes.
+//!
+//! The server gets no `KVKEEP_*` variables. After a kill, it finds its blocks in `/dev/shm`. If no call restarts it,
+//! another `kvkeepd` of the same user frees that memory after five minutes.
 
 mod binary;
 mod folder;

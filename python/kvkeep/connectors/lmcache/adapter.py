@@ -1,4 +1,11 @@
-"""LMCache's interface for L2 adapters. Tasks are submitted, end by themselves, and signal their end with three event descriptors."""
+"""LMCache's interface for L2 adapters. Tasks are submitted, end by themselves, and signal their end with three event descriptors.
+
+- Lookup and lock takes one lease per namespace and task, and reports each key separately, as groups with a sliding
+  window require. The lease ends when all its keys are unlocked, or after `lease_seconds`.
+- Store succeeds if every object is stored afterwards or is being stored by another server, and reports only the
+  bytes of new objects. It waits up to `max_save_seconds` for a private server to start.
+- Load fills the caller's memory, and skips an object if a part is missing or has the wrong size.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,8 @@
 
 The identity comes from the engine (`tags`), or else from the options (`models`). If the weights or the byte format of the objects are unknown,
 the namespace is private: its keys end with random bytes of this adapter, so no other process finds them.
+
+The namespace is `lmcache/MODEL/GROUP/LAYOUT`, in which the option `namespace` replaces `lmcache/MODEL`.
 """
 
 from __future__ import annotations

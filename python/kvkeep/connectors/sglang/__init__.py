@@ -12,7 +12,7 @@
 * `hits`: how much of a prefix can be used, by the hit policies of the second version of the interface.
 
 For each request, SGLang calls exists, and then get with the smallest result of all ranks. Pages that exists found are leased until the get, so
-they are not evicted in between. docs/engines/sglang.md has the options and the table of keys.
+they are not evicted in between. docs/engines/sglang.md has the options.
 """
 
 from .. import guard

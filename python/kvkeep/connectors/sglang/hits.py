@@ -1,4 +1,10 @@
-"""Computes how much of a prefix can be used, from the pages that a pool has."""
+"""Computes how much of a prefix can be used, from the pages that a pool has.
+
+Side pools follow their hit policies. `ALL_PAGES` shortens the prefix to the pages in the pool, and `TRAILING_PAGES`
+keeps the lengths whose last pages are stored (`restorable_prefix_pages`). `BLOCK_GROUPS`, which 0.5.23 does not
+use, only reports how far the complete groups reach. If SGLang passes no keys for groups, the backend uses those of
+the last `group_pages` pages of each block.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,14 @@
-"""A host pool of SGLang, with its namespace and its memory."""
+"""A host pool of SGLang, with its namespace and its memory.
+
+| SGLang | KVKeep |
+|---|---|
+| page (`--page-size` tokens) | block |
+| page hash: SHA-256 of all tokens to the end of the page, `extra_key` and `cache_salt` | key: 32 bytes, plus 8 random ones after a clear or new weights. The backend appends an adapter's digest to `extra_key` |
+| pool: the model's pages, or a side pool (indexer, window, recurrent state, draft) | namespace `sglang/MODEL/POOL/LAYOUT`. The option `namespace` replaces `sglang/MODEL` |
+| tensor-parallel and context-parallel rank | rank. A block is a hit once all ranks have stored their parts, so all find the same blocks |
+| pool with the same bytes on all ranks (most MLA models) | one rank, which one writes and all read |
+| pipeline stage, memory layout, data type, page size, number of ranks, shapes | layout |
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""SGLang's interface for storage backends."""
+"""SGLang's interface for storage backends.
+
+- `exists` leases the pages that it finds until the `get`, or until the lease expires. Detaching the backend ends
+  its leases and keeps its blocks.
+- `set` stores each page completely or not at all. Pages that exist, or that another engine is storing, count as
+  stored.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,16 @@
 """Tracks the tokens in a cache that `restore` returned, and fits the cache to the forward passes that receive it.
 
 transformers appends whatever it is fed, so tokens that are fed again would be in the cache twice, without an error.
+
+| call | result |
+|---|---|
+| assisted generation, `prefill_chunk_size`, `use_cache=False`, `model(...)` with the prompt of `restore`, or with a mask for the whole sequence | Cached tokens are skipped, or recomputed if the call returns their logits, hidden states or attentions |
+| `use_cache=False` with guidance, padding or custom positions | The cache is emptied and not used, because it could change the result |
+| beams, several returned sequences, a batch | The cache is repeated for each row. `save(out.sequences[0], cache)` stores what all rows share |
+| `generate` with another prompt or with padding, as in a pipeline or a retry | The cache is used up to the first difference |
+| any other `model(...)` without a mask or positions | The tokens follow the cached ones, as with any cache. If they repeat its first 32, the call raises `Unsupported` |
+| cached media must be recomputed, and the call lacks them | `Unsupported`: pass all inputs instead of `remaining_inputs` |
+| `cache_implementation` | transformers rejects it together with any cache |
 """
 
 from __future__ import annotations

@@ -6,6 +6,13 @@
     store.save(ids, cache)                                   # stores the blocks that the server does not have yet
 
 One sequence at a time, without padding. If the server is unreachable, nothing is found. docs/engines/transformers.md has the details.
+
+A key is the SHA-256 of the previous key and the block's token ids (32-bit, little-endian). The first block uses a
+digest of the salt as its previous key, combined with the digest of the new identity if the model has changed since
+the first use. The digest of all media follows the token ids of the block with the first placeholder.
+
+A block is one part (group 0, rank 0), ordered by layer, keys and values, head, token and width. The layout consists
+of layers, heads, width, type and block size, and the default namespace is `transformers/MODEL/LAYOUT`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Hooks on the model do this, and time long prompts. They do not run in compiled code, where a cache keeps the origin
 that `restore` gave it.
+
+A cache from compiled code, or from before the store existed, is saved if it came from `restore` in the current
+state, or if the model is unchanged since the store was created.
 """
 
 from __future__ import annotations

@@ -21,7 +21,7 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 * `announcer`: tells routers what is stored, through `publisher`, with the token ids in `segments`.
 * `metrics`: counters and histograms.
 
-docs/engines/vllm.md has the options and the table of keys, and docs/engines/README.md the tested releases.
+docs/engines/vllm.md has the options, and docs/engines/README.md the tested releases.
 """
 
 import contextlib

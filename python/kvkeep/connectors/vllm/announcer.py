@@ -2,6 +2,15 @@
 
 A native thread (python/src/routers) follows the server and builds the events. This module only copies finished requests to
 it, and hands its batches to vLLM.
+
+- A finished request's blocks are announced as `BlockStored` with the medium `STORAGE`. `BlockRemoved` follows when
+  they are evicted, the server is lost, or the engine stops sharing.
+- All stored blocks are announced again when the engine or the server starts, a router connects, or vLLM clears its
+  own cache. Blocks that other engines store are announced only then. Each repetition withdraws a block first,
+  because Dynamo counts announcements.
+
+An engine without events stores no token ids, so its blocks are not announced. Each of up to 4 million announced
+blocks takes about 200 bytes.
 """
 
 from __future__ import annotations

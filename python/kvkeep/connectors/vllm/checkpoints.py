@@ -1,6 +1,16 @@
 """Where windows and recurrent states are stored: at the end of a prompt, and where it branches off an earlier one.
 
 A hit must end at such a checkpoint. Checkpoints are numbers of blocks.
+
+| checkpoint | windows | states |
+|---|---|---|
+| the last whole block of a prompt | yes | yes |
+| where a prompt branches off one in the server or in vLLM's own cache | yes | yes |
+| the last whole block of an answer | yes | no |
+| every `--prefix-cache-retention-interval` tokens | yes | if a step ends there |
+
+A node sees diverging prompts only among its own blocks, and requests for prompt logprobs make no checkpoint there.
+A model without full attention stores its windows for every block, and the tier stores whatever vLLM offloads.
 """
 
 from __future__ import annotations

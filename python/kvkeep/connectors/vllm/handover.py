@@ -1,5 +1,9 @@
 """Prefill and decode on different engines. The prefill engine answers before its blocks are saved, and promises them in
-the `kv_transfer_params` of the answer. The proxy passes these to the decode engine, which waits for the blocks."""
+the `kv_transfer_params` of the answer. The proxy passes these to the decode engine, which waits for the blocks.
+
+The prefill engine protects the saved blocks from eviction for `handover_seconds`, and the decode engine for as long
+as the request is queued. It does not wait while the server is unreachable.
+"""
 
 from __future__ import annotations
 

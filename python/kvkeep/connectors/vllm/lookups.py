@@ -1,4 +1,9 @@
-"""Lookups that do not block the scheduler."""
+"""Lookups that do not block the scheduler.
+
+A lookup may take 5 % of the time to compute the prompt, at least 90 ms and at most `max_lookup_seconds`. If the
+request names an idle session, the connector waits for its blocks for 5 % of the time to compute the missing tokens,
+unless that is under 20 ms.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Decides which blocks of a request to save, and when."""
+"""Decides which blocks of a request to save, and when.
+
+A save begins after the step that fills a block, and a shared prefix is saved once. While 32 or more requests run on
+a model with only full attention, answers without a session are saved eight blocks at a time, and at their end.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The scheduler's side of the connector. It decides which blocks to load and save. Nothing here waits for the server."""
+"""The scheduler's side of the connector. It decides which blocks to load and save. Nothing here waits for the server.
+
+Requests with the same prefix share one load. If a load fails, a model with only full attention keeps the blocks
+that have arrived and computes the rest. With other models, vLLM computes the whole prompt.
+"""
 
 from __future__ import annotations
 

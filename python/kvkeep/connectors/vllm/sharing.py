@@ -2,6 +2,12 @@
 
 A request is admitted under the identity that the engine has at that moment. It asks again before each load and each
 save, so that a change reaches waiting and running requests, too.
+
+A key is vLLM's block hash, which covers the prefix, the adapter's name, `cache_salt` and images. 8 bytes of the
+adapter's digest follow, and 8 random bytes after a reset, which first waits for running loads.
+
+vLLM 0.32 on a CPU wrongly applies an adapter to the other requests of its step. After such a step, the connector
+warns and shares only requests with an adapter.
 """
 
 from __future__ import annotations

@@ -7,7 +7,11 @@ memory and KVKeep.
             "endpoint": "local:/var/lib/kvkeep?dram=16GiB&nvme=200GiB"}]}}'
 
 vLLM's key (block hash and group) is the key of a block, and a chunk is a part. vLLM calls one method at a time, and usually from its scheduler
-thread, so they do not wait. Two other threads make the calls that wait. docs/engines/vllm.md has the options and the table of keys.
+thread, so they do not wait. Two other threads make the calls that wait. docs/engines/vllm.md has the options.
+
+A chunk has all layers and ranks, so engines with different numbers of ranks share blocks only with vLLM's
+`canonical_layout`, or with MLA. The tier exports only the metrics `tier_probe_mismatches_total`,
+`tier_resets_total` and `tier_unshared_requests_total`.
 """
 
 from __future__ import annotations

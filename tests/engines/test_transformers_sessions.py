@@ -174,8 +174,9 @@ def test_a_session_fails_without_any_server(tmp_path, model):
 
 def test_a_full_server_is_reported(server, connect, model):
     store = connect(server, durability="durable")
-    with pytest.raises(SessionNotSaved, match="no room on NVMe"):
+    with pytest.raises(SessionNotSaved, match=r"has all token ids, but the last \d+ of 2187 blocks.* is full"):
         store.save(prompt(17, 140_000), cache_of(model, 140_000), session="ada", check=True)
+    assert len(token_ids(store)) == 140_000
 
 
 def test_missing_blocks_are_reported(server, connect, model):

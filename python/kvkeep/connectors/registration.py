@@ -91,7 +91,7 @@ class Registration(threading.Thread):
             if route is not None and route["transport"] == "socket":
                 endpoint = f"unix:{route['to']}"
             self._log.info(
-                "kvkeep: connected to the KVKeep server, namespace %s. To see how much it helps: kvkeepctl --endpoint %s status",
+                "kvkeep: connected to the KVKeep server, namespace %s. To see how much it helps: kvkeep --endpoint %s status",
                 self._namespace.name,
                 shlex.quote(endpoint),
             )

@@ -14,6 +14,7 @@ TRACES = {"chat": "mooncake_chat", "agents": "agentic_coding"}
 WORKLOADS = ("chat", "documents", "agents")
 SCRIPT = "tests/run --script tests"
 PEERS_VENV = "target/peers-venv"
+LOCK_EXAMPLE = "target/release/examples/directory_lock"
 PATHS = (
     "memcpy,shm_copy,raw_tcp,raw_tls,region_get,region_put,port_get,port_put,port_get_tls,port_put_tls,"
     "mooncake_shm_agent,mooncake_tcp,redis"
@@ -24,12 +25,14 @@ PATHS = (
 class Part:
     name: str
     command: str
-    """For a shell in the repository. `--json FILE` is appended."""
+    """For a shell in the repository."""
     read: Callable[[Any], Rounds]
     whole: str = ""
     """Further flags of the published run."""
     quick: str = ""
     """Those of `--quick` instead."""
+    output_flag: str = "--json"
+    """It is appended, followed by the file for the results."""
     is_offline: bool = True
     """It installs nothing, and can run with only a loopback interface."""
 
@@ -62,7 +65,7 @@ def codecs(output: Any) -> Rounds:
 
 
 def _parts() -> Iterator[Part]:
-    speed, once, short = report("gb_per_s"), "--quick --pairs 1", "--mib 32 --rounds 5 --window-ms 20"
+    speed, once, short = report("gb_per_s"), "--quick --pairs 1", "--mib 128 --rounds 5 --window-ms 20"
     for size, rounds in L2_CASES:
         command = f"{SCRIPT}/engines/bench_lmcache.py --only {size}-{rounds}"
         yield Part(f"l2-{size}-{rounds}", command, pairs, quick=once)
@@ -77,15 +80,19 @@ def _parts() -> Iterator[Part]:
     yield Part("encryption", "kvkeep-bench encryption", speed, "--mib 256 --window-ms 300", short)
     dump = f"{SCRIPT}/engines/dump_kv.py HuggingFaceTB/SmolLM2-135M-Instruct target/smollm2.kv"
     yield Part("codecs", f"{dump} && kvkeep-bench codec --data target/smollm2.kv", codecs, quick="--bytes 8MiB")
+    held = report("held_us_per_gb", "saturates_at_gb_per_s", "held_us_per_lookup", "saturates_at_lookups_per_s")
+    yield Part("lock", LOCK_EXAMPLE, held, output_flag="")
     # The rest counts hits, and depends little on a quiet machine.
     command = f'{SCRIPT}/network/scenarios.py --traces "$KVKEEP_TRACES" pooling'
     yield Part("pooling", command, pooling, quick="chat 3", is_offline=False)
+    hits = report("token_hit_pct")
     sources = {f"trace-{name}": f'--trace "$KVKEEP_TRACES"/{file}.jsonl.zst' for name, file in TRACES.items()}
     for name, source in (sources | {f"generated-{name}": f"--workload {name}" for name in WORKLOADS}).items():
-        yield Part(f"eviction-{name}", f"kvkeep-bench policy {source}", report("token_hit_pct"), quick="--limit 200")
+        yield Part(f"eviction-{name}", f"kvkeep-bench policy {source}", hits, quick="--limit 200")
+    yield Part("eviction-start", "kvkeep-bench policy --workload chat --limit 3000", hits)
     for name, source in sources.items():
         command = f"kvkeep-bench policy {source} --policies sage --hints end,due:2"
-        yield Part(f"hints-{name}", command, report("token_hit_pct"), quick="--limit 200")
+        yield Part(f"hints-{name}", command, hits, quick="--limit 200")
 
 
 PARTS = list(_parts())

@@ -10,13 +10,14 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from . import results
-from .parts import PEERS_VENV, SCRIPT, Part
+from .parts import LOCK_EXAMPLE, PEERS_VENV, SCRIPT, Part
 from .results import BenchError, Result, Samples
 
 NO_TELEMETRY = {"DO_NOT_TRACK": "1", "VLLM_NO_USAGE_STATS": "1", "LMCACHE_TRACK_USAGE": "false"}
 INSTALLS = {
     "kvkeep-bench device": "command -v fio || ops/deps/install fio",
     "kvkeep-bench peers": "command -v redis-server || ops/deps/install redis-server",
+    LOCK_EXAMPLE: "ops/deps/with-rocksdb cargo release-build -p kvkeep-store --example directory_lock",
     PEERS_VENV: f"ops/deps/venv {PEERS_VENV} bench/peers/requirements.txt",
     f"{SCRIPT}/engines": f"{SCRIPT}/engines/download.py",
 }
@@ -79,7 +80,9 @@ class Run:
         command = f"{part.command} {part.quick if self._is_quick else part.whole}".strip()
         output.unlink(missing_ok=True)
         began, load = time.monotonic(), os.getloadavg()[0]
-        self._shell(f"{command} --json {output.relative_to(self._root)}", log, offline() if part.is_offline else [])
+        self._shell(
+            f"{command} {part.output_flag} {output.relative_to(self._root)}", log, offline() if part.is_offline else []
+        )
         seconds = round(time.monotonic() - began)
         return {"command": command, "seconds": seconds, "load_before": round(load, 1), "samples": samples(part, output)}
 

@@ -131,6 +131,18 @@ def encryption() -> Iterator[Row]:
         yield Row(label, "encryption", _ratio, f"{call}, encrypted", f"{call}, plain")
 
 
+def lock() -> Iterator[Row]:
+    def show(samples: Samples, case: str, held: str, limit: str, form: str) -> str:
+        figures = samples[case]
+        return form.format(median(figures[f"held_us_per_{held}"]), median(figures[f"saturates_at_{limit}_per_s"]))
+
+    transfer = "gb", "gb", "{:,.0f} µs per GB; **{:,.0f} GB/s**"
+    lookup = "lookup", "lookups", "{:,.0f} µs each; **{:,.0f} a second**"
+    for load in ("put", "get from DRAM", "get from NVMe", "80 % gets", "lookup", "lookup with lease"):
+        for case in (f"{load}, 1 rank", f"{load}, 8 ranks"):
+            yield Row(case, "lock", show, case, *(lookup if "lookup" in load else transfer))
+
+
 def cluster() -> Iterator[Row]:
     label = "a get through another node, against one over TCP from the holder"
     yield Row(label, "cluster", _ratio, "get on node 2 from node 1", "get over TCP, node 1")
@@ -159,7 +171,9 @@ def _hits(samples: Samples, policy: str) -> str:
 
 def eviction() -> Iterator[Row]:
     sources = {f"recorded {name}": f"trace-{name}" for name in TRACES}
-    for label, source in (sources | {f"generated {name}": f"generated-{name}" for name in WORKLOADS}).items():
+    sources |= {f"generated {name}": f"generated-{name}" for name in WORKLOADS}
+    sources["first 3,000 requests of generated chat"] = "start"
+    for label, source in sources.items():
         for policy in ("lru", "sage", "belady"):
             yield Row(f"{label}, `{policy}`", f"eviction-{source}", _hits, policy)
 
@@ -179,6 +193,7 @@ TABLES = {
     nvme: "against fio",
     codecs: "compression / encoding / decoding",
     encryption: "against no encryption",
+    lock: "time held; computed limit",
     cluster: "three nodes",
     pooling: "token hits against one large server",
     eviction: HITS,

@@ -39,7 +39,7 @@ impl Weight {
 
     /// The factor for the value of the block.
     pub(crate) fn factor(self) -> f32 {
-        2f32.powi(i32::from(self.0) + LEAST)
+        f32::from(1u8 << self.0) / f32::from(1u8 << ONE)
     }
 
     pub(crate) fn index(self) -> usize {

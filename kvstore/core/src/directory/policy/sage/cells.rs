@@ -2,7 +2,7 @@
 //!
 //! A cell is a list, longest unused first. A block moves to the cell of the next bucket as it ages. Each fit ranks the cells
 //! by their index. A bitmap in the order of the ranks finds the first cell that is not empty. Moves are O(1), a block moves
-//! at most once per bucket, and finding a victim scans at most [`CELLS`] bits.
+//! at most once per bucket, and finding a victim reads a few words.
 
 use std::ops::Range;
 
@@ -83,8 +83,12 @@ pub(super) struct Cells {
     classes: Box<[[u64; CLASS_WORDS]; BUCKETS]>,
     /// The cells that are not empty, by rank.
     ranked: Box<[u64; CELL_WORDS]>,
-    /// Per bucket, the time of the next check of its cells, in milliseconds.
-    look: [u64; BUCKETS],
+    /// The words of `ranked` that are not zero.
+    ranked_words: [u64; CELL_WORDS.div_ceil(64)],
+    /// Per bucket with an end, the time of the next check of its cells, in milliseconds.
+    look: [u64; BUCKETS - 1],
+    /// The earliest of these times.
+    next_look: u64,
 }
 
 fn set(words: &mut [u64], bit: usize, on: bool) {
@@ -102,7 +106,9 @@ impl Cells {
             lists: (0..CELLS).map(|_| List::new(LinkKind::Policy(level))).collect(),
             classes: Box::new([[0; CLASS_WORDS]; BUCKETS]),
             ranked: Box::new([0; CELL_WORDS]),
-            look: [0; BUCKETS],
+            ranked_words: [0; _],
+            look: [0; _],
+            next_look: 0,
         }
     }
 
@@ -110,7 +116,9 @@ impl Cells {
         let at = cell(class, bucket);
         let any = self.lists[at].len() > 0;
         set(&mut self.classes[bucket], class.index(), any);
-        set(&mut *self.ranked, usize::from(ranks.rank[at]), any);
+        let rank = usize::from(ranks.rank[at]);
+        set(&mut *self.ranked, rank, any);
+        set(&mut self.ranked_words, rank / 64, self.ranked[rank / 64] != 0);
     }
 
     /// Adds an entry at the young end of a cell. With `oldest`, adds it at the old end, unless the entry there is older.
@@ -137,7 +145,8 @@ impl Cells {
 
     /// The rank of the first cell that is not empty.
     pub(super) fn first_rank(&self) -> Option<usize> {
-        let word = self.ranked.iter().position(|word| *word != 0)?;
+        let group = self.ranked_words.iter().position(|words| *words != 0)?;
+        let word = group * 64 + self.ranked_words[group].trailing_zeros() as usize;
         Some(word * 64 + self.ranked[word].trailing_zeros() as usize)
     }
 
@@ -162,13 +171,18 @@ impl Cells {
     /// Takes over a new order.
     pub(super) fn rank(&mut self, ranks: &Ranks) {
         self.ranked.fill(0);
+        self.ranked_words.fill(0);
         for (at, _) in self.lists.iter().enumerate().filter(|(_, list)| list.len() > 0) {
             set(&mut *self.ranked, usize::from(ranks.rank[at]), true);
+            set(&mut self.ranked_words, usize::from(ranks.rank[at]) / 64, true);
         }
     }
 
     /// Moves entries that are too old for their bucket to the next one.
     pub(super) fn age(&mut self, slab: &mut Slab, ranks: &Ranks, ages: &Ages, now: Instant) {
+        if now.0 < self.next_look {
+            return;
+        }
         for bucket in (0..BUCKETS).rev() {
             let Some(end) = ages.end_ms(bucket).filter(|_| self.look[bucket] <= now.0) else { continue };
             let mut moves = 0;
@@ -193,6 +207,7 @@ impl Cells {
                 self.look[bucket] = now.0 + (ages.width_ms(bucket) / LOOKS).max(1);
             }
         }
+        self.next_look = self.look.into_iter().min().unwrap_or(0);
     }
 
     /// Number of entries.

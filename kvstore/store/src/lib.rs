@@ -39,6 +39,7 @@ mod compression;
 pub mod config;
 mod control;
 pub mod counters;
+pub mod directory_lock;
 mod dram_eviction;
 pub mod dram_hold;
 mod drives;
@@ -90,15 +91,16 @@ mod write_queue;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kvkeep_core::directory::{BlockView, Directory, Located};
+use kvkeep_core::directory::{BlockView, Located};
 use kvkeep_core::{Digest, DigestKey, InstanceId};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use clock::Clock;
 use config::StoreConfig;
 use counters::StoreCounters;
+use directory_lock::DirectoryGuard;
 use journal::BlockJournal;
 use rates::Rates;
 use reservations::Reservations;
@@ -158,7 +160,8 @@ pub struct BlockStore {
 
 impl BlockStore {
     /// Locks the directory. The lock is never held across an await, nor for more than [`SLICE_KEYS`] keys.
-    pub fn directory(&self) -> MutexGuard<'_, Directory> {
+    #[track_caller]
+    pub fn directory(&self) -> DirectoryGuard<'_> {
         self.storage.directory.lock()
     }
 

@@ -8,16 +8,16 @@ use kvkeep_tiers::dram::Arena;
 use kvkeep_tiers::io::IoBuf;
 use kvkeep_tiers::nvme::{IndexEntry, NvmeStore, PartCopy};
 use kvkeep_tiers::source::{Corruption, ExpectedPart, ReadResult};
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::counters::StoreCounters;
+use super::directory_lock::DirectoryLock;
 use super::journal::BlockJournal;
 use super::read_coalescing::ReadOutcome;
 
 /// The copies of all parts, where they are, and the record of their changes. It has no policy and runs no task.
 pub(super) struct Storage {
-    pub(super) directory: Mutex<Directory>,
+    pub(super) directory: DirectoryLock,
     pub(super) arena: Arena,
     pub(super) nvme: Option<NvmeStore>,
     /// Wakes puts and reads that wait for a slot: memory was freed, or may have been.
@@ -36,7 +36,7 @@ pub(super) fn expected(found: &Located, key: Option<Key>) -> ExpectedPart {
 impl Storage {
     pub(super) fn new(directory: Directory, arena: Arena, nvme: Option<NvmeStore>, journal: BlockJournal) -> Arc<Self> {
         Arc::new(Self {
-            directory: Mutex::new(directory),
+            directory: DirectoryLock::new(directory),
             arena,
             nvme,
             slot_freed: Notify::new(),
@@ -46,6 +46,7 @@ impl Storage {
     }
 
     /// The location of a part.
+    #[track_caller]
     pub(super) fn locate(&self, id: &PartId) -> Option<Located> {
         self.directory.lock().locate(&id.digest, id.group, id.rank)
     }

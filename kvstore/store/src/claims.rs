@@ -8,8 +8,8 @@
 use std::collections::HashSet;
 use std::sync::Arc;
 
-use kvkeep_core::PartId;
-use kvkeep_core::directory::Located;
+use kvkeep_core::directory::{Directory, Located};
+use kvkeep_core::{PartId, Promise};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -19,6 +19,8 @@ use super::storage::Storage;
 pub(super) struct Claim<'a> {
     claims: &'a Claims,
     pub(super) id: PartId,
+    /// All promises for the part when it was claimed. `None`: it was not stored.
+    pub(super) promise: Option<Promise>,
 }
 
 impl Drop for Claim<'_> {
@@ -46,9 +48,15 @@ impl Claims {
             let mut released = std::pin::pin!(self.released.notified());
             released.as_mut().enable();
             if self.claimed.lock().insert(id) {
-                return (Claim { claims: self, id }, self.storage.locate(&id));
+                break;
             }
             released.await;
         }
+        let mut claim = Claim { claims: self, id, promise: None };
+        let search =
+            move |directory: &mut Directory| (directory.locate(&id.digest, id.group, id.rank), directory.promised(&id));
+        let (found, promised) = self.storage.directory.combined(id.digest, search).await;
+        claim.promise = promised.map(|known| known.promise);
+        (claim, found)
     }
 }

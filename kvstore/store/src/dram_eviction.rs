@@ -10,12 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kvkeep_core::directory::{Directory, Dropped, Level, Located, Victim};
-use kvkeep_core::{Digest, Error, ErrorKind, HistoryEvent, MissReason, Result, TenantId, Tier};
+use kvkeep_core::{Digest, Error, ErrorKind, HistoryEvent, MissReason, Result, SlotRef, TenantId, Tier};
 use kvkeep_tiers::dram::{NoRoom, NoRoomReason, Purpose, ReclaimHint, Reserved};
 use tokio::sync::Notify;
 
 use super::clock::Clock;
 use super::config::DramSection;
+use super::journal::PendingEvent;
 use super::quotas::{QuotaAccounts, fits, quota_error};
 use super::storage::Storage;
 use super::tasks::Tasks;
@@ -214,13 +215,25 @@ impl DramEvictor {
     }
 
     fn evict_victims(&self, bytes: u64, blocked: Blocked, next: impl Fn(&mut Directory) -> Option<Victim>) -> u64 {
-        let mut freed = 0;
-        for _ in 0..VICTIMS_PER_SLICE {
-            if freed >= bytes {
-                break;
+        let (now, mut freed, mut victims) = (self.clock.policy(), 0, 0..VICTIMS_PER_SLICE);
+        let is_saved = |part: &Located| part.place.is_some() && !part.leased;
+        while freed < bytes && !victims.is_empty() {
+            // Most victims are on NVMe and not leased. The directory alone decides about those, so they share one lock.
+            let (mut dropped, mut other) = (Vec::with_capacity(VICTIMS_PER_SLICE), None);
+            let mut directory = self.storage.directory.lock();
+            while freed < bytes && dropped.len() < SLICE_KEYS && victims.next().is_some() {
+                let Some(victim) = next(&mut directory) else { break };
+                if !victim.parts.iter().all(is_saved) {
+                    other = Some(victim);
+                    break;
+                }
+                let worth = directory.index_value(&victim.digest, now);
+                dropped.extend(victim.parts.iter().filter_map(|part| self.take_out(&mut directory, part, worth)));
+                freed += victim.parts.iter().map(|part| u64::from(part.len)).sum::<u64>();
             }
-            let victim = next(&mut self.storage.directory.lock());
-            let Some(victim) = victim else { break };
+            drop(directory);
+            dropped.into_iter().for_each(|(slot, pending)| self.free(slot, pending));
+            let Some(victim) = other else { break };
             if victim.continues_below {
                 self.write_queue.write_later(&self.storage.arena, &victim.parts, true);
             }
@@ -243,35 +256,47 @@ impl DramEvictor {
 
     /// Drops a copy, unless it was removed or must stay now: the lock of the directory was released after the victim was
     /// chosen.
-    fn drop_dram(&self, Located { id, slot, .. }: &Located) -> bool {
-        let Some(slot) = *slot else { return false };
-        let meta = self.storage.arena.pin(slot).and_then(|p| p.meta().ok());
-        let now = self.clock.policy();
-        let (counter, pending) = {
-            let mut directory = self.storage.directory.lock();
-            let found = directory.locate(&id.digest, id.group, id.rank);
-            if !found.is_some_and(|f| self.may_drop(&f, false)) {
-                return false;
+    fn drop_dram(&self, part: &Located) -> bool {
+        let (id, now) = (part.id, self.clock.policy());
+        let mut directory = self.storage.directory.lock();
+        if !directory.locate(&id.digest, id.group, id.rank).is_some_and(|found| self.may_drop(&found, false)) {
+            return false;
+        }
+        let worth = directory.index_value(&id.digest, now);
+        let Some((slot, pending)) = self.take_out(&mut directory, part, worth) else { return false };
+        drop(directory);
+        self.free(slot, pending);
+        true
+    }
+
+    /// Removes a copy from the directory. The caller passes the result to [`Self::free`] after it has released the lock.
+    fn take_out(
+        &self,
+        directory: &mut Directory,
+        part: &Located,
+        worth: Option<f32>,
+    ) -> Option<(SlotRef, PendingEvent)> {
+        let slot = part.slot?;
+        let (counter, what, why, tier) = match directory.drop_slot(&part.id, slot, MissReason::Evicted) {
+            Dropped::None => return None,
+            Dropped::StillOnLower | Dropped::StillOnUpper => {
+                (&self.storage.counters.demoted_parts, HistoryEvent::Demoted, None, Tier::Nvme)
             }
-            let worth = directory.index_value(&id.digest, now);
-            let (counter, what, why, tier) = match directory.drop_slot(id, slot, MissReason::Evicted) {
-                Dropped::None => return false,
-                Dropped::StillOnLower | Dropped::StillOnUpper => {
-                    (&self.storage.counters.demoted_parts, HistoryEvent::Demoted, None, Tier::Nvme)
-                }
-                Dropped::PartGone | Dropped::BlockGone => {
-                    (&self.storage.counters.evicted_parts, HistoryEvent::Evicted, Some(MissReason::Evicted), Tier::Dram)
-                }
-            };
-            (counter, self.storage.journal.record(&id.digest, what, why, tier, worth))
+            Dropped::PartGone | Dropped::BlockGone => {
+                (&self.storage.counters.evicted_parts, HistoryEvent::Evicted, Some(MissReason::Evicted), Tier::Dram)
+            }
         };
         counter.one();
+        Some((slot, self.storage.journal.record(&part.id.digest, what, why, tier, worth)))
+    }
+
+    fn free(&self, slot: SlotRef, pending: PendingEvent) {
+        let meta = self.storage.arena.pin(slot).and_then(|p| p.meta().ok());
         self.storage.arena.free(slot);
         if let Some(meta) = meta {
             pending.publish(&meta);
         }
         self.storage.slot_freed.notify_waiters();
-        true
     }
 
     /// Drops a DRAM copy, unless a client reads it.

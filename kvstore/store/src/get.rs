@@ -4,7 +4,9 @@
 //! (the payload of the message is the slot itself) and no system call. From NVMe: one O_DIRECT read of header and part into
 //! the slot.
 
-use kvkeep_core::directory::Located;
+use std::collections::HashMap;
+
+use kvkeep_core::directory::{Located, warm_for_search};
 use kvkeep_core::{
     Error, ErrorKind, Handle, Key, MissReason, PartId, PartMeta, PartStatus, SUM_CHUNK_BYTES, SlotRef, Tier, Version,
 };
@@ -68,6 +70,22 @@ pub enum Fetched {
     No(PartStatus, MissReason),
     /// The request is invalid.
     Bad(Error),
+}
+
+/// The parts of a get that were in DRAM when it began. Reading them needs no further lock of the directory.
+#[derive(Debug)]
+pub struct PartsInDram(HashMap<PartId, Located>);
+
+impl PartsInDram {
+    /// Reads a part if its slot still has it, undamaged. `None`: use [`BlockStore::fetch`].
+    pub fn fetch(&self, store: &BlockStore, handle: Handle, read: &PartRead, compare: Compare) -> Option<Fetched> {
+        let is_wanted = |found: &&Located| found.handle == handle && read.version.is_none_or(|v| v == found.version);
+        let found = self.0.get(&read.id).filter(is_wanted)?;
+        let part = store.storage.arena.pin(found.slot?)?;
+        let (meta, range, compared) = read.check_dram(found, &part, compare).ok()??;
+        store.served(Tier::Dram, range.len() as u64);
+        Some(Fetched::Hit { part, meta, range, tier: Tier::Dram, compared })
+    }
 }
 
 /// The verified bytes of a whole part.
@@ -152,19 +170,19 @@ impl PartRead {
 }
 
 impl BlockStore {
-    /// The size of each part of a get in bytes (0 for a part that is not stored), and whether all stored parts are in DRAM.
-    pub fn sizes(&self, reads: &[PartRead]) -> (Vec<u32>, bool) {
+    /// The size of each part of a get in bytes (0 for a part that is not stored), whether all stored parts are in DRAM, and
+    /// those that are.
+    pub fn sizes(&self, reads: &[PartRead]) -> (Vec<u32>, bool, PartsInDram) {
         self.write_queue.note_transfer();
-        let (mut sizes, mut in_dram) = (Vec::with_capacity(reads.len()), true);
+        let mut found = Vec::with_capacity(reads.len());
         for slice in reads.chunks(SLICE_KEYS) {
             let directory = self.storage.directory.lock();
-            sizes.extend(slice.iter().map(|read| {
-                let found = directory.locate(&read.id.digest, read.id.group, read.id.rank);
-                in_dram &= found.is_none_or(|found| found.slot.is_some());
-                found.map_or(0, |found| found.len)
-            }));
+            warm_for_search(&directory, slice.iter().map(|read| &read.id.digest));
+            found.extend(slice.iter().map(|read| directory.locate(&read.id.digest, read.id.group, read.id.rank)));
         }
-        (sizes, in_dram)
+        let sizes = found.iter().map(|found| found.map_or(0, |found| found.len)).collect();
+        let in_dram = found.iter().flatten().filter(|found| found.slot.is_some()).map(|found| (found.id, *found));
+        (sizes, found.iter().flatten().all(|found| found.slot.is_some()), PartsInDram(in_dram.collect()))
     }
 
     /// Reads one part. If a copy may be damaged, the read is a miss, which is counted and recorded.

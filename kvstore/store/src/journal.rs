@@ -2,6 +2,8 @@
 //!
 //! A change is recorded under the lock of the directory, so both are in the order of the changes. Watchers also get the
 //! keys, which may have to be read from disk. [`PendingEvent::publish`] adds them later.
+//!
+//! To keep that lock short, a change only joins a backlog there, which the next user of the rings moves into them.
 
 use std::sync::Arc;
 
@@ -9,22 +11,22 @@ use kvkeep_core::events::{Event, EventRing, EventsRead, MAX_EVENT_BYTES};
 use kvkeep_core::history::{History, HistoryEntry};
 use kvkeep_core::types::{EventKind, HistoryEvent};
 use kvkeep_core::{Digest, MissReason, PartMeta, Tier};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::clock::Clock;
 
 /// A recorded change whose event is not published yet. If this value is dropped, watchers get no event.
 #[must_use]
-pub struct PendingEvent<'a> {
-    journal: &'a BlockJournal,
+pub struct PendingEvent {
+    journal: Arc<BlockJournal>,
     number: u64,
     kind: EventKind,
     tier: Tier,
     event: Option<Event>,
 }
 
-impl PendingEvent<'_> {
+impl PendingEvent {
     /// Publishes the event.
     pub fn publish(self, meta: &PartMeta) {
         self.publish_stored(meta, None, Arc::default());
@@ -49,9 +51,9 @@ impl PendingEvent<'_> {
     }
 }
 
-impl Drop for PendingEvent<'_> {
+impl Drop for PendingEvent {
     fn drop(&mut self) {
-        let newest = self.journal.rings.lock().events.fill(self.number, self.event.take());
+        let newest = self.journal.rings().events.fill(self.number, self.event.take());
         self.journal.latest.send_replace(newest);
     }
 }
@@ -59,12 +61,23 @@ impl Drop for PendingEvent<'_> {
 /// The history and the events. Its lock is taken after that of the directory.
 pub struct BlockJournal {
     rings: Mutex<Rings>,
+    /// Locked last. Each change in it has a [`PendingEvent`], whose end empties it.
+    backlog: Mutex<ChangeBacklog>,
     latest: watch::Sender<u64>,
+}
+
+struct ChangeBacklog {
+    /// Their times are not set yet.
+    changes: Vec<(Digest, HistoryEntry)>,
+    /// The number that the ring of events draws for the last change.
+    last: u64,
 }
 
 struct Rings {
     history: History,
     events: EventRing,
+    /// Empty. It is swapped with the backlog, so that neither is allocated again.
+    spare: Vec<(Digest, HistoryEntry)>,
 }
 
 impl BlockJournal {
@@ -77,58 +90,73 @@ impl BlockJournal {
             rings: Mutex::new(Rings {
                 history: History::new(max_history),
                 events: EventRing::new(begin, max_events, MAX_EVENT_BYTES),
+                spare: Vec::new(),
             }),
+            backlog: Mutex::new(ChangeBacklog { changes: Vec::new(), last: begin }),
             latest: watch::channel(begin).0,
         }
+    }
+
+    /// Locks the rings, with all changes that were recorded.
+    fn rings(&self) -> MutexGuard<'_, Rings> {
+        let mut rings = self.rings.lock();
+        let Rings { history, events, spare } = &mut *rings;
+        std::mem::swap(spare, &mut self.backlog.lock().changes);
+        let mut now = None;
+        for (digest, entry) in spare.drain(..) {
+            history.record(digest, HistoryEntry { unix_ms: *now.get_or_insert_with(Clock::unix_ms), ..entry });
+            events.draw();
+        }
+        rings
     }
 
     /// Records that a copy was stored, moved or dropped. `index_value`: its value, if the policy chose it. The caller holds the
     /// lock of the directory.
     pub fn record(
-        &self,
+        self: &Arc<Self>,
         digest: &Digest,
         what: HistoryEvent,
         why: Option<MissReason>,
         tier: Tier,
         index_value: Option<f32>,
-    ) -> PendingEvent<'_> {
+    ) -> PendingEvent {
         let kind = match what {
             HistoryEvent::Stored => EventKind::Stored,
             HistoryEvent::Promoted => EventKind::Promoted,
             HistoryEvent::Demoted => EventKind::Demoted,
             _ => EventKind::Removed,
         };
-        let entry = HistoryEntry { unix_ms: Clock::unix_ms(), what, tier: Some(tier), why, index_value };
-        let mut rings = self.rings.lock();
-        rings.history.record(*digest, entry);
-        PendingEvent { journal: self, number: rings.events.draw(), kind, tier, event: None }
+        let mut backlog = self.backlog.lock();
+        backlog.changes.push((*digest, HistoryEntry { unix_ms: 0, what, tier: Some(tier), why, index_value }));
+        backlog.last += 1;
+        PendingEvent { journal: Arc::clone(self), number: backlog.last, kind, tier, event: None }
     }
 
     /// Records that a damaged copy was quarantined. Watchers get no event.
     pub fn quarantined(&self, digest: &Digest, tier: Tier) {
         let (what, why) = (HistoryEvent::Quarantined, Some(MissReason::Quarantined));
         let entry = HistoryEntry { unix_ms: Clock::unix_ms(), what, tier: Some(tier), why, index_value: None };
-        self.rings.lock().history.record(*digest, entry);
+        self.rings().history.record(*digest, entry);
     }
 
     /// Why a block is missing, if the history has an entry for it.
     pub fn why_absent(&self, digest: &Digest) -> Option<MissReason> {
-        self.rings.lock().history.why_absent(digest)
+        self.rings().history.why_absent(digest)
     }
 
     /// The recorded changes of a block, newest last.
     pub fn history(&self, digest: &Digest, max: usize) -> Vec<HistoryEntry> {
-        self.rings.lock().history.of(digest, max)
+        self.rings().history.of(digest, max)
     }
 
     /// Events after a sequence number.
     pub fn events_after(&self, sequence: u64, max: usize) -> EventsRead {
-        self.rings.lock().events.after(sequence, max)
+        self.rings().events.after(sequence, max)
     }
 
     /// The number of the last change, whose event may not be published yet.
     pub fn last_change(&self) -> u64 {
-        self.rings.lock().events.last_drawn()
+        self.rings().events.last_drawn()
     }
 
     /// The number of the newest event that can be read. Every change wakes the receiver.

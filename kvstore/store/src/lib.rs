@@ -66,6 +66,7 @@ mod prefetch;
 mod promises;
 mod promotion;
 pub mod put;
+mod put_search;
 mod quota_enforcement;
 mod quotas;
 mod rates;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_core::catalogue::NamespaceRecord;
-use kvkeep_core::directory::{LookupOutcome, PrefixLookup};
+use kvkeep_core::directory::{LookupOutcome, PrefixLookup, warm_for_search};
 use kvkeep_core::{
     Digest, Error, ErrorKind, Handle, Key, KeyDomain, LeaseId, LeaseRequest, MissReason, PartStatus, RequestId,
     RequestInfo, Result,
@@ -98,7 +98,7 @@ impl BlockStore {
                 break;
             }
         }
-        while matcher.settle(&mut self.storage.directory.lock(), info, self.clock.policy()) {}
+        while lookup.lease.is_some() && matcher.settle(&mut self.storage.directory.lock(), info, self.clock.policy()) {}
         let outcome = matcher.finish(|index| self.journal.why_absent(&lookup.digests[index]));
         let boundary = outcome.prefix_blocks as usize;
         if lookup.promote && outcome.lower_bytes > 0 {
@@ -146,6 +146,9 @@ impl BlockStore {
     /// Leases the blocks that a reserve found present until the append that uses them has ended. This counts as an access,
     /// unless the lease of the request covers the block already: then it was counted before.
     pub(super) fn lease_present(&self, caller: Caller, lookup: &PutRequest, digests: &[Digest]) -> Option<LeaseId> {
+        if digests.is_empty() {
+            return None;
+        }
         // This lease is separate from that of the request, because it ends with the append and not with the request. If the
         // client has reached its limits, the reserve still succeeds, only without a lease.
         let counted = self.storage.directory.lock().lease_of_request(caller.instance, &lookup.request);
@@ -193,12 +196,13 @@ impl BlockStore {
         digests: impl IntoIterator<Item = &'a Digest>,
     ) -> u32 {
         let now = self.clock.policy();
-        let mut digests = digests.into_iter().peekable();
+        let digests = Vec::from_iter(digests);
         let mut here = 0;
-        while digests.peek().is_some() {
+        for slice in digests.chunks(SLICE_KEYS) {
             let mut directory = self.storage.directory.lock();
+            warm_for_search(&directory, slice.iter().copied());
             let leases = [lease, directory.lease_of_request(caller.instance, request)];
-            for digest in digests.by_ref().take(SLICE_KEYS) {
+            for digest in slice {
                 let counted = leases.iter().flatten().any(|id| directory.lease_holds(*id, digest));
                 here += u32::from(counted || directory.access(digest, info, now));
             }

@@ -9,7 +9,7 @@ use kvkeep_core::{ErrorKind, HistoryEvent, MissReason, Result, TenantId, Tier};
 
 use super::clock::Clock;
 use super::quotas::{QuotaAccounts, fits, quota_error};
-use super::removal::Remover;
+use super::removal::{DroppedPart, Remover};
 use super::storage::Storage;
 use super::types::VICTIMS_PER_SLICE;
 
@@ -99,10 +99,17 @@ impl NvmeEvictor {
     /// Frees at least `bytes` of NVMe, or as much as possible. Returns how many. `of`: for more blocks of this
     /// tenant: see `Directory::victim_of`.
     async fn evict_nvme(&self, of: Option<TenantId>, bytes: u64) -> u64 {
+        let (freed, dropped) = self.take_victims(of, bytes);
+        self.remover.free_copies(dropped).await;
+        freed
+    }
+
+    /// Removes their copies from the directory, under one lock.
+    fn take_victims(&self, of: Option<TenantId>, bytes: u64) -> (u64, Vec<DroppedPart>) {
         let now = self.clock.policy();
-        let (mut freed, mut dropped) = (0, Vec::new());
+        let (mut freed, mut dropped) = (0, Vec::with_capacity(VICTIMS_PER_SLICE));
+        let mut directory = self.storage.directory.lock();
         while freed < bytes && dropped.len() < VICTIMS_PER_SLICE {
-            let mut directory = self.storage.directory.lock();
             let victim = match of {
                 Some(tenant) => directory.victim_of(tenant, Level::Lower, now),
                 None => directory.victim(Level::Lower, now),
@@ -129,8 +136,7 @@ impl NvmeEvictor {
                 break;
             }
         }
-        self.remover.free_copies(dropped).await;
-        freed
+        (freed, dropped)
     }
 
     /// Evicts blocks of a tenant from NVMe until `len` more bytes fit into its quota.

@@ -82,17 +82,16 @@ impl NvmeWriter {
         wanted: WriteGoal,
     ) -> Result<()> {
         // The part may have been promised to others since its slot was published.
-        let promised = self.storage.directory.lock().promised(&meta.id);
-        let promise = promised.map_or(meta.promise(), |known| known.promise.join(meta.promise()));
+        let promise = claim.promise.map_or(meta.promise(), |known| known.join(meta.promise()));
         let meta = &meta.clone().promised(promise);
         let (place, _grant) = self.put_nvme(claim, meta, slot, wanted).await?;
-        {
-            let mut directory = self.storage.directory.lock();
-            // Set copy and durability under one lock. Otherwise the copy could be evicted in between.
-            if directory.set_place(&meta.id, meta.version, place) {
-                directory.raise_durability(&meta.id, meta.version, promise);
-                return Ok(());
-            }
+        let PartMeta { id, version, .. } = *meta;
+        // Set copy and durability under one lock. Otherwise the copy could be evicted in between.
+        let is_placed = self.storage.directory.combined(id.digest, move |directory| {
+            directory.set_place(&id, version, place) && directory.raise_durability(&id, version, promise).is_some()
+        });
+        if is_placed.await {
+            return Ok(());
         }
         self.storage.free_places(&[PartCopy { handle: meta.handle, id: meta.id, place }]).await;
         Err(Error::new(ErrorKind::Expired, "the part was removed while it was written"))

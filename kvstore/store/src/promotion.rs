@@ -62,12 +62,12 @@ impl Promoter {
             }
         };
         let Some(part) = self.storage.arena.pin(at) else { return ReadOutcome::Again };
-        let promoted = {
-            let mut directory = self.storage.directory.lock();
-            let promoted = directory.set_slot(&id, found.version, at);
-            promoted.then(|| self.storage.journal.record(&id.digest, HistoryEvent::Promoted, None, Tier::Dram, None))
-        };
-        match promoted {
+        let (journal, version) = (Arc::clone(&self.storage.journal), found.version);
+        let promoted = self.storage.directory.combined(id.digest, move |directory| {
+            let promoted = directory.set_slot(&id, version, at);
+            promoted.then(|| journal.record(&id.digest, HistoryEvent::Promoted, None, Tier::Dram, None))
+        });
+        match promoted.await {
             Some(pending) => {
                 pending.publish(&meta);
                 self.evictor.part_added();

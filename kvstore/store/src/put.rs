@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, stream};
+use futures_util::{FutureExt as _, StreamExt as _, stream};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::directory::{Inserted, Placed};
@@ -17,6 +17,7 @@ use kvkeep_core::{
 };
 
 use super::nvme_writer::WriteGoal;
+use super::put_search::PutSearch;
 use super::reservations::{NotReserved, Reservation, ReservationId};
 use super::{BlockStore, Caller, NO_ROOM_RETRY, failpoint};
 
@@ -169,6 +170,7 @@ impl BlockStore {
         let mut granted_bytes = 0u64;
         // The directory stores the version only once for cold blocks that share it. A reserve never has a part twice.
         let version = self.new_version();
+        let mut search = PutSearch::new(&self.storage);
         for (i, block) in put.blocks.iter().enumerate() {
             let bytes: u64 = block.parts.iter().map(|p| u64::from(p.len)).sum();
             if granted_bytes > 0 && granted_bytes + bytes > max_bytes {
@@ -183,7 +185,11 @@ impl BlockStore {
                 _ => (Some(digests[i - 1]), Some(&put.blocks[i - 1].key), put.first_block.saturating_add(i as u32)),
             };
             let parent_key = parent_key.map(|key| key.as_bytes().into());
-            let site = BlockContext { namespace: &namespace, digest: digests[i], parent, parent_key, index, version };
+            search.look_ahead(put.blocks[i..].iter().zip(&digests[i..]).flat_map(|(block, digest)| {
+                block.parts.iter().map(|part| PartId { digest: *digest, group: part.group, rank: part.rank })
+            }));
+            let site =
+                BlockContext { namespace: &namespace, block, digest: digests[i], parent, parent_key, index, version };
             let before = out.answers.len();
             let mut no_room = None;
             // If some blocks are granted, do not wait for the rest: the caller asks again for them.
@@ -193,7 +199,7 @@ impl BlockStore {
                 _ => tokio::time::Instant::now(),
             };
             for part in &block.parts {
-                match self.reserve_part(caller, &put, block, part, &site, until).await {
+                match self.reserve_part(caller, &put, part, &site, &mut search, until).await {
                     Ok(answer) => {
                         if let PartAnswer::Slot(_) = answer {
                             granted_bytes += u64::from(part.len);
@@ -249,11 +255,13 @@ impl BlockStore {
         &self,
         caller: Caller,
         put: &PutRequest,
-        block: &NewBlock,
         part: &NewPart,
         site: &BlockContext<'_>,
+        search: &mut PutSearch<'_>,
         until: tokio::time::Instant,
     ) -> Result<PartAnswer> {
+        let id = PartId { digest: site.digest, group: part.group, rank: part.rank };
+        let mut found = search.take(&id);
         if let Err(e) = site.namespace.layout.check_part(site.index, part.group, part.rank, u64::from(part.len)) {
             return Ok(PartAnswer::Refused(e));
         }
@@ -264,10 +272,8 @@ impl BlockStore {
                     .with("limits.max_part_bytes", self.config.limits.max_part_bytes),
             ));
         }
-        let id = PartId { digest: site.digest, group: part.group, rank: part.rank };
         let mut slot = None;
         loop {
-            let found = self.storage.locate(&id);
             // If the part is kept only for sessions, a put for a client raises it like any other. The answer `present` is a
             // promise, as a commit is.
             let promise = self.promises.promise_now(put.durability, put.retained_by, put.ttl);
@@ -292,7 +298,14 @@ impl BlockStore {
                 return Err(self.too_much_reserved());
             }
             // Other clients may store the part while this put waits. The put then checks again, which saves the transfer.
-            slot = Some(self.dram_evictor.slot_for_put(caller.tenant, part.len, until).await?);
+            let mut room = std::pin::pin!(self.dram_evictor.slot_for_put(caller.tenant, part.len, until));
+            if let Some(at_once) = room.as_mut().now_or_never() {
+                slot = Some(at_once?);
+                break;
+            }
+            slot = Some(room.await?);
+            search.forget();
+            found = self.storage.locate(&id);
         }
         let upgrade = slot.is_none();
         let reservation = Reservation {
@@ -302,7 +315,7 @@ impl BlockStore {
                 id,
                 tenant: caller.tenant,
                 handle: put.handle,
-                key: block.key.clone(),
+                key: site.block.key.clone(),
                 version: site.version,
                 durability: put.durability,
                 retained_by: put.retained_by,
@@ -317,7 +330,7 @@ impl BlockStore {
             ttl: put.ttl,
             priority: put.info.priority,
             parent_key: site.parent_key.clone(),
-            token_ids: Arc::clone(&block.token_ids),
+            token_ids: Arc::clone(&site.block.token_ids),
             slot,
             written: 0,
             lent: None,
@@ -378,7 +391,13 @@ impl BlockStore {
         stream::iter(parts)
             .map(|(id, sums)| {
                 let store = Arc::clone(self);
-                async move { (id, store.commit_part(caller, &info, id, &sums).await) }
+                let mut part = Box::pin(async move { (id, store.commit_part(caller, &info, id, &sums).await) });
+                // The first poll of a cached part queues its insert, and the second makes it. Taking the first here lets the parts
+                // share one lock without a detour through the scheduler.
+                match part.as_mut().now_or_never() {
+                    Some(committed) => std::future::ready(committed).left_future(),
+                    None => part.right_future(),
+                }
             })
             .buffered(MAX_DURABLE_WRITES_PER_COMMIT)
             .collect()
@@ -386,7 +405,7 @@ impl BlockStore {
     }
 
     async fn commit_part(
-        &self,
+        self: &Arc<Self>,
         caller: Caller,
         info: &RequestInfo,
         id: ReservationId,
@@ -421,7 +440,7 @@ impl BlockStore {
             // The bytes must be complete before the entry makes them visible.
             let published = slot.publish(&meta);
             failpoint::at("commit.published");
-            let result = self.make_visible(&namespace, &reservation, &meta, published?, info).await;
+            let result = self.make_visible(namespace, &reservation, &meta, published?, info).await;
             failpoint::at("commit.visible");
             result
         };
@@ -434,8 +453,8 @@ impl BlockStore {
     }
 
     async fn make_visible(
-        &self,
-        namespace: &NamespaceRecord,
+        self: &Arc<Self>,
+        namespace: Arc<NamespaceRecord>,
         reservation: &Reservation,
         meta: &PartMeta,
         at: SlotRef,
@@ -465,21 +484,22 @@ impl BlockStore {
         }
         let now = self.clock.policy();
         let info = RequestInfo { priority: reservation.priority.or(info.priority), ..*info };
-        let (inserted, pending) = {
-            let mut directory = self.storage.directory.lock();
-            let inserted = directory.insert(meta, &namespace.layout, Placed::Upper(at), &info, now);
+        let (store, part) = (Arc::clone(self), meta.clone());
+        let insert = self.storage.directory.combined(meta.id.digest, move |directory| {
+            let inserted = directory.insert(&part, &namespace.layout, Placed::Upper(at), &info, now);
             let stored = matches!(inserted, Ok(Inserted::Stored));
             if stored && let Some(place) = place {
-                directory.set_place(&meta.id, meta.version, place);
+                directory.set_place(&part.id, part.version, place);
             }
             if matches!(inserted, Ok(Inserted::Exists { durability: Durability::Durable, .. })) {
-                self.unsaved.note(&meta.id);
+                store.unsaved.note(&part.id);
             }
             (
                 inserted,
-                stored.then(|| self.journal.record(&meta.id.digest, HistoryEvent::Stored, None, Tier::Dram, None)),
+                stored.then(|| store.journal.record(&part.id.digest, HistoryEvent::Stored, None, Tier::Dram, None)),
             )
-        };
+        });
+        let (inserted, pending) = insert.await;
         drop(claim);
         match inserted {
             Err(e) => {
@@ -557,6 +577,7 @@ impl Drop for Draft<'_> {
 
 struct BlockContext<'a> {
     namespace: &'a NamespaceRecord,
+    block: &'a NewBlock,
     digest: Digest,
     parent: Option<Digest>,
     parent_key: Option<Arc<[u8]>>,

@@ -23,7 +23,7 @@ const SWEEP_BLOCKS: u32 = 1024;
 const EXPIRE_BLOCKS: usize = 1024;
 
 /// A part whose copies must be freed, with its event, which must be published.
-pub(super) type DroppedPart<'a> = (Located, Option<PendingEvent<'a>>);
+pub(super) type DroppedPart = (Located, Option<PendingEvent>);
 
 /// Decides under the lock of the directory whether a block is removed.
 pub type RemovalCondition = fn(&Directory, &Digest) -> bool;
@@ -90,7 +90,7 @@ impl Remover {
 
     /// Records that parts were removed from the directory. The caller holds the lock of the directory, and calls
     /// [`Self::free_copies`] afterwards.
-    pub(super) fn taken_out(&self, parts: Vec<Located>, reason: MissReason) -> impl Iterator<Item = DroppedPart<'_>> {
+    pub(super) fn taken_out(&self, parts: Vec<Located>, reason: MissReason) -> impl Iterator<Item = DroppedPart> {
         let what = if reason == MissReason::Expired { HistoryEvent::Expired } else { HistoryEvent::Removed };
         parts.into_iter().map(move |part| {
             let tier = if part.slot.is_some() { Tier::Dram } else { Tier::Nvme };
@@ -100,7 +100,7 @@ impl Remover {
     }
 
     /// Frees the copies of parts that were dropped from the directory, and publishes their events.
-    pub(super) async fn free_copies(&self, dropped: Vec<DroppedPart<'_>>) {
+    pub(super) async fn free_copies(&self, dropped: Vec<DroppedPart>) {
         let (mut copies, mut unpublished) = (Vec::new(), Vec::new());
         for (Located { id, handle, slot, place, .. }, pending) in dropped {
             let meta = slot.and_then(|slot| self.storage.arena.pin(slot)).and_then(|p| p.meta().ok());

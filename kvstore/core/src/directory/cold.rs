@@ -109,7 +109,7 @@ impl ColdRuns {
             self.lists = ShortLists::new(lists);
         }
         let id = self.vacant.pop().unwrap_or(RunId(self.end()));
-        self.prefetch(&run.blocks);
+        self.prefetch(run.blocks.digests());
         for digest in run.blocks.digests() {
             self.lists.push(self.list_of(&digest), value(&digest, id));
         }
@@ -125,7 +125,7 @@ impl ColdRuns {
     pub(super) fn remove(&mut self, id: RunId) -> ColdRun {
         let vacant = ColdRun { blocks: RunBytes::default(), parent: EntryId::NONE, child: EntryId::NONE, fold: 0 };
         let run = std::mem::replace(&mut self.runs[id.0 as usize], vacant);
-        self.prefetch(&run.blocks);
+        self.prefetch(run.blocks.digests());
         for digest in run.blocks.digests() {
             let was_listed = self.lists.remove(self.list_of(&digest), value(&digest, id));
             assert!(was_listed, "every block of a run is in its list");
@@ -137,8 +137,8 @@ impl ColdRuns {
     }
 
     /// Loads the lists of these blocks into the processor cache. Without other work in between, the cache misses overlap.
-    fn prefetch(&self, blocks: &RunBytes) {
-        let lists = blocks.digests().map(|digest| self.lists.get(self.list_of(&digest)));
+    pub(super) fn prefetch(&self, digests: impl Iterator<Item = Digest>) {
+        let lists = digests.map(|digest| self.lists.get(self.list_of(&digest)));
         let ends = lists
             .map(|list| [list.first(), list.get(list.len() / 2), list.last()].map(|value| value.copied().unwrap_or(0)));
         std::hint::black_box(ends.flatten().fold(0, |all, value| all ^ value));

@@ -99,7 +99,8 @@ pub(crate) struct InstanceLeases {
 /// All leases.
 pub(crate) struct LeaseTable {
     limits: LeaseLimits,
-    pub by_id: HashMap<LeaseId, LeaseState>,
+    /// The server draws these ids, so a fast hash is safe.
+    pub by_id: hashbrown::HashMap<LeaseId, LeaseState>,
     pub by_name: HashMap<(InstanceId, RequestId), LeaseId>,
     pub ends: BTreeSet<(Instant, LeaseId)>,
     pub holdings: HashMap<InstanceId, InstanceLeases>,
@@ -107,7 +108,13 @@ pub(crate) struct LeaseTable {
 
 impl LeaseTable {
     pub(crate) fn new(limits: LeaseLimits) -> Self {
-        Self { limits, by_id: HashMap::new(), by_name: HashMap::new(), ends: BTreeSet::new(), holdings: HashMap::new() }
+        Self {
+            limits,
+            by_id: hashbrown::HashMap::new(),
+            by_name: HashMap::new(),
+            ends: BTreeSet::new(),
+            holdings: HashMap::new(),
+        }
     }
 
     /// Whether a lease has a block.
@@ -167,6 +174,7 @@ impl LeaseTable {
         let lease = self.by_id.get_mut(&id).ok_or_else(ended)?;
         let holding = self.holdings.get_mut(&lease.info.instance).expect("an instance with a lease has an entry");
         let limit = self.limits.blocks_per_instance;
+        lease.blocks.reserve(blocks.size_hint().0);
         for block in blocks {
             if lease.blocks.contains(&block) {
                 continue;

@@ -5,6 +5,7 @@
 //! mod.rs                 Directory: commit, locate, promote, drop, remove
 //!  ├ entry.rs            one block, 112 bytes
 //!  ├ slab.rs, list.rs    entries by id and by digest, and linked lists of them
+//!  ├ cache_warming.rs    lets the cache misses of a batch overlap
 //!  ├ folding.rs          which cold blocks lose their entries
 //!  ├ run.rs, cold.rs     such blocks in about 14 bytes each, and the table that finds them
 //!  ├ short_lists.rs      the memory of that table
@@ -36,6 +37,7 @@
 
 mod access;
 mod boundary;
+mod cache_warming;
 mod cold;
 mod coldest;
 mod entry;
@@ -78,6 +80,7 @@ use crate::part::{NvmePlace, PartMeta, Promise, SlotRef};
 use crate::types::{Durability, MissReason, PolicyKind, Priority, RequestInfo, RetainedBy};
 
 pub use access::Victim;
+pub use cache_warming::{warm_for_change, warm_for_search};
 pub use coldest::{ColdEnd, PrefixBlock, PrefixSlice};
 pub use entry::{Level, MAX_QUOTAS};
 pub use garbage::{Marks, SessionSlice};

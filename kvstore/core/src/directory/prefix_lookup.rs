@@ -25,7 +25,7 @@ use super::lease_table::LeaseRequest;
 /// Most blocks per locking of the directory.
 pub const SLICE: usize = 256;
 /// Number of searches whose cache misses overlap.
-const BURST: usize = 32;
+pub(super) const BURST: usize = 32;
 
 /// Result of a lookup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

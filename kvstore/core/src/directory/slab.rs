@@ -156,6 +156,8 @@ impl Slab {
 
     fn unfold(&mut self, run: RunId) {
         let run = self.cold.remove(run);
+        // These searches find nothing, but the cache misses that they take from the inserts overlap.
+        std::hint::black_box(run.blocks.digests().filter_map(|digest| self.find(&digest)).count());
         let mut parent = ParentLink::to_entry(run.parent);
         for mut e in self.blocks_of(&run) {
             e.parent = parent;

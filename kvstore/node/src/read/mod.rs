@@ -17,7 +17,7 @@ mod tier;
 use std::sync::Arc;
 
 use kvkeep_core::{Handle, KvLayout, Result, Tier};
-use kvkeep_store::get::{Compare, Fetched, PartRead};
+use kvkeep_store::get::{Compare, Fetched, PartRead, PartsInDram};
 use kvkeep_store::lookup::{Lookup, LookupResult};
 use kvkeep_store::{BlockStore, Caller};
 
@@ -68,6 +68,7 @@ pub(crate) struct ReadPlan {
     /// The size of each part in bytes. A part that can only come from a slower tier has the largest size of its group.
     pub sizes: Vec<u32>,
     pub all_in_dram: bool,
+    in_dram: PartsInDram,
     caller: Caller,
     handle: Handle,
     /// Empty if this node has all parts.
@@ -129,8 +130,9 @@ impl ReadPath {
 
     /// Decides which tiers a get reads from.
     pub fn plan(&self, call: ReadCall<'_>, wanted: WantedParts<'_>, layout: &KvLayout) -> ReadPlan {
-        let (sizes, all_in_dram) = self.blocks.sizes(wanted.reads);
-        let mut plan = ReadPlan { sizes, all_in_dram, caller: call.caller, handle: wanted.handle, sources: Vec::new() };
+        let (sizes, all_in_dram, in_dram) = self.blocks.sizes(wanted.reads);
+        let mut plan =
+            ReadPlan { sizes, all_in_dram, in_dram, caller: call.caller, handle: wanted.handle, sources: Vec::new() };
         let tiers = self.tiers_for(call);
         if tiers.is_empty() || !plan.sizes.contains(&0) {
             return plan;
@@ -160,7 +162,10 @@ impl ReadPath {
         }
         match miss {
             Some((status, reason)) => Fetched::No(status, reason),
-            None => self.blocks.fetch(plan.caller, plan.handle, read, compare).await,
+            None => match plan.in_dram.fetch(&self.blocks, plan.handle, &read, compare) {
+                Some(hit) => hit,
+                None => self.blocks.fetch(plan.caller, plan.handle, read, compare).await,
+            },
         }
     }
 

@@ -161,12 +161,16 @@ impl Engine {
     /// Promotes every part from NVMe, which needs the lock more often than a read straight into the engine's memory.
     async fn read(&mut self, reads: Vec<PartRead>) {
         let (store, handle) = (&self.store, self.namespace.handle());
-        let (_, all_in_dram) = store.sizes(&reads);
+        let (_, all_in_dram, in_dram) = &store.sizes(&reads);
         let copies = reads.into_iter().zip(&mut self.memory).map(|(read, memory)| async move {
             if !all_in_dram {
                 store.find_direct(handle, &read);
             }
-            match store.fetch(CALLER, handle, read, Compare::None).await {
+            let fetched = match in_dram.fetch(store, handle, &read, Compare::None) {
+                Some(hit) => hit,
+                None => store.fetch(CALLER, handle, read, Compare::None).await,
+            };
+            match fetched {
                 Fetched::Hit { part, .. } => memory.copy_from_slice(&part),
                 missed => panic!("a leased part was not read: {missed:?}"),
             }

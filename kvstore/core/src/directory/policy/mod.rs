@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use crate::directory::entry::{DirectoryEntry, EntryId, Level};
 use crate::directory::slab::Slab;
-use crate::ids::Instant;
+use crate::ids::{Digest, Instant};
 use crate::types::{PolicyKind, RequestInfo};
 
 use self::last_resort::LastResort;
@@ -97,6 +97,9 @@ pub(crate) trait Policy: Send {
 
     /// `count` blocks were loaded straight into a run, each with the class and the last access of `like`.
     fn on_run_loaded(&mut self, _like: &DirectoryEntry, _count: u32) {}
+
+    /// Loads what the first commit of these blocks will read into the processor's cache.
+    fn warm(&self, _digests: &[Digest]) {}
 
     /// `id` has become resident on `level`.
     fn on_insert(&mut self, slab: &mut Slab, id: EntryId, level: Level);

@@ -18,6 +18,8 @@ pub(super) const SAMPLED: u32 = 8;
 const CHUNK: usize = 4096;
 /// Hash tables. Each grows separately, so that no single call is slow.
 const TABLES: usize = 256;
+/// The tables are updated for this many ghosts at a time, so that the cache misses overlap.
+const BURST: usize = 32;
 
 /// The record of an evicted block: 24 bytes, and 8 in a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,6 +114,8 @@ pub(super) struct Ghosts {
     rings: [GhostQueue; 2],
     /// Numbers of the ghosts in the queues, per queue and table.
     tables: [Box<[HashTable<u32>]>; 2],
+    /// Prints and numbers of the newest ghosts of each queue, which its tables do not have yet.
+    unlisted: [Vec<(u64, u32)>; 2],
 }
 
 fn table_of(print: u64) -> usize {
@@ -122,7 +126,12 @@ impl Ghosts {
     /// Remembers at most `most` ghosts.
     pub(super) fn new(most: u32) -> Self {
         let tables = || std::iter::repeat_with(HashTable::new).take(TABLES).collect();
-        Self { half: most as usize / 2, rings: Default::default(), tables: [tables(), tables()] }
+        Self {
+            half: most as usize / 2,
+            rings: Default::default(),
+            tables: [tables(), tables()],
+            unlisted: Default::default(),
+        }
     }
 
     /// Places in both queues.
@@ -166,6 +175,7 @@ impl Ghosts {
     /// The same by the first eight bytes of its digest.
     pub(super) fn take_print(&mut self, print: u64) -> Option<(Ghost, u32)> {
         for (r, weight) in [(0, 1), (1, SAMPLED)] {
+            self.list(r);
             let ring = &mut self.rings[r];
             let found = self.tables[r][table_of(print)].find_entry(print, |number| ring.get(*number).print == print);
             if let Ok(found) = found {
@@ -177,15 +187,37 @@ impl Ghosts {
         None
     }
 
+    /// Loads what [`Self::take`] will read into the processor's cache.
+    pub(super) fn warm(&self, digests: &[Digest]) {
+        (0..2).for_each(|r| self.probe(r, digests.iter().map(Digest::as_table_hash)));
+    }
+
+    fn probe(&self, r: usize, prints: impl Iterator<Item = u64>) {
+        let found = prints.filter_map(|print| self.tables[r][table_of(print)].find(print, |_| true));
+        std::hint::black_box(found.fold(0, |all, number| all ^ number));
+    }
+
     fn push(&mut self, r: usize, ghost: Ghost) {
-        let ring = &mut self.rings[r];
-        let number = ring.push(ghost);
-        self.tables[r][table_of(ghost.print)].insert_unique(ghost.print, number, |number| ring.get(*number).print);
+        self.unlisted[r].push((ghost.print, self.rings[r].push(ghost)));
+        // A ghost must be in its table before it leaves the queue.
+        if self.unlisted[r].len() >= BURST.min(self.half) {
+            self.list(r);
+        }
+    }
+
+    fn list(&mut self, r: usize) {
+        self.probe(r, self.unlisted[r].iter().map(|(print, _)| *print));
+        for (print, number) in self.unlisted[r].drain(..) {
+            self.tables[r][table_of(print)].insert_unique(print, number, |number| self.rings[r].get(*number).print);
+        }
     }
 
     fn pop(&mut self, r: usize) -> Option<Ghost> {
         let ring = &self.rings[r];
         let number = ring.base.wrapping_add(ring.left as u32);
+        if ring.left.is_multiple_of(BURST) {
+            self.probe(r, ring.chunks.front()?[ring.left..].iter().take(BURST).map(|ghost| ghost.print));
+        }
         let ghost = self.rings[r].pop()?;
         if ghost.empty {
             return None;

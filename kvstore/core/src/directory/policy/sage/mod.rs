@@ -34,7 +34,7 @@ use std::time::Duration;
 use crate::directory::entry::{DirectoryEntry, EntryId, Level, ORDERS, ParentLink};
 use crate::directory::list::{LinkKind, List};
 use crate::directory::slab::Slab;
-use crate::ids::Instant;
+use crate::ids::{Digest, Instant};
 use crate::types::{Hint, RequestInfo};
 
 use self::ages::{Ages, BUCKETS};
@@ -222,6 +222,10 @@ impl Policy for Sage {
     fn on_run_loaded(&mut self, like: &DirectoryEntry, count: u32) {
         self.hazards.requests.accesses += f64::from(count);
         self.calendar.add(ClassId(like.eviction_class), like.last_access, count);
+    }
+
+    fn warm(&self, digests: &[Digest]) {
+        self.ghosts.warm(digests);
     }
 
     fn on_insert(&mut self, slab: &mut Slab, id: EntryId, level: Level) {

@@ -38,6 +38,9 @@ pub(crate) type HitRates = Box<[[f32; BUCKETS]; CLASSES]>;
 pub(crate) type PerBucket = [f64; BUCKETS];
 const NOTHING: PerBucket = [0.0; BUCKETS];
 
+/// For each class without a hint, its accesses and the sum of their positions in their prompts.
+pub(crate) type Depths = [[f64; 2]; HISTORY];
+
 /// Observations, and when they were made. See the module.
 pub(crate) struct Hazards {
     /// Uses by class and gap.
@@ -45,6 +48,7 @@ pub(crate) struct Hazards {
     /// Blocks that are not observed any more, by class and by their age at that time.
     pub(crate) lost: Box<[PerBucket; CLASSES]>,
     pub(crate) requests: RequestCounts,
+    pub(crate) depths: Depths,
     faded: Option<Instant>,
 }
 
@@ -101,13 +105,27 @@ impl Observed {
 impl Hazards {
     pub(crate) fn new() -> Self {
         let none = || Box::new([NOTHING; CLASSES]);
-        Self { used: none(), lost: none(), requests: RequestCounts::default(), faded: None }
+        Self {
+            used: none(),
+            lost: none(),
+            requests: RequestCounts::default(),
+            depths: [[0.0; 2]; HISTORY],
+            faded: None,
+        }
     }
 
     /// Counts an access of the `first` block of a prompt, or of another one.
     pub(crate) fn accessed(&mut self, first: bool) {
         self.requests.accesses += 1.0;
         self.requests.requests += f64::from(u8::from(first));
+    }
+
+    /// Records that an access has put the block at `index` of its prompt into `class`.
+    pub(crate) fn entered(&mut self, class: ClassId, index: u32) {
+        if let Some([accesses, positions]) = self.depths.get_mut(class.index()) {
+            *accesses += 1.0;
+            *positions += f64::from(index) + 0.5;
+        }
     }
 
     /// Records that a block of `class` was used after a gap in bucket `gap`. It represents `weight` blocks.
@@ -134,6 +152,7 @@ impl Hazards {
             for seen in self.used.iter_mut().chain(self.lost.iter_mut()).flatten().chain([accesses, requests]) {
                 *seen *= factor;
             }
+            self.depths.as_flattened_mut().iter_mut().for_each(|seen| *seen *= factor);
         }
         self.faded = Some(now);
     }

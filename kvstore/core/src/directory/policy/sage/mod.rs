@@ -258,6 +258,7 @@ impl Policy for Sage {
         let e = &mut slab[id];
         e.eviction_class = class.0;
         self.calendar.add(class, e.last_access, 1);
+        self.hazards.entered(class, e.index);
         for level in levels.into_iter().flatten() {
             if slab[id].resident_children[level as usize] == 0 {
                 self.push(slab, id, level, false);
@@ -397,6 +398,7 @@ impl Policy for Sage {
             used: self.hazards.used.clone(),
             lost: self.hazards.open_and_lost(&self.ages, &self.calendar, self.now),
             requests: self.hazards.requests,
+            depths: self.hazards.depths,
             clients: self.clients.known.iter().map(|(id, client)| (*id, *client)).collect(),
         };
         learned.to_bytes()
@@ -405,7 +407,7 @@ impl Policy for Sage {
     fn load(&mut self, bytes: &[u8]) -> bool {
         let Some(learned) = Learned::from_bytes(bytes) else { return false };
         (self.hazards.used, self.hazards.lost) = (learned.used, learned.lost);
-        self.hazards.requests = learned.requests;
+        (self.hazards.requests, self.hazards.depths) = (learned.requests, learned.depths);
         self.clients.known = learned.clients.into_iter().collect();
         self.fit();
         true

@@ -2,27 +2,30 @@
 //!
 //! ```text
 //! "KVSAGE" 6 | version u16 | clients u32 | used f32 x classes x buckets | lost f32 x classes x buckets
-//!            | accesses f32, requests f32
+//!            | accesses f32, requests f32 | per class without a hint (since version 3): accesses f32, positions f32
 //!            | per client: id u64, estimates f32, close f32 x noises, ends f32, false ends f32 | crc32 of all before u32
 //! ```
 //! All numbers are little-endian. There are no times: after a restart, all observations count as new. Bytes in any other
 //! format are ignored. The policy then learns from the start, which takes minutes.
 
 use super::ages::BUCKETS;
-use super::classes::CLASSES;
+use super::classes::{CLASSES, HISTORY};
 use super::clients::{HintRecord, MAX_CLIENTS};
-use super::hazards::{PerBucket, RequestCounts};
+use super::hazards::{Depths, PerBucket, RequestCounts};
 
 const MAGIC: &[u8; 6] = b"KVSAGE";
 /// Increase this with every change of classes or buckets, because it changes the meaning of the numbers. 2: `accesses`,
-/// `requests`.
-const VERSION: u16 = 2;
+/// `requests`. 3: depths.
+const VERSION: u16 = 3;
+/// The oldest version that is read.
+const WITHOUT_DEPTHS: u16 = 2;
 
 /// The contents of a snapshot.
 pub(super) struct Learned {
     pub used: Box<[PerBucket; CLASSES]>,
     pub lost: Box<[PerBucket; CLASSES]>,
     pub requests: RequestCounts,
+    pub depths: Depths,
     pub clients: Vec<(u64, HintRecord)>,
 }
 
@@ -34,7 +37,10 @@ impl Learned {
         out.extend_from_slice(&(self.clients.len() as u32).to_le_bytes());
         let mut number = |n: f64| out.extend_from_slice(&(n as f32).to_le_bytes());
         self.used.iter().chain(self.lost.iter()).flatten().for_each(|n| number(*n));
-        [self.requests.accesses, self.requests.requests].into_iter().for_each(number);
+        [self.requests.accesses, self.requests.requests]
+            .into_iter()
+            .chain(self.depths.into_iter().flatten())
+            .for_each(number);
         for (id, client) in &self.clients {
             out.extend_from_slice(&id.to_le_bytes());
             let numbers = [client.estimates].into_iter().chain(client.close).chain([client.ends, client.false_ends]);
@@ -45,14 +51,15 @@ impl Learned {
         out
     }
 
-    /// `None`: the bytes were not written by this version.
+    /// `None`: the bytes are damaged, or their version cannot be read.
     pub(super) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (bytes, sum) = bytes.split_last_chunk::<4>()?;
         if crc32fast::hash(bytes) != u32::from_le_bytes(*sum) {
             return None;
         }
         let mut rest = Rest(bytes);
-        if rest.take::<6>()? != MAGIC || u16::from_le_bytes(*rest.take()?) != VERSION {
+        let (magic, version) = (rest.take::<6>()?, u16::from_le_bytes(*rest.take()?));
+        if magic != MAGIC || !(WITHOUT_DEPTHS..=VERSION).contains(&version) {
             return None;
         }
         let clients = u32::from_le_bytes(*rest.take()?) as usize;
@@ -61,8 +68,14 @@ impl Learned {
         }
         let (used, lost) = (rest.table()?, rest.table()?);
         let requests = RequestCounts { accesses: rest.number()?, requests: rest.number()? };
+        let mut depths = [[0.0; 2]; HISTORY];
+        if version > WITHOUT_DEPTHS {
+            for n in depths.as_flattened_mut() {
+                *n = rest.number()?;
+            }
+        }
         let clients = (0..clients).map(|_| rest.client()).collect::<Option<Vec<_>>>()?;
-        rest.0.is_empty().then_some(Self { used, lost, requests, clients })
+        rest.0.is_empty().then_some(Self { used, lost, requests, depths, clients })
     }
 }
 
@@ -123,6 +136,7 @@ mod tests {
             used: table(0.5),
             lost: table(2.0),
             requests: RequestCounts { accesses: 300.0, requests: 2.0 },
+            depths: array::from_fn(|class| [class as f64, 7.5]),
             clients: vec![(7, client), (u64::MAX, HintRecord::default())],
         }
     }
@@ -132,9 +146,22 @@ mod tests {
         let written = learned();
         let read = Learned::from_bytes(&written.to_bytes()).expect("just written");
         assert_eq!((&read.used, &read.lost, read.requests), (&written.used, &written.lost, written.requests));
+        assert_eq!(read.depths, written.depths);
         let client = read.clients[0].1;
         assert_eq!((client.estimates, client.close, client.ends, client.false_ends), (5.0, [0.0, 1.0, 2.0], 4.0, 3.0));
         assert_eq!((read.clients[0].0, read.clients[1].0), (7, u64::MAX));
+    }
+
+    #[test]
+    fn version_2_keeps_all_its_observations() {
+        let counts = (0..2 * 248 * 80 + 2).map(|n| n as f32);
+        let mut bytes = b"KVSAGE\x02\0\x01\0\0\0".to_vec();
+        bytes.extend(counts.flat_map(f32::to_le_bytes).chain(7u64.to_le_bytes()));
+        bytes.extend([5f32; 6].into_iter().flat_map(f32::to_le_bytes));
+        bytes.extend(crc32fast::hash(&bytes).to_le_bytes());
+        let read = Learned::from_bytes(&bytes).expect("releases have written this version");
+        assert_eq!((read.used[1][2], read.lost[0][0], read.requests.requests), (82.0, 19_840.0, 39_681.0));
+        assert_eq!((read.clients[0].0, read.clients[0].1.false_ends, read.depths), (7, 5.0, [[0.0; 2]; HISTORY]));
     }
 
     /// The checksum is right, but the version is another one or a count is impossible.
@@ -155,7 +182,7 @@ mod tests {
         };
         for bad in [
             with(6, &(VERSION + 1).to_le_bytes()),
-            with(6, &(VERSION - 1).to_le_bytes()),
+            with(6, &(WITHOUT_DEPTHS - 1).to_le_bytes()),
             with(8, &u32::MAX.to_le_bytes()),
             with(8, &1u32.to_le_bytes()),
             with(12, &f32::NAN.to_le_bytes()),

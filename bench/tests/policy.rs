@@ -8,6 +8,8 @@ use clap::Parser;
 use kvkeep_bench::compare::Report;
 use kvkeep_bench::policy::{PolicyCommand, measure};
 use public_traces::public_trace;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
 
 #[derive(Parser)]
 struct Flags {
@@ -89,10 +91,53 @@ fn hints_close_the_gap_on_chat_and_bad_ones_do_not_hurt() {
 
 /// Runs the command for an hour of generated conversations.
 fn generated(flags: &[&str]) -> Report {
-    let file = tempfile::NamedTempFile::new().expect("a file");
     let chat = include_str!("../workloads/chat.toml").replace("hours = 4", "hours = 1\nblock_tokens = 1024");
-    std::fs::write(&file, chat).expect("the file can be written");
-    policy([&["--workload", &file.path().display().to_string(), "--capacities", "1,2"], flags].concat())
+    described(&chat, &[&["--capacities", "1,2"], flags].concat())
+}
+
+fn described(workload: &str, flags: &[&str]) -> Report {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, workload).expect("the file can be written");
+    policy([&["--workload", &file.path().display().to_string()], flags].concat())
+}
+
+/// The points of token hits by which `sage` is ahead of `lru`.
+fn lead(report: &Report, capacity: f64) -> f64 {
+    hit(report, "sage", capacity) - hit(report, "lru", capacity)
+}
+
+#[test]
+fn sage_keeps_up_with_lru_while_it_has_seen_few_chats() {
+    let report = policy("--workload chat --limit 3000 --policies sage,lru --capacities 5,10".split(' '));
+    let leads = [5.0, 10.0].map(|capacity| lead(&report, capacity));
+    assert!(leads.iter().all(|lead| *lead >= -0.3), "{leads:?}");
+}
+
+fn random_workload(rng: &mut StdRng) -> String {
+    let count = 1 << rng.random_range(0..8);
+    let ranges = [(2.0, 6.0), (500.0, 4000.0), (200.0, 1500.0), (5.0, 60.0), (1000.0, 8000.0)];
+    let [turns, first, added, pause, shared] = ranges.map(|(low, high)| {
+        let median: f64 = rng.random_range(low..high);
+        format!("{{ p50 = {median}, p90 = {} }}", median * rng.random_range(2.0..6.0))
+    });
+    format!(
+        "hours = 0.25\nconversations_per_hour = 1600\nblock_tokens = 1024\nmax_tokens = 65536\nturns = {turns}\n\
+         first_tokens = {first}\nadded_tokens = {added}\npause_seconds = {pause}\n\
+         [[shared]]\nshare = 0.8\ncount = {count}\ntokens = {shared}"
+    )
+}
+
+#[test]
+fn sage_keeps_up_with_lru_on_random_workloads() {
+    let seed = std::env::var("KVKEEP_SEED").map_or(1, |seed| seed.parse().expect("KVKEEP_SEED is a number"));
+    let mut rng = StdRng::seed_from_u64(seed);
+    for _ in 0..12 {
+        let (workload, capacity) = (random_workload(&mut rng), 50f64.powf(rng.random()));
+        let report = described(&workload, &["--policies", "sage,lru", "--capacities", &capacity.to_string()]);
+        never_above_belady(&report);
+        let lead = lead(&report, capacity);
+        assert!(lead >= -0.3, "seed {seed}: {lead} points at a capacity of {capacity} % for\n{workload}");
+    }
 }
 
 #[test]

@@ -123,7 +123,11 @@ impl<'a> SimulatedCache<'a> {
         let (info, now, before) = (&prompt.request.info, Instant(prompt.request.at_ms), self.nvme);
         for n in tiers.len()..prompt.len() {
             let block = prompt.block(n);
-            (self.meta.id.digest, self.meta.index) = (*self.trace.digest(block), prompt.index(n) as u32);
+            // The policy weighs its observations by the positions of blocks, so these shrink with the sample. A partly filled block is
+            // recognized by its real position.
+            let is_full = prompt.index(n) < (info.input_tokens / self.trace.tokens_per_part) as usize;
+            self.meta.index = if is_full { n } else { prompt.index(n) } as u32;
+            self.meta.id.digest = *self.trace.digest(block);
             self.meta.parent = n.checked_sub(1).map(|before| *self.trace.digest(prompt.block(before)));
             match self.directory.insert(&self.meta, &self.layout, Placed::Upper(slot(block)), info, now)? {
                 Inserted::Stored => self.dram += 1,

@@ -2,25 +2,36 @@
 //! therefore.
 //!
 //! The *hazards* come from the Kaplan-Meier estimator with right censoring: of the blocks that reached an age, the share
-//! that was used in the bucket that begins there. A class with few observations also uses those of its coarse class. "Few"
-//! counts requests: the blocks of one prompt are used together, so they are one observation, however many they are. The
+//! that was used in the bucket that begins there. A class has the hazards of its coarse class, as far as its own
+//! [evidence](super::evidence) is weak. The blocks of one prompt are used together, so they are one observation. The
 //! *index* is the Gittins index: the highest rate of hits per second of occupied memory that can be reached by keeping a
 //! block from its age until some later one. Observations fade with a half-life of a day.
 
 use super::ages::{Ages, BUCKETS};
 use super::calendar::Calendar;
-use super::classes::{CLASSES, COARSE, ClassId, ClassKind, HISTORY, NOISES, TRUSTS};
+use super::classes::{CLASSES, COARSE, ClassId, ClassKind, HISTORY, NOISES, TRUSTS, USE_STEPS};
+use super::evidence::{Doubt, Evidence};
 use crate::ids::Instant;
 
-/// The coarse class counts as this many requests of a class.
+/// What it takes for ordinary blocks to depart from the first assumption, for a coarse class to depart from them, and for a class
+/// to depart from its coarse class.
+const ORDINARY_DOUBT: Doubt = Doubt { prior: 1.0, threshold: 0.5 };
+const COARSE_DOUBT: Doubt = Doubt { prior: 2.0, threshold: 4.0 };
+const CLASS_DOUBT: Doubt = Doubt { prior: 12.0, threshold: 1.2 };
+/// The first coarse classes have the *ordinary* blocks. The others contain the system prompts, which would distort the rest.
+const ORDINARY: usize = 4;
+/// All hints of a kind count as this many requests of one of its classes.
 const CLASS_PRIOR: f64 = 16.0;
-/// All blocks together count as this many requests of a coarse class.
+/// What is assumed about a kind of hint counts as this many requests.
 const COARSE_PRIOR: f64 = 4.0;
-/// The assumption for the first minutes counts as this many requests.
-const FIRST_PRIOR: f64 = 1.0;
-/// The assumption for the first minutes: a constant probability per bucket, so that older blocks are evicted first. (The
-/// first bucket is wider than the next and has six times as much.)
-const FIRST_HAZARD: f64 = 0.02;
+/// The average prompt counts as this many requests for the depth of a class.
+const DEPTH_PRIOR: f64 = 4.0;
+/// The assumption for the first minutes: `FIRST_USES / (FIRST_AGE_MS + age)` uses per millisecond, so that older blocks are evicted
+/// first.
+const FIRST_USES: f64 = 0.2;
+const FIRST_AGE_MS: f64 = 30_000.0;
+/// Assumed probability that a partly filled block is used again, as a share of that of an ordinary one.
+const TAIL_BELIEF: f64 = 0.1;
 /// Assumed probability that a session comes back after its announced end, as a share of that of any block. Its blocks are
 /// evicted before all others until one session was seen to come back.
 const ENDED_BELIEF: f64 = 1e-3;
@@ -142,7 +153,14 @@ impl Hazards {
     pub(crate) fn seen(&mut self, calendar: &Calendar, now: Instant) -> Observations {
         self.fade(now);
         let blocks = self.requests.blocks();
-        Observations { used: self.used.clone(), lost: self.lost.clone(), blocks, calendar: calendar.clone(), now }
+        Observations {
+            used: self.used.clone(),
+            lost: self.lost.clone(),
+            blocks,
+            depths: self.depths,
+            calendar: calendar.clone(),
+            now,
+        }
     }
 
     fn fade(&mut self, now: Instant) {
@@ -177,25 +195,21 @@ pub(crate) struct Observations {
     blocks: f64,
     calendar: Calendar,
     now: Instant,
+    pub(super) depths: Depths,
 }
 
 impl Observations {
     /// Computes the index.
     pub(crate) fn learn(&self, ages: &Ages) -> HitRates {
-        let [class_prior, coarse_prior, first_prior] =
-            [CLASS_PRIOR, COARSE_PRIOR, FIRST_PRIOR].map(|requests| requests * self.blocks);
+        let [class_prior, coarse_prior] = [CLASS_PRIOR, COARSE_PRIOR].map(|requests| requests * self.blocks);
         let observed: Vec<Observed> = (0..CLASSES).map(|c| self.observed(ages, ClassId(c as u8))).collect();
-        let mut whole = Observed::NONE;
-        let mut coarse: [Observed; COARSE] = [Observed::NONE; COARSE];
+        let mut whole: Observed = Observed::NONE;
         let mut ended: [Observed; TRUSTS] = [Observed::NONE; TRUSTS];
         // By the distance from the estimate, which is bucket `BUCKETS`.
         let mut off: [Observed<{ 2 * BUCKETS }>; NOISES] = [Observed::NONE; NOISES];
         for (class, seen) in observed.iter().enumerate() {
             match ClassId(class as u8).sort() {
-                ClassKind::History { coarse: c } => {
-                    whole.add(0, seen);
-                    coarse[c].add(0, seen);
-                }
+                ClassKind::History { .. } => whole.add(0, seen),
                 ClassKind::Ended { trust } => ended[trust].add(0, seen),
                 ClassKind::Due { noise, due } => off[noise].add(BUCKETS - due, seen),
             }
@@ -205,23 +219,62 @@ impl Observations {
             (quiet_from..BUCKETS).for_each(|k| hazards[k] = hazards[k].min(hazards[k - 1]));
             hazards
         };
-        let whole = whole.hazards(first_prior, |k| if k == 0 { 6.0 * FIRST_HAZARD } else { FIRST_HAZARD });
-        let coarse = coarse.map(|seen| seen.hazards(coarse_prior, |k| whole[k]));
-        let ended = ended.map(|seen| seen.hazards(coarse_prior, |k| whole[k] * ENDED_BELIEF));
+        let first =
+            |k| FIRST_USES * ages.width_ms(k) as f64 / (FIRST_AGE_MS + (ages.start_ms(k) + ages.width_ms(k)) as f64);
+        let ordinary = self.evidence(&observed, |_, c| c < ORDINARY).refine(std::array::from_fn(first), ORDINARY_DOUBT);
+        let mut coarse = [ordinary; COARSE];
+        for c in 0..COARSE {
+            let general = match c {
+                USE_STEPS => ordinary.map(|hazard| hazard * TAIL_BELIEF),
+                _ if c < ORDINARY => ordinary,
+                _ => coarse[c - 1],
+            };
+            coarse[c] = self.evidence(&observed, |_, other| other == c).refine(general, COARSE_DOUBT);
+        }
+        let ended = ended.map(|seen| seen.hazards(coarse_prior, |k| ordinary[k] * ENDED_BELIEF));
         let mut index: HitRates = Box::new([[0.0; BUCKETS]; CLASSES]);
         for (class, seen) in observed.iter().enumerate() {
             let hazards = match ClassId(class as u8).sort() {
-                ClassKind::History { coarse: c } => level_off(seen.hazards(class_prior, |k| coarse[c][k])),
+                ClassKind::History { coarse: c } => {
+                    level_off(self.evidence(&observed, |other, _| other == class).refine(coarse[c], CLASS_DOUBT))
+                }
                 ClassKind::Ended { trust } => level_off(seen.hazards(class_prior, |k| ended[trust][k])),
                 ClassKind::Due { noise, due } => seen.hazards(class_prior, |k| {
                     let (off, at) = (&off[noise], BUCKETS - due + k);
-                    let belief = believed(BELIEVED_SPREAD[noise], k, due, whole[k]);
+                    let belief = believed(BELIEVED_SPREAD[noise], k, due, ordinary[k]);
                     (off.used[at] + coarse_prior * belief) / (off.at_risk[at] + coarse_prior)
                 }),
             };
             gittins(ages, &hazards, &mut index[class]);
         }
         index
+    }
+
+    /// Adds up the classes without a hint that `wanted` accepts, given their number and coarse class.
+    fn evidence(&self, observed: &[Observed], wanted: impl Fn(usize, usize) -> bool) -> Evidence {
+        let (mut sum, mut depths) = (Observed::<BUCKETS>::NONE, Vec::new());
+        for (class, (seen, depth)) in observed.iter().zip(self.depths).enumerate() {
+            if let ClassKind::History { coarse } = ClassId(class as u8).sort()
+                && wanted(class, coarse)
+            {
+                sum.add(0, seen);
+                depths.extend((coarse != USE_STEPS).then_some(depth));
+            }
+        }
+        // A prompt has only one tail.
+        let blocks = if depths.is_empty() { 1.0 } else { self.blocks_together(&depths) };
+        Evidence { used: sum.used.map(|n| n / blocks), at_risk: sum.at_risk.map(|n| n / blocks) }
+    }
+
+    /// How many blocks of these classes are one observation: their mean position, because a few long prompts can have most of them.
+    fn blocks_together(&self, depths: &[[f64; 2]]) -> f64 {
+        let mean = |depths: &[[f64; 2]]| {
+            let [accesses, positions] = [0, 1].map(|n| depths.iter().map(|depth| depth[n]).sum::<f64>());
+            let prior = DEPTH_PRIOR * self.blocks;
+            (positions + prior * self.blocks / 2.0) / (accesses + prior)
+        };
+        // Positions far beyond the blocks of a request mean that only some positions have a block, as in a sample.
+        mean(depths) * (3.0 * self.blocks / mean(&self.depths)).min(1.0)
     }
 
     fn observed(&self, ages: &Ages, class: ClassId) -> Observed {
@@ -298,6 +351,7 @@ mod tests {
         let before = hazards.seen(&Calendar::new(), Instant(0)).learn(&ages)[class.index()].to_vec();
         for request in 0..12 {
             (0..blocks).for_each(|block| hazards.accessed(block == 0));
+            (0..blocks).for_each(|block| hazards.entered(class, block));
             hazards.used(class, 10 + request % 3, blocks);
             hazards.lost(class, 20 + request, blocks);
         }

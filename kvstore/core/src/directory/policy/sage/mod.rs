@@ -19,6 +19,7 @@ mod calendar;
 mod cells;
 mod classes;
 mod clients;
+mod evidence;
 pub(crate) mod fit;
 mod ghosts;
 mod hazards;

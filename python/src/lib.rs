@@ -18,6 +18,14 @@
 //! - Only threads with the GIL take locks of this crate. So no other thread has one when Python forks. Those of
 //!   `routers` are the exception: a forked child has none of the threads that use them.
 //! - The thread of the SDK never uses Python objects.
+//!
+//! Because of the last rule, a bytearray or ndarray cannot be resized from the start of a call until the next call after its
+//! end. One module serves Python 3.11 and later, the first version whose stable ABI includes the buffer protocol.
+//!
+//! Memory that cannot be shared is a region too, so that one set of calls serves all memory. An engine's own mapping
+//! (`also_at`) is checked in `/proc/self/maps`, which needs a file system with the same inodes there, such as tmpfs or memfd.
+//! `Geometry` and `MemorySlice` check only when they are created, so vLLM and SGLang pay for it once, and LMCache in each call,
+//! for chunks of 10 MiB or more.
 
 #![expect(clippy::too_many_arguments, reason = "keywords of Python")]
 

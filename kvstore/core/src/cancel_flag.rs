@@ -27,6 +27,11 @@
 //!
 //! The functions use a trait, so that a test can run them under its own scheduler (`tests/shuttle`). That scheduler explores
 //! only sequentially consistent interleavings. The paragraph above proves the rest.
+//!
+//! Closing the connection would not stop a copy, and a client may not kill the server. Memory that is pinned for a GPU cannot
+//! be replaced by another mapping, and copying through the SDK would add a pass to every get. A part that was being copied, at
+//! most one for each copying thread, is `in_doubt` until the count is 0, or until a second after the server's process has
+//! ended. A client without a flag must wait for the reply.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 

@@ -1,4 +1,8 @@
 //! Checksums of a part: one crc32 (IEEE) per 64 KiB, computed at commit and stored with the part.
+//!
+//! The receiver verifies them (`client_verifies`), and those of a put follow its bytes. A pass before sending would miss the
+//! CPU cache, and take about a sixth of the CPU time of a TCP transfer. In return, a damaged copy in DRAM costs a second get,
+//! in which the server verifies and quarantines it.
 
 /// Bytes covered by one checksum.
 pub const SUM_CHUNK_BYTES: usize = 64 * 1024;

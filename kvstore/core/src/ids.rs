@@ -1,4 +1,11 @@
 //! Identifiers. Each has its own type, so that they cannot be confused.
+//!
+//! The digest of a block is a 128-bit SipHash-2-4 under the 16 secret bytes in the catalogue. Tenants choose the keys, so with
+//! a public hash they could search for collisions with another tenant's keys, or crowd one bucket of a table. Digests are thus
+//! comparable only within a cluster. They do not depend on the weights, whose change moves no data.
+//!
+//! Because full keys are compared, a collision only causes misses. Its probability is about 2^-49 among 2^40 full digests. New
+//! namespaces use only 80 bits.
 
 use std::fmt;
 use std::hash::Hasher as _;

@@ -19,6 +19,11 @@
 //! live: each is in a reader, or in an orphan from which the next reader with that id copies it.
 //!
 //! `tests/shuttle` tests this together with slots that are reused.
+//!
+//! A lease would not suffice, because it can expire while its client is suspended, and a later check of the generation cannot
+//! undo a DMA transfer. A client that never releases occupies up to `limits.max_mapped_bytes`, and its parts stay in DRAM,
+//! since dropping them would free nothing. Mapped lookups receive the files read-only, and none in another pid namespace, where
+//! the server cannot watch the process with a pidfd.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Debug;

@@ -1,4 +1,7 @@
 //! Creates a session that the cluster lacks from its archived copy, for a call that names it or for an operator.
+//!
+//! A return takes three steps: the listings of its folder and its receipt, the heads of its objects (up to 256 at once), and
+//! its token ids. A deletion needs only the first two.
 
 use std::sync::Arc;
 

@@ -4,6 +4,15 @@
 //! bind the TCP ports: calls fail with `unavailable` -> the node opens -> bind the Unix socket: calls are served -> drain
 //! ```
 //! While a node of a cluster drains, another node takes over the leadership of its raft groups. So the others need no election.
+//!
+//! The ports come first so that clients can tell a starting node from an unreachable one, even if a failed start occupies them
+//! for a moment. The socket comes last, because programs use a private server as soon as it appears. It serves both protocols,
+//! so that one path and one permission suffice.
+//!
+//! A node opens with the state that it applied last, since a stopped cluster could never start if each node waited for a
+//! majority. Only a sole voter waits for the end of its log. Tenants therefore enter the catalogue, and meet its limit, when
+//! they first connect. Blocks are removed only if their weights are known to be old. If the catalogue has never had them, a
+//! single server refuses to start, and a member asks the others, or leaves the blocks unused until a restart with a majority.
 
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;

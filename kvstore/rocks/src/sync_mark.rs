@@ -23,6 +23,8 @@
 //!
 //! Without this file, a damaged log is cut at the damage. An operator who accepts the loss of everything after it can delete
 //! the file.
+//!
+//! No recovery mode of RocksDB makes this check. It costs each sync one small write and one listing of the folder.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};

@@ -4,6 +4,13 @@
 //! only one task at a time writes a given part, from its search in the directory until the directory has the result. A
 //! [`Claim`] is the right to do so: [`Claims::claim`] returns it together with the result of the search, and
 //! `NvmeWriter::put_nvme` requires it.
+//!
+//! Several copies in the index would force every read and every start to choose one. Instead, a durable put waits while another
+//! task writes its part, and reports the stored durability, which is at least the requested one. The write queue counts
+//! units of 4 KiB, because parts range from 1 byte to 128 MiB. A part is marked as queued before it enters the directory.
+//!
+//! A part that is loaded into DRAM stays on NVMe, so it is written only once, but both tiers together hold only as much as
+//! NVMe.
 
 use std::collections::HashSet;
 use std::sync::Arc;

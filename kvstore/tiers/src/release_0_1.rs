@@ -1,4 +1,7 @@
 //! Which parts of release 0.1.0 both tiers keep.
+//!
+//! That release stored parts of up to 3,776 bytes in their header page, wrote 1 into byte 23 of the header, and numbered the
+//! durabilities `cache` 1, `replicated` 2 and `durable` 3.
 
 use kvkeep_core::Durability;
 use kvkeep_core::release_0_1::durability;

@@ -24,6 +24,13 @@
 //! | 2 | 2 | zeros |
 //! | 4 | 4 | crc32 of key and value, with these four bytes as zero |
 //! | 8 | n | the value itself |
+//!
+//! A group begins at index 1 and term 1. Three things are atomic: entries with their hard state; the writes of a state machine
+//! with its applied index and a commit index at least as high; and the new start of a log with the deletion of the entries
+//! before it.
+//!
+//! Damage is never repaired. A group is not opened if a checksum is wrong, an entry is missing, or its indexes violate
+//! `start <= applied <= commit <= last`. The log of another node is refused.
 
 pub mod entry;
 pub mod records;

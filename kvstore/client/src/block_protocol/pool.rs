@@ -2,6 +2,11 @@
 //!
 //! A call borrows a connection and gives it back after its last answer. If the call is dropped or fails, its connection
 //! is closed, because later frames on it cannot be assigned to a call.
+//!
+//! The server accepts many calls on one connection, but the SDK would need a task that reads all replies. That would cost a
+//! wake-up per reply, keep payload from going straight to the caller, and have to discard the replies to cancelled calls. Calls
+//! beyond `ClientConfig::block_connections` therefore wait, including those of completion queues. After an outage, the
+//! transport is chosen again, because a restart can change ports.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

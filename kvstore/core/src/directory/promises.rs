@@ -6,6 +6,10 @@
 //! to sessions   as long as a session refers to the block: `unkeep`
 //! ```
 //! When a promise ends, the others remain: a durable block that is still promised as cached becomes a cached block.
+//!
+//! A block with a time to live therefore stores two ends, that of all promises and that of the durable ones, and other blocks
+//! need no memory for them. The ends survive a restart, so they depend on the wall clock, a change of which takes effect after
+//! ten minutes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

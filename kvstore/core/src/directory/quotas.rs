@@ -10,6 +10,14 @@
 //! can be evicted. Until a tenant needs its quota, others can use the memory, except for blocks that cannot be evicted.
 //!
 //! The size of the level is not needed: when a block must be evicted, the bytes of all blocks are as many as fit.
+//!
+//! Hard partitions would waste unused quota, and a single order would need a search for each victim. An order's lists take up
+//! to 1 MiB, which limits quotas to 64 tenants, and order 0 gets at least 1/16 of the level. All orders share one policy, whose
+//! statistics describe how blocks are used and not who owns them.
+//!
+//! DRAM changes hands only in whole arena files, and a tenant can briefly exceed its quota by the parts that move between the
+//! tiers. A changed quota moves its blocks in the background; under `lru`, their order is then arbitrary until they are used
+//! again.
 
 use std::borrow::Cow;
 use std::collections::HashMap;

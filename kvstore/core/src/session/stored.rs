@@ -15,6 +15,16 @@
 //!
 //! The garbage collection epochs of all nodes are one value in postcard, under the key `FF FF`. The log index of the last
 //! departure in a bucket of names is under `FF FE` and the bucket's number, and `FF FD` records that a session has left.
+//!
+//! The uid is random, and the slot is bits 32 and up of the FNV-1a hash of namespace (little-endian) and id, modulo 1,024. The
+//! state is damaged if runs or texts have a gap or disagree with their head, or if two sessions share a name. Only nodes with
+//! an archive write heads of version 3, and propose the commands that rename, replace or move sessions.
+//!
+//! Ids that begin with the byte 1 belong to internal sessions. These are unfinished restores; the archive's tombstones,
+//! `lost FOLDER`, `owner`, `receipts` and `scan` in namespace 0; `erased UID UID`, with a deleted session's blocks and in
+//! `signed` the members that have removed them; `outdated UID TIME`, which keeps older copies of an expired session from
+//! returning; `note NAMESPACE WEIGHTS_VERSION INDEX RANDOM`; and `dropped blocks`, whose attributes `until_ms` and
+//! `before_weights_version` select the archived blocks that are not reused.
 
 use serde::{Deserialize, Serialize};
 

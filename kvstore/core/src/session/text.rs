@@ -11,6 +11,9 @@
 //! | .. | m times | content: index of the first token 8, number of tokens 4, length of the id 1, the id |
 //!
 //! Sizes are in bytes, and numbers are little-endian. There is no checksum here, because blocks have their own.
+//!
+//! The block's key is the session's uid (8 bytes) and the SipHash-128 of these bytes under the store's secret. With encryption,
+//! the number of the session's namespace (4 bytes) follows.
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::versions::FormatVersions;

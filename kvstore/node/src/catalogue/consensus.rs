@@ -1,5 +1,5 @@
 //! The replicated state of a cluster: raft groups that share one log in `DATA/raft`. All nodes are members of both groups, and at
-//! most three of them vote. A node without a cluster is the only member.
+//! most five of them vote. A node without a cluster is the only member.
 //!
 //! ```text
 //! group 0   the catalogue: tenants, layouts, namespaces

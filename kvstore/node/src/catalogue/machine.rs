@@ -15,6 +15,11 @@
 //!
 //! A command is its version (1) and JSON. A change of the effect of a command needs a new version. A member that does not
 //! support the version stops to apply commands. Otherwise its state could differ from that of the other members.
+//!
+//! Namespaces are numbered from a start that the secret determines. An assigned number that is missing belongs to a removed
+//! namespace, whose blocks are deleted. A missing secret, a gap between tenants, a wrong fingerprint, a duplicate name or an
+//! unassigned number is damage, with which the node does not start. A namespace from 0.1.0 keeps a value of version 2 until it
+//! gets new weights, and release 0.2.0 cannot join its cluster meanwhile.
 
 use std::sync::Arc;
 

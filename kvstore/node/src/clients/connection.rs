@@ -1,5 +1,10 @@
 //! Connections and engine instances. The first call of a connection is a hello, which names its instance. An instance ends when
 //! its last connection has been closed for a grace period. Its leases and reservations end then, too.
+//!
+//! A token in every call would cost a check per get, and still not reveal that end. In return, revoking a token means closing
+//! its connections, and proxies that mix several clients in one connection are not supported. A second hello changes nothing.
+//! Calls before the first fail with `hello_required`, whereupon the SDK sends it and repeats them. HTTP/2 keep-alives detect
+//! silent clients.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;

@@ -4,6 +4,10 @@
 //! A part counts for all three budgets from before it is read until it is sent or released. A get charges its parts one after
 //! the other, in the order in which it sends them. So a get that holds memory also holds the part that it sends next. It
 //! releases that part when it is sent, or when the client is slow (see [`crate::api::get`]). So no get waits forever.
+//!
+//! Without these limits, a few clients that do not read could fill the arena. One that takes no data for 500 ms has its parts
+//! read again later, because ending the call would punish a short network failure. Likewise, a region must be on tmpfs or huge
+//! pages, because a file system that the client serves itself could block a thread forever.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -51,10 +51,10 @@ pub struct LimitsSection {
     /// Maximum number of blocks that have a whole entry in the directory, at about 120 bytes each. Puts of more blocks fail with
     /// `full`. Folded blocks do not count. A start keeps all stored blocks, and warns if there are more.
     pub max_blocks: u32,
-    /// Maximum number of folded blocks: cold blocks on NVMe that take about 22 bytes of memory each. Further ones keep their whole
+    /// Maximum number of folded blocks: cold blocks on NVMe that take about 24 bytes of memory each. Further ones keep their whole
     /// entries. 0: one for each 4KiB of `nvme.bytes`, at most 1073741824.
     pub max_cold_blocks: u32,
-    /// Maximum number of evicted blocks that the eviction policy remembers, at 32 bytes each. At the limit, it forgets most
+    /// Maximum number of evicted blocks that the eviction policy remembers, at 38 bytes each. At the limit, it forgets most
     /// of the oldest.
     pub max_ghosts: u32,
     /// Maximum number of blocks in the pinned sessions of one tenant. More fail with `too_large`.

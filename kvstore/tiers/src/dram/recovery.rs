@@ -1,4 +1,8 @@
 //! Takes over the files of the previous run: keeps intact slots, and removes everything else before new memory is allocated.
+//!
+//! Files that have a wrong size, lack a header (as spare files do) or exceed the capacity are removed. In the others, each
+//! published entry is verified with its whole payload. The store reuses a valid slot if its namespace still has these weights,
+//! but a durable one only with its index entry, and writes to NVMe what is missing there.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;

@@ -20,6 +20,9 @@
 //! |  68 | 0 or 16 | digest of the parent                                                   |
 //! | ... |     1.. | key                                                                    |
 //! | ... |     4 n | checksums: crc32 of each 64 KiB of the part, as a read returns it      |
+//!
+//! Only parts of more than 96 KiB that do not compress are stored otherwise. Records begin at a multiple of 64 bytes. A page is
+//! rewritten only after all its records are gone, so a torn write damages no other.
 
 use bytes::{Buf as _, BufMut as _};
 use kvkeep_core::checksum::ChunkSums;

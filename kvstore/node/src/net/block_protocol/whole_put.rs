@@ -2,6 +2,15 @@
 //!
 //! Lower bound for a part of 1 MiB: one round trip, the copy of the kernel into the slot, and one pass for the checksums while
 //! the bytes are in the cache.
+//!
+//! The server reads no other request of the connection meanwhile, and never waits for memory, or a client that cannot send
+//! would consider it unreachable. It refuses the put, which the client repeats in three steps. After that, or if the server had
+//! a part already, the next put reserves first, so at most one put's bytes are wasted.
+//!
+//! Payloads are aligned to 64 bytes, because the kernel needs 1.5 times the CPU time to copy between differently aligned
+//! buffers. After a connection's first payload, reading an envelope therefore stops before its payload, which also saves a
+//! second copy of up to 4 KiB. Steps of 256 KiB cost more CPU time than steps of 1 MiB, because both sides sleep more often.
+//! TLS reads 64 KiB at a time, into a buffer on each side.
 
 use std::io;
 use std::pin::pin;

@@ -1,23 +1,39 @@
 //! Checksums of bytes that are not in the cache. Their cost is the wait for memory, and a processor fetches several distant ranges
 //! faster than a single one, so this reads four chunks side by side.
 
+use kvkeep_core::SUM_CHUNK_BYTES;
 use kvkeep_core::checksum::RunningSums;
+
+/// The bytes that are read side by side. Shorter pieces are read in order.
+pub const GROUP_BYTES: usize = CHUNKS * SUM_CHUNK_BYTES;
+const CHUNKS: usize = 4;
 
 /// Returns the checksums of a part.
 pub fn cold_sums(part: &[u8]) -> RunningSums {
     let mut sums = RunningSums::default();
+    add_cold(&mut sums, part);
+    sums
+}
+
+/// Adds the next bytes of a part to its checksums.
+pub fn add_cold(sums: &mut RunningSums, bytes: &[u8]) {
     #[cfg(target_arch = "x86_64")]
     if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq") {
-        let (groups, rest) = part.as_chunks();
-        // SAFETY: the processor has the features.
-        for sum in groups.iter().flat_map(|group| unsafe { interleaved::sums(group) }) {
-            sums.add_with(kvkeep_core::SUM_CHUNK_BYTES, |_, _| sum);
-        }
-        sums.add(rest);
-        return sums;
+        let mut ahead = None::<std::array::IntoIter<u32, CHUNKS>>;
+        sums.add_with(bytes.len(), |range, crc| {
+            if range.len() == SUM_CHUNK_BYTES && ahead.as_ref().is_none_or(|ahead| ahead.len() == 0) {
+                // SAFETY: the processor has the features.
+                ahead = bytes[range.start..].first_chunk().map(|group| unsafe { interleaved::sums(group) }.into_iter());
+            }
+            ahead.as_mut().and_then(Iterator::next).unwrap_or_else(|| {
+                let mut hasher = crc32fast::Hasher::new_with_initial(crc);
+                hasher.update(&bytes[range]);
+                hasher.finalize()
+            })
+        });
+        return;
     }
-    sums.add(part);
-    sums
+    sums.add(bytes);
 }
 
 /// Folds each chunk as `summed_copy` does.
@@ -30,9 +46,9 @@ mod interleaved {
 
     use kvkeep_core::SUM_CHUNK_BYTES;
 
-    use crate::summed_copy::folding::power_of_x;
+    use super::CHUNKS;
+    use crate::folding::{crc_of, power_of_x};
 
-    const CHUNKS: usize = 4;
     const STEP_BYTES: usize = 64;
     const STEPS: usize = SUM_CHUNK_BYTES / STEP_BYTES;
     const PREFETCH_STEPS: usize = 8;
@@ -59,13 +75,8 @@ mod interleaved {
                 *folded = [fold(folded[0], next[0]), fold(folded[1], next[1])];
             }
         }
-        folded.map(|folded| {
-            // The hasher inverts this value, and so begins with nothing.
-            let mut hasher = crc32fast::Hasher::new_with_initial(u32::MAX);
-            // SAFETY: any bits are valid bytes.
-            hasher.update(&unsafe { transmute::<[__m256i; 2], [u8; STEP_BYTES]>(folded) });
-            hasher.finalize()
-        })
+        // SAFETY: any bits are valid bytes.
+        folded.map(|folded| crc_of(&unsafe { transmute::<[__m256i; 2], [u8; STEP_BYTES]>(folded) }))
     }
 }
 
@@ -82,6 +93,16 @@ mod tests {
         for (shift, chunks, more) in [(0, 0, 1), (0, 3, 65_535), (0, 4, 0), (1, 4, 1), (31, 9, 777)] {
             let part = &bytes[shift..][..chunks * SUM_CHUNK_BYTES + more];
             assert_eq!(cold_sums(part).finish(), ChunkSums::of(part), "{shift} {chunks} {more}");
+        }
+    }
+
+    #[test]
+    fn pieces_of_any_size_give_the_checksums_of_the_whole() {
+        let part = Vec::from_iter((0..1_000_003_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8));
+        for piece in [4097, GROUP_BYTES - 1, GROUP_BYTES, GROUP_BYTES + 1, 400_003] {
+            let mut sums = RunningSums::default();
+            part.chunks(piece).for_each(|bytes| add_cold(&mut sums, bytes));
+            assert_eq!(sums.finish(), ChunkSums::of(&part), "{piece}");
         }
     }
 }

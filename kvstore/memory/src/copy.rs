@@ -5,6 +5,25 @@
 /// Copies of at least this many bytes bypass the cache. A disk, a socket or another process reads the destination later.
 pub const MIN_STREAM_COPY_BYTES: usize = 4 * 1024;
 
+/// A long copy advances this many ranges side by side if [`prefers_several_ranges`].
+pub(crate) const RANGES: usize = 4;
+
+/// A core of a Xeon fetches several distant ranges 1.5 times as fast as a single one. Processors of other makers were not measured.
+pub(crate) fn prefers_several_ranges() -> bool {
+    #[cfg(target_arch = "x86_64")]
+    {
+        use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+        // The instruction is slow in a virtual machine, and a lock could be held during a fork.
+        static MAKER: AtomicU32 = AtomicU32::new(0);
+        if MAKER.load(Relaxed) == 0 {
+            MAKER.store(std::arch::x86_64::__cpuid(0).ebx, Relaxed);
+        }
+        MAKER.load(Relaxed).to_le_bytes() == *b"Genu"
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    false
+}
+
 /// `copy_from_slice` for a destination that is not in the cache.
 ///
 /// # Panics
@@ -50,7 +69,20 @@ unsafe fn stream(to: *mut u8, from: *const u8, len: usize) {
     unsafe {
         std::ptr::copy_nonoverlapping(from, to, head);
         let (to, from) = (to.add(head), from.add(head));
-        let mut at = 0;
+        let copy_lines = |at: usize| {
+            let (to, from) = (to.add(at).cast::<__m256i>(), from.add(at).cast::<__m256i>());
+            let lines = [0, 1, 2, 3].map(|i| _mm256_loadu_si256(from.add(i)));
+            for (i, line) in lines.into_iter().enumerate() {
+                _mm256_stream_si256(to.add(i), line);
+            }
+        };
+        let range = if prefers_several_ranges() { whole / RANGES / AHEAD * AHEAD } else { 0 };
+        for at in (0..range).step_by(LINES) {
+            for n in 0..RANGES {
+                copy_lines(n * range + at);
+            }
+        }
+        let mut at = RANGES * range;
         while at < whole {
             if at.is_multiple_of(AHEAD) {
                 // The hardware prefetcher stops at the end of each page of 4 KiB.
@@ -58,11 +90,7 @@ unsafe fn stream(to: *mut u8, from: *const u8, len: usize) {
                     _mm_prefetch::<_MM_HINT_T0>(from.add(ahead).cast());
                 }
             }
-            let (to, from) = (to.add(at).cast::<__m256i>(), from.add(at).cast::<__m256i>());
-            let lines = [0, 1, 2, 3].map(|i| _mm256_loadu_si256(from.add(i)));
-            for (i, line) in lines.into_iter().enumerate() {
-                _mm256_stream_si256(to.add(i), line);
-            }
+            copy_lines(at);
             at += LINES;
         }
         std::ptr::copy_nonoverlapping(from.add(whole), to.add(whole), len - head - whole);

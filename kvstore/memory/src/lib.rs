@@ -6,6 +6,8 @@
 
 pub mod cold_sums;
 pub mod copy;
+#[cfg(target_arch = "x86_64")]
+mod folding;
 pub mod mapping;
 pub mod summed_copy;
 pub mod truncation;

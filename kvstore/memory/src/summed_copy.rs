@@ -1,12 +1,15 @@
 //! Copies memory and computes its checksums in the same pass. Each byte is read once, so the checksums are those of the copy even if
 //! another process changes the source meanwhile.
 //!
-//! With VPCLMULQDQ, the checksum is computed from the registers that carry the copy, while the processor waits for memory anyway.
-//! Without it, the bytes pass through a buffer in the cache.
+//! With carry-less multiplication, the checksum is computed from the registers that carry the copy, while the processor waits for
+//! memory anyway. Without it, the bytes pass through a buffer in the cache.
 
+use kvkeep_core::SUM_CHUNK_BYTES;
 use kvkeep_core::checksum::RunningSums;
 
-use crate::copy::copy_cold_raw;
+use crate::copy::{RANGES, copy_cold_raw, prefers_several_ranges};
+#[cfg(target_arch = "x86_64")]
+use crate::folding;
 
 const BUFFER_BYTES: usize = 4096;
 
@@ -18,30 +21,78 @@ struct AlignedBuffer([u8; BUFFER_BYTES]);
 /// # Safety
 /// As [`copy_cold_raw`].
 pub unsafe fn copy_summed(to: *mut u8, from: *const u8, len: usize, sums: &mut RunningSums) {
-    sums.add_with(len, |range, crc| {
-        // SAFETY: the range is within `len`, and the caller promises the rest.
-        unsafe { copy_chunk(to.add(range.start), from.add(range.start), range.len(), crc) }
-    });
+    let fastest = SummingLoop::available().next().unwrap_or(SummingLoop::Buffered);
+    // SAFETY: the caller's promise.
+    unsafe { fastest.copy(prefers_several_ranges(), to, from, len, sums) }
 }
 
-/// Copies bytes, and returns the CRC-32 that continues `crc` with them.
-///
-/// # Safety
-/// As [`copy_cold_raw`].
-unsafe fn copy_chunk(to: *mut u8, from: *const u8, len: usize, crc: u32) -> u32 {
+/// The instructions of a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum SummingLoop {
     #[cfg(target_arch = "x86_64")]
-    if len >= BUFFER_BYTES && is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq") {
-        let head = to.align_offset(64);
-        let end = len - (len - head) % folding::STEP_BYTES;
-        // SAFETY: the three ranges add up to `len`. The middle one is aligned and has whole steps, and the processor has the features.
-        return unsafe {
-            let crc = through_buffer(to, from, head, crc);
-            let crc = folding::copy(to.add(head), from.add(head), end - head, crc);
-            through_buffer(to.add(end), from.add(end), len - end, crc)
-        };
+    Wide,
+    #[cfg(target_arch = "x86_64")]
+    Narrow,
+    Buffered,
+}
+
+impl SummingLoop {
+    /// Those that this processor has, from the fastest on.
+    fn available() -> impl Iterator<Item = Self> {
+        let loops = [
+            #[cfg(target_arch = "x86_64")]
+            (is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq")).then_some(Self::Wide),
+            #[cfg(target_arch = "x86_64")]
+            is_x86_feature_detected!("pclmulqdq").then_some(Self::Narrow),
+            Some(Self::Buffered),
+        ];
+        loops.into_iter().flatten()
     }
-    // SAFETY: the caller's promise.
-    unsafe { through_buffer(to, from, len, crc) }
+
+    /// # Safety
+    /// As [`copy_cold_raw`], and the loop is available.
+    unsafe fn copy(self, side_by_side: bool, to: *mut u8, from: *const u8, len: usize, sums: &mut RunningSums) {
+        // The checksums of the chunks that were copied ahead.
+        let (mut ahead, mut next) = ([0; RANGES], RANGES);
+        sums.add_with(len, |range, crc| {
+            let (to, from) = (to.wrapping_add(range.start), from.wrapping_add(range.start));
+            if next == RANGES {
+                if !side_by_side || range.len() < SUM_CHUNK_BYTES || len - range.start < RANGES * SUM_CHUNK_BYTES {
+                    // SAFETY: the range is within `len`, and the caller promises the rest.
+                    return unsafe { self.chunks(to, from, range.len(), [crc]) }[0];
+                }
+                // SAFETY: the same for all these chunks.
+                (ahead, next) = (unsafe { self.chunks(to, from, SUM_CHUNK_BYTES, [0; RANGES]) }, 0);
+            }
+            next += 1;
+            ahead[next - 1]
+        });
+    }
+
+    /// Copies the first `len` bytes of `N` consecutive chunks, and continues the CRC-32 of each.
+    ///
+    /// # Safety
+    /// As [`Self::copy`] for each range.
+    unsafe fn chunks<const N: usize>(self, to: *mut u8, from: *const u8, len: usize, crcs: [u32; N]) -> [u32; N] {
+        let buffered = |start: usize, end: usize, crcs: [u32; N]| {
+            std::array::from_fn(|chunk| {
+                let at = chunk * SUM_CHUNK_BYTES + start;
+                // SAFETY: `start` and `end` are within `len`.
+                unsafe { through_buffer(to.add(at), from.add(at), end - start, crcs[chunk]) }
+            })
+        };
+        #[cfg(target_arch = "x86_64")]
+        if len >= BUFFER_BYTES && self != Self::Buffered {
+            let head = to.align_offset(64);
+            let end = len - (len - head) % folding::STEP_BYTES;
+            let copy = if self == Self::Wide { folding::copy_wide::<N> } else { folding::copy_narrow::<N> };
+            // SAFETY: the range is aligned and has whole steps, and the caller promises the rest.
+            return buffered(end, len, unsafe {
+                copy(to.add(head), from.add(head), end - head, buffered(0, head, crcs))
+            });
+        }
+        buffered(0, len, crcs)
+    }
 }
 
 /// # Safety
@@ -63,97 +114,30 @@ unsafe fn through_buffer(to: *mut u8, from: *const u8, len: usize, crc: u32) -> 
     hasher.finalize()
 }
 
-/// A CRC is the remainder of a polynomial. Multiplying 128 bytes by a power of x moves them onto the next 128 without changing that
-/// remainder, so a whole range folds into 128 bytes with the same CRC.
-#[cfg(target_arch = "x86_64")]
-pub(crate) mod folding {
-    use std::arch::x86_64::{
-        __m256i, _MM_HINT_T0, _mm_prefetch, _mm_sfence, _mm256_clmulepi64_epi128, _mm256_loadu_si256,
-        _mm256_set_epi64x, _mm256_setzero_si256, _mm256_stream_si256, _mm256_xor_si256,
-    };
-
-    pub(super) const STEP_BYTES: usize = 128;
-    /// The hardware prefetcher stops at the end of each page of 4 KiB.
-    const PREFETCH_BYTES: usize = 2048;
-    const STEP_BITS: usize = 8 * STEP_BYTES;
-    /// The factors for the first and the second half of 16 bytes.
-    const FACTORS: [i64; 2] = [power_of_x(STEP_BITS + 32), power_of_x(STEP_BITS - 32)];
-
-    /// x^n modulo the polynomial of CRC-32, in the reversed order of bits that the multiplication needs.
-    pub(crate) const fn power_of_x(n: usize) -> i64 {
-        let (mut power, mut done) = (1_u32 << 31, 0);
-        while done < n {
-            power = (power >> 1) ^ if power & 1 == 1 { 0xedb8_8320 } else { 0 };
-            done += 1;
-        }
-        (power as i64) << 1
-    }
-
-    /// # Safety
-    /// As [`crate::copy::copy_cold_raw`]. `to` is aligned to 32 bytes, and `len` is a positive multiple of [`STEP_BYTES`].
-    #[target_feature(enable = "avx2,vpclmulqdq")]
-    pub(super) unsafe fn copy(to: *mut u8, from: *const u8, len: usize, crc: u32) -> u32 {
-        let factors = _mm256_set_epi64x(FACTORS[1], FACTORS[0], FACTORS[1], FACTORS[0]);
-        // What the earlier bytes contribute to the next 128.
-        let mut carried = [_mm256_setzero_si256(); 4];
-        carried[0] = _mm256_set_epi64x(0, 0, 0, i64::from(!crc));
-        let mut folded = carried;
-        for at in (0..len).step_by(STEP_BYTES) {
-            _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(at + PREFETCH_BYTES).cast());
-            _mm_prefetch::<_MM_HINT_T0>(from.wrapping_add(at + PREFETCH_BYTES + 64).cast());
-            for n in 0..4 {
-                // SAFETY: the caller's promise.
-                let bytes = unsafe { _mm256_loadu_si256(from.add(at).cast::<__m256i>().add(n)) };
-                // SAFETY: the caller's promise.
-                unsafe { _mm256_stream_si256(to.add(at).cast::<__m256i>().add(n), bytes) };
-                folded[n] = _mm256_xor_si256(bytes, carried[n]);
-                carried[n] = _mm256_xor_si256(
-                    _mm256_clmulepi64_epi128::<0x00>(folded[n], factors),
-                    _mm256_clmulepi64_epi128::<0x11>(folded[n], factors),
-                );
-            }
-        }
-        _mm_sfence();
-        // SAFETY: any bits are valid bytes.
-        let folded: [u8; STEP_BYTES] = unsafe { std::mem::transmute(folded) };
-        // The hasher inverts this value, and so begins with nothing.
-        let mut hasher = crc32fast::Hasher::new_with_initial(u32::MAX);
-        hasher.update(&folded);
-        hasher.finalize()
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use kvkeep_core::{ChunkSums, SUM_CHUNK_BYTES};
+    use kvkeep_core::ChunkSums;
 
     use super::*;
 
-    fn bytes(len: usize) -> Vec<u8> {
-        (0..len as u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8).collect()
-    }
-
     #[test]
-    fn copy_and_checksums_are_right_for_any_alignment_and_any_pieces() {
-        let from = bytes(3 * SUM_CHUNK_BYTES + 777);
-        for (shift, piece) in [(0, from.len()), (1, 4096), (31, 100_001), (17, 12), (63, 4097), (32, SUM_CHUNK_BYTES)] {
-            let (mut to, mut sums) = (vec![0; from.len() + 64], RunningSums::default());
-            for (to, from) in to[shift..][..from.len()].chunks_mut(piece).zip(from.chunks(piece)) {
-                // SAFETY: both slices have the same length.
-                unsafe { copy_summed(to.as_mut_ptr(), from.as_ptr(), from.len(), &mut sums) };
+    fn copy_and_checksums_are_right_for_any_loop_any_alignment_and_any_pieces() {
+        let from =
+            Vec::from_iter((0..14 * SUM_CHUNK_BYTES as u32 + 777).map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8));
+        let group = RANGES * SUM_CHUNK_BYTES;
+        let pieces = [from.len(), 120, 4096, 4097, SUM_CHUNK_BYTES, 100_001, group - 1, group, 400_003];
+        for (kind, side_by_side) in SummingLoop::available().flat_map(|kind| [(kind, false), (kind, true)]) {
+            for (shift, piece) in [0, 1, 16, 32, 63].into_iter().flat_map(|shift| pieces.map(|piece| (shift, piece))) {
+                let (mut to, mut sums) = (vec![0_u8; from.len() + 192], RunningSums::default());
+                let start = to.as_ptr().align_offset(64) + shift;
+                for (to, from) in to[start..][..from.len()].chunks_mut(piece).zip(from.chunks(piece)) {
+                    // SAFETY: both slices have the same length.
+                    unsafe { kind.copy(side_by_side, to.as_mut_ptr(), from.as_ptr(), from.len(), &mut sums) };
+                }
+                assert!(to[start..][..from.len()] == from, "{kind:?} {shift} {piece}");
+                assert!(to[..start].iter().chain(&to[start + from.len()..]).all(|byte| *byte == 0));
+                assert_eq!(sums.finish(), ChunkSums::of(&from), "{kind:?} {shift} {piece}");
             }
-            assert!(to[shift..][..from.len()] == from, "{shift} {piece}");
-            assert!(to[..shift].iter().chain(&to[shift + from.len()..]).all(|byte| *byte == 0));
-            assert_eq!(sums.finish(), ChunkSums::of(&from), "{shift} {piece}");
         }
-    }
-
-    #[test]
-    fn processors_without_folding_get_the_same_result() {
-        let (from, mut to) = (bytes(10_000), vec![0; 9000]);
-        // SAFETY: both have 9,000 bytes.
-        let crc =
-            unsafe { through_buffer(to.as_mut_ptr(), from[1000..].as_ptr(), 9000, crc32fast::hash(&from[..1000])) };
-        assert!(to == from[1000..] && crc == crc32fast::hash(&from));
     }
 }

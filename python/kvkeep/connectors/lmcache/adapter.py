@@ -228,7 +228,7 @@ class KVKeepAdapter(L2AdapterInterface, metaclass=guard.Guarded):
             if (namespace := space.usable(self._options.max_lookup_seconds)) is None:
                 continue
             # A block is a hit if the objects of all ranks are stored, so one lookup is enough for all ranks.
-            block_of = {n: space.block_of(keys[n]) for n in items}
+            block_of = dict(zip(items, space.blocks_of([keys[n] for n in items])))
             blocks = list(dict.fromkeys(block_of.values()))
             call = self._call(self._options.max_lookup_seconds, keys[items[0]])
             # LMCache loads at once what it has found, so a copy in the server's DRAM would only be a detour.
@@ -357,9 +357,12 @@ def _blocks(
     space: Space, keys: Sequence[ObjectKey], items: list[int]
 ) -> tuple[list[bytes], list[list[tuple[int, int]]], list[int]]:
     """Returns the keys of the blocks, the parts of each, and the indices of the items in the order of the call."""
+    blocks = space.blocks_of([keys[n] for n in items])
+    if len(set(blocks)) == len(blocks):
+        return blocks, [[(0, rank_of(keys[n]))] for n in items], items
     by_block: dict[bytes, list[int]] = {}
-    for n in items:
-        by_block.setdefault(space.block_of(keys[n]), []).append(n)
+    for n, block in zip(items, blocks):
+        by_block.setdefault(block, []).append(n)
     parts = [[(0, rank_of(keys[n])) for n in of_one] for of_one in by_block.values()]
     return list(by_block), parts, [n for of_one in by_block.values() for n in of_one]
 

@@ -134,15 +134,18 @@ def rank_of(key: ObjectKey) -> int:
 
 
 def block_of(key: ObjectKey) -> bytes:
-    """The key has the salt of the user, so nobody finds objects that were stored with another salt."""
-    chunk = key.chunk_hash
-    if len(chunk) > _MAX_HASH_BYTES:
-        chunk = hashlib.blake2b(chunk, digest_size=64).digest()
-    salt = _tags(key.model_name, key.cache_salt)[1]
-    end = salt.key_end if salt else digest_of_salt(key.cache_salt)
-    if salt and salt.suffix and len(chunk) > _MAX_HASH_BYTES - len(salt.suffix):
-        chunk = hashlib.blake2b(chunk, digest_size=64).digest()
-    return chunk + end
+    return _blocks_of([key], b"")[0]
+
+
+def _blocks_of(keys: Sequence[ObjectKey], private: bytes) -> list[bytes]:
+    """Each key has the salt of the user, so nobody finds objects that were stored with another salt."""
+    salt = _tags(keys[0].model_name, keys[0].cache_salt)[1]
+    end = (salt.key_end if salt else digest_of_salt(keys[0].cache_salt)) + private
+    chunks = [key.chunk_hash for key in keys]
+    for most in (_MAX_HASH_BYTES, _MAX_HASH_BYTES - (len(salt.suffix) if salt and salt.suffix else 0)):
+        if max(map(len, chunks)) > most:
+            chunks = [hashlib.blake2b(chunk, digest_size=64).digest() if len(chunk) > most else chunk for chunk in chunks]
+    return [chunk + end for chunk in chunks]
 
 
 @dataclass(frozen=True)
@@ -186,11 +189,13 @@ class Space(Store):
             self._probed.set()
 
     def block_of(self, key: ObjectKey) -> bytes:
-        if not self.is_private:
-            return block_of(key)
+        return self.blocks_of([key])[0]
+
+    def blocks_of(self, keys: Sequence[ObjectKey]) -> list[bytes]:
+        """`block_of` for at least one key. All have the same salt."""
         if self._process != os.getpid():
             self._private, self._process = os.urandom(8), os.getpid()
-        return block_of(key) + self._private
+        return _blocks_of(keys, self._private if self.is_private else b"")
 
     def wait_for_probe(self, seconds: float) -> None:
         """An engine sends its probe just before its first lookup, which must not overtake it. Only the first lookups wait."""

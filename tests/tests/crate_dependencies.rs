@@ -38,6 +38,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "kvkeep-help",
             "kvkeep-input",
             "kvkeep-lifecycle",
+            "kvkeep-memory",
             "kvkeep-store",
             "kvkeep-cluster",
             "kvkeep-tiers",

@@ -12,6 +12,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use kvkeep_core::{Error, RequestId, Result};
+use kvkeep_memory::cold_sums::{GROUP_BYTES, add_cold};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::Envelope;
 use kvkeep_proto::v1::envelope::Message;
@@ -77,9 +78,10 @@ pub async fn land(
     match upload.buffer(id, offset, len) {
         Ok(Some(UploadBuffer { bytes, sums })) => {
             failpoint::at("write.landing");
-            frames.payload(bytes, |_| {}).await?;
-            // To add each piece as it arrives is slower over one connection, because the client then sleeps more often.
-            sums.add(bytes);
+            for piece in bytes.chunks_mut(GROUP_BYTES) {
+                frames.payload(piece, |_| {}).await?;
+                add_cold(sums, piece);
+            }
             upload.landed(id, len);
             Ok(Ok(()))
         }

@@ -115,7 +115,7 @@ counters! {
     nvme_written_parts => "kvkeep_nvme_written_parts_total",
     /// Bytes of the parts that were written to NVMe.
     nvme_written_bytes => "kvkeep_nvme_written_bytes_total",
-    /// Parts that write-behind did not write to NVMe: the queue or the disk is full, the write budget is spent, or a flush
+    /// Parts that write-behind did not write to NVMe: they left DRAM before the queue had room, the disk is full, the write budget is spent, or a flush
     /// failed.
     write_behind_dropped => "kvkeep_write_behind_dropped_total",
     /// Bytes of the parts that were read from NVMe.

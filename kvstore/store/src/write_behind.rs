@@ -1,9 +1,11 @@
 //! Write-behind: parts of durability `cached` are written to NVMe after they were acknowledged, so that DRAM can drop them.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use kvkeep_core::{PartMeta, SlotRef};
+use kvkeep_core::{PartId, PartMeta, SlotRef};
 use kvkeep_tiers::nvme::PACK_BYTES;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 
 use super::SLICE_KEYS;
@@ -21,6 +23,8 @@ const PERMITS_PER_WRITE: u32 = PACK_BYTES as u32 / UNIT as u32;
 const BYTES_PER_WRITE: u32 = 4 << 20;
 /// Most writes that a part counts as. With the default depth, a drive then writes one part while the next is compressed.
 const MAX_WRITES_PER_PART: u32 = 8;
+/// Most parts that wait for room in the queue, which take 20 MiB. Beyond that, the oldest is not written.
+const MAX_POSTPONED: usize = 1 << 20;
 
 /// The share of `depth` that a part of `len` bytes takes.
 fn permits(len: u32, depth: u32) -> u32 {
@@ -37,6 +41,8 @@ pub(super) struct WriteBehind {
     evictor: Arc<DramEvictor>,
     /// `nvme.write_behind_depth`.
     depth: u32,
+    /// Parts that found the queue full. Unlike those in the queue, they can be evicted.
+    postponed: Mutex<VecDeque<PartId>>,
 }
 
 impl WriteBehind {
@@ -55,6 +61,7 @@ impl WriteBehind {
             writer: Arc::clone(writer),
             evictor: Arc::clone(evictor),
             depth,
+            postponed: Mutex::default(),
         })
     }
 
@@ -75,8 +82,30 @@ impl WriteBehind {
     pub(super) async fn push(&self, meta: &PartMeta, slot: SlotRef, keep: bool, dirty: DirtyPart) {
         if !self.queue.push(meta, slot, keep, dirty).await {
             // The queue is full, or the node is stopping.
-            self.storage.counters.write_behind_dropped.one();
+            {
+                let mut postponed = self.postponed.lock();
+                if postponed.len() >= MAX_POSTPONED {
+                    postponed.pop_front();
+                    self.storage.counters.write_behind_dropped.one();
+                }
+                postponed.push_back(meta.id);
+            }
+            // The queue may have emptied meanwhile.
+            self.queue_postponed();
             self.evictor.unblock();
+        }
+    }
+
+    /// Fills the room in the queue with the oldest postponed parts.
+    fn queue_postponed(&self) {
+        let mut postponed = self.postponed.lock();
+        while let Some(id) = postponed.front() {
+            match self.storage.locate(id) {
+                Some(part) if !self.queue.write_later(&self.storage.arena, &[part], false) => return,
+                Some(_) => {}
+                None => self.storage.counters.write_behind_dropped.one(),
+            }
+            postponed.pop_front();
         }
     }
 
@@ -118,6 +147,7 @@ impl WriteBehind {
         }
         let (id, then_drop) = (meta.id, job.then_drop);
         drop((claim, job));
+        self.queue_postponed();
         if then_drop {
             let found = self.storage.locate(&id);
             if let Some(part) = found {

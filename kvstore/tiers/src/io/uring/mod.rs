@@ -96,6 +96,8 @@ impl UringDisk {
 
     pub(crate) fn with_folder(folder: Folder, options: DiskOptions) -> Result<Self> {
         let base = EngineBase::new(folder, options)?;
+        // As many requests again can wait beside the ring, so that the device need not idle until their callers have woken up.
+        base.depth.add_permits(base.queue_depth as usize);
         let refused = |e: io::Error| Error::new(ErrorKind::Unavailable, "io_uring is refused").with("cause", e);
         let shared = Arc::new(UringShared {
             base,

@@ -5,7 +5,7 @@
 //! until its last completion was reaped. Only [`Ring::fly`] creates entries for it, and only [`Ring::land`] drops it. Each
 //! `unsafe` block relies on this.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::mem;
 use std::os::fd::AsRawFd;
@@ -123,8 +123,13 @@ impl Ring {
 
     /// Runs until the engine is stopping and no operation is running.
     pub(super) fn run(&mut self) {
-        let mut requests = Vec::new();
+        let (mut requests, mut waiting) = (Vec::new(), VecDeque::new());
         loop {
+            while !self.free.is_empty()
+                && let Some(request) = waiting.pop_front()
+            {
+                self.take_off(request);
+            }
             let nothing_flies = self.nothing_flies();
             let (orders, stopping, idle) = {
                 let mut inbox = self.shared.inbox.lock();
@@ -141,7 +146,7 @@ impl Ring {
                 (orders, inbox.stopping, idle)
             };
             orders.into_iter().for_each(|order| order(self));
-            requests.drain(..).for_each(|request| self.take_off(request));
+            waiting.extend(requests.drain(..));
             if stopping && idle && nothing_flies {
                 return;
             }
@@ -205,7 +210,7 @@ impl Ring {
         let first = parts.next().unwrap_or_else(|| Transfer::new(request.kind, 0));
         let parts = [Some(first), parts.next()];
         let left = parts.iter().flatten().count() as u32;
-        let place = self.free.pop().expect("every request holds a permit, and there are as many places as permits");
+        let place = self.free.pop().expect("a request waits until a place is free");
         self.flights[place as usize] = Some(RingOperation { request, parts, left, result: Ok(0) });
         for part in 0..left as usize {
             self.fly(place, part);

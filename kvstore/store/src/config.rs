@@ -68,14 +68,14 @@ pub struct DramSection {
     pub huge_pages: bool,
     /// Free memory that is prepared in advance, so that puts do not wait for the kernel to clear pages. At least two arena
     /// files are always prepared (0: only these), and the rest is replaced once no put has needed a new file for a second. With the value of
-    /// `bytes`, all memory is prepared at the start. Not set: 1/8 of `bytes`, at most 1GiB.
+    /// `bytes`, all memory is prepared at the start. Not set: half of `bytes`, at most 4GiB, or 1/8 and at most 1GiB if `bytes` is 0.
     pub ready_bytes: Option<ByteSize>,
     /// Free share of the DRAM tier below which the background eviction starts, in percent.
     pub low_watermark_percent: u8,
     /// Free share of the DRAM tier at which the background eviction stops, in percent, at most 75.
     pub high_watermark_percent: u8,
     /// Maximum number of bytes in DRAM that wait to be written to NVMe. At the limit, puts with `RETENTION_KEEP` wait, and
-    /// the parts of other puts are not written to NVMe. 0: 1/4 of `bytes`.
+    /// the parts of other puts are written later, unless DRAM evicts them first. 0: 1/4 of `bytes`.
     pub max_dirty_bytes: ByteSize,
     /// Memory that puts leave free for blocks that are read from NVMe, at most 1/4 of `bytes`. 0: 1/64 of `bytes`.
     pub nvme_read_reserve_bytes: ByteSize,

@@ -287,8 +287,10 @@ const READ_AHEAD_BYTES: u64 = 32 << 20;
 const CORES_PER_READ_AHEAD: u64 = 8;
 /// Largest default of `nvme.bytes`.
 const MAX_NVME_BYTES_DEFAULT: u64 = 64 << 30;
-/// Largest default of `dram.ready_bytes`, which is the KV cache of a long prompt.
-const MAX_READY_BYTES_DEFAULT: u64 = 1 << 30;
+/// Largest default of `dram.ready_bytes`, which is the KV cache of 32,768 tokens for a model with 8 billion parameters.
+const MAX_READY_BYTES_DEFAULT: u64 = 4 << 30;
+/// The same if nobody has set memory aside for the server.
+const MAX_READY_BYTES_UNASKED: u64 = 1 << 30;
 
 impl Config {
     /// Parses TOML text.
@@ -333,8 +335,9 @@ impl Config {
         self.listen.unix = address::unix_socket(&self.listen.unix, &self.data_dir);
         if self.dram.bytes.0 == 0 {
             self.dram.bytes = default_dram_bytes(machine::memory()?.available);
+            self.dram.ready_bytes.get_or_insert(ByteSize((self.dram.bytes.0 / 8).min(MAX_READY_BYTES_UNASKED)));
         }
-        self.dram.ready_bytes.get_or_insert(ByteSize((self.dram.bytes.0 / 8).min(MAX_READY_BYTES_DEFAULT)));
+        self.dram.ready_bytes.get_or_insert(ByteSize((self.dram.bytes.0 / 2).min(MAX_READY_BYTES_DEFAULT)));
         if self.dram.max_dirty_bytes.0 == 0 {
             self.dram.max_dirty_bytes = ByteSize(self.dram.bytes.0 / 4);
         }
@@ -468,7 +471,8 @@ mod tests {
             config.resolve().unwrap().dram.ready_bytes.unwrap().0 >> 20
         };
         let settings = ["bytes = '2GiB'", "bytes = '1TiB'", "bytes = '2GiB'\nready_bytes = 0"];
-        assert_eq!(settings.map(ready), [256, 1024, 0]);
+        assert_eq!(settings.map(ready), [1024, 4096, 0]);
+        assert!(ready("") <= 1024);
     }
 
     #[test]

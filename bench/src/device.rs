@@ -1,7 +1,7 @@
 //! `device`: gets from NVMe into registered memory, compared with fio on the same files.
 //!
 //! Two nodes with a small DRAM tier have the same blocks: `raw` does not compress them, and `compressed` does. The client gets parts
-//! that are only on NVMe into its regions, in random order, 64 MiB or 1,024 parts per call and with two calls at a time. fio reads the
+//! that are only on NVMe into its regions, in the order of `--order`, 64 MiB or 1,024 parts per call and with two calls at a time. fio reads the
 //! segment files of `raw` with the same size and the same number of reads at a time, while the nodes do nothing. It reads only full
 //! segment files, because the file system returns holes without reading the device. All have huge pages, if the kernel provides them.
 //!
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use kvkeep_client::{Call, ClientConfig, GetItem, Namespace, Region, Transport, TransportPreference};
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::{ChunkSums, Durability, Tier};
@@ -68,6 +68,18 @@ pub struct PartsOnNvme {
     /// Size of a part: whole pages, at most 8MiB
     #[arg(long, default_value = "1MiB", value_name = "SIZE")]
     pub part_bytes: ByteSize,
+    /// Order of the parts in a get
+    #[arg(long, value_enum, default_value_t = ReadOrder::Random)]
+    order: ReadOrder,
+}
+
+#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum ReadOrder {
+    /// As they were stored, which fio imitates by reading the files from start to end
+    Prompt,
+    /// Each from anywhere
+    Random,
 }
 
 /// A node whose parts are only on NVMe, and its callers.
@@ -83,6 +95,7 @@ struct Lane {
     region: Region,
     part_bytes: usize,
     blocks: u64,
+    is_random: bool,
     /// Ids of the parts that remain to be read before the order is drawn again.
     order: Vec<u64>,
     /// Ids of the parts in the region.
@@ -102,7 +115,7 @@ pub async fn command(command: DeviceCommand) -> anyhow::Result<bool> {
     let mut cases = [Case::new("raw", Some(0)), Case::new("compressed", Some(1)), Case::new("fio", None)];
     let measure = async |which: &mut Option<usize>, window| match which {
         Some(which) => nodes[*which].measure_gets(window).await,
-        None => read_with_fio(&nodes[0].node.program.folder, command.parts.part_bytes.0, window),
+        None => read_with_fio(&nodes[0].node.program.folder, &command.parts, window),
     };
     report.measure(&command.rounds, &mut cases, measure).await;
     report.ratio("raw", "fio", "gb_per_s");
@@ -117,7 +130,7 @@ pub async fn command(command: DeviceCommand) -> anyhow::Result<bool> {
 }
 
 impl FilledNode {
-    /// Gets parts in random order for this long, and compares the last ones.
+    /// Gets parts for this long, and compares the last ones.
     pub async fn measure_gets(&self, window: Duration) -> anyhow::Result<Sample> {
         let reading = Arc::clone(&self.lanes);
         let call = move |n: usize| {
@@ -163,6 +176,7 @@ impl PartsOnNvme {
                 region,
                 part_bytes,
                 blocks,
+                is_random: self.order == ReadOrder::Random,
                 order: Vec::new(),
                 holds: Vec::new(),
                 elsewhere: 0.0,
@@ -177,8 +191,10 @@ impl Lane {
     async fn get(&mut self) -> anyhow::Result<u64> {
         let (part_bytes, batch) = (self.part_bytes, self.region.len() / self.part_bytes);
         if self.order.len() < batch {
-            self.order = (0..self.blocks).collect();
-            self.order.shuffle(&mut rand::rng());
+            let run = if self.is_random { 1 } else { batch as u64 };
+            let mut runs: Vec<_> = (0..self.blocks / run).collect();
+            runs.shuffle(&mut rand::rng());
+            self.order = runs.into_iter().flat_map(|n| n * run..(n + 1) * run).collect();
         }
         self.holds = self.order.split_off(self.order.len() - batch);
         let items: Vec<_> = self.holds.iter().map(|id| GetItem::of(key(*id))).collect();
@@ -215,12 +231,15 @@ impl Lane {
     }
 }
 
-/// Reads the segment files of the node in random order.
-fn read_with_fio(data: &Path, part_bytes: u64, window: Duration) -> anyhow::Result<Sample> {
+/// Reads the segment files of the node.
+fn read_with_fio(data: &Path, parts: &PartsOnNvme, window: Duration) -> anyhow::Result<Sample> {
     let runtime = format!("--runtime={}ms", window.as_millis());
     let seed = format!("--randseed={}", rand::random::<u32>());
-    let order = ["--rw=randread", "--norandommap", "--randrepeat=0", "--time_based", "--file_service_type=random"];
-    let options = [&order[..], &[&runtime, &seed]].concat();
+    let order: &[&str] = match parts.order {
+        ReadOrder::Prompt => &["--rw=read", "--file_service_type=sequential"],
+        ReadOrder::Random => &["--rw=randread", "--norandommap", "--randrepeat=0", "--file_service_type=random"],
+    };
+    let (options, part_bytes) = ([order, &["--time_based", &runtime, &seed]].concat(), parts.part_bytes.0);
     let mut sample = fio::read(data, part_bytes, READS_IN_FLIGHT.min(BYTES_IN_FLIGHT / part_bytes), true, &options)?;
     sample.insert(OTHER_CPU, sample["cpu_s_per_gb"]);
     Ok(sample)

@@ -71,7 +71,7 @@ struct ChunkSave<'a> {
 }
 
 /// Releases the lease and the unused reservations of a reserve, also if its call is dropped. Others can then store the parts.
-struct ReleasedAtEnd<'a>(&'a Client, v1::ReleaseRequest);
+pub(crate) struct ReleasedAtEnd<'a>(pub(crate) &'a Client, pub(crate) v1::ReleaseRequest);
 
 impl Drop for ReleasedAtEnd<'_> {
     fn drop(&mut self) {
@@ -159,7 +159,8 @@ impl ChunkSave<'_> {
             if !connection.may_borrow() {
                 return v1::ReserveRequest::unpack(connection.conn().call(METHOD, reserve.pack()).await?);
             }
-            let request = v1::ReserveOnLoanRequest { reserve: Some(reserve), loan_files: slots.files() };
+            let request =
+                v1::ReserveOnLoanRequest { reserve: Some(reserve), loan_files: slots.files(), any_file: false };
             let reply = v1::ReserveOnLoanRequest::unpack(connection.conn().call(METHOD, request.pack()).await?)?;
             if let Some(loan) = &reply.loan {
                 slots.add(loan, connection.conn().frames().take_descriptor(), 0, |n| sizes.get(n).copied())?;

@@ -56,6 +56,7 @@ pub mod events;
 mod fake_server;
 pub mod get;
 pub mod identity;
+mod lent_put;
 pub mod lookup;
 pub mod namespace;
 mod pinning;

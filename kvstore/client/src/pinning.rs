@@ -53,7 +53,7 @@ async fn add_missing(client: Client, files: &Arc<PinnedFiles>) -> Result<()> {
     Ok(())
 }
 
-async fn list_files(client: &Client) -> Result<v1::ListFilesReply> {
+pub(crate) async fn list_files(client: &Client) -> Result<v1::ListFilesReply> {
     let mut borrowed = client.shared.connection().await?;
     if !borrowed.may_borrow() {
         borrowed.give_back_unused();

@@ -12,6 +12,7 @@ use futures_util::future::BoxFuture;
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::ids::{GroupId, RankId, Version};
 use kvkeep_core::{ChunkSums, Durability, ErrorKind as CoreKind, Tier};
+use kvkeep_memory::cold_sums::{add_cold, cold_sums};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::part_answer::Answer;
@@ -29,7 +30,7 @@ use crate::transport::{BlockRequest as _, Safety, Tries, bounded};
 /// Size of a chunk, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 /// Time limit for giving reservations back after a failed put. The server also frees them by itself later.
-const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The bytes of a part: [`Bytes`], or a [`MemorySlice`] in a region.
 pub trait PutData: Send + Sync {
@@ -425,8 +426,8 @@ impl Namespace {
             for part in &parts {
                 conn.send_payload(METHOD, part).await?;
             }
-            // The kernel has copied the bytes to the socket, so they are in the CPU cache. The server receives them meanwhile.
-            let sums: Vec<u8> = parts.iter().flat_map(|part| ChunkSums::of(part).to_le_bytes()).collect();
+            // The server receives the bytes meanwhile.
+            let sums: Vec<u8> = parts.iter().flat_map(|part| cold_sums(part).finish().to_le_bytes()).collect();
             conn.send_payload(METHOD, &sums).await?;
             v1::PutFromRequest::unpack(conn.answer(METHOD, call).await?)
         };
@@ -488,9 +489,8 @@ impl Namespace {
                 for chunk in data.chunks(chunk_bytes) {
                     let wish = v1::WriteRequest { reservation_id: *reservation_id, offset, data: Bytes::new() };
                     conn.send(METHOD, &frame(write, false, Message::Write(wish)), chunk).await?;
-                    // The kernel has copied the bytes to the socket, so they are in the CPU cache. The server receives them
-                    // meanwhile.
-                    sums.add(chunk);
+                    // The server receives the bytes meanwhile.
+                    add_cold(&mut sums, chunk);
                     offset += chunk.len() as u64;
                 }
                 let crc32 = sums.finish().as_slice().to_vec();

@@ -4,7 +4,8 @@
 //! ```text
 //! get from DRAM   server: where are the parts? ──> arena ── copy and verify ──> engine
 //! other gets      server or disk ──> chunk of shared memory ── copy ──> engine
-//! put             engine ── copy ──> chunk of shared memory ── server ──> arena
+//! put on loan     engine ── copy, with checksums ──> arena
+//! other puts      engine ── copy ──> chunk of shared memory ── server ──> arena
 //! ```
 //! Whatever these paths cannot do goes through the socket.
 
@@ -24,6 +25,7 @@ use crate::call::Call;
 use crate::convert;
 use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
+use crate::lent_put::put_on_loan;
 use crate::namespace::Namespace;
 use crate::process::processors;
 use crate::put::{PartOutcome, Put, PutBlock};
@@ -165,10 +167,13 @@ impl<'a> UnsharedCall<'a> {
     }
 
     fn may_locate(&self, buffers: &[MemorySlice]) -> bool {
-        let shared = &self.namespace.client.shared;
         buffers.iter().map(MemorySlice::len).sum::<u64>() >= MIN_LOCATED_BYTES
-            && shared.route.read().as_ref().is_some_and(|route| route.mapped)
-            && shared.hello().has("locate")
+            && self.may_map()
+            && self.namespace.client.shared.hello().has("locate")
+    }
+
+    fn may_map(&self) -> bool {
+        self.namespace.client.shared.route.read().as_ref().is_some_and(|route| route.mapped)
             && !self.memory.cannot_map.load(Ordering::Relaxed)
     }
 
@@ -194,10 +199,8 @@ impl<'a> UnsharedCall<'a> {
             Ok((parts?, table.crc32))
         };
         let answer = bounded(METHOD, left, asking).await;
-        let (parts, sums) = shared.block_answered(borrowed, answer).inspect_err(|error| {
-            let is_denied = error.kind() == crate::ErrorKind::Refused(kvkeep_core::ErrorKind::Denied);
-            self.memory.cannot_map.fetch_or(is_denied, Ordering::Relaxed);
-        })?;
+        let (parts, sums) =
+            shared.block_answered(borrowed, answer).inspect_err(|error| self.memory.note_failure(error))?;
         let mut sums = &sums[..];
         let located = parts.into_iter().zip(&buffers[..items.len()]).enumerate().map(|(n, (part, to))| {
             let from = part.block.filter(|_| part.item == n)?;
@@ -270,12 +273,36 @@ impl<'a> UnsharedCall<'a> {
     }
 
     async fn put(&self, put: &Put<MemorySlice>) -> Result<Vec<PartOutcome>> {
-        // A durable put would wait for the disk after each chunk. And parts that the server has already need no copy at all.
-        let is_staged = put.durability != Some(Durability::Durable)
-            && !self.namespace.client.shared.reserve_first.load(Ordering::Relaxed);
+        // A durable put would wait for the disk after each step.
+        if put.durability == Some(Durability::Durable)
+            || put.blocks.iter().map(PutBlock::byte_count).sum::<u64>() < MIN_STAGED_BYTES
+        {
+            return self.namespace.store(put, self.call).await;
+        }
+        let (done, mut outcomes) =
+            if self.may_map() { put_on_loan(self.namespace, put, self.call).await } else { (0, Vec::new()) };
+        if done == 0 {
+            return self.put_through_chunks(put).await;
+        }
+        if done < put.blocks.len() {
+            let rest = put.staged(
+                done..put.blocks.len(),
+                put.parts().skip(outcomes.len()).map(|part| part.data.clone()).collect(),
+            );
+            match self.put_through_chunks(&rest).await {
+                Ok(some) => outcomes.extend(some),
+                Err(error) => outcomes.resize(put.parts().count(), PartOutcome::Refused(error)),
+            }
+        }
+        Ok(outcomes)
+    }
+
+    async fn put_through_chunks(&self, put: &Put<MemorySlice>) -> Result<Vec<PartOutcome>> {
+        // Parts that the server has already need no copy at all.
+        let is_staged = !self.namespace.client.shared.reserve_first.load(Ordering::Relaxed);
         let sizes = put.blocks.iter().filter(|_| is_staged).map(PutBlock::byte_count);
         let Some((pool, chunks)) = self.chunks_for(sizes.collect()).await else {
-            return self.namespace.store(put, self.call).await;
+            return self.namespace.store(put, &self.rest()).await;
         };
         let mut chunks = chunks.into_iter();
         let (mut outcomes, mut staged) = (Vec::new(), self.stage(&pool, put, chunks.next()).await);
@@ -318,7 +345,7 @@ impl<'a> UnsharedCall<'a> {
         let staged = put.staged(blocks, places.clone());
         let copy = move |part: usize, range: Range<u64>| {
             let (memory, offset) = places[part].start();
-            from[part].drain(range.start, range.end - range.start, (memory, offset + range.start as usize));
+            from[part].drain(range.start, range.end - range.start, (memory, offset + range.start as usize), None);
         };
         self.memory.copiers.run(sizes, copy).await;
         Some((staged, Some(chunk)))

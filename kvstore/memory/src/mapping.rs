@@ -18,7 +18,7 @@ pub const HUGETLBFS_MAGIC: i64 = 0x9584_58f6;
 /// The kernel holds the lock of the address space while it populates a step, and other threads wait that allocate.
 const POPULATE_STEP_BYTES: usize = 512 << 10;
 /// Each request for huge pages interrupts all processors, so it covers several pages.
-const COLLAPSE_STEP_BYTES: usize = 16 * HUGE_PAGE_BYTES;
+const COLLAPSE_STEP_BYTES: usize = 4 * HUGE_PAGE_BYTES;
 
 /// A mapping that ends when this value is dropped. It only hands out its address.
 #[derive(Debug)]
@@ -81,15 +81,17 @@ impl SharedMapping {
     /// Allocates the mapped part of an empty file on tmpfs in huge pages. They are allocated and mapped faster than small ones, and
     /// a disk request needs one entry for each of them instead of 512.
     ///
-    /// `MADV_COLLAPSE` (Linux 6.1) ignores the setting for huge pages in shared memory, which is usually off.
+    /// `MADV_COLLAPSE` (Linux 6.1) ignores the setting for huge pages in shared memory, which is usually off. `pause` is called
+    /// before each few pages.
     ///
     /// # Errors
     /// The kernel has refused. The remaining bytes stay empty, as do those after the last whole huge page.
-    pub fn allocate_huge_pages(&self, file: BorrowedFd<'_>) -> io::Result<()> {
+    pub fn allocate_huge_pages(&self, file: BorrowedFd<'_>, pause: &dyn Fn()) -> io::Result<()> {
         // SAFETY: the advice covers the mapping, and does not change its content. Older kernels can still follow it.
         let _ = unsafe { mm::madvise(self.as_ptr().cast(), self.len, Advice::LinuxHugepage) };
         let whole = self.len / HUGE_PAGE_BYTES * HUGE_PAGE_BYTES;
         for at in (0..whole).step_by(COLLAPSE_STEP_BYTES) {
+            pause();
             let len = COLLAPSE_STEP_BYTES.min(whole - at);
             // The kernel makes no huge page for a range without any page.
             for page in (at..at + len).step_by(HUGE_PAGE_BYTES) {
@@ -154,7 +156,7 @@ pub(crate) mod tests {
         let bytes = 2 * HUGE_PAGE_BYTES + 8192;
         let file = memfd(bytes);
         let whole = SharedMapping::new(file.as_fd(), 0, bytes, true).unwrap();
-        let _ = whole.allocate_huge_pages(file.as_fd());
+        let _ = whole.allocate_huge_pages(file.as_fd(), &|| {});
         whole.populate().unwrap();
         assert!(rustix::fs::fstat(&file).unwrap().st_blocks as usize * 512 >= bytes);
         let rest = SharedMapping::new(file.as_fd(), 4096, bytes - 4096, false).unwrap();

@@ -116,6 +116,17 @@ fn chunks_match(part: &Pinned, meta: &PartMeta, chunks: std::ops::Range<usize>) 
 }
 
 impl PartRead {
+    /// Whether this reads the whole of a part that is only on NVMe, and is used too rarely to be loaded into DRAM.
+    pub(super) fn bypasses_dram(&self, handle: Handle, found: &Located, promote_at_use: u32) -> bool {
+        found.handle == handle
+            && self.version.is_none_or(|version| version == found.version)
+            && found.slot.is_none()
+            && found.place.is_some()
+            && self.offset == 0
+            && (self.length == 0 || self.length == u64::from(found.len))
+            && (promote_at_use == 0 || found.accesses < promote_at_use)
+    }
+
     fn range_of(&self, len: usize) -> Result<std::ops::Range<usize>, Fetched> {
         let len = len as u64;
         let end = if self.length == 0 { Some(len) } else { self.offset.checked_add(self.length) };
@@ -173,7 +184,7 @@ impl BlockStore {
     /// The size of each part of a get in bytes (0 for a part that is not stored), whether all stored parts are in DRAM, and
     /// those that are.
     pub fn sizes(&self, reads: &[PartRead]) -> (Vec<u32>, bool, PartsInDram) {
-        self.write_queue.note_transfer();
+        self.write_queue.note_get(&self.storage.arena);
         let mut found = Vec::with_capacity(reads.len());
         for slice in reads.chunks(SLICE_KEYS) {
             let directory = self.storage.directory.lock();
@@ -228,17 +239,8 @@ impl BlockStore {
     /// Finds a part that the device can read straight into memory of a client, without a slot in DRAM. It is only on NVMe, rarely
     /// used, read completely, and consists of whole pages.
     pub fn find_direct(&self, handle: Handle, read: &PartRead) -> Option<Located> {
-        let found = self.storage.locate(&read.id)?;
-        let uses = self.config.nvme.promote_at_use;
-        let is_direct = found.handle == handle
-            && read.version.is_none_or(|version| version == found.version)
-            && found.slot.is_none()
-            && found.place.is_some()
-            && read.offset == 0
-            && (read.length == 0 || read.length == u64::from(found.len))
-            && padded(found.len) == found.len as usize
-            && (uses == 0 || found.accesses < uses);
-        is_direct.then_some(found)
+        let found = self.storage.locate(&read.id).filter(|found| padded(found.len) == found.len as usize);
+        found.filter(|found| read.bypasses_dram(handle, found, self.config.nvme.promote_at_use))
     }
 
     /// Reads a part that [`Self::find_direct`] has found into memory of a client, and verifies it. `None`: the memory does not have

@@ -75,6 +75,7 @@ pub mod recovery;
 pub mod removal;
 pub mod reservations;
 pub mod scrub;
+pub mod small_reads;
 pub mod snapshot;
 mod storage;
 pub mod stored_data;

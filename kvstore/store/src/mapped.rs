@@ -107,7 +107,7 @@ impl BlockStore {
     /// The locations and checksums of the first reads, up to one that is not a whole part in DRAM. They count as served. Their slots
     /// are not pinned, so the reader must compare the generation after its copy.
     pub fn locate_in_dram(&self, handle: Handle, reads: &[PartRead]) -> PartLocations {
-        self.write_queue.note_transfer();
+        self.write_queue.note_get(&self.storage.arena);
         let mut located = PartLocations::default();
         for reads in reads.chunks(SLICE_KEYS) {
             let directory = self.storage.directory.lock();

@@ -412,7 +412,7 @@ impl BlockStore {
         client_sums: &[u32],
     ) -> Result<CommittedPart> {
         let mut reservation = self.reservations.lock().take(id, caller.tenant)?;
-        reservation.accept_lent();
+        reservation.accept_lent(client_sums);
         let (written, wanted) = (reservation.written, reservation.meta.len);
         if reservation.slot.is_some() && written != wanted {
             self.reservations.lock().give_back(id, reservation);
@@ -479,7 +479,7 @@ impl BlockStore {
                 }
             }
         } else if self.storage.nvme.is_some() {
-            self.write_queue.note_transfer();
+            self.write_queue.note_put();
             dirty = Some(self.write_queue.keep_in_dram(meta));
         }
         let now = self.clock.policy();

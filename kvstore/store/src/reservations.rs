@@ -16,7 +16,9 @@ use std::time::Duration;
 
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::ids::PartId;
-use kvkeep_core::{Error, ErrorKind, InstanceId, Instant, PartMeta, Priority, RequestId, Result, TenantId};
+use kvkeep_core::{
+    Durability, Error, ErrorKind, InstanceId, Instant, PartMeta, Priority, RequestId, Result, SUM_CHUNK_BYTES, TenantId,
+};
 use kvkeep_memory::cold_sums::cold_sums;
 use kvkeep_tiers::dram::Reserved;
 use kvkeep_tiers::io::IoBuf;
@@ -62,11 +64,18 @@ pub struct Reservation<S = Reserved> {
 pub type LentMemory = Arc<Mutex<Option<IoBuf>>>;
 
 impl Reservation {
-    /// Takes a lent slot back from the client that has filled it, and computes its checksums.
-    pub(super) fn accept_lent(&mut self) {
+    /// Takes a lent slot back from the client that has filled it, and computes its checksums. A client that may write to the arena is
+    /// trusted with those of a `cached` part, which saves a pass over the memory: if they are wrong, the part is a miss.
+    pub(super) fn accept_lent(&mut self, client_sums: &[u32]) {
         let Some(lent) = self.lent.take() else { return };
         if let Some(memory) = lent.lock().take() {
-            self.sums = cold_sums(&memory.as_slice()[..self.meta.len as usize]);
+            let len = self.meta.len as usize;
+            if self.meta.durability == Durability::Cached && client_sums.len() == len.div_ceil(SUM_CHUNK_BYTES) {
+                self.sums = RunningSums::default();
+                self.sums.add_with(len, |chunk, _| client_sums[chunk.start / SUM_CHUNK_BYTES]);
+            } else {
+                self.sums = cold_sums(&memory.as_slice()[..len]);
+            }
             self.written = self.meta.len;
         }
     }

@@ -5,20 +5,37 @@ use std::time::{Duration, Instant};
 
 /// A burst has ended after this time without a put or get.
 const PAUSE: Duration = Duration::from_millis(100);
-/// Longest time for which a part waits for a pause.
+/// Longest time for which a part waits for a pause, and for which a burst of gets holds up all parts.
 const MAX_DELAY: Duration = Duration::from_secs(1);
+/// The time that is assumed for a get, since the server does not learn when a client has finished its copies.
+const GET_TIME: Duration = Duration::from_millis(40);
 
 /// Decides when a queued part is written.
 #[derive(Debug, Default)]
 pub(super) struct WritePacing {
-    last_transfer: Option<Instant>,
+    last_put: Option<Instant>,
+    /// The first and the last get since there was none for [`MAX_DELAY`], so gets hold up writes for at most half of the time.
+    gets: Option<(Instant, Instant)>,
     /// Somebody waits for the parts that were queued until this time.
     needed_until: Option<Instant>,
 }
 
 impl WritePacing {
-    pub(super) fn note_transfer(&mut self, now: Instant) {
-        self.last_transfer = Some(now);
+    pub(super) fn note_put(&mut self, now: Instant) {
+        self.last_put = Some(now);
+    }
+
+    /// Returns the time until which background work gives way.
+    pub(super) fn note_get(&mut self, now: Instant) -> Option<Instant> {
+        let first = self.gets.filter(|(_, last)| now < *last + MAX_DELAY).map_or(now, |(first, _)| first);
+        self.gets = Some((first, now));
+        self.held_until(now)
+    }
+
+    /// A first token waits for gets, so they come before any backlog, unless puts add to it meanwhile.
+    fn held_until(&self, now: Instant) -> Option<Instant> {
+        let (first, last) = self.gets.filter(|(first, _)| self.last_put.is_none_or(|put| put < *first))?;
+        Some((last + GET_TIME).min(first + MAX_DELAY)).filter(|until| now < *until)
     }
 
     /// Ends the wait of all parts that are queued.
@@ -26,10 +43,11 @@ impl WritePacing {
         self.needed_until = Some(now);
     }
 
-    pub(super) fn is_due(&self, queued: Instant, now: Instant) -> bool {
-        self.last_transfer.is_none_or(|last| now >= last + PAUSE)
-            || self.needed_until.is_some_and(|until| queued <= until)
-            || now >= queued + MAX_DELAY
+    /// `is_half_full`: the queue needs room for the rest of a long burst.
+    pub(super) fn is_due(&self, queued: Instant, is_half_full: bool, now: Instant) -> bool {
+        let is_quiet = self.last_put.max(self.gets.map(|(_, last)| last)).is_none_or(|last| now >= last + PAUSE);
+        self.needed_until.is_some_and(|until| queued <= until)
+            || self.held_until(now).is_none() && (is_quiet || is_half_full || now >= queued + MAX_DELAY)
     }
 }
 
@@ -41,11 +59,30 @@ mod tests {
     fn a_part_waits_for_a_pause_but_not_for_long_and_not_if_it_is_needed() {
         let (mut pacing, start) = (WritePacing::default(), Instant::now());
         let at = |ms| start + Duration::from_millis(ms);
-        pacing.note_transfer(at(50));
-        assert_eq!([149, 150].map(|now| pacing.is_due(at(0), at(now))), [false, true]);
-        pacing.note_transfer(at(990));
-        assert_eq!([999, 1000].map(|now| pacing.is_due(at(0), at(now))), [false, true]);
+        pacing.note_get(at(50));
+        assert_eq!([149, 150].map(|now| pacing.is_due(at(0), false, at(now))), [false, true]);
+        pacing.note_put(at(990));
+        assert_eq!([999, 1000].map(|now| pacing.is_due(at(0), false, at(now))), [false, true]);
+        assert!(pacing.is_due(at(0), true, at(990)));
         pacing.hurry(at(991));
-        assert_eq!([991, 992].map(|queued| pacing.is_due(at(queued), at(993))), [true, false]);
+        assert_eq!([991, 992].map(|queued| pacing.is_due(at(queued), false, at(993))), [true, false]);
+    }
+
+    #[test]
+    fn gets_hold_up_a_backlog_for_a_second_unless_a_put_or_an_eviction_comes() {
+        let (mut pacing, start) = (WritePacing::default(), Instant::now());
+        let at = |ms| start + Duration::from_millis(ms);
+        pacing.note_put(at(4999));
+        for now in (5000..9000).step_by(10) {
+            assert_eq!(pacing.note_get(at(now)).is_some(), now < 6000);
+            assert_eq!(pacing.is_due(at(0), true, at(now)), now >= 6000);
+        }
+        pacing.note_get(at(10_000));
+        assert_eq!([10_039, 10_040].map(|now| pacing.is_due(at(0), true, at(now))), [false, true]);
+        pacing.note_put(at(10_050));
+        assert_eq!(pacing.note_get(at(10_060)), None);
+        assert_eq!(pacing.note_get(at(12_000)), Some(at(12_040)));
+        pacing.hurry(at(12_001));
+        assert!(pacing.is_due(at(0), false, at(12_001)));
     }
 }

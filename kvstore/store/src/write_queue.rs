@@ -1,7 +1,7 @@
 //! The queue of parts that wait to be written to NVMe. They stay in DRAM until then.
 //!
 //! The queue is limited by bytes (`dram.max_dirty_bytes`). If it is full, a put that must keep everything waits. Any other
-//! part is not written. It is lost when its DRAM copy is dropped, except if NVMe has the blocks after it.
+//! part is queued later. It is lost if its DRAM copy is dropped before, except if NVMe has the blocks after it.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -91,9 +91,17 @@ impl WriteQueue {
         self.max_bytes.saturating_sub(self.bytes.available_permits() as u64 * UNIT)
     }
 
-    /// Notes that a client puts or gets blocks.
-    pub(super) fn note_transfer(&self) {
-        self.pacing.lock().note_transfer(Instant::now());
+    /// Notes that a client puts blocks.
+    pub(super) fn note_put(&self) {
+        self.pacing.lock().note_put(Instant::now());
+    }
+
+    /// Notes that a client gets blocks. The growth of the arena gives way to that as long as the writes do.
+    pub(super) fn note_get(&self, arena: &Arena) {
+        let held_until = self.pacing.lock().note_get(Instant::now());
+        if let Some(until) = held_until {
+            arena.pause_growth(until);
+        }
     }
 
     /// Writes the queued parts without waiting for a pause.
@@ -101,9 +109,9 @@ impl WriteQueue {
         self.pacing.lock().hurry(Instant::now());
     }
 
-    /// Waits until a job is due, or until half of the queue is full, so that the rest of a long burst has room.
+    /// Waits until a job is due.
     pub(super) async fn wait_until_due(&self, job: &WriteBehindJob) {
-        while 2 * self.dirty_bytes() < self.max_bytes && !self.pacing.lock().is_due(job.queued, Instant::now()) {
+        while !self.pacing.lock().is_due(job.queued, 2 * self.dirty_bytes() >= self.max_bytes, Instant::now()) {
             tokio::time::sleep(PACING_TICK).await;
         }
     }

@@ -63,6 +63,7 @@ mod sessions;
 mod settings;
 mod shared_blocks;
 mod slow_clients;
+mod small_parts;
 mod smaller_tiers;
 mod snapshot;
 mod statistics;

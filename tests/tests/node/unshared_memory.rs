@@ -4,9 +4,12 @@ use std::os::unix::fs::FileExt as _;
 use std::ptr::NonNull;
 
 use bytes::Bytes;
-use kvkeep_client::{Call, GetItem, GetResult, MemorySlice, Namespace, Put, PutBlock, Region};
+use kvkeep_client::{Call, GetItem, GetResult, MemorySlice, Namespace, PartOutcome, Put, PutBlock, Region};
 use kvkeep_core::{Durability, MissReason, Tier};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
 
 /// Not a multiple of a page or of a checksum's chunk.
 const BYTES: usize = (3 << 19) + 77;
@@ -26,6 +29,13 @@ fn slices(region: &Region, blocks: usize) -> Vec<MemorySlice> {
         region.slice(n * BYTES, head).and(region.slice(n * BYTES + head, BYTES - head))
     };
     (0..blocks).map(slice).collect()
+}
+
+fn put_of(keys: &[Bytes]) -> Put<MemorySlice> {
+    let from = heap(keys.len() * BYTES);
+    keys.iter().enumerate().for_each(|(n, key)| from.write(n * BYTES, &payload::block(key, BYTES)));
+    let blocks = keys.iter().cloned().zip(slices(&from, keys.len())).map(|(key, slice)| PutBlock::of(key, slice));
+    Put { blocks: blocks.collect(), retention: kvkeep_client::Retention::Keep, ..Put::default() }
 }
 
 /// Gets blocks into the heap, and compares the bytes of each hit.
@@ -55,21 +65,20 @@ async fn blocks_go_from_the_heap_to_the_heap_through_both_tiers() {
     let mut node = Node::start(options);
     let client = node.client().await;
     let ns = super::namespace(&client, &layouts::any_size(BYTES as u64)).await;
-    let (mut keys, from) = (payload::prefix(1, BLOCKS as u64), heap(BLOCKS * BYTES));
-    keys.iter().enumerate().for_each(|(n, key)| from.write(n * BYTES, &payload::block(key, BYTES)));
-    let blocks = keys.iter().cloned().zip(slices(&from, BLOCKS)).map(|(key, slice)| PutBlock::of(key, slice));
-    let put = Put { blocks: blocks.collect(), retention: kvkeep_client::Retention::Keep, ..Put::default() };
-    // The second and third put find the parts present, with a copy and without one.
+    let mut keys = payload::prefix(1, BLOCKS as u64);
+    let put = put_of(&keys);
+    // The second and third put find the parts present.
     for _ in 0..3 {
         let outcomes = ns.put_from(&put, &Call::default()).await.unwrap();
         assert!(outcomes.len() == BLOCKS && outcomes.iter().all(|outcome| outcome.is_kept()), "{outcomes:?}");
     }
+    assert_eq!(maps_arena(&node), client.route().unwrap().mapped, "a put fills the slots itself");
     assert_eq!(tiers(&get(&ns, &keys).await), [Some(Tier::Dram); BLOCKS]);
     assert_eq!(maps_arena(&node), client.route().unwrap().mapped);
     assert_eq!(client.stats(&Call::default()).await.unwrap().counters["kvkeep_get_dram_parts_total"], BLOCKS as u64);
 
     node.terminate().await;
-    let (items, into) = ([GetItem::of(keys[0].clone())], slices(&from, 1));
+    let (items, into) = ([GetItem::of(keys[0].clone())], slices(&heap(BYTES), 1));
     assert!(ns.get_into_region(&items, &into, None, &Call::default()).await.is_err());
     assert!(!maps_arena(&node), "the client keeps the memory of a server that has ended");
     node.restart();
@@ -144,4 +153,47 @@ async fn slots_that_are_reused_during_a_get_never_give_wrong_bytes() {
     }
     writing.await.unwrap();
     assert!(hits > 0);
+}
+
+#[tokio::test]
+async fn random_puts_into_full_dram_store_what_is_new_whether_or_not_the_server_lends_its_slots() {
+    let mut random = StdRng::seed_from_u64(kvkeep_tests::seed("random_puts_into_full_dram"));
+    // With the limit, only a step with a single new block gets its slot on loan.
+    for limits in ["", "max_mapped_bytes = \"2MiB\"\n"] {
+        let node = Node::start(Options { dram_bytes: 64 << 20, limits: limits.into(), ..Options::default() });
+        let ns = super::namespace(&node.client().await, &layouts::any_size(BYTES as u64)).await;
+        let (all, mut stored) = (payload::prefix(1, 80), std::collections::HashSet::new());
+        for _ in 0..12 {
+            let count = random.random_range(2..12);
+            let keys = Vec::from_iter(all.choose_multiple(&mut random, count).cloned());
+            let outcomes = ns.put_from(&Put { unordered: true, ..put_of(&keys) }, &Call::default()).await.unwrap();
+            assert_eq!(outcomes.len(), count);
+            for (key, outcome) in keys.into_iter().zip(outcomes) {
+                assert!(
+                    outcome.is_kept() && matches!(outcome, PartOutcome::Stored { .. }) == stored.insert(key),
+                    "{outcome:?}"
+                );
+            }
+        }
+        assert!(get(&ns, &Vec::from_iter(stored)).await.iter().all(GetResult::is_hit));
+        leaks::nothing_is_held(ns.client()).await;
+    }
+}
+
+#[tokio::test]
+async fn a_put_that_outlives_its_server_leaves_only_right_bytes() {
+    for point in ["reserve.granted:2", "commit.asked:2", "commit.published:3"] {
+        let environment = vec![("KVKEEP_FAILPOINT".into(), point.into())];
+        let mut node = Node::start(Options { dram_bytes: 64 << 20, environment, ..Options::default() });
+        let (layout, keys) = (layouts::any_size(BYTES as u64), payload::prefix(1, 12));
+        let ns = super::namespace(&node.client().await, &layout).await;
+        let outcomes = ns.put_from(&put_of(&keys), &Call::default()).await.unwrap_or_default();
+        let kept = outcomes.iter().take_while(|outcome| outcome.is_kept()).count();
+        assert!(kept < keys.len(), "{point}");
+        node.kill();
+        node.options_mut().environment.clear();
+        node.restart();
+        let got = get(&super::namespace(&node.client().await, &layout).await, &keys).await;
+        assert!(got[..kept].iter().all(GetResult::is_hit), "{point}: {got:?}");
+    }
 }

@@ -1,4 +1,4 @@
-//! Slots of the arena that the server has lent for the copies of a GPU. `Loan` in `wire.proto` has the rules.
+//! Slots of the arena that the server has lent for the copies of a GPU or of the SDK. `Loan` in `wire.proto` has the rules.
 
 use std::collections::HashMap;
 use std::io::{self, Read as _};

@@ -18,9 +18,11 @@ use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_wire::mapped_table::{self, Record, RecordPlace};
 use parking_lot::Mutex;
+use rustix::process::{Resource, getrlimit};
 use tokio::task::JoinHandle;
 
 use super::memory::Memory;
+use super::pinned_files::PinnedFile;
 use crate::block_protocol::conn::Conn;
 use crate::convert;
 use crate::error::{Error, Result};
@@ -33,6 +35,8 @@ const MAX_IDLE: Duration = Duration::from_secs(10);
 pub(crate) struct Files {
     /// Each file by its nonce, with the time of its last use.
     mapped: Mutex<HashMap<u64, (Arc<Memory>, Instant)>>,
+    /// The same for those that are mapped for writing. Each keeps a descriptor.
+    writable: Mutex<HashMap<u64, (Arc<PinnedFile>, Instant)>>,
     expiry: OnceLock<JoinHandle<()>>,
 }
 
@@ -167,6 +171,28 @@ impl Files {
     /// Unmaps the files that nobody uses or has used within this time.
     pub(crate) fn unmap_unused(&self, idle: Duration) {
         self.mapped.lock().retain(|_, (file, used)| Arc::strong_count(file) > 1 || used.elapsed() < idle);
+        self.writable.lock().retain(|_, (file, used)| Arc::strong_count(file) > 1 || used.elapsed() < idle);
+    }
+
+    /// Returns a file that is mapped for writing. Such files take at most a quarter of the descriptors that the process may have.
+    pub(crate) async fn writable(self: &Arc<Self>, conn: &mut Conn, nonce: u64) -> Result<Option<Arc<PinnedFile>>> {
+        {
+            let mut files = self.writable.lock();
+            if let Some((file, used)) = files.get_mut(&nonce).filter(|(file, _)| file.memory().is_mapped()) {
+                *used = Instant::now();
+                return Ok(Some(Arc::clone(file)));
+            }
+            if getrlimit(Resource::Nofile).current.is_some_and(|limit| files.len() as u64 >= limit / 4) {
+                let unused = files.iter().filter(|(_, (file, _))| Arc::strong_count(file) == 1);
+                let Some((&oldest, _)) = unused.min_by_key(|(_, (_, used))| *used) else { return Ok(None) };
+                files.remove(&oldest);
+            }
+        }
+        let (descriptor, bytes) = open_file(conn, nonce, true).await?;
+        let file = Arc::new(PinnedFile::for_processor(descriptor, bytes)?);
+        self.writable.lock().insert(nonce, (Arc::clone(&file), Instant::now()));
+        self.expiry.get_or_init(|| tokio::spawn(Self::expire(Arc::downgrade(self))));
+        Ok(Some(file))
     }
 
     /// Unmaps idle files until the client has ended.

@@ -65,7 +65,7 @@ impl Memory {
         rustix::fs::fcntl_add_seals(&fd, SealFlags::SHRINK | SealFlags::GROW)?;
         let mapping = map_file(fd.as_fd(), 0, bytes, true)?;
         // Without huge pages, the memory has small pages.
-        let _ = mapping.allocate_huge_pages(fd.as_fd());
+        let _ = mapping.allocate_huge_pages(fd.as_fd(), &|| {});
         rustix::fs::fallocate(&fd, FallocateFlags::empty(), 0, bytes as u64)?;
         Ok(Self::of(mapping, Some((fd, 0))).populated())
     }

@@ -405,9 +405,15 @@ impl MemorySlice {
     }
 
     /// Copies `len` bytes from `at` on to other memory.
-    pub(crate) fn drain(&self, at: u64, len: u64, (other, mut to): (&Memory, usize)) {
+    pub(crate) fn drain(
+        &self,
+        at: u64,
+        len: u64,
+        (other, mut to): (&Memory, usize),
+        mut sums: Option<&mut RunningSums>,
+    ) {
         for (region, offset, len) in self.pieces(at, len) {
-            other.copy_from(to, (region.memory(), offset), len, None);
+            other.copy_from(to, (region.memory(), offset), len, sums.as_deref_mut());
             to += len;
         }
     }

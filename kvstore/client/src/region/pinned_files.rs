@@ -31,6 +31,17 @@ pub(crate) struct PinnedFile {
 }
 
 impl PinnedFile {
+    /// Maps a file to which only the processor writes, so it needs no registration.
+    pub(crate) fn for_processor(file: OwnedFd, bytes: usize) -> Result<Self> {
+        let memory = Memory::map_arena(file.as_fd(), bytes, true)
+            .map_err(|e| Error::config("an arena file cannot be mapped").with("bytes", bytes).caused_by(e))?;
+        Ok(Self { _registration: Box::new(()), memory, file: file.into(), is_writable: true, writers: Mutex::new(0) })
+    }
+
+    pub(crate) fn memory(&self) -> &Memory {
+        &self.memory
+    }
+
     /// Returns the address of a range. `None`: it is outside of the file.
     pub(crate) fn address(&self, offset: u64, bytes: u64) -> Option<u64> {
         (offset.checked_add(bytes)? <= self.memory.len() as u64).then(|| self.memory.as_ptr() as u64 + offset)

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use super::chunks::ChunkPool;
 use super::copiers::Copiers;
+use crate::error::{Error, ErrorKind};
 
 /// What a client needs for memory that the server cannot access.
 #[derive(Default)]
@@ -17,4 +18,13 @@ pub(crate) struct UnsharedMemory {
     pub(crate) bytes_per_s: AtomicU64,
     /// The server does not give its files to this process.
     pub(crate) cannot_map: AtomicBool,
+    /// Whether the server lets this process write to its files.
+    pub(crate) may_write: tokio::sync::OnceCell<bool>,
+}
+
+impl UnsharedMemory {
+    /// Learns from a failed call that would have mapped files.
+    pub(crate) fn note_failure(&self, error: &Error) {
+        self.cannot_map.fetch_or(error.kind() == ErrorKind::Refused(kvkeep_core::ErrorKind::Denied), Ordering::Relaxed);
+    }
 }

@@ -68,6 +68,7 @@ impl Api {
                 ("packed_keys", true),
                 ("locate", true),
                 ("loans", true),
+                ("loans_in_any_file", true),
                 (kvkeep_wire::session_kind::PERSISTENT_FEATURE, true),
                 ("archive", self.archive.is_some()),
                 ("encryption", self.namespaces.keys.is_some()),

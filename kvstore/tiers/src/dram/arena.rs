@@ -118,6 +118,7 @@ impl Arena {
         let now = Instant::now();
         let mut state = shared.state.lock();
         let spares = (state.spares.len(), state.wanted_spares);
+        state.growth_paused_until = None;
         let granted = state.allocate(&shared.config, tenant, len, purpose, now);
         let grow = (state.spares.len(), state.wanted_spares) != spares || !state.retired.is_empty();
         let file = granted.as_ref().ok().and_then(|g| state.file(g.at.file));
@@ -143,6 +144,11 @@ impl Arena {
             pins: AtomicU32::new(0),
         };
         Ok(Reserved::new(WritableUnits::new(taken, end)))
+    }
+
+    /// Lets the kernel clear no further huge pages until this time or the next [`Self::reserve`], which leaves the processors to gets.
+    pub fn pause_growth(&self, until: Instant) {
+        self.shared().state.lock().growth_paused_until = Some(until);
     }
 
     /// Pins a published slot. `None`: it was freed or quarantined, even if the memory has another part now.

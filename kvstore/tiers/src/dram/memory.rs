@@ -71,6 +71,7 @@ impl ArenaMapping {
         index: u16,
         huge: bool,
         keep: Arc<dyn Any + Send + Sync>,
+        pause: &dyn Fn(),
     ) -> io::Result<Arc<Self>> {
         let memory = SharedMapping::new(file.as_fd(), 0, len, true)?;
         let words = (len / UNIT_BYTES).div_ceil(64);
@@ -86,7 +87,7 @@ impl ArenaMapping {
             // If the kernel refuses, the pages are small. Module `pages` reports the actual size.
             let is_tmpfs = rustix::fs::fstatfs(file)?.f_type == TMPFS_MAGIC;
             let is_unsupported = |e: io::Error| e.kind() == io::ErrorKind::InvalidInput;
-            if is_tmpfs && mapping.memory.allocate_huge_pages(file.as_fd()).is_err_and(is_unsupported) {
+            if is_tmpfs && mapping.memory.allocate_huge_pages(file.as_fd(), pause).is_err_and(is_unsupported) {
                 mapping.may_have_huge_pages = false;
             }
         }
@@ -306,7 +307,7 @@ mod tests {
     fn mapping(units: usize) -> Arc<ArenaMapping> {
         let file = tempfile::tempfile().unwrap();
         file.set_len((units * UNIT_BYTES) as u64).unwrap();
-        ArenaMapping::new(&file, units * UNIT_BYTES, 3, false, Arc::new(())).unwrap()
+        ArenaMapping::new(&file, units * UNIT_BYTES, 3, false, Arc::new(()), &|| {}).unwrap()
     }
 
     #[test]

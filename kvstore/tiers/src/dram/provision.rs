@@ -20,6 +20,8 @@ use crate::io::disk::Registrar;
 
 /// Most threads that create files.
 const MAX_THREADS: usize = 16;
+/// How often a paused thread checks whether it may continue.
+const PAUSE_TICK: Duration = Duration::from_millis(2);
 
 /// The number of threads. The kernel clears memory on one processor more slowly than clients fill it on several.
 pub(super) fn threads() -> usize {
@@ -111,9 +113,17 @@ fn build(shared: &ArenaShared, index: u16, bytes: u64) -> io::Result<Box<ArenaFi
     let file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
     file.set_len(bytes)?;
     let len = usize::try_from(bytes).map_err(io::Error::other)?;
-    let mapping = ArenaMapping::new(&file, len, index, shared.config.huge_pages, shared.lock.clone())?;
+    let mapping =
+        ArenaMapping::new(&file, len, index, shared.config.huge_pages, shared.lock.clone(), &|| pause(shared))?;
     let file = ArenaFile::new(mapping, path, nonce()).ok_or_else(|| io::Error::other("the file is too short"))?;
     Ok(Box::new(file))
+}
+
+/// Interrupts the creation of a file while clients need the processors more than they need the file.
+fn pause(shared: &ArenaShared) {
+    while shared.state.lock().is_growth_paused(Instant::now()) {
+        std::thread::sleep(PAUSE_TICK);
+    }
 }
 
 fn remove(shared: &ArenaShared, file: Box<ArenaFile>) {

@@ -188,7 +188,7 @@ fn examine(shared: &ArenaShared, index: u16, header: &ArenaFileHeader, until: In
     let file = OpenOptions::new().read(true).write(true).open(&path)?;
     wait_for_writers(&file, until)?;
     let len = usize::try_from(header.bytes).map_err(io::Error::other)?;
-    let mapping = ArenaMapping::new(&file, len, index, shared.config.huge_pages, shared.lock.clone())?;
+    let mapping = ArenaMapping::new(&file, len, index, shared.config.huge_pages, shared.lock.clone(), &|| {})?;
     let mut file = ArenaFile::new(Arc::clone(&mapping), path, header.nonce)
         .ok_or_else(|| io::Error::other("the file is too short"))?;
     file.adopt_header(header);

@@ -44,8 +44,14 @@ fn write_copy(shared: &ArenaShared, path: &Path, copy: &Path, header: &ArenaFile
     new.set_len(header.bytes)?;
     let units = (header.bytes / UNIT_BYTES as u64) as u32;
     // A file on hugetlbfs can be written only through a mapping.
-    let mapping =
-        ArenaMapping::new(&new, header.bytes as usize, COPY_INDEX, shared.config.huge_pages, shared.lock.clone())?;
+    let mapping = ArenaMapping::new(
+        &new,
+        header.bytes as usize,
+        COPY_INDEX,
+        shared.config.huge_pages,
+        shared.lock.clone(),
+        &|| {},
+    )?;
     let mut memory = mapping.take(0, units).ok_or_else(|| io::Error::other("the file is too short"))?;
     let bytes = memory.bytes_mut();
     bytes[..HEADER_BYTES].copy_from_slice(&header.encode());

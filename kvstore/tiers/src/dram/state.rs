@@ -83,6 +83,7 @@ pub(super) struct AllocatorState {
     pub(super) spares: Vec<u16>,
     /// Spare files to keep ready, and the files that are being created.
     pub(super) wanted_spares: usize,
+    pub(super) growth_paused_until: Option<Instant>,
     pub(super) coming_spares: usize,
     /// When a tenant last got a spare file.
     spare_claimed: Option<Instant>,
@@ -118,6 +119,7 @@ impl AllocatorState {
             domains: HashMap::new(),
             spares: Vec::new(),
             wanted_spares: SPARE_FILES,
+            growth_paused_until: None,
             coming_spares: 0,
             spare_claimed: None,
             spare_promises: Vec::new(),
@@ -213,6 +215,12 @@ impl AllocatorState {
     pub(super) fn next_spare_waits(&self, now: Instant) -> Option<Instant> {
         let has_enough = self.spares.len() + self.coming_spares >= self.wanted_spares;
         self.spare_claimed.map(|claimed| claimed + END_OF_BURST).filter(|until| has_enough && now < *until)
+    }
+
+    /// Whether gets are running, or a burst of puts that has enough finished spare files.
+    pub(super) fn is_growth_paused(&self, now: Instant) -> bool {
+        let has_enough = self.spares.len() >= self.wanted_spares && self.next_spare_waits(now).is_some();
+        !self.closed && (has_enough || self.growth_paused_until.is_some_and(|until| now < until))
     }
 
     /// Whether new spare memory is being prepared.

@@ -3,12 +3,13 @@
 //! Read in this order: [`place`](mod@place) (segments, units, extents) -> [`record`] and [`header`] (the two forms of a stored part)
 //! -> [`entry`] and `device_entries` (the contents of the index) -> [`index`] -> `extents` (free space) -> `shared` -> [`config`] -> `writer`
 //! (the only thread that changes the index) -> [`store`] (put and free; `grow` creates segments, `budget` limits the bytes written)
-//! -> `write` (compression and packs; `pack_queue`, `buffers`, `encryption`) -> [`read`](mod@read) -> [`open`], `saved_space` -> [`scrub`], `lost_drives`
+//! -> `write` (compression and packs; `pack_queue`, `buffers`, `encryption`) -> [`read`](mod@read), `batch_read` -> [`open`], `saved_space` -> [`scrub`], `lost_drives`
 //! -> `shrink_plan` and `shrink` (a lower capacity) -> `release_0_1` (the device of the first release).
 //!
 //! [`NvmeStore`] describes the order of the steps. After a power cut, every acknowledged durable part is there, and no part
 //! whose removal was acknowledged. Any other part can be missing, but none has wrong bytes.
 
+mod batch_read;
 mod budget;
 mod buffers;
 pub mod config;
@@ -37,6 +38,7 @@ mod testing;
 mod write;
 mod writer;
 
+pub use batch_read::RecordBatch;
 pub use config::{NvmeConfig, StoreClock, index_dir, make_dir, make_dirs, segments_dir};
 pub use encryption::PartKeys;
 pub use entry::{IndexEntry, PartCopy};
@@ -51,3 +53,4 @@ pub use scrub::{ScrubCursor, ScrubFault, ScrubReport};
 pub use shared::CodecUsage;
 pub use shrink::ShrinkReport;
 pub use store::{Admission, NvmeStore, NvmeUsage, padded};
+pub use write::MAX_SMALL_PART_BYTES;

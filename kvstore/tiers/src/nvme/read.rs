@@ -261,6 +261,21 @@ impl NvmeStore {
     }
 }
 
+/// Decodes and verifies a record that is not encrypted. `None`: it is damaged, or not the expected one.
+pub(super) fn decode_record(
+    record: &[u8],
+    expect: &ExpectedPart,
+    at: PlaceFields,
+    part: &mut [u8],
+) -> Option<Box<PartMeta>> {
+    let header = RecordHeader::decode(record)
+        .ok()
+        .filter(|header| tag_of(header.sequence) == at.tag && expect.is(&header.meta))?;
+    let mut decoder = RecordDecoder::new(header);
+    decoder.advance(record, part).ok()?;
+    if let ReadAttempt::Right(meta) = decoder.finish() { Some(meta) } else { None }
+}
+
 /// Decodes a record while its bytes arrive.
 struct RecordDecoder {
     header: RecordHeader,

@@ -282,9 +282,9 @@ impl ConnectionReader {
             Message::ReserveOnLoan(m) => {
                 let mut reserve = m.reserve.unwrap_or_default();
                 let call = open(&mut reserve.ctx)?;
-                let files = if loan::may_write(hello) { m.loan_files } else { Vec::new() };
-                self.spawn_lending(start(&call)?, async move { loan::reserve(&api, &call, reserve, &files).await })
-                    .await
+                let files =
+                    if loan::may_write(hello) { (!m.any_file).then_some(m.loan_files) } else { Some(Vec::new()) };
+                self.spawn_lending(start(&call)?, async move { loan::reserve(&api, &call, reserve, files).await }).await
             }
             Message::Lookup(mut m) => {
                 let call = open(&mut m.ctx)?;

@@ -14,7 +14,7 @@ use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_store::config::VerifyDram;
 use kvkeep_store::get::{Compare, Fetched, PartRead};
-use kvkeep_store::{failpoint, loans};
+use kvkeep_store::{failpoint, loans, small_reads};
 use kvkeep_tiers::client_memory::CancelFlag;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
@@ -27,6 +27,9 @@ use crate::clients::connection::ClientHello;
 use crate::clients::read_budget::ReadBudget;
 use crate::config::machine::cores;
 use crate::read::ReadPlan;
+
+/// A batch of small parts counts as this many of the reads that a get may have at a time.
+const READS_PER_BATCH: usize = 16;
 
 /// One call. Several tasks can serve it.
 pub struct GetInto {
@@ -84,10 +87,15 @@ impl GetInto {
         }
         // Copies need processors. Reads from the device only wait, so more of them can run at the same time.
         let tasks = if self.plan.all_in_dram { cores() } else { self.api.parts_ahead().max(cores()) };
-        let (tasks, this) = (tasks.min(self.get.reads.len()), Arc::new(self));
-        let mut items = Vec::with_capacity(this.get.reads.len());
+        let this = Arc::new(self);
+        let mut items = this.read_small_parts(tasks, &stop).await?;
+        let mut is_done = vec![false; this.get.reads.len()];
+        items.iter().for_each(|reply| is_done[reply.item as usize] = true);
+        let left: Arc<[usize]> = (0..is_done.len()).filter(|item| !is_done[*item]).collect();
         // All tasks have ended here, so nothing is copied after the reply.
-        for replies in side_by_side(tasks, || Arc::clone(&this).work(stop.clone())).await {
+        for replies in
+            side_by_side(tasks.min(left.len()), || Arc::clone(&this).work(Arc::clone(&left), stop.clone())).await
+        {
             items.extend(replies??);
         }
         items.sort_unstable_by_key(|reply: &v1::GetReply| reply.item);
@@ -97,12 +105,52 @@ impl GetInto {
         Ok((Message::GetIntoReply(v1::GetIntoReply { items, loan }), descriptor))
     }
 
-    async fn work(self: Arc<Self>, stop: CancellationToken) -> Result<Vec<v1::GetReply>> {
+    /// Reads small parts from NVMe in batches. Returns the hits, and leaves all other items to [`Self::work`].
+    async fn read_small_parts(self: &Arc<Self>, tasks: usize, stop: &CancellationToken) -> Result<Vec<v1::GetReply>> {
+        let mut hits = Vec::with_capacity(self.get.reads.len());
+        if self.get.current
+            && !self.plan.all_in_dram
+            && let Some(len) = small_reads::batch_len(&self.plan.sizes)
+        {
+            let tasks = (tasks / READS_PER_BATCH).clamp(1, self.get.reads.len().div_ceil(len));
+            for some in side_by_side(tasks, || Arc::clone(self).read_batches(len, stop.clone())).await {
+                hits.extend(some?);
+            }
+            self.next.store(0, Ordering::Relaxed);
+        }
+        Ok(hits)
+    }
+
+    async fn read_batches(self: Arc<Self>, len: usize, stop: CancellationToken) -> Vec<v1::GetReply> {
+        let (mut hits, deadline) = (Vec::new(), self.get.call.deadline);
+        loop {
+            let first = self.next.fetch_add(len, Ordering::Relaxed);
+            let items = first..self.get.reads.len().min(first + len);
+            if items.is_empty() || stop.is_cancelled() || tokio::time::Instant::now() >= deadline {
+                return hits;
+            }
+            if !self.into[items.clone()].iter().all(Scatter::is_mapped) {
+                continue;
+            }
+            let charge = self.budget.charge_direct(self.plan.sizes[items.clone()].iter().copied().map(u64::from).sum());
+            let Ok(_charge) = tokio::time::timeout_at(deadline, charge).await else { return hits };
+            let deliver = |n: usize, meta: &PartMeta, part: &[u8]| {
+                let into = &self.into[first + n];
+                let is_copied = part.len() as u64 <= into.bytes()
+                    && matches!(into.write(part, None, self.cancel_flag.as_ref()), Ok(Copied::Yes));
+                hits.extend(is_copied.then(|| self.hit(first + n, meta, Tier::Nvme, 0)));
+                is_copied
+            };
+            small_reads::read_batch(&self.api.blocks, self.get.handle, &self.get.reads[items], deliver).await;
+        }
+    }
+
+    async fn work(self: Arc<Self>, items: Arc<[usize]>, stop: CancellationToken) -> Result<Vec<v1::GetReply>> {
         let mut replies = Vec::new();
         let mut copied = 0;
         loop {
-            let item = self.next.fetch_add(1, Ordering::Relaxed);
-            let Some(read) = self.get.reads.get(item) else { return Ok(replies) };
+            let Some(&item) = items.get(self.next.fetch_add(1, Ordering::Relaxed)) else { return Ok(replies) };
+            let read = &self.get.reads[item];
             replies.push(if stop.is_cancelled() {
                 self.missed(item, MissReason::Cancelled)
             } else if tokio::time::Instant::now() >= self.get.call.deadline {
@@ -111,7 +159,7 @@ impl GetInto {
                 self.item(item, read).await?
             });
             copied += self.into[item].bytes();
-            if copied >= 1 << 20 && self.next.load(Ordering::Relaxed) < self.get.reads.len() {
+            if copied >= 1 << 20 && self.next.load(Ordering::Relaxed) < items.len() {
                 copied = 0;
                 // A copy of 1 MiB takes about 70 us. Other tasks of this thread can run between two copies.
                 tokio::task::yield_now().await;

@@ -1,4 +1,4 @@
-//! Lends slots to a client whose GPU copies them. Each loan has a socket of its own, which the client holds until its copies have
+//! Lends slots to a client that copies them itself. Each loan has a socket of its own, which the client holds until its copies have
 //! ended. The kernel closes it if the reply is lost or the process dies, so a loan needs neither a time limit nor a release call.
 
 use std::os::fd::OwnedFd;
@@ -9,7 +9,7 @@ use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::part_answer::Answer;
 use kvkeep_store::Caller;
-use kvkeep_store::loans::SlotLoan;
+use kvkeep_store::loans::{SlotLoan, files_of};
 use kvkeep_store::reservations::ReservationId;
 use tokio::io::AsyncReadExt as _;
 use tokio::net::UnixStream;
@@ -71,9 +71,15 @@ impl LoanDraft {
     }
 }
 
-/// Reserves parts, and lends their slots if all of them are in these files.
-pub async fn reserve(api: &Api, call: &ApiCall, request: v1::ReserveRequest, files: &[u64]) -> Result<ReplyWithLoan> {
+/// Reserves parts, and lends their slots if all of them are in these files. `None`: in any file.
+pub async fn reserve(
+    api: &Api,
+    call: &ApiCall,
+    request: v1::ReserveRequest,
+    files: Option<Vec<u64>>,
+) -> Result<ReplyWithLoan> {
     let reserve = api.reserve(call, request).await?;
+    let files = files.unwrap_or_else(|| files_of(&api.blocks, call.caller.tenant));
     let (mut ids, mut items) = (Vec::new(), Vec::new());
     for (item, part) in (0..).zip(&reserve.answers) {
         if let Some(Answer::Slot(slot) | Answer::Upgrade(slot)) = &part.answer {
@@ -81,7 +87,7 @@ pub async fn reserve(api: &Api, call: &ApiCall, request: v1::ReserveRequest, fil
             items.extend(matches!(part.answer, Some(Answer::Slot(_))).then_some(item));
         }
     }
-    let granted = LoanDraft::new(api, call.caller, files).map(|mut draft| {
+    let granted = LoanDraft::new(api, call.caller, &files).map(|mut draft| {
         let lent = items.into_iter().zip(draft.slots.lend_reserved(ids));
         draft.lent = lent.map(|(item, (file, offset))| v1::LentSlot { item, file, offset }).collect();
         draft.grant()

@@ -159,7 +159,7 @@ impl PartsOnNvme {
             "--part-bytes must be whole pages, at most 8MiB"
         );
         // Parts are never loaded into DRAM, so every get reads the device.
-        let nvme = format!("bytes = \"{}MiB\"\npromote_at_use = 0\ncodec = {codec:?}", 2 * (self.mib + ARENA_MIB));
+        let nvme = format!("bytes = \"{}MiB\"\npromote_at_use = 0\ncodec = {codec:?}", 2 * self.mib + 3 * ARENA_MIB);
         let node =
             self.node.start(name, &format!("[dram]\nbytes = \"{ARENA_MIB}MiB\"\n[nvme]\n{nvme}\n{sections}")).await?;
         let config = ClientConfig { transport: TransportPreference::Only(Transport::Socket), ..node.client_config() };

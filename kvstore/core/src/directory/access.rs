@@ -10,7 +10,7 @@ use crate::types::{Priority, RequestInfo};
 
 use super::entry::{DirectoryEntry, EntryId, Level, TrackedPart};
 use super::namespace_layout::Need;
-use super::{Directory, Located};
+use super::{Directory, Located, PooledDirectory};
 
 /// The next block to evict from a level.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -151,7 +151,7 @@ impl Directory {
         for order in orders {
             let (id, spare) = match self.spare_victim(*order, level) {
                 Some(id) => (Some(id), true),
-                None => (self.policy.victim(&mut self.slab, *order, level, now, leased), false),
+                None => (PooledDirectory(self).victim(*order, level, now, leased), false),
             };
             if let Some(id) = id {
                 return Some(self.as_victim(id, level, spare));

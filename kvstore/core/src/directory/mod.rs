@@ -23,6 +23,7 @@
 //!  ├ policy/             the order of eviction
 //!  ├ quotas.rs           quotas of tenants, and from which of them to evict
 //!  ├ coldest.rs          the next victims, and their prefixes, for other nodes
+//!  ├ pooled.rs           eviction of prefixes that are spread over several nodes
 //!  ├ trim.rs             window and state parts that can be evicted before any leaf
 //!  └ maintenance.rs      old weights, views, totals
 //! ```
@@ -50,6 +51,7 @@ mod loading;
 mod maintenance;
 mod namespace_layout;
 mod policy;
+mod pooled;
 mod prefix_lookup;
 mod promises;
 mod quotas;
@@ -88,7 +90,9 @@ pub use lease_table::{LeaseInfo, LeaseLimits, LeaseRequest};
 pub use loading::{FoundPart, PrefixLoader};
 pub use maintenance::{BlockView, StaleSlice};
 pub use namespace_layout::Usage;
+pub use policy::sage::PeerObservations;
 pub use policy::sage::fit::{Fit, Fitted};
+pub use pooled::{IsContinued, PooledDirectory};
 pub use prefix_lookup::{LookupOutcome, PrefixLookup, SLICE};
 pub use promises::Promised;
 pub use quotas::TenantQuota;
@@ -229,6 +233,7 @@ pub struct Directory {
     reused: u64,
     /// By level.
     surplus: [surplus::SurplusQueue; 2],
+    pool: Option<pooled::PoolState>,
     /// Blocks that were acknowledged since the running garbage collection began. This is a tree, because a hash table would
     /// double its size under the node's mutex.
     protected: Option<BTreeSet<Digest>>,
@@ -253,6 +258,7 @@ impl Directory {
             pins: HashMap::new(),
             reused: 0,
             surplus: Default::default(),
+            pool: None,
             protected: None,
         }
     }
@@ -602,6 +608,7 @@ impl Directory {
             // A run before the entry is unfolded with the residence that the entry had.
             let parent = self.slab.parent(id);
             self.slab[id].set_resident(level, is);
+            PooledDirectory(self).residence_changed(id, parent);
             if is {
                 if let Some(parent) = parent {
                     self.slab[parent].resident_children[level as usize] += 1;

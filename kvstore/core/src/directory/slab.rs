@@ -73,6 +73,12 @@ impl Slab {
         self.tables[table_of(digest)].find(hash, |id| self[*id].digest == *digest).copied()
     }
 
+    /// The same for a block of which only the [hash](Digest::as_table_hash) is known.
+    pub(crate) fn find_by_hash(&self, hash: u64) -> Option<EntryId> {
+        let alike = Digest::from_slice(&u128::from(hash).to_le_bytes()).ok()?;
+        self.tables[table_of(&alike)].find(hash_of(&alike), |id| self[*id].digest.as_table_hash() == hash).copied()
+    }
+
     /// The entry of a block. If it is folded, its run is unfolded.
     pub(crate) fn open(&mut self, digest: &Digest) -> Option<EntryId> {
         self.find(digest).or_else(|| {

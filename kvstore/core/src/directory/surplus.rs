@@ -87,8 +87,10 @@ impl Directory {
 
     /// Tells the policy that other nodes have stored the blocks with these [hashes](Digest::as_table_hash). An evicted block mostly
     /// returns on another node, so without this the policy would learn that whatever it evicts is never needed again.
-    pub fn stored_elsewhere(&mut self, hashes: &[u64], now: Instant) {
-        hashes.iter().for_each(|hash| self.policy.stored_elsewhere(*hash, now));
+    ///
+    /// Returns the hashes of those that this node has evicted, each with the [history](Self::history) that it would have here.
+    pub fn stored_elsewhere(&mut self, hashes: &[u64], now: Instant) -> Vec<(u64, u32)> {
+        hashes.iter().filter_map(|hash| Some((*hash, self.policy.stored_elsewhere(*hash, now)?))).collect()
     }
 
     /// Leaves a block to the policy, if it is the next victim of [`Self::surplus_victim`].

@@ -135,8 +135,14 @@ pub(crate) trait Policy: Send {
     /// Replaces this knowledge with that of another node. It may be invalid.
     fn adopt_history(&mut self, _slab: &mut Slab, _id: EntryId, _history: u32) {}
 
-    /// Another node has stored the block whose digest begins with these eight bytes.
-    fn stored_elsewhere(&mut self, _print: u64, _now: Instant) {}
+    /// Another node has stored the block whose digest begins with these eight bytes. Returns its history with this use, if the
+    /// policy remembers it.
+    fn stored_elsewhere(&mut self, _print: u64, _now: Instant) -> Option<u32> {
+        None
+    }
+
+    /// Replaces the observations of other nodes.
+    fn learn_from(&mut self, _peers: sage::PeerObservations) {}
 
     /// Updates an order to the time of a search for victims.
     fn update(&mut self, _slab: &mut Slab, _order: usize, _level: Level, _now: Instant) {}

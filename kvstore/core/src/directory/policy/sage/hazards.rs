@@ -72,7 +72,7 @@ pub(crate) struct RequestCounts {
 
 impl RequestCounts {
     /// Average number of blocks of a request; 1 before the first request.
-    fn blocks(self) -> f64 {
+    pub(super) fn blocks(self) -> f64 {
         if self.requests > 0.0 { (self.accesses / self.requests).max(1.0) } else { 1.0 }
     }
 }
@@ -189,10 +189,10 @@ impl Hazards {
 
 /// A copy of all observations, so that learning needs no lock.
 pub(crate) struct Observations {
-    used: Box<[PerBucket; CLASSES]>,
-    lost: Box<[PerBucket; CLASSES]>,
+    pub(super) used: Box<[PerBucket; CLASSES]>,
+    pub(super) lost: Box<[PerBucket; CLASSES]>,
     /// Average number of blocks of a request. Together they are one observation.
-    blocks: f64,
+    pub(super) blocks: f64,
     calendar: Calendar,
     now: Instant,
     pub(super) depths: Depths,

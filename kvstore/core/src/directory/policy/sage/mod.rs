@@ -25,6 +25,7 @@ mod ghosts;
 mod hazards;
 mod order;
 mod owners;
+mod peers;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -47,6 +48,7 @@ use self::fit::{Fit, Fits, Fitted};
 use self::ghosts::{Ghost, GhostExit, Ghosts, SAMPLED};
 use self::hazards::Hazards;
 use self::order::EvictionOrder;
+pub use self::peers::PeerObservations;
 use self::snapshot::Learned;
 use super::last_resort::LastResort;
 use super::weight::Weight;
@@ -77,6 +79,7 @@ pub(crate) struct Sage {
     /// The latest time of all calls.
     now: Instant,
     fits: Fits,
+    peers: PeerObservations,
 }
 
 /// The blocks of one order.
@@ -113,6 +116,7 @@ impl Sage {
             orders: (0..ORDERS).map(|_| SageOrder::new()).collect(),
             now: Instant(0),
             fits: Fits::default(),
+            peers: PeerObservations::default(),
         }
     }
 
@@ -132,7 +136,9 @@ impl Sage {
     }
 
     fn seen(&mut self) -> Fit {
-        Fit { ages: Arc::clone(&self.ages), seen: self.hazards.seen(&self.calendar, self.now) }
+        let mut seen = self.hazards.seen(&self.calendar, self.now);
+        self.peers.add_to(&mut seen, self.hazards.requests);
+        Fit { ages: Arc::clone(&self.ages), seen }
     }
 
     /// Takes over a new order.
@@ -290,10 +296,17 @@ impl Policy for Sage {
         }
     }
 
-    fn stored_elsewhere(&mut self, print: u64, now: Instant) {
-        let Some((ghost, weight)) = self.ghosts.take_print(print) else { return };
+    fn stored_elsewhere(&mut self, print: u64, now: Instant) -> Option<u32> {
+        let (ghost, weight) = self.ghosts.take_print(print)?;
         self.calendar.take(ghost.class, ghost.last, weight);
         self.hazards.used(ghost.class, self.ages.since(now, ghost.last), weight);
+        let (uses, gap) = (ghost.uses.saturating_add(1), Some(now.since(ghost.last)));
+        let class = ClassId::of_history(&AccessFeatures { uses, gap, tail: false, info: &RequestInfo::NONE });
+        Some(u32::from_le_bytes([uses, class.0, 0, 0]))
+    }
+
+    fn learn_from(&mut self, peers: PeerObservations) {
+        self.peers = peers;
     }
 
     fn on_evict(&mut self, slab: &mut Slab, id: EntryId, evicted: bool) {

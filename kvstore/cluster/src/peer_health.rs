@@ -7,6 +7,7 @@
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::time::Duration;
 
+use crate::pool::EvictionCost;
 use crate::spill::AcceptedPrefixes;
 
 /// A node whose last sign of life is older than this is not asked.
@@ -71,6 +72,10 @@ pub struct NodeStatus {
     pub checked: bool,
     /// The prefixes that it accepts before other nodes evict them.
     pub accepted: AcceptedPrefixes,
+    /// It sends new blocks to the coldest node.
+    pub pools: bool,
+    /// `None`: it accepts no new blocks of others.
+    pub eviction_cost: Option<EvictionCost>,
     /// It is about to stop.
     pub stopping: bool,
 }
@@ -91,6 +96,11 @@ impl PeerHealth {
     /// A heartbeat has arrived.
     pub fn heartbeat(&mut self, now: Duration, status: NodeStatus) {
         (self.heard, self.status) = (Some(now), status);
+    }
+
+    /// A reply has brought a newer cost than the last heartbeat.
+    pub fn set_eviction_cost(&mut self, cost: Option<EvictionCost>) {
+        self.status.eviction_cost = cost;
     }
 
     /// A lookup or a get on the node has failed. Those skip it until its next heartbeat.

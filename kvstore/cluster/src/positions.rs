@@ -13,6 +13,14 @@ pub const ADVERTISE_EVERY_TOKENS: u64 = 512;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PrefixHash(pub u64);
 
+impl PrefixHash {
+    /// What a node advertises if it has a successor of this block, but not the block.
+    #[must_use]
+    pub fn continued(self) -> Self {
+        Self(!self.0)
+    }
+}
+
 impl From<&Digest> for PrefixHash {
     fn from(digest: &Digest) -> Self {
         Self(digest.as_table_hash())

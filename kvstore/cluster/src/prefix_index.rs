@@ -139,6 +139,11 @@ impl PrefixIndex {
         members.iter().zip(0..u64::BITS).filter(|(_, bit)| bits >> bit & 1 == 1).map(|(member, _)| *member).collect()
     }
 
+    /// Whether any node advertises this.
+    pub fn contains(&self, prefix: PrefixHash) -> bool {
+        self.shard(prefix).read().find(prefix.0, |entry| entry.prefix() == prefix.0).is_some()
+    }
+
     /// One bit for each of the first 64 `members`, which is set if it advertises the block.
     fn holder_bits(&self, lists: &[ListState], prefix: PrefixHash, members: &[MemberId]) -> u64 {
         let table = self.shard(prefix).read();

@@ -131,9 +131,8 @@ impl Node {
             Telemetry::new(&config, sinks, &blocks, catalogue.digest_key(), move |id| names.tenant_name(id));
         let (counters, masters) = (&telemetry.counters, keys.as_ref().map(|keys| Arc::clone(&keys.masters)));
         let namespaces = Namespaces::new(&catalogue, &blocks, keys, peers);
-        let cluster = cluster.map(|cluster| {
-            ClusterMember::new(&config.cluster, cluster, &blocks, &catalogue, group.consensus(), counters)
-        });
+        let cluster = cluster
+            .map(|cluster| ClusterMember::new(&config, cluster, &blocks, &catalogue, group.consensus(), counters));
         let remote = cluster.as_ref().map(|cluster| &cluster.remote);
         let sessions = Sessions::new(&config, group, &blocks, &catalogue, &namespaces, remote, counters);
         let archive = bucket.map(|bucket| {

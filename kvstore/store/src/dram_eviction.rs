@@ -54,6 +54,8 @@ pub(super) struct DramEvictor {
     wake: Notify,
     /// Free DRAM is below the watermark, and the next victims are blocked.
     below_watermark: AtomicBool,
+    /// When a put or read has last found nothing to evict.
+    pub(super) starved: parking_lot::Mutex<Option<tokio::time::Instant>>,
 }
 
 impl DramEvictor {
@@ -73,6 +75,7 @@ impl DramEvictor {
             high_watermark_percent: config.high_watermark_percent,
             wake: Notify::new(),
             below_watermark: AtomicBool::new(false),
+            starved: parking_lot::Mutex::default(),
         })
     }
 
@@ -139,6 +142,9 @@ impl DramEvictor {
             }
             if !std::mem::replace(&mut waited, true) {
                 self.storage.counters.put_stalls.one();
+            }
+            if no_room.hint.is_some() {
+                *self.starved.lock() = Some(tokio::time::Instant::now());
             }
             if late {
                 return None;
@@ -416,6 +422,7 @@ impl DramEvictor {
                     let now = tokio::time::Instant::now();
                     let Some((used, quota)) = self.quotas.quota(tenant, Level::Upper) else { return Ok(()) };
                     fits(len, quota)?;
+                    *self.starved.lock() = Some(now);
                     if now >= deadline {
                         let message = "the tenant has used its quota in DRAM, and its blocks there are leased, pinned, or not on \
                                        NVMe yet: retry, or raise the quota (kvkeep tenant set-quota)";

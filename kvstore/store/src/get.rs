@@ -254,7 +254,8 @@ impl BlockStore {
         Some(meta)
     }
 
-    pub(super) fn count(&self, fetched: &Fetched) {
+    /// Counts the result of a read for a get.
+    pub fn count(&self, fetched: &Fetched) {
         match fetched {
             Fetched::Hit { range, tier, .. } => self.served(*tier, range.len() as u64),
             Fetched::No(_, reason) => self.counters.missed(*reason),
@@ -262,7 +263,8 @@ impl BlockStore {
         }
     }
 
-    pub(super) fn served(&self, tier: Tier, bytes: u64) {
+    /// Counts a part that a get has returned.
+    pub fn served(&self, tier: Tier, bytes: u64) {
         match tier {
             Tier::Gpu | Tier::Dram => self.counters.get_dram_parts.one(),
             Tier::Nvme => self.counters.get_nvme_parts.one(),

@@ -47,6 +47,7 @@ mod durable_space;
 pub mod failpoint;
 pub mod files;
 pub mod get;
+pub mod held;
 pub mod index_check;
 pub mod index_loader;
 mod index_sort;
@@ -150,6 +151,8 @@ pub struct BlockStore {
     /// Writes and flushes blocks.
     pub nvme_writer: Arc<nvme_writer::NvmeWriter>,
     write_behind: Arc<write_behind::WriteBehind>,
+    /// New parts that may go to another node.
+    pub held: held::HeldParts,
     promises: Arc<promises::Promises>,
     promoter: Arc<promotion::Promoter>,
     prefetcher: Arc<prefetch::Prefetcher>,

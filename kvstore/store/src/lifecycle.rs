@@ -65,6 +65,8 @@ impl BlockStore {
         let nvme_writer = NvmeWriter::new(&storage, &views, &claims, &quotas, &nvme_evictor, &compression, nvme_bytes);
         let depth = config.nvme.write_behind_depth.saturating_mul(config.nvme.drives());
         let write_behind = WriteBehind::new(&storage, &write_queue, &claims, &nvme_writer, &dram_evictor, depth);
+        let held =
+            super::held::HeldParts::new(&storage, &write_queue, &write_behind, &dram_evictor, &remover, &config.dram);
         let promises = Promises::new(&storage, &clock, &unsaved, &claims, &remover, &nvme_writer.refused);
         let promoter = Promoter::new(&storage, &dram_evictor);
         let prefetcher = Prefetcher::new(&storage, &promoter, limits.max_prefetch_queue);
@@ -100,6 +102,7 @@ impl BlockStore {
             quota_enforcer,
             nvme_writer,
             write_behind,
+            held,
             promises,
             promoter,
             prefetcher,
@@ -131,6 +134,7 @@ impl BlockStore {
     /// Stops cleanly: writes the queue until `write_until` at the latest, then the warm set and the snapshot, and closes the files. Call this after
     /// the last client has disconnected.
     pub async fn close(&self, write_until: std::time::Instant) {
+        self.held.drain(write_until).await;
         self.write_queue.drain(write_until).await;
         self.quota_enforcer.enforce().await;
         let (warm_set, learner) = (Arc::clone(&self.warm_set), Arc::clone(&self.learner));

@@ -515,7 +515,7 @@ impl BlockStore {
                 self.counters.put_parts.one();
                 self.counters.put_bytes.add(u64::from(meta.len));
                 if let Some(dirty) = dirty {
-                    self.write_behind.push(meta, at, reservation.keep, dirty).await;
+                    self.held.push(meta, at, reservation.keep, dirty, &info).await;
                 }
                 Ok(CommittedPart { version: meta.version, durability: reservation.meta.durability, superseded: false })
             }

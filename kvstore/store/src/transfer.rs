@@ -27,13 +27,21 @@ pub enum TransferReason {
     Get,
     /// A client needs it now, and the other node keeps it. It stays in DRAM, unless [`BlockStore::keep_prefix`] follows.
     Borrow,
-    /// A session is restored, which can be larger than DRAM. So the part waits for its place in the queue for NVMe.
+    /// A session is restored, which can be larger than DRAM, or the other node drops its copy. So the part waits for its place in the queue for NVMe.
     Restore,
     /// Another node evicts it, and nobody needs it here.
     Spill {
         /// Time since its last use.
         idle: Duration,
     },
+}
+
+/// The hit for a verified part of another node that this one does not store. Its slot is free again when the hit is dropped.
+pub fn pass_on(store: &BlockStore, slot: Reserved, meta: PartMeta) -> Option<Fetched> {
+    let at = slot.publish(&meta).ok()?;
+    let (part, len) = (store.storage.arena.pin(at), meta.len as usize);
+    store.storage.arena.free(at);
+    Some(Fetched::Hit { part: part?, meta: Box::new(meta), range: 0..len, tier: Tier::Remote, compared: len })
 }
 
 impl BlockStore {

@@ -2,6 +2,7 @@
 //!
 //! - `shared_cache` tests that each node finds and reads what the others have.
 //! - `spread` tests prefixes whose pieces are on several nodes, and which node keeps them.
+//! - `pooled` tests where blocks go if the turns of conversations wander between hosts.
 //! - `failover` tests that clients and votes leave a node that is lost.
 //! - `sessions` tests that sessions are the same on every node, and survive the loss of one.
 //! - `durable` tests that durable sessions survive lost disks, and that lost copies are restored.
@@ -18,6 +19,7 @@ mod copies;
 mod durable;
 mod failover;
 mod life;
+mod pooled;
 mod recovery;
 mod restarts;
 mod sessions;

@@ -13,9 +13,9 @@ use kvkeep_tests::{Node, Options, layouts, payload};
 use super::shared_cache::lookup_until;
 
 const BYTES: usize = 4096;
-const PATIENT: &str = "lookup_timeout_ms = 5000\n";
+pub(super) const PATIENT: &str = "lookup_timeout_ms = 5000\n";
 
-async fn engines(cluster: &Cluster, bytes: usize) -> Vec<Namespace> {
+pub(super) async fn engines(cluster: &Cluster, bytes: usize) -> Vec<Namespace> {
     let mut engines = Vec::new();
     for node in &cluster.nodes {
         engines.push(namespace(&node.client().await, &layouts::plain(bytes as u64)).await);
@@ -23,7 +23,7 @@ async fn engines(cluster: &Cluster, bytes: usize) -> Vec<Namespace> {
     engines
 }
 
-async fn put(engine: &Namespace, keys: &[Bytes], range: Range<usize>, bytes: usize) {
+pub(super) async fn put(engine: &Namespace, keys: &[Bytes], range: Range<usize>, bytes: usize) {
     let (parent, first_block) = (range.start.checked_sub(1).map(|at| keys[at].clone()), range.start as u32);
     let put =
         Put { parent, first_block, retention: Retention::Keep, ..put_of(&keys[range], bytes, Durability::Cached) };
@@ -31,7 +31,7 @@ async fn put(engine: &Namespace, keys: &[Bytes], range: Range<usize>, bytes: usi
 }
 
 /// Waits until a lookup finds so many blocks, and compares their bytes.
-async fn load(engine: &Namespace, keys: &[Bytes], blocks: usize, bytes: usize) {
+pub(super) async fn load(engine: &Namespace, keys: &[Bytes], blocks: usize, bytes: usize) {
     let prefix = lookup_until(engine, keys, blocks as u32).await;
     let items: Vec<_> = keys[..blocks].iter().map(|key| GetItem::of(key.clone())).collect();
     let parts = engine.get(&items, prefix.lease_id(), &Call::default()).await.unwrap();
@@ -41,11 +41,11 @@ async fn load(engine: &Namespace, keys: &[Bytes], blocks: usize, bytes: usize) {
     engine.release(prefix.lease_id().as_slice(), &[], &Call::default()).await.unwrap();
 }
 
-async fn counter(node: &Node, name: &str) -> u64 {
+pub(super) async fn counter(node: &Node, name: &str) -> u64 {
     node.client().await.stats(&Call::default()).await.unwrap().counters[name]
 }
 
-async fn wait_for(node: &Node, name: &str, is_done: impl Fn(u64) -> bool) {
+pub(super) async fn wait_for(node: &Node, name: &str, is_done: impl Fn(u64) -> bool) {
     let began = Instant::now();
     while !is_done(counter(node, name).await) {
         assert!(began.elapsed() < Duration::from_secs(30), "{name} is {}", counter(node, name).await);

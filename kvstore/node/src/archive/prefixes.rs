@@ -40,7 +40,7 @@ impl PrefixUploads {
                 continue;
             };
             let caller = Caller::node(namespace.tenant);
-            let Some(leased) = self.cold.lease_prefix(caller, &prefix.end, namespace.handle()) else { continue };
+            let Some(leased) = self.cold.lease_prefix(caller, &prefix.end, namespace.handle(), false) else { continue };
             let mut digests: Vec<_> = leased.parts.ids.iter().map(|id| id.digest).collect();
             digests.dedup();
             let is_whole = digests.len() as u64 * u64::from(namespace.layout.tokens_per_block) == prefix.tokens;

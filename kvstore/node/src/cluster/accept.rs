@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use kvkeep_cluster::pool::EvictionCost;
 use kvkeep_cluster::{AcceptedPrefixes, Location, NodeStatus, PrefixHash, SILENT_AFTER};
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_proto::v1;
@@ -158,7 +159,19 @@ impl Cluster {
         // A node of release 0.2 does not say whether it has a disk.
         let no_disk = if copies == 0 { free_bytes == 0 } else { heartbeat.no_disk };
         let location = Location::new(zone, host);
-        let status = NodeStatus { load, free_bytes, no_disk, location, copies, checked, accepted, stopping };
+        let (pools, eviction_cost) = (heartbeat.pools, heartbeat.eviction_cost.and_then(EvictionCost::new));
+        let status = NodeStatus {
+            load,
+            free_bytes,
+            no_disk,
+            location,
+            copies,
+            checked,
+            accepted,
+            pools,
+            eviction_cost,
+            stopping,
+        };
         node.health.lock().heartbeat(self.now(), status);
         *node.location.lock() = (zone.clone(), host.clone());
         if heartbeat.restart {
@@ -176,6 +189,11 @@ impl Cluster {
         }
         let prefixes = |numbers: &[u64]| numbers.iter().copied().map(PrefixHash).collect::<Vec<_>>();
         self.index.change(list.list, &prefixes(&heartbeat.added), &prefixes(&heartbeat.removed));
+        let news = &mut node.policy.lock().received;
+        news.histories.extend(heartbeat.histories.iter().take(super::MAX_HISTORIES - news.histories.len()));
+        if !heartbeat.learned.is_empty() {
+            news.learned = heartbeat.learned.clone();
+        }
         Ok(())
     }
 

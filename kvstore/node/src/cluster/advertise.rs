@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_cluster::{BlockSample, PrefixHash, Spacing};
+use kvkeep_core::directory::PooledDirectory;
 use kvkeep_core::events::EventsRead;
 use kvkeep_core::{Digest, Handle, Tier};
 use kvkeep_store::{BlockStore, SLICE_KEYS};
@@ -121,23 +122,19 @@ impl Advertiser {
             cursor = next;
             tokio::task::yield_now().await;
         }
-        let (spacing, cached) = sample.finish();
+        let (spacing, mut cached) = sample.finish();
+        let gaps = Vec::from_iter(self.cluster.gaps.lock().iter().copied());
+        for closed in gaps.iter().filter(|digest| !PooledDirectory(&mut self.blocks.directory()).is_gap(digest)) {
+            self.cluster.gaps.lock().remove(closed);
+        }
         let changes = {
             let mut own = self.cluster.advertisements.lock();
+            cached.extend(self.cluster.gaps.lock().iter().map(|digest| PrefixHash::from(digest).continued()));
             own.replace(&cached);
             own.changes()
         };
         self.cluster.advertised.send_if_modified(|known| std::mem::replace(known, changes) != changes);
         spacing
-    }
-
-    /// Tells the eviction policy what the other nodes have stored.
-    async fn inform_policy(&self) {
-        let stored = std::mem::take(&mut *self.cluster.stored_elsewhere.lock());
-        for slice in stored.chunks(SLICE_KEYS) {
-            self.blocks.directory().stored_elsewhere(slice, self.blocks.clock.policy());
-            tokio::task::yield_now().await;
-        }
     }
 
     /// Measures load and free space of this node for the others, and removes old entries from the prefix index, until this node stops.
@@ -160,7 +157,6 @@ impl Advertiser {
                 self.cluster.advertised.send_modify(|_| {});
             }
             self.cluster.index.sweep();
-            self.inform_policy().await;
             if self.blocks.stopping().run_until_cancelled(tokio::time::sleep(MEASURE_EVERY)).await.is_none() {
                 return;
             }

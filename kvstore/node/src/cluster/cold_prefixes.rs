@@ -84,8 +84,15 @@ impl ColdPrefixes {
         })
     }
 
-    /// Leases all blocks of a prefix. `None`: one is missing, so that no lookup finds the blocks after it.
-    pub(crate) fn lease_prefix(&self, caller: Caller, end: &Digest, handle: Handle) -> Option<LeasedPrefix> {
+    /// Leases all blocks of a prefix. `None`: one is missing, so that no lookup finds the blocks after it. With `is_spread`,
+    /// missing blocks are taken to be on other nodes.
+    pub(crate) fn lease_prefix(
+        &self,
+        caller: Caller,
+        end: &Digest,
+        handle: Handle,
+        is_spread: bool,
+    ) -> Option<LeasedPrefix> {
         let lease = LeaseId(rand::random::<u64>().max(1));
         let request = LeaseRequest {
             instance: caller.instance,
@@ -102,13 +109,13 @@ impl ColdPrefixes {
             let digests: Vec<Digest> = slice.blocks.iter().map(|block| block.digest).collect();
             let leased = directory.lease_for_copy(&request, &digests, self.blocks.clock.monotonic());
             drop(directory);
-            if slice.has_gap || slice.blocks.is_empty() || leased.is_err() {
+            if slice.has_gap && !is_spread || slice.blocks.is_empty() || leased.is_err() {
                 self.blocks.release(caller, &[lease], &[]);
                 return None;
             }
             bytes += slice.blocks.iter().map(|block| block.bytes).sum::<u64>();
             ids.extend(slice.blocks.iter().flat_map(|block| block.parts.iter().rev().copied()));
-            next = slice.before;
+            next = slice.before.filter(|_| !slice.has_gap);
         }
         ids.reverse();
         ids.truncate(MAX_OFFERED_PARTS);

@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvkeep_cluster::pool::EvictionCost;
 use kvkeep_cluster::{Changes, NodeStatus, PrefixHash};
 use kvkeep_core::{Error, ErrorKind, MemberId};
 use kvkeep_proto::v1;
@@ -165,7 +166,7 @@ impl Cluster {
                 Some(first) = queue.recv() => send_messages(connection, first, queue).await?,
                 () = tokio::time::sleep_until(next) => {
                     next = tokio::time::Instant::now() + HEARTBEAT_EVERY;
-                    if self.send_heartbeat(connection, &mut seen).await? {
+                    if self.send_heartbeat(node, connection, &mut seen).await? {
                         next = tokio::time::Instant::now();
                     }
                     advertised.mark_unchanged();
@@ -179,14 +180,22 @@ impl Cluster {
     }
 
     /// Sends one heartbeat with the next changes. Returns whether there are more.
-    async fn send_heartbeat(&self, connection: &mut CallConnection, seen: &mut Option<u64>) -> Result<bool, CallError> {
-        let NodeStatus { load, free_bytes, no_disk, copies, checked, accepted, .. } = *self.status.lock();
+    async fn send_heartbeat(
+        &self,
+        node: &RemoteNode,
+        connection: &mut CallConnection,
+        seen: &mut Option<u64>,
+    ) -> Result<bool, CallError> {
+        let NodeStatus { load, free_bytes, no_disk, copies, checked, accepted, pools, eviction_cost, .. } =
+            *self.status.lock();
         let heartbeat = v1::NodeHeartbeat {
             load,
             free_bytes,
             checked,
             no_disk,
             copies,
+            pools,
+            eviction_cost: eviction_cost.map(EvictionCost::uses_per_s),
             zone: self.identity.zone.clone(),
             host: self.identity.host.clone(),
             stopping: self.stop.is_cancelled(),
@@ -214,7 +223,9 @@ impl Cluster {
         };
         *seen = Some(next);
         let is_full = added.len() + removed.len() >= MAX_HEARTBEAT_PREFIXES / 2;
-        let heartbeat = v1::NodeHeartbeat { added: numbers(&added), removed: numbers(&removed), ..heartbeat };
+        let super::PolicyNews { learned, histories } = std::mem::take(&mut node.policy.lock().unsent);
+        let heartbeat =
+            v1::NodeHeartbeat { added: numbers(&added), removed: numbers(&removed), learned, histories, ..heartbeat };
         send(connection, Message::NodeHeartbeat(heartbeat)).await?;
         Ok(is_full)
     }

@@ -26,6 +26,8 @@ pub(crate) struct RemoteLease {
     pub(crate) holders: Vec<(MemberId, LeaseId)>,
     /// The other nodes end the leases at about this time.
     pub(crate) ends: Instant,
+    /// Gets pass the blocks on without keeping a copy.
+    pub(crate) relays: bool,
 }
 
 /// The leases on other nodes, by the lease that the client has.
@@ -122,6 +124,7 @@ mod tests {
             tenant: TenantId(0),
             holders: vec![(MemberId(2), LeaseId(9))],
             ends: Instant::now(),
+            relays: false,
         }
     }
 

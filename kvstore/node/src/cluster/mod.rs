@@ -14,7 +14,8 @@
 //! and exists before the node is open: `identity` (who this node is, and the first message of a connection) -> `accept` -> `control` ->
 //! `calls` -> `snapshot` -> `join` -> `replicas` -> `overview`. [`ClusterMember`] adds the parts that need the blocks and the catalogue:
 //! `membership` (the members of the raft groups, with `voters`), `advertise`, `remote` (with `leases`, `search` and `transfer`),
-//! `moves` (which node keeps a prefix that two have), and `spill` (with `cold_prefixes`).
+//! `moves` (which node keeps a prefix that two have), `spill` (with `cold_prefixes`), and `pooling` (with `placer`, `shared_policy` and
+//! `landing`).
 //!
 //! `kvkeep_cluster` decides which node to ask. A put and a hit on this node never wait for another node.
 
@@ -25,26 +26,30 @@ pub(crate) mod cold_prefixes;
 mod control;
 mod identity;
 mod join;
+mod landing;
 mod leases;
 mod member;
 mod membership;
 mod moves;
 mod overview;
+mod placer;
+mod pooling;
 mod remote;
 mod replicas;
 mod search;
+mod shared_policy;
 mod snapshot;
 mod spill;
 mod transfer;
 mod voters;
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use kvkeep_cluster::{Advertisements, Location, NodeStatus, PeerHealth, PrefixHash, PrefixIndex};
-use kvkeep_core::{Error, ErrorKind, InstanceId, MemberId, Result, TenantId};
+use kvkeep_core::{Digest, Error, ErrorKind, InstanceId, MemberId, Result, TenantId};
 use kvkeep_raft::GroupHandle;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
@@ -58,16 +63,19 @@ use transfer::Transfers;
 pub(crate) use advertise::room_for_sessions;
 pub(crate) use control::ClusterTransport;
 pub(crate) use identity::{close_when_silent, joined, recovered_cluster, store_recovered_cluster};
+pub(crate) use landing::ClientMemory;
 pub(crate) use member::ClusterMember;
 pub(crate) use remote::RemoteBlocks;
 pub(crate) use replicas::{parts_from_proto, session_from_proto};
 pub(crate) use search::PrefixSearch;
-pub(crate) use transfer::{stored_part, whole};
+pub(crate) use transfer::{RemoteGet, stored_part, whole};
 
 /// Number of changes that are kept for nodes that receive them late. Beyond it, they get the whole list again.
 const MAX_ADVERTISEMENT_LOG: usize = 65_536;
 /// Number of tenants for which connections are made in advance: those whose clients have connected last.
 const EXPECTED_TENANTS: usize = 4;
+/// Maximum number of histories of blocks that wait for a node, or from it.
+const MAX_HISTORIES: usize = 16_384;
 
 /// The connections of this node to the others.
 pub(crate) struct Cluster {
@@ -75,10 +83,12 @@ pub(crate) struct Cluster {
     nodes: RwLock<BTreeMap<MemberId, Arc<RemoteNode>>>,
     /// Raft groups that can receive messages.
     groups: RwLock<HashMap<u64, GroupHandle>>,
-    index: PrefixIndex,
+    index: Arc<PrefixIndex>,
     /// The blocks that other nodes have begun to advertise, until the eviction policy has heard of them.
     stored_elsewhere: Mutex<Vec<u64>>,
     advertisements: Mutex<Advertisements>,
+    /// The blocks that this node lacks although it has a successor. It advertises them as [`PrefixHash::continued`].
+    gaps: Mutex<HashSet<Digest>>,
     /// Notified when the advertisements have changed.
     advertised: watch::Sender<u64>,
 
@@ -115,12 +125,26 @@ struct RemoteNode {
     /// When its last stall began.
     stalled_at: Mutex<Instant>,
     transfers: Transfers,
+    policy: Mutex<PolicyMail>,
     /// The numbers of its starts whose control connections are open.
     starts: Mutex<Vec<u32>>,
     /// Why it refuses this node, or this node does not trust it.
     refusal: Mutex<Option<String>>,
     /// It can apply the commands of the catalogue up to this version. 0 until it has connected.
     catalogue_version: AtomicU32,
+}
+
+/// What the eviction policies of two nodes tell each other with their heartbeats.
+#[derive(Default)]
+struct PolicyMail {
+    unsent: PolicyNews,
+    received: PolicyNews,
+}
+
+#[derive(Default)]
+struct PolicyNews {
+    learned: bytes::Bytes,
+    histories: HashMap<u64, u32>,
 }
 
 impl Cluster {
@@ -141,7 +165,8 @@ impl Cluster {
             identity,
             nodes: RwLock::default(),
             groups: RwLock::default(),
-            index: PrefixIndex::default(),
+            index: Arc::default(),
+            gaps: Mutex::default(),
             stored_elsewhere: Mutex::default(),
             advertisements: Mutex::new(Advertisements::new(max, MAX_ADVERTISEMENT_LOG)),
             advertised: watch::Sender::default(),
@@ -223,6 +248,7 @@ impl Cluster {
             ping_now: Notify::new(),
             stalled_at: Mutex::new(Instant::now()),
             transfers: Transfers::default(),
+            policy: Mutex::default(),
             starts: Mutex::default(),
             refusal: Mutex::default(),
             catalogue_version: AtomicU32::new(0),

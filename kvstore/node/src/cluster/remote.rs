@@ -14,6 +14,7 @@ use kvkeep_wire::convert;
 
 use super::leases::{RemoteLease, RemoteLeases};
 use super::moves::PrefixMoves;
+use super::pooling::Pooling;
 use super::{Cluster, RemoteNode};
 
 /// Longest time for a call that no engine waits for.
@@ -23,6 +24,7 @@ const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) struct RemoteBlocks {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) moves: Arc<PrefixMoves>,
+    pub(crate) pooling: Arc<Pooling>,
     pub(super) blocks: Arc<BlockStore>,
     pub(super) leases: RemoteLeases,
     /// `cluster.lookup_timeout_ms`.
@@ -30,14 +32,32 @@ pub(crate) struct RemoteBlocks {
 }
 
 impl RemoteBlocks {
-    pub(super) fn new(cluster: &Arc<Cluster>, blocks: &Arc<BlockStore>, lookup_timeout: Duration) -> Arc<Self> {
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        pooling: &Arc<Pooling>,
+        blocks: &Arc<BlockStore>,
+        lookup_timeout: Duration,
+    ) -> Arc<Self> {
         let (moves, cluster, blocks) = (PrefixMoves::new(cluster, blocks), Arc::clone(cluster), Arc::clone(blocks));
-        Arc::new(Self { cluster, moves, blocks, leases: RemoteLeases::default(), lookup_timeout })
+        Arc::new(Self {
+            cluster,
+            moves,
+            pooling: Arc::clone(pooling),
+            blocks,
+            leases: RemoteLeases::default(),
+            lookup_timeout,
+        })
     }
 
     /// The lease on another node that belongs to a lease of a client.
     pub(crate) fn lease(&self, caller: Caller, id: LeaseId) -> Option<RemoteLease> {
         self.leases.get(caller.instance, id)
+    }
+
+    /// Whether a get under this lease, or for this request, passes the blocks of other nodes on without keeping a copy.
+    pub(crate) fn relays(&self, caller: Caller, lease: Option<LeaseId>, request: &RequestId) -> bool {
+        let id = lease.or_else(|| self.leases.of_request(caller.instance, request));
+        id.and_then(|id| self.lease(caller, id)).is_some_and(|lease| lease.relays)
     }
 
     /// Renews the leases on other nodes. Returns their remaining time.

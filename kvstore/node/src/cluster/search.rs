@@ -16,6 +16,7 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesOrdered;
 use kvkeep_cluster::Patience;
+use kvkeep_cluster::pool::RemoteHit;
 use kvkeep_core::{InstanceId, KvLayout, LeaseId, MemberId, MissReason, RequestId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -52,6 +53,8 @@ pub(crate) struct RemotePrefix {
     pub(crate) holders: Vec<MemberId>,
     /// The client's lease, if it covers further blocks.
     pub(crate) lease: Option<HeldLease>,
+    /// This node will keep no copy of them.
+    pub(crate) is_relayed: bool,
 }
 
 /// One search. See the module.
@@ -214,7 +217,12 @@ impl PrefixSearch<'_> {
         let (ttl, Caller { instance, tenant, .. }) = (Duration::from_millis(ttl_ms.into()), self.caller);
         let holders = granted.iter().map(|(member, lease)| (*member, LeaseId(lease.lease_id))).collect();
         let (request, ends) = (self.lookup.request_id.clone(), std::time::Instant::now() + ttl);
-        let lease = RemoteLease { instance, request, tenant, holders, ends };
+        prefix.is_relayed = prefix.holders.last().is_some_and(|holder| {
+            let end = (&self.lookup.digests[prefix.blocks - 1]).into();
+            let hit = RemoteHit { end, holder: *holder, bytes: prefix.bytes, request: request.clone() };
+            self.remote.pooling.found_elsewhere(&self.found.namespace, prefix.blocks as u32, hit)
+        });
+        let lease = RemoteLease { instance, request, tenant, holders, ends, relays: prefix.is_relayed };
         let added = if prefix.holders.is_empty() { Err(lease) } else { self.remote.leases.add(id, lease) };
         match added {
             Ok(()) => prefix.lease = Some((id, self.found.lease.map_or(ttl, |(_, left)| left.min(ttl)))),

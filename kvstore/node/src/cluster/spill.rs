@@ -13,13 +13,16 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvkeep_cluster::pool::EvictionCost;
 use kvkeep_cluster::sessions::PartList;
 use kvkeep_cluster::spill::{MAX_TRANSFERS, Transfers};
 use kvkeep_cluster::{AcceptedPrefixes, ColdPrefix, LastTier, OfferResult, Patience, Spill};
+use kvkeep_core::directory::{Level, PooledDirectory};
 use kvkeep_core::{LeaseId, MemberId, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_rate::RateBudget;
+use kvkeep_store::transfer::TransferReason;
 use kvkeep_store::{BlockStore, Caller};
 use parking_lot::Mutex;
 use rand::seq::SliceRandom as _;
@@ -28,6 +31,7 @@ use tokio::time::Instant;
 
 use super::cold_prefixes::{ColdPrefixes, LeasedPrefix, MAX_TRANSFER};
 use super::membership::Membership;
+use super::pooling::Pooling;
 use super::replicas::{parts_from_proto, parts_to_proto};
 use super::transfer::{MAX_PARTS, OfferedPrefix, copy_parts};
 use super::{Cluster, RemoteNode};
@@ -41,11 +45,16 @@ const SEARCH_AGAIN_AFTER: Duration = Duration::from_millis(20);
 const CALL_BYTES: u64 = 8 << 20;
 /// Time between two looks at a write-behind queue that is too long.
 const QUEUE_POLL: Duration = Duration::from_millis(10);
+/// New blocks are placed in pieces of one of this many equal shares of a tier.
+const PIECE_SHARE: u64 = 16;
+/// Largest such piece. At the default speed, it arrives long before its parts are due.
+const MAX_PIECE_BYTES: u64 = 64 << 20;
 
 /// Gives prefixes to other nodes, and accepts theirs.
 pub(crate) struct Spiller {
     cluster: Arc<Cluster>,
     membership: Arc<Membership>,
+    pooling: Arc<Pooling>,
     blocks: Arc<BlockStore>,
     counters: Arc<NodeCounters>,
     cold: ColdPrefixes,
@@ -58,6 +67,7 @@ impl Spiller {
     pub(super) fn new(
         cluster: &Arc<Cluster>,
         membership: &Arc<Membership>,
+        pooling: &Arc<Pooling>,
         blocks: &Arc<BlockStore>,
         counters: &Arc<NodeCounters>,
         bytes_per_s: u64,
@@ -65,6 +75,7 @@ impl Spiller {
         Arc::new(Self {
             cluster: Arc::clone(cluster),
             membership: Arc::clone(membership),
+            pooling: Arc::clone(pooling),
             blocks: Arc::clone(blocks),
             counters: Arc::clone(counters),
             cold: ColdPrefixes::new(blocks),
@@ -84,6 +95,10 @@ impl Spiller {
         let now = self.cluster.now();
         let accepted = |node: &Arc<RemoteNode>| Some((node.id, node.health.lock().usable(now)?.accepted));
         let mut nodes: Vec<_> = self.cluster.nodes.read().values().filter_map(accepted).collect();
+        if self.blocks.has_nvme() && self.pooling.is_active() {
+            // New blocks balance full nodes without second copies.
+            nodes.iter_mut().for_each(|(_, accepted)| accepted.max_idle = Duration::ZERO);
+        }
         nodes.retain(|(_, accepted)| *accepted != AcceptedPrefixes::default());
         nodes.shuffle(&mut rand::rng());
         nodes
@@ -146,7 +161,9 @@ impl Spiller {
             return OfferResult::Failed;
         };
         let caller = Caller::node(namespace.tenant);
-        let Some(LeasedPrefix { lease, parts, bytes }) = self.cold.lease_prefix(caller, &prefix.end, handle) else {
+        let is_spread = self.pooling.was_pooled(handle.namespace);
+        let Some(LeasedPrefix { lease, parts, bytes }) = self.cold.lease_prefix(caller, &prefix.end, handle, is_spread)
+        else {
             return OfferResult::Failed;
         };
         let request = v1::OfferRequest {
@@ -155,12 +172,16 @@ impl Spiller {
             lease_id: lease.0,
             bytes,
             idle_ms: prefix.idle.as_millis() as u64,
+            is_new: false,
         };
         let calling = node.call(&self.cluster, namespace.tenant, Message::Offer(request), Patience::Full);
         let answer = tokio::time::timeout(MAX_TRANSFER, calling).await;
         self.blocks.release(caller, &[lease], &[]);
         match answer {
-            Ok(Ok(Message::OfferReply(v1::OfferReply { accepted: true, copied_bytes }))) => {
+            Ok(Ok(Message::OfferReply(v1::OfferReply { accepted: true, copied_bytes, .. }))) => {
+                let mut digests: Vec<_> = parts.ids.iter().map(|id| id.digest).collect();
+                digests.dedup();
+                self.pooling.note_sent(&digests, member);
                 self.counters.spilled_bytes.add(copied_bytes);
                 OfferResult::Copied
             }
@@ -173,15 +194,18 @@ impl Spiller {
         }
     }
 
-    /// The tier for prefixes of other nodes, and the time since their last use within which they replace others. `None`: this node
-    /// accepts none.
-    fn accepting_tier(&self) -> Option<(LastTier, Duration)> {
+    /// The tier for blocks of other nodes. `None`: this node accepts none.
+    fn open_tier(&self) -> Option<LastTier> {
         let usage = self.blocks.usage();
         let is_on = self.budget.is_some() && !self.membership.is_draining();
         // Without NVMe, the memory is for the engines of this host.
         usage.nvme.as_ref().filter(|nvme| is_on && !nvme.poisoned && nvme.budget_left_bytes != Some(0))?;
-        let (level, tier) = self.cold.last_tier(&usage);
-        Some((tier, self.blocks.directory().replaced_within(level, self.blocks.clock.policy())))
+        Some(self.cold.last_tier(&usage).1)
+    }
+
+    /// That tier, and the time since their last use within which the prefixes of other nodes replace its own.
+    fn accepting_tier(&self) -> Option<(LastTier, Duration)> {
+        Some((self.open_tier()?, self.blocks.directory().replaced_within(Level::Lower, self.blocks.clock.policy())))
     }
 
     /// The prefixes that this node accepts from others. Also counts the blocks of earlier ones that were used.
@@ -192,7 +216,21 @@ impl Spiller {
         self.decisions.lock().accepted(tier, max_idle)
     }
 
-    /// Copies a prefix that another node will evict, if this node accepts it.
+    /// The size of the pieces in which new blocks are placed.
+    pub(super) fn piece_bytes(&self) -> u64 {
+        (self.blocks.config.nvme.bytes.0 / PIECE_SHARE).min(MAX_PIECE_BYTES)
+    }
+
+    /// What one more piece would displace, after the parts that wait for the disk. `None`: this node accepts none.
+    pub(super) fn eviction_cost(&self) -> Option<EvictionCost> {
+        let tier = self.open_tier()?;
+        let bytes = (self.piece_bytes() + self.blocks.usage().dirty_bytes).saturating_sub(tier.free_bytes);
+        EvictionCost::new(
+            PooledDirectory(&mut self.blocks.directory()).eviction_cost(bytes, self.blocks.clock.policy()),
+        )
+    }
+
+    /// Copies new blocks of another node, or a prefix that it will evict, if this node accepts it.
     ///
     /// # Errors
     /// `InvalidArgument` if the list of parts is damaged.
@@ -208,18 +246,31 @@ impl Spiller {
             return Ok(refused);
         };
         let part_bytes = request.bytes / ids.len().max(1) as u64;
+        // A copy that is only in DRAM may be on its way to the sender, and then both would drop theirs.
+        let are_written = ids.iter().all(|id| {
+            self.blocks.directory().locate(&id.digest, id.group, id.rank).is_none_or(|part| part.place.is_some())
+        });
         ids.retain(|id| !self.blocks.has_part(id));
         let (bytes, idle) = (part_bytes * ids.len() as u64, Duration::from_millis(request.idle_ms));
+        // The sender of new blocks has compared the costs already.
+        let max_idle = if request.is_new { Duration::MAX } else { max_idle };
         if !self.decisions.lock().accept(tier, max_idle, bytes, idle) {
             return Ok(refused);
         }
-        let offer = OfferedPrefix { lease: LeaseId(request.lease_id), idle };
+        let why = if request.is_new { TransferReason::Restore } else { TransferReason::Spill { idle } };
+        let offer = OfferedPrefix { lease: LeaseId(request.lease_id), why };
         let parts = PartList { handle, ids };
         let copying = self.copy_prefix(&source, tenant, &parts, part_bytes, offer);
         let copied_bytes = tokio::time::timeout(MAX_TRANSFER, copying).await.unwrap_or_default();
         self.decisions.lock().end_transfer(bytes);
-        self.counters.accepted_bytes.add(copied_bytes);
-        Ok(v1::OfferReply { accepted: true, copied_bytes })
+        self.counters.accepted_bytes.add(if request.is_new { 0 } else { copied_bytes });
+        let eviction_cost = request.is_new.then(|| self.eviction_cost()).flatten().map(EvictionCost::uses_per_s);
+        Ok(v1::OfferReply {
+            accepted: true,
+            copied_bytes,
+            complete: are_written && copied_bytes == bytes,
+            eviction_cost,
+        })
     }
 
     /// Copies the parts in their order, up to the first one that cannot be read. Returns about how many bytes it has copied.
@@ -231,12 +282,18 @@ impl Spiller {
         part_bytes: u64,
         offer: OfferedPrefix,
     ) -> u64 {
-        let Ok(mut connection) = source.connect(&self.cluster, tenant, Patience::Full).await else { return 0 };
+        // New blocks come in many small pieces, and just stay on their node if an idle connection was closed.
+        let is_new = offer.why == TransferReason::Restore;
+        let connected = match is_new.then(|| source.calls.take(tenant)).flatten() {
+            Some(idle) => Ok(idle),
+            None => source.connect(&self.cluster, tenant, Patience::Full).await,
+        };
+        let Ok(mut connection) = connected else { return 0 };
         let mut copied = 0;
         let parts_per_call = (CALL_BYTES / part_bytes.max(1)).clamp(1, MAX_PARTS as u64);
         for ids in parts.ids.chunks(parts_per_call as usize) {
             // If the queue was full, parts would not be written to NVMe.
-            while self.blocks.usage().dirty_bytes > self.blocks.config.dram.max_dirty_bytes.0 / 2 {
+            while !is_new && self.blocks.usage().dirty_bytes > self.blocks.config.dram.max_dirty_bytes.0 / 2 {
                 tokio::time::sleep(QUEUE_POLL).await;
             }
             match copy_parts(&self.blocks, &mut connection, tenant, parts.handle, ids, offer).await {

@@ -2,21 +2,22 @@
 //!
 //! ```text
 //! gets of clients ── parts that this node does not have ──> queue of (node, tenant) ──> up to 4 connections
-//!                                                            all that wait go into one get ──> slots in DRAM
+//!                                                            all that wait go into one get ──> slots in DRAM, or the client's memory
 //! ```
 //! While a connection is busy, further parts gather in the queue and then share a get. So single parts have a short way, and many
 //! parts need few messages.
 //!
-//! Lower bound for a part of 1 MiB: the copy of the kernel from the socket into the slot, and one pass for the checksums while the
+//! Lower bound for a part of 1 MiB: the copy of the kernel from the socket into that memory, and one pass for the checksums while the
 //! bytes are in the cache.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
 use kvkeep_cluster::{Patience, PrefixHash, SILENT_AFTER};
-use kvkeep_codec::{Frames, Isa};
+use kvkeep_codec::{FRAME_BYTES, Frames, Isa};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{
     ChunkSums, Digest, Durability, Error, ErrorKind, Handle, Key, LeaseId, Lifetime, MemberId, MissReason, PartId,
@@ -26,15 +27,17 @@ use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_store::get::{Fetched, PartRead};
 use kvkeep_store::read_coalescing::ReadOutcome;
-use kvkeep_store::transfer::TransferReason;
+use kvkeep_store::transfer::{TransferReason, pass_on};
 use kvkeep_store::{BlockStore, Caller};
 use kvkeep_tiers::dram::Reserved;
 use kvkeep_wire::calls::{CallConnection, CallError};
 use kvkeep_wire::convert;
+use kvkeep_wire::reader::FrameReader;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::RemoteNode;
+use super::landing::ClientMemory;
 use super::remote::RemoteBlocks;
 use crate::telemetry::traces::CallSpan;
 
@@ -43,7 +46,9 @@ fn max_connections() -> usize {
     (crate::config::machine::cores() / 8).clamp(4, 16)
 }
 /// Maximum number of parts in one get.
-pub(super) const MAX_PARTS: usize = 16;
+pub(super) const MAX_PARTS: usize = 32;
+/// A get takes waiting parts of this size before it leaves some to other connections, because each call costs processor time.
+const MIN_CALL_BYTES: u64 = 4 << 20;
 /// Maximum number of nodes that a get asks for one part.
 const MAX_SOURCES: usize = 4;
 
@@ -57,14 +62,50 @@ const INCONCLUSIVE: [MissReason; 6] = {
 /// Time to live of a copy of a block that only sessions keep. When they end, the copy is useless.
 const SESSION_COPY_MS: u64 = 3_600_000;
 
+/// What becomes of a part.
+enum PartUse {
+    Store(TransferReason),
+    /// It only passes through to a client that has asked for this key: straight into its memory, or else through a slot.
+    Relay(Option<Key>, Option<ClientMemory>),
+}
+
+/// The end of a transfer.
+enum Arrival {
+    /// The part is stored, or has not arrived.
+    Read(ReadOutcome),
+    /// The verified bytes are in this slot, or else in the client's memory.
+    Relayed(Box<PartMeta>, Option<Reserved>),
+}
+
+impl Arrival {
+    fn miss(reason: MissReason) -> Self {
+        Self::Read(ReadOutcome::No(PartStatus::Miss, reason))
+    }
+
+    fn stored(self) -> ReadOutcome {
+        if let Self::Read(outcome) = self { outcome } else { ReadOutcome::Again }
+    }
+}
+
+/// Where the parts of a client's get are.
+#[derive(Clone)]
+pub(crate) struct RemoteGet {
+    pub remote: Arc<RemoteBlocks>,
+    /// The nodes to ask after those that advertise a block.
+    pub likely: Arc<[MemberId]>,
+    pub tenant: TenantId,
+    pub handle: Handle,
+    pub span: Option<CallSpan>,
+}
+
 /// A part that a get needs.
 struct WantedPart {
     handle: Handle,
     id: PartId,
     /// The span of the get.
     span: Option<CallSpan>,
-    why: TransferReason,
-    done: oneshot::Sender<ReadOutcome>,
+    why: PartUse,
+    done: oneshot::Sender<Arrival>,
 }
 
 /// The parts that wait for one tenant, and the number of connections that read them.
@@ -90,7 +131,7 @@ impl Transfers {
     }
 
     /// Takes the next parts, all of one handle. `None`: there are none, and the connection is not counted any more.
-    fn take(&self, tenant: TenantId) -> Option<Vec<WantedPart>> {
+    fn take(&self, tenant: TenantId, blocks: &BlockStore) -> Option<Vec<WantedPart>> {
         let mut queues = self.0.lock();
         let queue = queues.get_mut(&tenant)?;
         let Some(first) = queue.waiting.pop_front() else {
@@ -101,10 +142,14 @@ impl Transfers {
             return None;
         };
         // The other connections get their share.
-        let share = (queue.waiting.len() / queue.connections.max(1)).min(MAX_PARTS - 1);
+        let group = usize::from(first.id.group.0);
+        let size =
+            blocks.views.any(first.handle.namespace).and_then(|known| Some(known.layout.groups.get(group)?.size.max()));
+        let least = size.and_then(|size| MIN_CALL_BYTES.checked_div(size)).unwrap_or(1) as usize;
+        let share = (queue.waiting.len() / queue.connections.max(1) + 1).max(least).min(MAX_PARTS);
         let handle = first.handle;
         let mut parts = vec![first];
-        while parts.len() <= share
+        while parts.len() < share
             && let Some(next) = queue.waiting.pop_front_if(|part| part.handle == handle)
         {
             parts.push(next);
@@ -119,7 +164,7 @@ impl Transfers {
 }
 
 impl RemoteBlocks {
-    /// Reads a part from another node and stores it.
+    /// Reads a part from another node.
     async fn transfer(
         self: Arc<Self>,
         node: Arc<RemoteNode>,
@@ -127,14 +172,14 @@ impl RemoteBlocks {
         handle: Handle,
         id: PartId,
         span: Option<CallSpan>,
-        why: TransferReason,
-    ) -> ReadOutcome {
+        why: PartUse,
+    ) -> Arrival {
         let (done, outcome) = oneshot::channel();
         if node.transfers.add(tenant, WantedPart { handle, id, span, why, done }) {
             crate::tasks::spawn(self.read_queue(node, tenant));
         }
         // The sender is dropped if the connection fails.
-        outcome.await.unwrap_or(ReadOutcome::No(PartStatus::Miss, MissReason::Unreachable))
+        outcome.await.unwrap_or(Arrival::miss(MissReason::Unreachable))
     }
 
     /// Reads all bytes of a part from another node, unless this is being done already.
@@ -145,7 +190,11 @@ impl RemoteBlocks {
         handle: Handle,
         id: PartId,
     ) -> Fetched {
-        let transfer = || Arc::clone(self).transfer(node, tenant, handle, id, None, TransferReason::Get);
+        let transfer = || {
+            Arc::clone(self)
+                .transfer(node, tenant, handle, id, None, PartUse::Store(TransferReason::Get))
+                .map(Arrival::stored)
+        };
         self.blocks.fetch_from_peer(&whole(id), transfer).await
     }
 
@@ -202,8 +251,10 @@ impl RemoteBlocks {
     }
 
     async fn read_queue(self: Arc<Self>, node: Arc<RemoteNode>, tenant: TenantId) {
+        // The other parts of the get join the queue meanwhile.
+        tokio::task::yield_now().await;
         let (cluster, mut connection) = (&self.cluster, node.calls.take(tenant));
-        while let Some(mut parts) = node.transfers.take(tenant) {
+        while let Some(mut parts) = node.transfers.take(tenant, &self.blocks) {
             // After one timeout, all parts that wait are misses at once.
             if node.health.lock().stalls() {
                 continue;
@@ -268,6 +319,21 @@ impl RemoteBlocks {
         None
     }
 
+    /// Brings the blocks of an append to this node, if pooling has left them on others. It stops at the first one that nobody has.
+    pub(crate) async fn gather(self: &Arc<Self>, caller: Caller, handle: Handle, digests: &[Digest]) {
+        let was_pooled = self.pooling.end_for_sessions(handle.namespace);
+        let Some(namespace) = self.blocks.views.any(handle.namespace).filter(|_| was_pooled) else { return };
+        // All blocks of a pooled layout have the same parts.
+        let parts = |digest| namespace.layout.parts_at(0).map(move |(group, rank)| PartId { digest, group, rank });
+        let ids: Vec<_> = digests.iter().copied().flat_map(parts).collect();
+        for ids in ids.chunks(MAX_PARTS * max_connections()) {
+            join_all(ids.iter().map(|id| self.copy_part(caller, handle, *id, None))).await;
+            if !ids.iter().all(|id| self.blocks.has_part(id)) {
+                return;
+            }
+        }
+    }
+
     /// As [`Self::copy_part`], for a durable copy. No engine can compute the part instead, so this tries again while the node
     /// `source` answers.
     pub(crate) async fn copy_for_replica(
@@ -311,35 +377,53 @@ impl RemoteBlocks {
         }
         result
     }
+}
 
-    /// Reads a part for a get, unless this is being done already. It asks the nodes that advertise its block, and then `likely`.
-    pub(crate) async fn fetch(
-        self: &Arc<Self>,
-        likely: &[MemberId],
-        tenant: TenantId,
-        handle: Handle,
-        read: &PartRead,
-        span: Option<CallSpan>,
-    ) -> Fetched {
-        let transfer = || {
-            let (remote, id, mut sources) =
-                (Arc::clone(self), read.id, self.cluster.holders(PrefixHash::from(&read.id.digest)));
-            sources.sort_by_key(|member| !likely.contains(member));
-            let others = Vec::from_iter(likely.iter().filter(|member| !sources.contains(member)).copied());
-            async move {
-                let mut outcome = ReadOutcome::No(PartStatus::Miss, MissReason::Unreachable);
-                for member in sources.into_iter().chain(others).take(MAX_SOURCES) {
-                    let Some(node) = remote.cluster.node(member) else { continue };
-                    outcome =
-                        Arc::clone(&remote).transfer(node, tenant, handle, id, span, TransferReason::Borrow).await;
-                    if !matches!(outcome, ReadOutcome::No(PartStatus::Miss, _)) {
-                        break;
-                    }
-                }
-                outcome
+impl RemoteGet {
+    /// Asks one node after the other for a part, as long as `why` returns a use for it.
+    async fn transfer(&self, id: PartId, mut why: impl FnMut() -> Option<PartUse>) -> Arrival {
+        let Self { remote, likely, tenant, handle, span } = self;
+        let mut sources = remote.cluster.holders(PrefixHash::from(&id.digest));
+        sources.sort_by_key(|member| !likely.contains(member));
+        let others = Vec::from_iter(likely.iter().filter(|member| !sources.contains(member)).copied());
+        let mut arrival = Arrival::miss(MissReason::Unreachable);
+        for member in sources.into_iter().chain(others).take(MAX_SOURCES) {
+            let (Some(node), Some(why)) = (remote.cluster.node(member), why()) else { continue };
+            arrival = Arc::clone(remote).transfer(node, *tenant, *handle, id, *span, why).await;
+            if !matches!(arrival, Arrival::Read(ReadOutcome::No(PartStatus::Miss, _))) {
+                break;
             }
+        }
+        arrival
+    }
+
+    /// Reads a part and keeps it in DRAM, unless this is being done already.
+    pub(crate) async fn borrow(&self, read: &PartRead) -> Fetched {
+        let (get, id) = (self.clone(), read.id);
+        let transfer =
+            || async move { get.transfer(id, || Some(PartUse::Store(TransferReason::Borrow))).await.stored() };
+        self.remote.blocks.fetch_from_peer(read, transfer).await
+    }
+
+    /// Reads a whole part into a slot that only the result keeps.
+    pub(crate) async fn relay(&self, read: &PartRead) -> Fetched {
+        let blocks = &self.remote.blocks;
+        let fetched = match self.transfer(read.id, || Some(PartUse::Relay(read.key.clone(), None))).await {
+            Arrival::Relayed(meta, slot) => slot.and_then(|slot| pass_on(blocks, slot, *meta)),
+            Arrival::Read(ReadOutcome::No(status, reason)) => Some(Fetched::No(status, reason)),
+            Arrival::Read(_) => None,
         };
-        self.blocks.fetch_from_peer(read, transfer).await
+        let fetched = fetched.unwrap_or(Fetched::No(PartStatus::Miss, MissReason::Io));
+        blocks.count(&fetched);
+        fetched
+    }
+
+    /// Reads a whole part into the memory of a client, from the likeliest node. `None`: it must be read in another way.
+    pub(crate) async fn relay_into(&self, read: &PartRead, memory: ClientMemory) -> Option<Box<PartMeta>> {
+        let mut once = Some(PartUse::Relay(read.key.clone(), Some(memory)));
+        let Arrival::Relayed(meta, _) = self.transfer(read.id, || once.take()).await else { return None };
+        self.remote.blocks.served(Tier::Remote, meta.len.into());
+        Some(meta)
     }
 }
 
@@ -366,13 +450,12 @@ pub(crate) fn whole(id: PartId) -> PartRead {
     PartRead { id, key: None, offset: 0, length: 0, version: None }
 }
 
-/// A prefix that another node has offered, because it will evict it.
+/// A prefix that another node has offered.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OfferedPrefix {
     /// The lease of the other node.
     pub(super) lease: LeaseId,
-    /// Time since the last use.
-    pub(super) idle: Duration,
+    pub(super) why: TransferReason,
 }
 
 /// Copies parts of an offered prefix. Returns whether this node has all of them now.
@@ -386,11 +469,11 @@ pub(super) async fn copy_parts(
 ) -> Result<bool, CallError> {
     let wanted = ids.iter().map(|id| {
         let (done, outcome) = oneshot::channel();
-        (WantedPart { handle, id: *id, span: None, why: TransferReason::Spill { idle: offer.idle }, done }, outcome)
+        (WantedPart { handle, id: *id, span: None, why: PartUse::Store(offer.why), done }, outcome)
     });
     let (mut parts, outcomes): (Vec<_>, Vec<_>) = wanted.unzip();
     read_parts(blocks, connection, tenant, &mut parts, Some(offer)).await?;
-    Ok(outcomes.into_iter().all(|mut outcome| matches!(outcome.try_recv(), Ok(ReadOutcome::Ready(_)))))
+    Ok(outcomes.into_iter().all(|mut outcome| matches!(outcome.try_recv(), Ok(Arrival::Read(ReadOutcome::Ready(_))))))
 }
 
 /// Gets parts. Removes those with an outcome from `parts`.
@@ -438,10 +521,10 @@ async fn get_parts(
     };
     let mut damaged = Vec::new();
     let call = connection.begin(Message::Get(request), None, connection.timeout).await?;
-    while let Some(part) = parts.first() {
+    while let Some(part) = parts.first_mut() {
         let outcome = read_part(blocks, connection, call, tenant, part).await?;
         let part = parts.remove(0);
-        if client_verifies && matches!(outcome, ReadOutcome::No(_, MissReason::Quarantined)) {
+        if client_verifies && matches!(outcome, Arrival::Read(ReadOutcome::No(_, MissReason::Quarantined))) {
             damaged.push(part);
         } else {
             // If nobody waits any more, the part is stored all the same.
@@ -451,63 +534,137 @@ async fn get_parts(
     Ok(damaged)
 }
 
-/// Reads one part into a slot. The first reply has its properties, each reply the next bytes.
+/// The memory that receives a part.
+enum PartMemory<'a> {
+    Slot(Reserved),
+    Client(&'a mut ClientMemory),
+    /// The bytes are skipped, and this is the result.
+    None(PartStatus, MissReason),
+}
+
+/// A part of which some replies have arrived.
+struct ArrivingPart<'a> {
+    meta: PartMeta,
+    memory: PartMemory<'a>,
+    at: usize,
+    sums: RunningSums,
+}
+
+impl ArrivingPart<'_> {
+    /// Adds the bytes of a reply: its payload, and then its compressed frames.
+    async fn add(&mut self, from: &mut FrameReader, payload: usize, frames: &[u8]) -> Result<(), CallError> {
+        let (len, start, damaged) = (self.meta.len as usize, self.at, |_| violation("a compressed frame is damaged"));
+        self.at += payload;
+        if self.at > len {
+            return Err(violation("a part is longer than announced"));
+        }
+        match &mut self.memory {
+            PartMemory::None(..) => from.skip(payload).await?,
+            PartMemory::Slot(slot) => {
+                let memory = slot.bytes_mut().map_err(|_| violation("a slot is in use"))?;
+                from.payload(&mut memory[start..self.at], |_| {}).await?;
+                for frame in Frames(frames) {
+                    self.at += frame
+                        .and_then(|frame| frame.decode(Isa::best(), &mut memory[self.at..]))
+                        .map_err(damaged)?
+                        .len();
+                }
+                self.sums.add(&memory[start..self.at]);
+            }
+            PartMemory::Client(memory) => {
+                let mut is_open = memory.receive(from, start, payload, &mut self.sums).await?;
+                for frame in Frames(frames) {
+                    // The decoder must not work in memory that the client can change.
+                    let mut buffer = vec![0; FRAME_BYTES.min(len - self.at)];
+                    let bytes = frame.and_then(|frame| frame.decode(Isa::best(), &mut buffer)).map_err(damaged)?;
+                    self.sums.add(bytes);
+                    is_open &= memory.write(self.at, bytes);
+                    self.at += bytes.len();
+                }
+                if !is_open {
+                    self.memory = PartMemory::None(PartStatus::Miss, MissReason::Cancelled);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The next reply of a get with the length of its payload, or the reason of a miss.
+async fn next_reply(
+    connection: &mut CallConnection,
+    call: u64,
+) -> Result<Result<(v1::GetReply, usize), MissReason>, CallError> {
+    let (envelope, payload) = connection.next(call).await?;
+    let reply = match envelope {
+        v1::Envelope { error: Some(detail), .. } => return Err(CallError::Refused(Box::new(detail))),
+        v1::Envelope { message: Some(Message::GetReply(reply)), .. } => reply,
+        _ => return Err(violation("the answer to a get has the wrong type")),
+    };
+    if matches!(convert::status_from_proto(reply.status), Ok(PartStatus::Hit)) {
+        return Ok(Ok((reply, payload)));
+    }
+    connection.frames.skip(payload).await?;
+    Ok(Err(convert::reason_opt_from_proto(reply.reason).unwrap_or(MissReason::Evicted)))
+}
+
+/// Reads one part. The first reply has its properties, each reply the next bytes.
 async fn read_part(
     blocks: &Arc<BlockStore>,
     connection: &mut CallConnection,
     call: u64,
     tenant: TenantId,
-    part: &WantedPart,
-) -> Result<ReadOutcome, CallError> {
-    let mut slot: Option<(Reserved, PartMeta)> = None;
-    let (mut at, mut sums, mut is_first, mut history) = (0, RunningSums::default(), true, 0);
+    part: &mut WantedPart,
+) -> Result<Arrival, CallError> {
+    let (mut reply, mut payload) = match next_reply(connection, call).await? {
+        Ok(first) => first,
+        Err(reason) => return Ok(Arrival::miss(reason)),
+    };
+    let meta =
+        meta(blocks, part, tenant, &reply).ok_or_else(|| violation("the first reply for a part is incomplete"))?;
+    let memory = match &mut part.why {
+        PartUse::Relay(key, _) if key.as_ref() != Some(&meta.key) => {
+            PartMemory::None(PartStatus::Miss, MissReason::Quarantined)
+        }
+        PartUse::Relay(_, Some(memory)) if memory.buffer.len() < meta.len as usize => {
+            PartMemory::None(PartStatus::Miss, MissReason::Layout)
+        }
+        PartUse::Relay(_, Some(memory)) => PartMemory::Client(memory),
+        // This waits for memory of this node only. The other node releases its memory after half a second.
+        _ => match blocks.slot_for_transfer(tenant, meta.len).await {
+            Some(slot) => PartMemory::Slot(slot),
+            None => PartMemory::None(PartStatus::Throttled, MissReason::Late),
+        },
+    };
+    let history = reply.stored.as_ref().map_or(0, |stored| stored.history);
+    let mut arriving = ArrivingPart { meta, memory, at: 0, sums: RunningSums::default() };
     loop {
-        let (envelope, payload) = connection.next(call).await?;
-        let reply = match envelope {
-            v1::Envelope { error: Some(detail), .. } => return Err(CallError::Refused(Box::new(detail))),
-            v1::Envelope { message: Some(Message::GetReply(reply)), .. } => reply,
-            _ => return Err(violation("the answer to a get has the wrong type")),
+        arriving.add(&mut connection.frames, payload, &reply.frames).await?;
+        if reply.last {
+            break;
+        }
+        (reply, payload) = match next_reply(connection, call).await? {
+            Ok(next) => next,
+            Err(reason) => return Ok(Arrival::miss(reason)),
         };
-        if !matches!(convert::status_from_proto(reply.status), Ok(PartStatus::Hit)) {
-            connection.frames.skip(payload).await?;
-            let reason = convert::reason_opt_from_proto(reply.reason).unwrap_or(MissReason::Evicted);
-            return Ok(ReadOutcome::No(PartStatus::Miss, reason));
+    }
+    let ArrivingPart { meta, memory, at, sums } = arriving;
+    let slot = match memory {
+        PartMemory::None(status, reason) => return Ok(Arrival::Read(ReadOutcome::No(status, reason))),
+        PartMemory::Slot(slot) => Some(slot),
+        PartMemory::Client(_) => None,
+    };
+    if at != meta.len as usize || sums.finish() != meta.sums {
+        tracing::error!(part = ?meta.id, "a part of another node has arrived damaged");
+        return Ok(Arrival::miss(MissReason::Quarantined));
+    }
+    match (slot, &mut part.why) {
+        (Some(slot), PartUse::Store(why)) => {
+            let outcome = blocks.receive(slot, meta, Tier::Remote, *why).await;
+            blocks.directory().adopt_history(&part.id.digest, history);
+            Ok(Arrival::Read(outcome))
         }
-        if std::mem::take(&mut is_first) {
-            let meta = meta(blocks, part, tenant, &reply);
-            let meta = meta.ok_or_else(|| violation("the first reply for a part is incomplete"))?;
-            history = reply.stored.as_ref().map_or(0, |stored| stored.history);
-            // This waits for memory of this node only. The other node releases its memory after half a second.
-            slot = blocks.slot_for_transfer(tenant, meta.len).await.map(|slot| (slot, meta));
-        }
-        match &mut slot {
-            None => connection.frames.skip(payload).await?,
-            Some((slot, _)) => {
-                let memory = slot.bytes_mut().map_err(|_| violation("a slot is in use"))?;
-                let to =
-                    memory.get_mut(at..at + payload).ok_or_else(|| violation("a part is longer than announced"))?;
-                connection.frames.payload(to, |_| {}).await?;
-                sums.add(to);
-                at += payload;
-                for frame in Frames(&reply.frames) {
-                    let bytes = frame.and_then(|frame| frame.decode(Isa::best(), &mut memory[at..]));
-                    let bytes = bytes.map_err(|_| violation("a compressed frame is damaged"))?;
-                    sums.add(bytes);
-                    at += bytes.len();
-                }
-            }
-        }
-        if !reply.last {
-            continue;
-        }
-        let Some((slot, meta)) = slot else { return Ok(ReadOutcome::No(PartStatus::Throttled, MissReason::Late)) };
-        if at != meta.len as usize || sums.finish() != meta.sums {
-            tracing::error!(part = ?meta.id, "a part of another node has arrived damaged");
-            return Ok(ReadOutcome::No(PartStatus::Miss, MissReason::Quarantined));
-        }
-        let outcome = blocks.receive(slot, meta, Tier::Remote, part.why).await;
-        blocks.directory().adopt_history(&part.id.digest, history);
-        return Ok(outcome);
+        (slot, _) => Ok(Arrival::Relayed(Box::new(meta), slot)),
     }
 }
 

@@ -181,8 +181,8 @@ pub struct ClusterSection {
     pub replace_after_ms: u64,
     /// Maximum speed at which this node copies durable blocks that it has missed, in bytes per second.
     pub repair_bytes_per_s: ByteSize,
-    /// Maximum speed at which this node copies blocks that full nodes would evict, in bytes per second. 0: it copies none, and
-    /// gives none to others.
+    /// Maximum speed at which this node copies blocks that other nodes spill or place on it, in bytes per second. 0: it copies
+    /// none, and gives none to others.
     pub spill_bytes_per_s: ByteSize,
     /// Compression of the parts that this node sends to others, with the values of `nvme.codec`. It costs processor time on both nodes,
     /// and pays if the network is the limit.

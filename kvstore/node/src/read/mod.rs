@@ -16,13 +16,13 @@ mod tier;
 
 use std::sync::Arc;
 
-use kvkeep_core::{Handle, KvLayout, Result, Tier};
+use kvkeep_core::{Handle, KvLayout, PartMeta, Result, Tier};
 use kvkeep_store::get::{Compare, Fetched, PartRead, PartsInDram};
 use kvkeep_store::lookup::{Lookup, LookupResult};
 use kvkeep_store::{BlockStore, Caller};
 
 use crate::archive::Loads;
-use crate::cluster::RemoteBlocks;
+use crate::cluster::{ClientMemory, RemoteBlocks};
 use crate::config::Config;
 use crate::sessions::Replicas;
 use crate::telemetry::counters::NodeCounters;
@@ -73,6 +73,18 @@ pub(crate) struct ReadPlan {
     handle: Handle,
     /// Empty if this node has all parts.
     sources: Vec<Box<dyn PartSource>>,
+}
+
+impl ReadPlan {
+    /// Lets another node's part arrive in the memory of the client. `None`: use [`ReadPath::fetch`].
+    pub async fn fetch_into(
+        &self,
+        read: &PartRead,
+        memory: impl Fn() -> Option<ClientMemory>,
+    ) -> Option<Box<PartMeta>> {
+        let fetching = self.sources.first()?.fetch_into(read, &memory)?;
+        fetching.await
+    }
 }
 
 impl ReadPath {

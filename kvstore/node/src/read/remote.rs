@@ -6,17 +6,16 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use futures_util::{StreamExt as _, stream};
-use kvkeep_core::{Digest, Durability, Handle, MemberId, MissReason, PartId, RequestId, Result, TenantId, Tier};
+use kvkeep_core::{Digest, Durability, MemberId, MissReason, PartId, PartMeta, RequestId, Result, Tier};
 use kvkeep_store::BlockStore;
 use kvkeep_store::get::{Fetched, PartRead};
 use kvkeep_store::lookup::{Lookup, LookupResult};
 
 use super::tier::{FurtherBlocks, PartSource, ReadCall, SlowTier, TierAnswer, WantedParts, WantedSession};
-use crate::cluster::{PrefixSearch, RemoteBlocks};
+use crate::cluster::{ClientMemory, PrefixSearch, RemoteBlocks, RemoteGet};
 use crate::sessions::Replicas;
 use crate::tasks::{cut_short, spawn_walk};
 use crate::telemetry::counters::NodeCounters;
-use crate::telemetry::traces::CallSpan;
 
 /// Maximum number of parts that a restore copies at the same time.
 const MAX_COPIES: usize = 64;
@@ -124,7 +123,13 @@ impl SlowTier for RemoteTier {
     }
 
     fn lookup(&self, lookup: &Lookup, found: &LookupResult) -> TierAnswer {
-        if self.remote.has_more(lookup, found) { TierAnswer::MustAsk } else { TierAnswer::Nothing }
+        if self.remote.has_more(lookup, found) {
+            return TierAnswer::MustAsk;
+        }
+        if lookup.lease.is_some() {
+            self.remote.pooling.found_here(&found.namespace, found.outcome.prefix_blocks);
+        }
+        TierAnswer::Nothing
     }
 
     fn ask<'a>(
@@ -147,7 +152,9 @@ impl SlowTier for RemoteTier {
                 (found.lease, found.outcome.leased_blocks) = (prefix.lease, prefix.blocks as u32);
             }
             self.counters.remote_lookup_hits.one();
-            self.remote.moves.borrowed(lookup, found, prefix.blocks);
+            if !prefix.is_relayed {
+                self.remote.moves.borrowed(lookup, found, prefix.blocks);
+            }
             Some(FurtherBlocks { blocks, bytes, load_us: self.blocks.rates.remote_us(bytes), reason })
         })
     }
@@ -155,14 +162,15 @@ impl SlowTier for RemoteTier {
     fn plan(&self, call: ReadCall<'_>, wanted: WantedParts<'_>, missing: &[Digest]) -> Option<Box<dyn PartSource>> {
         let holders = Some(self.remote.holders_of(call.caller, wanted.lease, missing)).filter(|all| !all.is_empty())?;
         let (blocks, remote) = (Arc::clone(&self.blocks), Arc::clone(&self.remote));
-        Some(Box::new(RemoteParts {
-            blocks,
+        let relays = remote.relays(call.caller, wanted.lease, &call.context.request_id);
+        let get = RemoteGet {
             remote,
-            holders,
+            likely: holders.into(),
             tenant: call.caller.tenant,
             handle: wanted.handle,
             span: call.span,
-        }))
+        };
+        Some(Box::new(RemoteParts { blocks, get, relays }))
     }
 
     fn restore<'a>(&'a self, call: ReadCall<'a>, wanted: WantedSession<'a>) -> BoxFuture<'a, Result<bool>> {
@@ -178,16 +186,32 @@ impl SlowTier for RemoteTier {
 /// The parts of one get that another node has.
 struct RemoteParts {
     blocks: Arc<BlockStore>,
-    remote: Arc<RemoteBlocks>,
-    holders: Vec<MemberId>,
-    tenant: TenantId,
-    handle: Handle,
-    span: Option<CallSpan>,
+    get: RemoteGet,
+    /// This node keeps no copies.
+    relays: bool,
+}
+
+impl RemoteParts {
+    /// Whoever reads a range of a part will ask for the others, too.
+    fn is_relayed(&self, read: &PartRead) -> bool {
+        self.relays && (read.offset, read.length, read.version) == (0, 0, None)
+    }
 }
 
 impl PartSource for RemoteParts {
     fn fetch<'a>(&'a self, read: &'a PartRead) -> Option<BoxFuture<'a, Fetched>> {
-        let fetch = || Box::pin(self.remote.fetch(&self.holders, self.tenant, self.handle, read, self.span)) as _;
-        (!self.blocks.has_part(&read.id)).then(fetch)
+        (!self.blocks.has_part(&read.id)).then(|| match self.is_relayed(read) {
+            true => Box::pin(self.get.relay(read)) as BoxFuture<'a, Fetched>,
+            false => Box::pin(self.get.borrow(read)),
+        })
+    }
+
+    fn fetch_into<'a>(
+        &'a self,
+        read: &'a PartRead,
+        memory: &dyn Fn() -> Option<ClientMemory>,
+    ) -> Option<BoxFuture<'a, Option<Box<PartMeta>>>> {
+        let memory = (self.is_relayed(read) && !self.blocks.has_part(&read.id)).then(memory)??;
+        Some(Box::pin(self.get.relay_into(read, memory)))
     }
 }

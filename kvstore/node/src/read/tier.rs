@@ -2,13 +2,14 @@
 
 use futures_util::future::BoxFuture;
 use kvkeep_core::session::Session;
-use kvkeep_core::{Digest, Handle, KvLayout, LeaseId, MissReason, PartId, PartStatus, Result, Tier};
+use kvkeep_core::{Digest, Handle, KvLayout, LeaseId, MissReason, PartId, PartMeta, PartStatus, Result, Tier};
 use kvkeep_store::get::{Fetched, PartRead};
 use kvkeep_store::lookup::{Lookup, LookupResult};
 use kvkeep_store::{BlockStore, Caller};
 use kvkeep_wire::convert::Context;
 use tokio::time::Instant;
 
+use crate::cluster::ClientMemory;
 use crate::telemetry::traces::CallSpan;
 
 /// The call for which blocks are read.
@@ -113,4 +114,13 @@ pub(super) trait SlowTier: Send + Sync {
 pub(super) trait PartSource: Send + Sync {
     /// Reads a part, and counts it for this tier. `None`: the tier is not the one to ask for it.
     fn fetch<'a>(&'a self, read: &'a PartRead) -> Option<BoxFuture<'a, Fetched>>;
+
+    /// Reads a part straight into the memory of the client. `None`, at once or as the result: use [`Self::fetch`].
+    fn fetch_into<'a>(
+        &'a self,
+        _read: &'a PartRead,
+        _memory: &dyn Fn() -> Option<ClientMemory>,
+    ) -> Option<BoxFuture<'a, Option<Box<PartMeta>>>> {
+        None
+    }
 }

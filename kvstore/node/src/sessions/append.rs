@@ -39,6 +39,9 @@ impl Sessions {
         let (_, session) = self.session(caller, name).await?;
         if !session.names(*from_block, &digests) {
             self.pins_allow(&session, digests.len()).await?;
+            if let Some(remote) = &self.replicas.remote {
+                remote.gather(caller, *handle, &digests).await;
+            }
         }
         let tokens = tokens.as_ref().filter(|t| !t.ids.is_empty());
         let is_repeated = match tokens {

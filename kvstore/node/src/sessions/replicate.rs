@@ -46,7 +46,7 @@ pub struct Replicas {
     catalogue: Arc<Registry>,
     tokens: Arc<TokenStore>,
     /// `None`: this node has no cluster.
-    remote: Option<Arc<RemoteBlocks>>,
+    pub(super) remote: Option<Arc<RemoteBlocks>>,
     config: ClusterSection,
     /// Limits the speed at which this node copies blocks that it has missed.
     repair_budget: RateBudget,

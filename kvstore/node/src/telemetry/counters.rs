@@ -62,6 +62,8 @@ kvkeep_store::counters! {
     completed_replicas => "kvkeep_completed_replicas_total",
     /// Bytes of durable blocks that this node has copied from others because its replicas had missed them.
     repaired_bytes => "kvkeep_repaired_bytes_total",
+    /// Bytes of new blocks that this node has sent to others, because their conversation or colder blocks are there.
+    placed_bytes => "kvkeep_placed_bytes_total",
     /// Prefixes that this node has offered to another one before their eviction.
     offered_prefixes => "kvkeep_spill_offers_total",
     /// Offers of prefixes that another node has refused or not answered.

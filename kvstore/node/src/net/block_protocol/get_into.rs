@@ -25,6 +25,7 @@ use crate::api::Api;
 use crate::api::get::{Get, hit_reply, miss, no_hit};
 use crate::clients::connection::ClientHello;
 use crate::clients::read_budget::ReadBudget;
+use crate::cluster::ClientMemory;
 use crate::config::machine::cores;
 use crate::read::ReadPlan;
 
@@ -182,6 +183,9 @@ impl GetInto {
                 return Ok(self.missed(item, MissReason::Late));
             };
             _charge = Some(charge);
+            if let Some(reply) = self.read_remote(item, read).await {
+                return Ok(reply);
+            }
         }
         // A whole part is verified during its copy. If it is damaged, a verifying fetch quarantines it and tries the other tier.
         let mut verify_copy = self.compare == Compare::All && (read.offset, read.length) == (0, 0);
@@ -213,6 +217,15 @@ impl GetInto {
         }
         let meta = meta.filter(|_| self.into[item].is_mapped())?;
         Some(self.hit(item, &meta, Tier::Nvme, 0))
+    }
+
+    /// Receives a part of another node in the region. `None`: the part must be read in another way.
+    async fn read_remote(&self, item: usize, read: &PartRead) -> Option<v1::GetReply> {
+        let into = &self.into[item];
+        let memory =
+            || Some(ClientMemory { buffer: into.io_buf(into.bytes())?, cancel_flag: self.cancel_flag.clone() });
+        let meta = self.plan.fetch_into(read, memory).await.filter(|_| into.is_mapped())?;
+        Some(self.hit(item, &meta, Tier::Remote, 0))
     }
 
     /// Lends a part, or copies it into the region. `None`: `verify` was set, and the part is damaged.

@@ -13,7 +13,7 @@ TRACES = {"agents": ("agentic_coding", 6000, 600), "chat": ("mooncake_chat", 0, 
 """The file, the first request and the number of requests."""
 NODE_MIB, TOKENS_PER_BLOCK = 64, 512
 BLOCK_KIB = {("agents", 3): 64, ("chat", 3): 32, ("agents", 7): 76, ("chat", 7): 76}
-MIN_RATIO = {"agents": 0.75, "chat": 0.85}
+MIN_RATIO = {"agents": 0.86, "chat": 0.92}
 """The share of the large node's hits that the cluster must reach. docs/benchmarks.md has the usual ratios."""
 TURN_PAUSE_S = 0.15
 """The replay is much faster than the trace. A turn waits until the one before it is known on all nodes."""
@@ -43,7 +43,12 @@ def replay(nodes, requests, block_bytes):
     return loaded / sum(request["input_length"] for request in requests)
 
 
-def compare(places, traces, trace, count):
+def total(nodes, counter):
+    return sum(server.ctl("status", check=False)["counters"][counter] for server in nodes.servers.values())
+
+
+def compare(places, traces, trace, count, record):
+    """`record` receives the figures, even if they are too low."""
     (name, first, length), (programs, _, memory) = TRACES[trace], places
     with zstandard.open(traces / f"{name}.jsonl.zst") as file:
         text = file.read()
@@ -56,6 +61,11 @@ def compare(places, traces, trace, count):
         nodes = Nodes(hosts, programs, folder, folder / "memory", 'policy_clock = "request"\n[nvme]\ncodec = "raw"')
         nodes.start_all(count // scale, dram_mib=NODE_MIB * scale, nvme_mib=NODE_MIB * scale)
         shares.append(replay(nodes, requests, BLOCK_KIB[trace, count] << 10))
+        moved = total(nodes, "kvkeep_received_bytes_total") / total(nodes, "kvkeep_put_bytes_total")
         nodes.cut_power(list(nodes.processes))
     print(f"{shares[1]:.1%} of the tokens, one node {shares[0]:.1%}, ratio {shares[1] / shares[0]:.2f}")
+    settings = {"trace": trace, "requests": length, "nodes": count}
+    sizes = {"node_mib": NODE_MIB, "block_kib": BLOCK_KIB[trace, count]}
+    hits = {"cluster_hit": shares[1], "one_node_hit": shares[0], "ratio": shares[1] / shares[0]}
+    record(settings | sizes | hits | {"moved_per_put_byte": moved})
     assert shares[1] >= MIN_RATIO[trace] * shares[0], f"the ratio must be at least {MIN_RATIO[trace]}"

@@ -2,6 +2,8 @@
 lost sessions, failed turns, and blocks or nodes that are not found. Times are only printed."""
 
 import argparse
+import functools
+import json
 import os
 import subprocess
 import sys
@@ -35,10 +37,18 @@ def fault_cases(mooncake):
                 yield f"fault, Mooncake, {fault}, {whose}", faults.of_mooncake, [fault, is_leader, mooncake]
 
 
-def pooling_cases(traces):
+def record(file, name, figures):
+    """Adds a case to the result file. Each case runs in its own process."""
+    if file:
+        cases = json.loads(file.read_text())["cases"] if file.exists() else {}
+        file.write_text(json.dumps({"cases": cases | {name: figures}}, indent=2) + "\n")
+
+
+def pooling_cases(traces, file=None):
     for trace in pooling.TRACES:
         for count in (3, 7):
-            yield f"pooling, {trace}, {count} nodes", pooling.compare, [traces, trace, count]
+            name = f"pooling, {trace}, {count} nodes"
+            yield name, pooling.compare, [traces, trace, count, functools.partial(record, file, name)]
 
 
 def run_case(name, flags=()):
@@ -57,14 +67,17 @@ def main():
     add("--programs", type=Path, default=program("kvkeepd").parent, help="programs to test (default: of tests/run)")
     add("--traces", type=Path, default=os.getenv("KVKEEP_TRACES"), help="folder with the public traces, for pooling")
     add("--mooncake", type=Path, metavar="VENV", help="a virtual environment with Mooncake, to give it the same faults")
+    add("--json", type=Path, metavar="FILE", help="write the figures of the pooling cases to this file")
     add("--case", help=argparse.SUPPRESS)
     options = parser.parse_args()
     cases = [*shared_cache_cases(), *fault_cases(options.mooncake)]
-    cases += pooling_cases(options.traces) if options.traces else []
+    cases += pooling_cases(options.traces, options.json) if options.traces else []
     chosen = {name: case for name, *case in cases if all(word in name for word in options.words)}
     if not chosen:
         parser.error("no case has these words")
     if not options.case:
+        if options.json:
+            options.json.write_text(json.dumps({"cases": {}}))
         failed = [name for name in chosen if not run_case(name, sys.argv[1:])]
         print(f"{len(chosen)} cases, {len(failed)} failed, load average {os.getloadavg()[0]:.1f}")
         return bool(failed)

@@ -102,6 +102,10 @@ impl Engine {
         let (status, why, handle) = match status {
             None => ("stuck", None, None),
             Some(ServerStatus::Unknown) => ("unknown", None, None),
+            // Calls miss already, while the check that finds the reason still runs.
+            Some(ServerStatus::Ready(..)) if breaker != Some(BreakerState::Closed) => {
+                ("lost", Some("the server has not answered a call".into()), None)
+            }
             Some(ServerStatus::Ready(namespace, _)) => ("ready", None, Some(namespace.handle)),
             Some(ServerStatus::Unreachable(e)) => ("lost", Some(e.to_string()), None),
             Some(ServerStatus::Refused(e)) => ("refused", Some(e.to_string()), None),

@@ -1,7 +1,7 @@
 //! The lock of the directory.
 //!
 //! Most of the time of a short call under this lock goes to cache misses, which a batch shares or overlaps. Tasks that each have
-//! one part therefore [combine](DirectoryLock::combined) their calls.
+//! one part therefore combine their calls (`DirectoryLock::combined`).
 //!
 //! The lock has a stopwatch for `examples/directory_lock`, which costs two branches while it is off.
 

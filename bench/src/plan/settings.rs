@@ -349,7 +349,7 @@ mod tests {
             ("nvme.price=$80/TB", "for example $0.015/GiB/month"),
             ("gpu.price=3/GB/h", "for example $2.50/h"),
             ("model=qwen3-8b", "--model"),
-            ("colour\x1b=1", "`colour\\u{1b}`. `kvkeep-bench"),
+            ("colour\x1b=1", "`colour\\u{1b}`. `kvkeep plan --list`"),
         ] {
             let error = assignment.parse::<Assignment>().unwrap_err();
             assert!(error.contains(remedy), "{assignment}: {error}");

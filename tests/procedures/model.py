@@ -86,6 +86,8 @@ class Backup:
     sessions: dict
     master_keys: tuple
     nvme_mib: int
+    unarchived: list
+    takeovers: int
 
 
 @dataclass(frozen=True)
@@ -103,6 +105,7 @@ class Model:
         self.idle = set()  # the names that have left, and have not returned since
         self.deleted = {}  # name -> the origins of the sessions whose deletion the archive has recorded
         self.private = set()
+        self.takeovers = 0  # of the archive, by a backup, a new data folder or a second cluster
         self.backups = []
         self.files = []
 
@@ -127,6 +130,14 @@ class Model:
         """The archived states in which the stored session was continued differently."""
         state = self.stored[name].state
         return [c for c in self.copies(name) if c.origin is state.origin and not (c.follows(state) or state.follows(c))]
+
+    def unarchived(self):
+        return [name for name, session in self.stored.items() if session.state not in self.copies(name)]
+
+    def unprovable(self, backup):
+        """The sessions of a backup whose newest copy may just as well come from a cluster that never had their last change."""
+        states = {name: backup.sessions[name].state for name in backup.unarchived if backup.takeovers < self.takeovers}
+        return [n for n, s in states.items() for c in self.copies(n)[-1:] if c.follows(s) and not c.contains(s)]
 
     def repairable(self):
         """The damaged sessions whose data is all in the archive."""
@@ -158,6 +169,7 @@ class Model:
     def restore(self, backup, has_archive):
         """Returns the names of the sessions that must catch up with the archive."""
         deleted = self.deleted if has_archive else {}
+        self.takeovers += 1
         self.stored = {n: s for n, s in backup.sessions.items() if s.state.origin not in deleted.get(n, ())}
         behind = [name for name in self.stored if self.newer_copies(name)]
         for name in behind:

@@ -165,6 +165,7 @@ def try_to_destroy(world, second, engine, name):
 
 def take_over_and_back(world, second, engine, name):
     model = world.model
+    model.takeovers += 1
 
     def attempt():
         copies = second.must("archive", "list", name)["archived_sessions"]

@@ -99,11 +99,16 @@ def wait_for_archive(world):
 
 
 def back_up(world):
+    model, settings = world.model, world.settings
+    # The server may stop before it has recorded the uploads for which `stop` waits.
+    unarchived = model.unarchived()
     stop(world)
-    folder, settings = world.host.folder / f"backup-{len(world.model.backups)}", world.settings
+    folder = world.host.folder / f"backup-{len(model.backups)}"
     world.tell(f"copy the data folder to {folder.name}")
     world.host.copy(world.host.data, folder)
-    world.model.backups.append(Backup(folder, dict(world.model.stored), settings.master_keys, settings.nvme_mib))
+    model.backups.append(
+        Backup(folder, dict(model.stored), settings.master_keys, settings.nvme_mib, unarchived, model.takeovers)
+    )
     world.start(**lag(world))
     check(world)
 
@@ -114,6 +119,7 @@ def restore_backup(world):
     world.tell(f"replace the data folder with {backup.folder.name}")
     world.host.erase(world.host.data)
     world.host.copy(backup.folder, world.host.data)
+    unprovable = model.unprovable(backup)
     behind = model.restore(backup, world.settings.has_archive)
     changes = lag(world) | ({"nvme_mib": backup.nvme_mib} if world.is_tight() else {})
     keys = world.settings.master_keys
@@ -125,6 +131,9 @@ def restore_backup(world):
         world.start(**changes, master_keys=keys + missing)
     for name in [name for name in model.stored if model.rivals(name)]:
         settle_rivalry(world, name)
+    for name in [name for name in model.stored if name in unprovable]:
+        if settle_alarm(world, name):
+            world.count("nothing proved that a truncated copy continues a backup, and the operator has accepted it")
     check_first_calls(world, backup.sessions)
     await_repairs(world)
     for _ in behind:
@@ -135,17 +144,24 @@ def restore_backup(world):
 
 def settle_rivalry(world, name):
     """A backup has changes that were never archived, and the session was continued without them."""
-    model, namespace = world.model, namespace_of(listed_session(world, name))
+    model = world.model
     earlier, later = sorted([model.stored[name].state, model.rivals(name)[-1]], key=lambda state: state.serial)
-    if history(world, name, namespace) == "corrupt":
-        await_alarm(world)
-        accept_loss(world, name)
+    if settle_alarm(world, name):
         world.count("a session was continued in two ways, and the operator has accepted that")
     else:
         require(later.contains(earlier), "a session that was continued in two ways is an error", name)
     model.change(name, state=later, pin=ANY_PIN)
+
+
+def settle_alarm(world, name):
+    """Returns whether the server reported the session as continued in two ways. Only the later way remains."""
+    namespace = namespace_of(listed_session(world, name))
+    if is_reported := history(world, name, namespace) == "corrupt":
+        await_alarm(world)
+        accept_loss(world, name)
     for branch in (other for other in active_sessions(world) if other.startswith(f"{name}~branch-")):
         world.host.must("session", "delete", branch, "--namespace", namespace, "--yes")
+    return is_reported
 
 
 def accept_loss(world, name):
@@ -194,6 +210,7 @@ def lose_data_folder(world):
     for name in world.model.stored:
         world.count(f"a session is {'only in the archive' if name in world.model.archived else 'gone'} after a loss")
     world.model.stored = {}
+    world.model.takeovers += 1
     world.start(**lag(world))
     check_first_calls(world, [*world.model.deleted, *(name for name in world.model.archived if world.chance(0.3))])
 

@@ -62,6 +62,8 @@ def traffic(
     # Nothing is measured yet, and timing the transfers is expensive.
     rig.machine.set_speed(None)
     load.fill()
+    if store is Store.KVKEEP:
+        rig.wait_for_writes()
     rig.machine.set_speed(rig.hardware)
     points = load.measure()
     engine.drain()

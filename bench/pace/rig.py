@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from testbed import Kvkeepd
+from testbed import Kvkeepd, eventually
 
 from .clock import Clock
 from .engine import Engine
@@ -63,6 +63,10 @@ class Rig:
         self.server.restart()
         self.machine.watch(self.server.process.pid)
         self.machine.set_speed(self.hardware)
+
+    def wait_for_writes(self) -> None:
+        """The server postpones writes in real time, so those of a warm-up would take the disk from measured reads."""
+        eventually(lambda: not self.server.ctl("status")["counters"]["kvkeep_dirty_bytes"], what="all is written")
 
     def engine_with(self, transfer: dict[str, Any] | None, gpu_tokens: int = GPU_TOKENS) -> Engine:
         """`transfer`: vLLM's `kv_transfer_config`."""

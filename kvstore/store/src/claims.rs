@@ -12,10 +12,10 @@
 //! A part that is loaded into DRAM stays on NVMe, so it is written only once, but both tiers together hold only as much as
 //! NVMe.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::sync::Arc;
 
-use kvkeep_core::directory::{Directory, Located};
+use kvkeep_core::directory::Located;
 use kvkeep_core::{PartId, Promise};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -30,6 +30,13 @@ pub(super) struct Claim<'a> {
     pub(super) promise: Option<Promise>,
 }
 
+impl Claim<'_> {
+    /// Whether another task waits for the part.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.claims.claimed.lock().get(&self.id) == Some(&true)
+    }
+}
+
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         self.claims.claimed.lock().remove(&self.id);
@@ -40,7 +47,8 @@ impl Drop for Claim<'_> {
 /// The parts that are being written to NVMe.
 pub(super) struct Claims {
     storage: Arc<Storage>,
-    claimed: Mutex<HashSet<PartId>>,
+    /// For each, whether another task waits for it.
+    claimed: Mutex<HashMap<PartId, bool>>,
     released: Notify,
 }
 
@@ -54,17 +62,15 @@ impl Claims {
         loop {
             let mut released = std::pin::pin!(self.released.notified());
             released.as_mut().enable();
-            if self.claimed.lock().insert(id) {
+            if !*self.claimed.lock().entry(id).and_modify(|is_awaited| *is_awaited = true).or_default() {
                 break;
             }
+            // The other task may only wait for its batch.
+            self.storage.directory.make_queued();
             released.await;
         }
-        let mut claim = Claim { claims: self, id, promise: None };
-        let search = move |directory: &mut Directory| {
-            (directory.locate(&id.digest, id.group, id.rank), directory.promises().promised(&id))
-        };
-        let (found, promised) = self.storage.directory.combined(id.digest, search).await;
-        claim.promise = promised.map(|known| known.promise);
-        (claim, found)
+        let directory = self.storage.directory.read();
+        let promise = directory.promises().promised(&id).map(|known| known.promise);
+        (Claim { claims: self, id, promise }, directory.locate(&id.digest, id.group, id.rank))
     }
 }

@@ -31,7 +31,7 @@ impl BlockStore {
             reservations,
             reserved_bytes,
             dirty_bytes: self.write_queue.dirty_bytes(),
-            nvme_reads: self.promoter.reads.under_way(),
+            nvme_reads: self.promoter.under_way(),
             mapped: self.mapped.usage(),
             arena: self.storage.arena.usage(),
             nvme: self.storage.nvme.as_ref().map(|nvme| nvme.usage()),

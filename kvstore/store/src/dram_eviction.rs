@@ -227,7 +227,7 @@ impl DramEvictor {
         let is_saved = |part: &Located| part.place.is_some() && !part.leased;
         while freed < bytes && !victims.is_empty() {
             // Most victims are on NVMe and not leased. The directory alone decides about those, so they share one lock.
-            let (mut dropped, mut other) = (Vec::with_capacity(VICTIMS_PER_SLICE), None);
+            let (mut dropped, mut other) = (Vec::with_capacity(SLICE_KEYS), None);
             let mut directory = self.storage.directory.lock();
             while freed < bytes && dropped.len() < SLICE_KEYS && victims.next().is_some() {
                 let Some(victim) = next(&mut directory) else { break };
@@ -236,10 +236,14 @@ impl DramEvictor {
                     break;
                 }
                 let worth = directory.eviction().index_value(&victim.digest, now);
-                dropped.extend(victim.parts.iter().filter_map(|part| self.take_out(&mut directory, part, worth)));
+                directory.eviction_mut().evict(&victim, Level::Upper);
+                let record =
+                    || self.storage.journal.record(&victim.digest, HistoryEvent::Demoted, None, Tier::Nvme, worth);
+                dropped.extend(victim.parts.iter().filter_map(|part| Some((part.slot?, record()))));
                 freed += victim.parts.iter().map(|part| u64::from(part.len)).sum::<u64>();
             }
             drop(directory);
+            self.storage.counters.demoted_parts.add(dropped.len() as u64);
             dropped.into_iter().for_each(|(slot, pending)| self.free(slot, pending));
             let Some(victim) = other else { break };
             if victim.continues_below {

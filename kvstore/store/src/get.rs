@@ -184,7 +184,7 @@ impl BlockStore {
         self.write_queue.note_get(&self.storage.arena);
         let mut found = Vec::with_capacity(reads.len());
         for slice in reads.chunks(SLICE_KEYS) {
-            let directory = self.storage.directory.lock();
+            let directory = self.storage.directory.read();
             warm_for_search(&directory, slice.iter().map(|read| &read.id.digest));
             found.extend(slice.iter().map(|read| directory.locate(&read.id.digest, read.id.group, read.id.rank)));
         }

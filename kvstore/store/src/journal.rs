@@ -23,7 +23,7 @@ pub struct PendingEvent {
     number: u64,
     kind: EventKind,
     tier: Tier,
-    event: Option<Event>,
+    is_published: bool,
 }
 
 impl PendingEvent {
@@ -34,7 +34,7 @@ impl PendingEvent {
 
     /// Publishes the event for a part that was committed.
     pub fn publish_stored(mut self, meta: &PartMeta, parent_key: Option<Arc<[u8]>>, token_ids: Arc<[u32]>) {
-        self.event = Some(Event {
+        self.fill(Some(Event {
             what: self.kind,
             tenant: meta.tenant,
             handle: meta.handle,
@@ -47,14 +47,21 @@ impl PendingEvent {
             key: meta.key.as_bytes().into(),
             parent_key: parent_key.unwrap_or_default(),
             token_ids,
-        });
+        }));
+    }
+
+    fn fill(&mut self, event: Option<Event>) {
+        self.is_published = true;
+        let newest = self.journal.rings().events.fill(self.number, event);
+        self.journal.latest.send_replace(newest);
     }
 }
 
 impl Drop for PendingEvent {
     fn drop(&mut self) {
-        let newest = self.journal.rings().events.fill(self.number, self.event.take());
-        self.journal.latest.send_replace(newest);
+        if !self.is_published {
+            self.fill(None);
+        }
     }
 }
 
@@ -129,7 +136,7 @@ impl BlockJournal {
         let mut backlog = self.backlog.lock();
         backlog.changes.push((*digest, HistoryEntry { unix_ms: 0, what, tier: Some(tier), why, index_value }));
         backlog.last += 1;
-        PendingEvent { journal: Arc::clone(self), number: backlog.last, kind, tier, event: None }
+        PendingEvent { journal: Arc::clone(self), number: backlog.last, kind, tier, is_published: false }
     }
 
     /// Records that a damaged copy was quarantined. Watchers get no event.

@@ -52,7 +52,7 @@ impl Leases {
 
     /// The remaining time of a lease.
     pub(super) fn left_of(&self, id: LeaseId) -> Option<Duration> {
-        let ends = self.storage.directory.lock().leases().lease_info(id)?.ends;
+        let ends = self.storage.directory.read().leases().lease_info(id)?.ends;
         Some(ends.since(self.clock.monotonic()))
     }
 
@@ -87,13 +87,13 @@ impl Leases {
             self.mapped.release(caller.instance, *id);
         }
         for request in requests {
-            let lease = self.storage.directory.lock().leases().lease_of_request(caller.instance, request);
+            let lease = self.storage.directory.read().leases().lease_of_request(caller.instance, request);
             if let Some(id) = lease {
                 released += u32::from(self.storage.directory.lock().leases_mut().release(id));
                 self.mapped.release(caller.instance, id);
             }
         }
-        if self.storage.directory.lock().leases().has_released_leases() {
+        if self.storage.directory.read().leases().has_released_leases() {
             self.released.notify_one();
         }
         self.evictor.unblock();
@@ -127,7 +127,7 @@ impl Leases {
 
     /// Returns an error if the lease has ended or belongs to another instance.
     pub fn check_lease(&self, caller: Caller, id: LeaseId) -> Result<()> {
-        if self.storage.directory.lock().leases().lease_info(id).is_some_and(|l| l.instance == caller.instance) {
+        if self.storage.directory.read().leases().lease_info(id).is_some_and(|l| l.instance == caller.instance) {
             return Ok(());
         }
         Err(Error::new(ErrorKind::Expired, "the lease has ended: look the prefix up again")

@@ -108,11 +108,7 @@ impl BlockStore {
             prefix_tokens,
             lease: outcome.lease.and_then(|id| Some((id, self.leases.left_of(id)?))),
             recompute_us: namespace.layout.prefill_us(prefix_tokens),
-            load_us: self.rates.load_us(
-                outcome.upper_bytes,
-                outcome.lower_bytes,
-                self.promoter.reads.under_way() as u64,
-            ),
+            load_us: self.rates.load_us(outcome.upper_bytes, outcome.lower_bytes, self.promoter.under_way() as u64),
             outcome,
             namespace,
         })
@@ -141,7 +137,7 @@ impl BlockStore {
         }
         // This lease is separate from that of the request, because it ends with the append and not with the request. If the
         // client has reached its limits, the reserve still succeeds, only without a lease.
-        let counted = self.storage.directory.lock().leases().lease_of_request(caller.instance, &lookup.request);
+        let counted = self.storage.directory.read().leases().lease_of_request(caller.instance, &lookup.request);
         let ask = ask(caller, RequestId::default(), lookup.handle, self.config.limits.reservation_term());
         let id = ask.fresh;
         match self.leases.lease_slices(&LeaseRequest { counted, ..ask }, digests, &lookup.info) {
@@ -164,19 +160,22 @@ impl BlockStore {
         info: &RequestInfo,
         digests: impl IntoIterator<Item = &'a Digest>,
     ) -> u32 {
-        let now = self.clock.policy();
-        let digests = Vec::from_iter(digests);
-        let mut here = 0;
+        let (now, digests) = (self.clock.policy(), Vec::from_iter(digests));
+        let (mut absent, mut uncounted) = (0, Vec::new());
         for slice in digests.chunks(SLICE_KEYS) {
-            let mut directory = self.storage.directory.lock();
+            let directory = self.storage.directory.read();
             warm_for_search(&directory, slice.iter().copied());
             let leases = [lease, directory.leases().lease_of_request(caller.instance, request)];
-            for digest in slice {
-                let counted = leases.iter().flatten().any(|id| directory.leases().lease_holds(*id, digest));
-                here += u32::from(counted || directory.eviction_mut().access(digest, info, now));
+            let is_counted = |digest| leases.iter().flatten().any(|id| directory.leases().lease_holds(*id, digest));
+            uncounted.extend(slice.iter().copied().filter(|digest| !is_counted(digest)));
+            drop(directory);
+            if !uncounted.is_empty() {
+                let mut directory = self.storage.directory.lock();
+                absent +=
+                    uncounted.drain(..).filter(|digest| !directory.eviction_mut().access(digest, info, now)).count();
             }
         }
-        here
+        (digests.len() - absent) as u32
     }
 }
 

@@ -110,7 +110,7 @@ impl BlockStore {
         self.write_queue.note_get(&self.storage.arena);
         let mut located = PartLocations::default();
         for reads in reads.chunks(SLICE_KEYS) {
-            let directory = self.storage.directory.lock();
+            let directory = self.storage.directory.read();
             let find = |read: &PartRead| {
                 let found = directory.locate(&read.id.digest, read.id.group, read.id.rank)?;
                 let is_whole = (read.offset, read.length) == (0, 0);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kvkeep_core::directory::{Dropped, Level, Located};
+use kvkeep_core::directory::{Level, Located};
 use kvkeep_core::{ErrorKind, HistoryEvent, MissReason, Result, TenantId, Tier};
 
 use super::clock::Clock;
@@ -114,28 +114,19 @@ impl NvmeEvictor {
                 Some(tenant) => directory.eviction_mut().victim_of(tenant, Level::Lower, now),
                 None => directory.eviction_mut().victim(Level::Lower, now),
             };
-            let Some(victim) = victim else { break };
-            let before = dropped.len();
+            let Some(victim) = victim.filter(|victim| !victim.parts.is_empty()) else { break };
             let worth = directory.eviction().index_value(&victim.digest, now);
+            directory.eviction_mut().evict(&victim, Level::Lower);
             for part in victim.parts {
-                let Some(place) = part.place else { continue };
-                let pending = match directory.drop_place(&part.id, place, MissReason::Evicted) {
-                    Dropped::None => continue,
-                    Dropped::PartGone | Dropped::BlockGone => {
-                        self.storage.counters.evicted_parts.one();
-                        let (what, why) = (HistoryEvent::Evicted, Some(MissReason::Evicted));
-                        Some(self.storage.journal.record(&victim.digest, what, why, Tier::Nvme, worth))
-                    }
-                    Dropped::StillOnLower | Dropped::StillOnUpper => None,
-                };
+                let (what, why) = (HistoryEvent::Evicted, Some(MissReason::Evicted));
+                let record = || self.storage.journal.record(&victim.digest, what, why, Tier::Nvme, worth);
                 freed += u64::from(part.len);
                 // A copy in DRAM stays.
-                dropped.push((Located { slot: None, ..part }, pending));
-            }
-            if dropped.len() == before {
-                break;
+                dropped.push((Located { slot: None, ..part }, part.slot.is_none().then(record)));
             }
         }
+        drop(directory);
+        self.storage.counters.evicted_parts.add(dropped.iter().filter(|(_, event)| event.is_some()).count() as u64);
         (freed, dropped)
     }
 

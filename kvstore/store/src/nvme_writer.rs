@@ -73,13 +73,15 @@ impl NvmeWriter {
         })
     }
 
-    /// Writes a published slot to NVMe and updates the directory.
+    /// Writes a published slot to NVMe and updates the directory. `once_written` is called in between, and returns for how many
+    /// other changes the update may wait.
     pub(super) async fn write_down(
         &self,
         claim: &Claim<'_>,
         meta: &PartMeta,
         slot: SlotRef,
         wanted: WriteGoal,
+        once_written: impl FnOnce() -> usize,
     ) -> Result<()> {
         // The part may have been promised to others since its slot was published.
         let promise = claim.promise.map_or(meta.promise(), |known| known.join(meta.promise()));
@@ -87,11 +89,11 @@ impl NvmeWriter {
         let (place, _grant) = self.put_nvme(claim, meta, slot, wanted).await?;
         let PartMeta { id, version, .. } = *meta;
         // Set copy and durability under one lock. Otherwise the copy could be evicted in between.
-        let is_placed = self.storage.directory.combined(id.digest, move |directory| {
+        let is_placed = self.storage.directory.queue(id.digest, move |directory| {
             directory.set_place(&id, version, place)
                 && directory.promises_mut().raise_durability(&id, version, promise).is_some()
         });
-        if is_placed.await {
+        if is_placed.in_batch_of(once_written()).await {
             return Ok(());
         }
         self.storage.free_places(&[PartCopy { handle: meta.handle, id: meta.id, place }]).await;
@@ -207,7 +209,7 @@ impl NvmeWriter {
         if let Some(slot) = found.filter(|found| found.place.is_none()).and_then(|found| found.slot)
             && let Some(pinned) = self.storage.arena.pin(slot)
         {
-            self.write_down(&claim, &pinned.meta()?, slot, WriteGoal::Kept).await?;
+            self.write_down(&claim, &pinned.meta()?, slot, WriteGoal::Kept, || 0).await?;
         }
         Ok(self.storage.locate(&id).and_then(|part| Some(PartCopy { handle: part.handle, id, place: part.place? })))
     }
@@ -268,7 +270,7 @@ impl NvmeWriter {
         let slot = found.slot.ok_or_else(gone)?;
         // The only copy of a part is not evicted while it is pinned.
         let pinned = self.storage.arena.pin(slot).ok_or_else(gone)?;
-        self.write_down(&claim, &pinned.meta()?.promised(promise), slot, WriteGoal::Durable).await
+        self.write_down(&claim, &pinned.meta()?.promised(promise), slot, WriteGoal::Durable, || 0).await
     }
 }
 

@@ -485,7 +485,7 @@ impl BlockStore {
         let now = self.clock.policy();
         let info = RequestInfo { priority: reservation.priority.or(info.priority), ..*info };
         let (store, part) = (Arc::clone(self), meta.clone());
-        let insert = self.storage.directory.combined(meta.id.digest, move |directory| {
+        let insert = self.storage.directory.queue(meta.id.digest, move |directory| {
             let inserted = directory.insert(&part, &namespace.layout, Placed::Upper(at), &info, now);
             let stored = matches!(inserted, Ok(Inserted::Stored));
             if stored && let Some(place) = place {
@@ -499,7 +499,7 @@ impl BlockStore {
                 stored.then(|| store.journal.record(&part.id.digest, HistoryEvent::Stored, None, Tier::Dram, None)),
             )
         });
-        let (inserted, pending) = insert.await;
+        let (inserted, pending) = insert.soon().await;
         drop(claim);
         match inserted {
             Err(e) => {

@@ -25,7 +25,7 @@ impl<'a> PutSearch<'a> {
     pub(super) fn look_ahead(&mut self, remaining: impl Iterator<Item = PartId>) {
         if self.ahead.is_empty() {
             self.ahead.extend(remaining.take(PARTS_AHEAD).map(|id| (id, false)));
-            let directory = self.storage.directory.lock();
+            let directory = self.storage.directory.read();
             warm_for_search(&directory, self.ahead.iter().map(|(id, _)| &id.digest));
             for (id, is_absent) in &mut self.ahead {
                 *is_absent = directory.locate(&id.digest, id.group, id.rank).is_none();

@@ -28,7 +28,7 @@ pub async fn read_batch(
 ) {
     let Some(nvme) = &store.storage.nvme else { return };
     let (found, places): (Vec<_>, Vec<_>) = {
-        let directory = store.storage.directory.lock();
+        let directory = store.storage.directory.read();
         let find = |(index, read): (usize, &PartRead)| {
             let found = directory.locate(&read.id.digest, read.id.group, read.id.rank)?;
             let fits = found.len <= MAX_SMALL_PART_BYTES

@@ -45,10 +45,10 @@ impl Storage {
         })
     }
 
-    /// The location of a part.
+    /// The location of a part. It can lack a copy that was just written or promoted.
     #[track_caller]
     pub(super) fn locate(&self, id: &PartId) -> Option<Located> {
-        self.directory.lock().locate(&id.digest, id.group, id.rank)
+        self.directory.read().locate(&id.digest, id.group, id.rank)
     }
 
     /// The parts of a block, with their locations.

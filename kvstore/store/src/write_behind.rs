@@ -6,7 +6,7 @@ use std::sync::Arc;
 use kvkeep_core::{PartId, PartMeta, SlotRef};
 use kvkeep_tiers::nvme::PACK_BYTES;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 use super::SLICE_KEYS;
 use super::claims::Claims;
@@ -124,23 +124,21 @@ impl WriteBehind {
             };
             // This comes last, because the pause can end while a part waits for its turn.
             self.queue.wait_until_due(&job).await;
-            let behind = Arc::clone(&self);
-            tokio::spawn(async move {
-                behind.write_one(job).await;
-                drop(turn);
-            });
+            tokio::spawn(Arc::clone(&self).write_one(job, turn));
         }
     }
 
-    async fn write_one(&self, job: WriteBehindJob) {
-        let meta = &job.meta;
+    async fn write_one(self: Arc<Self>, job: WriteBehindJob, turn: OwnedSemaphorePermit) {
+        let (meta, goal) = (&job.meta, if job.keep { WriteGoal::Kept } else { WriteGoal::BestEffort });
         let (claim, found) = self.claims.claim(meta.id).await;
+        // The device begins the next write while the directory's update waits for others.
+        let once_written = || {
+            drop(turn);
+            if job.then_drop || claim.is_awaited() { 0 } else { self.queue.parts_per_quarter(meta.len) }
+        };
         // Continue only if the part was not removed, replaced or written by another task since it was queued.
         if found.is_some_and(|f| f.version == meta.version && f.place.is_none())
-            && let Err(error) = self
-                .writer
-                .write_down(&claim, meta, job.slot, if job.keep { WriteGoal::Kept } else { WriteGoal::BestEffort })
-                .await
+            && let Err(error) = self.writer.write_down(&claim, meta, job.slot, goal, once_written).await
         {
             self.storage.counters.write_behind_dropped.one();
             tracing::debug!(part = ?meta.id, %error, "part not written to NVMe");

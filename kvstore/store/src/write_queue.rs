@@ -91,6 +91,11 @@ impl WriteQueue {
         self.max_bytes.saturating_sub(self.bytes.available_permits() as u64 * UNIT)
     }
 
+    /// How many parts of this size fill a quarter of the queue.
+    pub(super) fn parts_per_quarter(&self, len: u32) -> usize {
+        (self.max_bytes / UNIT / 4 / u64::from(self.permits(len))) as usize
+    }
+
     /// Notes that a client puts blocks.
     pub(super) fn note_put(&self) {
         self.pacing.lock().note_put(Instant::now());

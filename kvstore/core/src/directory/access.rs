@@ -7,11 +7,11 @@ use super::policy::sage::fit::{Fit, Fitted};
 use super::policy::{Access, Leased};
 use super::weight::Weight;
 use crate::ids::{Digest, Instant, TenantId};
-use crate::types::{Priority, RequestInfo};
+use crate::types::{MissReason, Priority, RequestInfo};
 
 use super::entry::{DirectoryEntry, EntryId, Level, TrackedPart};
 use super::namespace_layout::Need;
-use super::{Directory, DirectoryEviction, Located, PooledDirectory};
+use super::{Directory, DirectoryEviction, Located, Placed, PooledDirectory};
 
 /// The next block to evict from a level.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -135,6 +135,21 @@ impl DirectoryEviction<&mut Directory> {
         }
         let id = orders.iter().find_map(|order| self.0.policy.leased(*order).victim(&mut self.0.slab))?;
         Some(self.as_victim(id, level, false))
+    }
+
+    /// Drops the copies of a victim of `level` in one change. The directory must not have changed since the victim was chosen.
+    pub fn evict(&mut self, victim: &Victim, level: Level) {
+        let Some(entry) = self.0.slab.find(&victim.digest) else { return };
+        for part in victim.parts.iter().rev() {
+            let at = match level {
+                Level::Upper => part.slot.map(Placed::Upper),
+                Level::Lower => part.place.map(Placed::Lower),
+            };
+            if let Some(at) = at {
+                self.0.take_copy(entry, &part.id, at);
+            }
+        }
+        self.0.after_change(entry, Some(MissReason::Evicted));
     }
 
     /// Skips this victim for now, because it is pinned or being written to the lower level. Other blocks are evicted first.

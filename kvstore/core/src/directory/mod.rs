@@ -585,6 +585,15 @@ impl Directory {
 
     fn drop_copy(&mut self, id: &PartId, at: Placed, reason: MissReason) -> Dropped {
         let Some(entry) = self.slab.open(&id.digest) else { return Dropped::None };
+        let left = self.take_copy(entry, id, at);
+        if left != Dropped::None {
+            self.after_change(entry, Some(reason));
+        }
+        left
+    }
+
+    /// Call [`Directory::after_change`] afterwards.
+    fn take_copy(&mut self, entry: EntryId, id: &PartId, at: Placed) -> Dropped {
         let e = &mut self.slab[entry];
         let Some(part) = e.parts.find_mut(id.group, id.rank) else { return Dropped::None };
         let level = match at {
@@ -601,16 +610,14 @@ impl Directory {
         let len = u64::from(part.len);
         let left = (part.slot, part.place);
         self.count(entry, |usage| *usage.bytes_mut(level) -= len);
-        let left = match left {
+        match left {
             (Some(_), _) => Dropped::StillOnUpper,
             (None, Some(_)) => Dropped::StillOnLower,
             (None, None) => {
                 self.take_part(entry, id.group, id.rank);
                 if self.slab[entry].parts.is_empty() { Dropped::BlockGone } else { Dropped::PartGone }
             }
-        };
-        self.after_change(entry, Some(reason));
-        left
+        }
     }
 
     fn add_part(&mut self, id: EntryId, part: TrackedPart) {

@@ -213,8 +213,16 @@ impl World {
             self.dir.eviction_mut().defer(&victim.digest, level);
             return None;
         }
-        for p in &victim.parts {
-            self.drop_copy(&p.id, level == Level::Lower);
+        self.dir.eviction_mut().evict(&victim, level);
+        for key in victim.parts.iter().map(|p| (n, p.id.group.0, p.id.rank.0)) {
+            let part = self.model.parts.get_mut(&key).expect("the model has the parts of a victim");
+            match level {
+                Level::Upper => part.slot = None,
+                Level::Lower => part.place = None,
+            }
+            if (part.slot, part.place) == (None, None) {
+                self.model.parts.remove(&key);
+            }
         }
         Some(victim)
     }

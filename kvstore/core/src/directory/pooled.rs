@@ -23,7 +23,7 @@ const MAX_LOOKS: usize = 512;
 const MAX_CHANGED_GAPS: usize = 4096;
 
 /// Returns whether another node has a successor of a block, but not the block.
-pub type IsContinued = Box<dyn Fn(&Digest) -> bool + Send>;
+pub type IsContinued = Box<dyn Fn(&Digest) -> bool + Send + Sync>;
 
 /// The state of a directory that shares prefixes with others.
 pub(super) struct PoolState {

@@ -1,9 +1,10 @@
-//! The calls that a node makes to its store for an engine with registered memory. Each rank transfers its own parts.
+//! The calls that a node makes to its store for an engine with registered memory. The ranks transfer their parts side by side.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::{
     Digest, Durability, Group, GroupId, Key, KvLayout, NamespaceId, PartId, RankId, RequestId, RequestInfo, Result,
@@ -28,7 +29,7 @@ pub struct Engine {
     /// Number of prompts that were put.
     prompts: u64,
     /// The parts of one call, whose copies displace the directory from the processor's nearest caches.
-    memory: Vec<Vec<u8>>,
+    memory: Vec<RefCell<Vec<u8>>>,
 }
 
 fn keys(prompt: u64) -> Result<Vec<Key>> {
@@ -64,7 +65,7 @@ impl Engine {
             digests_of_0_1: false,
         };
         store.views.set(namespace.clone());
-        let memory = vec![vec![1; PART_BYTES as usize]; CALL_BLOCKS as usize];
+        let memory = vec![RefCell::new(vec![1; PART_BYTES as usize]); CALL_BLOCKS as usize];
         Self { store: Arc::clone(store), namespace, ranks, prompts: 0, memory }
     }
 
@@ -75,12 +76,14 @@ impl Engine {
     /// Puts new prompts, waits until NVMe has them, and returns the number of their parts.
     pub async fn put(&mut self, prompts: u64) -> Result<u64> {
         for prompt in self.prompts..self.prompts + prompts {
-            for rank in (0..self.ranks).map(RankId) {
+            let put = async |rank| {
                 let (keys, mut done) = (keys(prompt)?, 0);
                 while done < keys.len() {
-                    done += self.put_from(&keys, done, rank).await?;
+                    done += self.put_from(&keys, done, RankId(rank)).await?;
                 }
-            }
+                Result::Ok(())
+            };
+            try_join_all((0..self.ranks).map(put)).await?;
         }
         self.prompts += prompts;
         while self.store.counters.nvme_written_parts.get() < self.store.counters.put_parts.get() {
@@ -112,7 +115,7 @@ impl Engine {
         let (mut upload, mut parts) = (self.store.writer(CALLER), Vec::new());
         for (answer, bytes) in reserved.answers.iter().zip(&self.memory) {
             let PartAnswer::Slot(id) = *answer else { panic!("a new part got no slot: {answer:?}") };
-            upload.chunk(id, 0, bytes)?;
+            upload.chunk(id, 0, &bytes.borrow())?;
             parts.push((id, Vec::new()));
         }
         drop(upload);
@@ -137,7 +140,7 @@ impl Engine {
     }
 
     /// Leases, reads and releases prompts, counted back from the newest one. Returns the number of parts that were found.
-    pub async fn get(&mut self, ages: impl Iterator<Item = u64>) -> Result<u64> {
+    pub async fn get(&self, ages: impl Iterator<Item = u64>) -> Result<u64> {
         let (handle, mut parts) = (self.namespace.handle(), 0);
         for age in ages {
             let keys = keys(self.prompts - 1 - age)?;
@@ -145,24 +148,27 @@ impl Engine {
             let found = self.look_up(digests.clone(), true)?;
             let Some((lease, _)) = found.lease else { continue };
             let digests = &digests[..found.outcome.prefix_blocks as usize];
-            for rank in (0..self.ranks).map(RankId) {
+            let get = async |rank| {
                 self.store.leases.check_lease(CALLER, lease)?;
                 self.store.touch(CALLER, &RequestId::default(), Some(lease), &RequestInfo::NONE, digests);
-                let ids = digests.iter().map(|digest| PartId { digest: *digest, group: GroupId(0), rank });
+                let ids =
+                    digests.iter().map(|digest| PartId { digest: *digest, group: GroupId(0), rank: RankId(rank) });
                 let read = |(id, key)| PartRead { id, key: Some(key), offset: 0, length: 0, version: None };
                 self.read(ids.zip(keys.clone()).map(read).collect()).await;
-                parts += digests.len() as u64;
-            }
+                Result::Ok(())
+            };
+            try_join_all((0..self.ranks).map(get)).await?;
+            parts += digests.len() as u64 * u64::from(self.ranks);
             self.release(&found);
         }
         Ok(parts)
     }
 
     /// Promotes every part from NVMe, which needs the lock more often than a read straight into the engine's memory.
-    async fn read(&mut self, reads: Vec<PartRead>) {
+    async fn read(&self, reads: Vec<PartRead>) {
         let (store, handle) = (&self.store, self.namespace.handle());
         let (_, all_in_dram, in_dram) = &store.sizes(&reads);
-        let copies = reads.into_iter().zip(&mut self.memory).map(|(read, memory)| async move {
+        let copies = reads.into_iter().zip(&self.memory).map(|(read, memory)| async move {
             if !all_in_dram {
                 store.find_direct(handle, &read);
             }
@@ -171,7 +177,7 @@ impl Engine {
                 None => store.fetch(CALLER, handle, read, Compare::None).await,
             };
             match fetched {
-                Fetched::Hit { part, .. } => memory.copy_from_slice(&part),
+                Fetched::Hit { part, .. } => memory.borrow_mut().copy_from_slice(&part),
                 missed => panic!("a leased part was not read: {missed:?}"),
             }
         });

@@ -6,8 +6,8 @@
 //! [that of a large node](store::add_ballast). The time includes leases, eviction, write-behind, promotion and folding. Timers
 //! take the same share of the time at any load, which is subtracted from what the load can have.
 //!
-//! The saturating load is an upper bound: one thread makes all calls, so neither the lock nor the directory moves between cores.
-//! Each acquisition can cost such a move, which is why they are counted too. The store's other locks are not measured.
+//! Searches share the lock, so their time is divided by [`SEARCHERS`]. The saturating load is an upper bound: one thread makes all
+//! calls, so neither the lock nor the directory moves between cores. The store's other locks are not measured.
 
 #![expect(clippy::disallowed_methods, reason = "it measures this lock")]
 
@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use kvkeep_store::BlockStore;
+use kvkeep_store::directory_lock::Holder;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use serde_json::{Value, json};
@@ -31,11 +32,13 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 type Outcome<T> = Result<T, Box<dyn std::error::Error>>;
 
-const DRAM_PARTS: u64 = 1536;
+const DRAM_PARTS: u64 = 3072;
 const NVME_PARTS: u64 = 3 * DRAM_PARTS;
 const ROUNDS: usize = 5;
-const ROUND_PARTS: u64 = 768;
+const ROUND_PARTS: u64 = 1536;
 const ROUND_LOOKUPS: u64 = 50;
+/// Threads that share the lock at the limit: a quarter of the cores of a host with eight GPUs.
+const SEARCHERS: f64 = 32.0;
 /// Files that take the lock only on a timer during this benchmark.
 const TIMERS: [&str; 3] = ["maintenance.rs", "removal.rs", "policy_state.rs"];
 
@@ -53,31 +56,28 @@ async fn measure(store: &BlockStore, name: String, mut round: impl AsyncFnMut() 
         let work = round().await?;
         let (Work::Parts(units) | Work::Lookups(units)) = work;
         let (units, profile) = (units as f64, store.directory().take_profile());
-        let (mut acquisitions, mut seconds, mut timers) = (0.0, 0.0, 0.0);
-        for (line, (count, held)) in profile {
+        let (mut seconds, mut shared, mut timers) = (0.0, 0.0, 0.0);
+        for (Holder { line, is_shared }, (_, held)) in profile {
             if TIMERS.iter().any(|file| line.file().ends_with(file)) {
                 timers += held.div_duration_f64(began.elapsed());
             } else {
-                acquisitions += count as f64 / units;
-                seconds += held.as_secs_f64() / units;
+                *(if is_shared { &mut shared } else { &mut seconds }) += held.as_secs_f64() / units;
                 *lines.entry(line.to_string()).or_default() += held.as_nanos() as f64 / units / ROUNDS as f64;
             }
         }
-        let (per_second, gb) = ((1.0 - timers) / seconds, f64::from(PART_BYTES) / 1e9);
+        let (per_second, gb) = ((1.0 - timers) / (seconds + shared / SEARCHERS), f64::from(PART_BYTES) / 1e9);
         samples.push(match work {
             Work::Parts(_) => BTreeMap::from([
                 ("held_ns_per_part", seconds * 1e9),
+                ("shared_us_per_gb", shared * 1e6 / gb),
                 ("held_us_per_gb", seconds * 1e6 / gb),
-                ("acquisitions_per_part", acquisitions),
                 ("saturates_at_gb_per_s", per_second * gb),
                 ("promoted_pct", (store.counters.promoted_parts.get() - promoted) as f64 / units * 100.0),
                 ("timers_pct", timers * 100.0),
             ]),
-            Work::Lookups(_) => BTreeMap::from([
-                ("held_us_per_lookup", seconds * 1e6),
-                ("acquisitions_per_lookup", acquisitions),
-                ("saturates_at_lookups_per_s", per_second),
-            ]),
+            Work::Lookups(_) => {
+                BTreeMap::from([("held_us_per_lookup", seconds * 1e6), ("saturates_at_lookups_per_s", per_second)])
+            }
         });
     }
     let median = |value: &str| {
@@ -136,8 +136,8 @@ async fn measure_loads(engine: &mut Engine, ranks: &str, first_entry: u32) -> Ou
     Ok(cases)
 }
 
-#[tokio::main(flavor = "current_thread")]
-async fn main() -> Outcome<()> {
+/// Measures one of the engines on a store of its own, whose policy has learned nothing from the other. Returns settings and cases.
+async fn measure_engine(which: usize, ranks: &str) -> Outcome<(Value, Vec<Value>)> {
     // The system's folder for temporary files can be in memory.
     let disk = tempfile::tempdir_in(std::env::current_exe()?.with_file_name(""))?;
     let memory = tempfile::tempdir_in("/dev/shm")?;
@@ -149,12 +149,16 @@ async fn main() -> Outcome<()> {
         "part_bytes": PART_BYTES, "blocks": totals.blocks, "parts": totals.parts, "ghosts": store.directory().eviction().ghosts(),
         "dram_parts": DRAM_PARTS, "nvme_parts": NVME_PARTS, "blocks_per_call": CALL_BLOCKS, "lookup_keys": LOOKUP_KEYS,
     });
-    println!("{settings}");
-    let mut cases = Vec::new();
-    for (engine, ranks) in engines.iter_mut().zip(["1 rank", "8 ranks"]) {
-        cases.extend(measure_loads(engine, ranks, first_entry).await?);
-    }
+    let cases = measure_loads(&mut engines[which], ranks, first_entry).await?;
     store.close(Instant::now()).await;
+    Ok((settings, cases))
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> Outcome<()> {
+    let (settings, mut cases) = measure_engine(0, "1 rank").await?;
+    cases.extend(measure_engine(1, "8 ranks").await?.1);
+    println!("{settings}");
     if let Some(file) = std::env::args_os().nth(1) {
         let report =
             json!({ "schema": "kvkeep.bench.directory_lock", "version": 1, "settings": settings, "cases": cases });

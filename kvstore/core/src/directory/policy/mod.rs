@@ -81,7 +81,7 @@ const DEFERRED: u8 = 254;
 /// ends.
 ///
 /// There are several orders: one for each quota, and order 0 for all other blocks. [`DirectoryEntry::order`] is that of an entry.
-pub(crate) trait Policy: Send {
+pub(crate) trait Policy: Send + Sync {
     /// Adds an entry that is in no list to the order: at the young end, or with `oldest` at the old end.
     fn push(&mut self, slab: &mut Slab, id: EntryId, level: Level, oldest: bool);
 

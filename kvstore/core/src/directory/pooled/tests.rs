@@ -10,7 +10,7 @@ use crate::types::{PolicyKind, RequestInfo};
 
 const NOW: Instant = Instant(15_000);
 
-fn joined(kind: PolicyKind, is_continued: impl Fn(&Digest) -> bool + Send + 'static) -> Directory {
+fn joined(kind: PolicyKind, is_continued: impl Fn(&Digest) -> bool + Send + Sync + 'static) -> Directory {
     let mut dir = Directory::new(DirectoryLimits::default(), kind);
     PooledDirectory(&mut dir).join(Level::Upper, Box::new(is_continued));
     dir

@@ -35,19 +35,23 @@ def read_suites() -> list[Suite]:
     return [Suite(name, **table) for name, table in tables.items()]
 
 
-def share_of(commit_times: Iterable[int], named: Mapping[int, int]) -> int:
-    """Returns the share whose turn it is. It advances by one with each landing, where a hash of the commit would repeat some
-    shares and miss others. The commits at the times in `named` set it, and begin a landing."""
-    share, began = 0, None
+def turn_of(commit_times: Iterable[int], named: Mapping[int, int]) -> int:
+    """Returns a number whose remainder is the share that is due. It advances by one with each landing, where a hash of the
+    commit would repeat some shares and miss others. The commits at the times in `named` set it, and begin a landing."""
+    turn, began = 0, None
     for time in sorted(commit_times):
         if time in named or began is None or time - began > LANDING_SECONDS:
-            share, began = named.get(time, share + 1), time
-    return share % SHARES
+            turn, began = named.get(time, turn + 1), time
+    return turn
 
 
-def choose(suites: list[Suite], share: int, changed: list[str]) -> tuple[list[Suite], list[Suite]]:
+def choose(suites: list[Suite], turn: int, changed: list[str]) -> tuple[list[Suite], list[Suite]]:
     """Returns the suites to run, and the touched ones for which the budget has no room."""
-    chosen, postponed = [suite for suite in suites if suite.share == share], []
+    cycle, share = divmod(turn, SHARES)
+    due = [suite for suite in suites if suite.share == share]
+    # A slow machine only has time for the first ones, so each cycle begins with another.
+    first = cycle % max(len(due), 1)
+    chosen, postponed = due[first:] + due[:first], []
     # The shortest first, so that as many as possible fit.
     for suite in sorted(suites, key=lambda suite: suite.minutes):
         if suite.share != share and suite.is_touched_by(changed):

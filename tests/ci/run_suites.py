@@ -11,7 +11,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from rotation import BUDGET_MINUTES, LANDING_SECONDS, TEST_MINUTES, Suite, choose, read_suites, share_of
+from rotation import BUDGET_MINUTES, LANDING_SECONDS, SHARES, TEST_MINUTES, Suite, choose, read_suites, turn_of
 
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE, INSTALL_MINUTES = 3, 15
@@ -40,9 +40,9 @@ def for_last_commit(suites: list[Suite], base: str | None) -> tuple[list[Suite],
         [base] if base else git("rev-list", "--first-parent", "-1", f"--min-age={times[0] - LANDING_SECONDS}", "HEAD")
     )
     changed = git("diff", "--name-only", "--no-renames", *before, "--") if before else git("ls-files")
-    share = share_of(times, named)
-    chosen, postponed = choose(suites, share, changed)
-    say(f"share {share}, and the suites for {len(changed)} changed files")
+    turn = turn_of(times, named)
+    chosen, postponed = choose(suites, turn, changed)
+    say(f"share {turn % SHARES}, and the suites for {len(changed)} changed files")
     if postponed:
         say(f"touched, but beyond the budget: {' '.join(suite.name for suite in postponed)}")
     return chosen, postponed

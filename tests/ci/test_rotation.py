@@ -13,7 +13,7 @@ from rotation import (
     Suite,
     choose,
     read_suites,
-    share_of,
+    turn_of,
 )
 from run_suites import ROOT, outcome_of, run
 from testbed.plugin import SLOW_SECONDS
@@ -48,15 +48,20 @@ def test_any_ten_landings_in_a_row_run_every_suite(seed):
     for _ in range(4 * SHARES):
         end = times[-1] + LANDING_SECONDS + rng.choice([1, 1800, 86_400])
         times += [*sorted(end - rng.randrange(LANDING_SECONDS) for _ in range(rng.randrange(40))), end]
-        runs.append({suite.name for suite in choose(SUITES, share_of(times, {}), [])[0]})
+        runs.append({suite.name for suite in choose(SUITES, turn_of(times, {}), [])[0]})
     for first in range(len(runs) - SHARES):
         assert set().union(*runs[first : first + SHARES]) == {suite.name for suite in SUITES}
 
 
+def test_every_suite_is_the_first_of_its_share_some_time():
+    turns = range(SHARES * len(SUITES))
+    assert {choose(SUITES, turn, [])[0][0].name for turn in turns} == {suite.name for suite in SUITES}
+
+
 def test_a_landing_that_took_long_can_name_its_share():
     times = [n * (LANDING_SECONDS + 1) for n in range(5)]
-    assert [share_of(times[:count], {}) for count in (1, 4)] == [1, 4]
-    assert [share_of(times[:count], {times[3]: 2}) for count in (1, 4, 5)] == [1, 2, 3]
+    assert [turn_of(times[:count], {}) for count in (1, 4)] == [1, 4]
+    assert [turn_of(times[:count], {times[3]: 2}) for count in (1, 4, 5)] == [1, 2, 3]
 
 
 def test_touched_suites_fill_the_budget_that_the_share_leaves():

@@ -34,6 +34,13 @@ fn no_acknowledged_session_is_lost_in_a_simulated_cluster() {
 }
 
 #[test]
+fn the_first_seeds_of_each_scenario_keep_all_promises() {
+    for (scenario, seeds) in [(Scenario::Replicas, 20), (Scenario::Archive, 4), (Scenario::Disasters, 10)] {
+        assert_eq!(first_broken(seeds, scenario, None), None, "{scenario:?}");
+    }
+}
+
+#[test]
 fn a_seed_always_gives_the_same_simulation() {
     let first = run(7, Scenario::Replicas, None, false);
     assert_eq!(run(7, Scenario::Replicas, None, false), first);

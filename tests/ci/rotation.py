@@ -11,8 +11,6 @@ TEST_MINUTES = 28
 """The time of `make test` on a machine on which the suites take the times in suites.toml."""
 SHARE_MINUTES = 35
 """The longest share, which then fits into the 70 minutes of .ci/run."""
-BUDGET_MINUTES = 25
-"""Touched suites fill a shorter share up to this time."""
 LANDING_SECONDS = 3 * 3600
 """Git does not record which commits landed together, so those within this time count as one landing."""
 
@@ -45,16 +43,14 @@ def turn_of(commit_times: Iterable[int], named: Mapping[int, int]) -> int:
     return turn
 
 
-def choose(suites: list[Suite], turn: int, changed: list[str]) -> tuple[list[Suite], list[Suite]]:
-    """Returns the suites to run, and the touched ones for which the budget has no room."""
+def due(suites: list[Suite], turn: int) -> list[Suite]:
+    """Returns a share. A slow machine only has time for its first suites, so each cycle begins with another one."""
     cycle, share = divmod(turn, SHARES)
-    due = [suite for suite in suites if suite.share == share]
-    # A slow machine only has time for the first ones, so each cycle begins with another.
-    first = cycle % max(len(due), 1)
-    chosen, postponed = due[first:] + due[:first], []
-    # The shortest first, so that as many as possible fit.
-    for suite in sorted(suites, key=lambda suite: suite.minutes):
-        if suite.share != share and suite.is_touched_by(changed):
-            fits = sum(other.minutes for other in chosen) + suite.minutes <= BUDGET_MINUTES
-            (chosen if fits else postponed).append(suite)
-    return chosen, postponed
+    chosen = [suite for suite in suites if suite.share == share]
+    first = cycle % max(len(chosen), 1)
+    return chosen[first:] + chosen[:first]
+
+
+def touched(suites: list[Suite], changed: list[str]) -> list[Suite]:
+    """Returns the shortest first, so that as many as possible fit into the time that is left."""
+    return sorted((suite for suite in suites if suite.is_touched_by(changed)), key=lambda suite: suite.minutes)

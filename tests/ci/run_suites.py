@@ -8,10 +8,9 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
 from pathlib import Path
 
-from rotation import BUDGET_MINUTES, LANDING_SECONDS, SHARES, TEST_MINUTES, Suite, choose, read_suites, turn_of
+from rotation import LANDING_SECONDS, SHARES, TEST_MINUTES, Suite, due, read_suites, touched, turn_of
 
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE, INSTALL_MINUTES = 3, 15
@@ -29,7 +28,7 @@ def git(*words: str) -> list[str]:
     return done.stdout.splitlines()
 
 
-def for_last_commit(suites: list[Suite], base: str | None) -> tuple[list[Suite], list[Suite]]:
+def for_last_commit(suites: list[Suite], base: str | None, is_with_share: bool) -> list[Suite]:
     if git("rev-parse", "--is-shallow-repository") == ["true"]:
         sys.exit("kvkeep: the rotation needs the whole history: run git fetch --unshallow")
     log = git("log", "--first-parent", "--format=%ct %(trailers:key=CI-Share,valueonly,separator=%x20)")
@@ -41,11 +40,9 @@ def for_last_commit(suites: list[Suite], base: str | None) -> tuple[list[Suite],
     )
     changed = git("diff", "--name-only", "--no-renames", *before, "--") if before else git("ls-files")
     turn = turn_of(times, named)
-    chosen, postponed = choose(suites, turn, changed)
-    say(f"share {turn % SHARES}, and the suites for {len(changed)} changed files")
-    if postponed:
-        say(f"touched, but beyond the budget: {' '.join(suite.name for suite in postponed)}")
-    return chosen, postponed
+    share = due(suites, turn) if is_with_share else []
+    say(f"{f'share {turn % SHARES}, and ' if share else ''}the suites for {len(changed)} changed files")
+    return share + [suite for suite in touched(suites, changed) if suite not in share]
 
 
 def outcome_of(suite: Suite, limit_minutes: float) -> str:
@@ -60,17 +57,14 @@ def outcome_of(suite: Suite, limit_minutes: float) -> str:
                 os.killpg(process.pid, signal.SIGTERM)
 
 
-def run(suites: list[Suite], within_minutes: float, spare: Sequence[Suite] = (), test_minutes: float = 0) -> bool:
-    """Runs the suites that are expected to end in time, and returns whether they all passed. The `spare` ones get the budget
-    of those that are not. `test_minutes`, the time of `make test`, shows how slow the machine is before any suite has."""
+def run(suites: list[Suite], within_minutes: float, test_minutes: float = 0) -> bool:
+    """Runs the suites that are expected to end in time, and returns whether they all passed. `test_minutes`, the time of
+    `make test`, shows how slow the machine is before any suite has."""
     results, expected, spent, passed = [], 0.0, 0.0, True
-    for suite in [*suites, *spare]:
+    for suite in suites:
         usual = expected + (TEST_MINUTES if test_minutes else 0)
         minutes = suite.minutes * (max(1.0, (spent + test_minutes) / usual) if usual else 1.0)
-        is_late = spent + minutes > within_minutes
-        if suite in spare and (is_late or expected + suite.minutes > BUDGET_MINUTES):
-            continue
-        if is_late:
+        if spent + minutes > within_minutes:
             results.append(f"{suite.name}: NOT RUN, because only {within_minutes - spent:.0f} minutes were left")
             continue
         began = time.monotonic()
@@ -87,6 +81,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("names", nargs="*", metavar="SUITE", help="run these suites instead")
     parser.add_argument("--all", action="store_true", help="run every suite")
+    parser.add_argument("--touched", action="store_true", help="run only those that the change touches")
     parser.add_argument("--list", action="store_true", help="print the suites instead of running them")
     parser.add_argument("--base", default=os.environ.get("CI_BASE"), help="the commit before the change [env: CI_BASE]")
     parser.add_argument(
@@ -94,17 +89,17 @@ def main() -> None:
     )
     parser.add_argument("--after", type=float, default=0, metavar="MINUTES", help="the time that `make test` took")
     flags = parser.parse_args()
-    suites, spare = read_suites(), list[Suite]()
+    suites = read_suites()
     if unknown := set(flags.names) - {suite.name for suite in suites}:
         parser.error(f"there is no suite {', '.join(sorted(unknown))}: `--all --list` shows their names")
     if flags.names:
         suites = [suite for suite in suites if suite.name in flags.names]
     elif not flags.all:
-        suites, spare = for_last_commit(suites, flags.base)
+        suites = for_last_commit(suites, flags.base, not flags.touched)
     if flags.list:
         for suite in suites:
             print(f"{suite.name:24} share {suite.share} {suite.minutes:4} minutes")
-    elif not run(suites, flags.within, spare, flags.after):
+    elif not run(suites, flags.within, flags.after):
         sys.exit(1)
 
 

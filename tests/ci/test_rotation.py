@@ -4,17 +4,7 @@ import random
 import re
 
 import pytest
-from rotation import (
-    BUDGET_MINUTES,
-    LANDING_SECONDS,
-    SHARE_MINUTES,
-    SHARES,
-    TEST_MINUTES,
-    Suite,
-    choose,
-    read_suites,
-    turn_of,
-)
+from rotation import LANDING_SECONDS, SHARE_MINUTES, SHARES, TEST_MINUTES, Suite, due, read_suites, touched, turn_of
 from run_suites import ROOT, outcome_of, run
 from testbed.plugin import SLOW_SECONDS
 
@@ -48,14 +38,14 @@ def test_any_ten_landings_in_a_row_run_every_suite(seed):
     for _ in range(4 * SHARES):
         end = times[-1] + LANDING_SECONDS + rng.choice([1, 1800, 86_400])
         times += [*sorted(end - rng.randrange(LANDING_SECONDS) for _ in range(rng.randrange(40))), end]
-        runs.append({suite.name for suite in choose(SUITES, turn_of(times, {}), [])[0]})
+        runs.append({suite.name for suite in due(SUITES, turn_of(times, {}))})
     for first in range(len(runs) - SHARES):
         assert set().union(*runs[first : first + SHARES]) == {suite.name for suite in SUITES}
 
 
 def test_every_suite_is_the_first_of_its_share_some_time():
     turns = range(SHARES * len(SUITES))
-    assert {choose(SUITES, turn, [])[0][0].name for turn in turns} == {suite.name for suite in SUITES}
+    assert {due(SUITES, turn)[0].name for turn in turns} == {suite.name for suite in SUITES}
 
 
 def test_a_landing_that_took_long_can_name_its_share():
@@ -64,11 +54,10 @@ def test_a_landing_that_took_long_can_name_its_share():
     assert [turn_of(times[:count], {times[3]: 2}) for count in (1, 4, 5)] == [1, 2, 3]
 
 
-def test_touched_suites_fill_the_budget_that_the_share_leaves():
-    due, long, short = suite("due", BUDGET_MINUTES - 5, share=1), suite("long", 4), suite("short", 2)
-    edited = suite("edited", command="tests/run tests/test_edited.py")
-    changed = ["due/a", "long/a", "short/deep/a", "tests/test_edited.py"]
-    assert choose([long, short, suite("untouched"), edited, due], 1, changed) == ([due, edited, short], [long])
+def test_a_change_touches_suites_through_their_paths_and_test_files():
+    long, short, edited = suite("long", 4), suite("short", 2), suite("edited", command="tests/run tests/test_edited.py")
+    changed = ["long/a", "short/deep/a", "tests/test_edited.py"]
+    assert touched([long, short, suite("untouched"), edited], changed) == [edited, short, long]
 
 
 def test_a_failure_fails_the_run_and_the_other_suites_still_run(tmp_path):
@@ -82,11 +71,11 @@ def test_a_suite_that_would_end_too_late_is_named_and_not_started(capsys):
     assert "long: NOT RUN" in output and "short: passed" in output
 
 
-def test_a_slow_machine_gives_the_time_of_a_long_share_to_touched_suites(capsys):
-    due, touched = [suite("due", BUDGET_MINUTES)], [suite("touched")]
-    for slowness, passed in ((1, "due"), (2, "touched")):
-        assert run(due, BUDGET_MINUTES + 5, touched, slowness * TEST_MINUTES)
-        assert re.findall(r"(\w+): passed", capsys.readouterr().out) == [passed]
+def test_touched_suites_get_the_time_that_even_the_longest_share_leaves(capsys):
+    suites = [suite("due", SHARE_MINUTES), suite("touched")]
+    for slowness, passed in ((1, ["due", "touched"]), (2, ["touched"])):
+        assert run(suites, SHARE_MINUTES + 5, slowness * TEST_MINUTES)
+        assert re.findall(r"(\w+): passed", capsys.readouterr().out) == passed
 
 
 def test_a_suite_that_hangs_fails():

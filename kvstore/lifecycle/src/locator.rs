@@ -51,33 +51,41 @@ impl Locator {
 
     /// Reads a folder, and finds out whether `uid` was deleted. A folder that is being deleted is empty.
     pub async fn look(&self, folder: Scope, uid: Option<u64>, urgency: Urgency) -> Result<SessionFolder> {
-        let archive = &self.ports.archive;
         let look = async {
             if self.ownership.known().await? == ArchiveRole::Waiting && self.ports.has_tombstone(folder) {
                 self.ownership.wait(self.ports.runtime().now() + MAX_TAKEOVER).await?;
             }
-            let writes = self.ownership.known().await?.writes();
-            let is_deleted = match self.ports.has_tombstone(folder) {
-                // This deletion may have ended, and its name may be in use again.
-                true if !writes => return Err(not_owner()),
-                false if !writes => {
-                    archive.marks.removals(folder.namespace, urgency).await?.iter().any(|mark| !mark.is_done)
-                }
-                has_tombstone => has_tombstone,
-            };
-            if !is_deleted {
-                archive.remove_deleted(folder);
-                return archive.look(folder, uid, urgency).await;
+            match self.look_once(folder, uid, urgency).await {
+                // A deletion has begun meanwhile. The next attempt finds its tombstone, or what it has left.
+                Err(error) if error.kind() == ErrorKind::Throttled => self.look_once(folder, uid, urgency).await,
+                result => result,
             }
-            let mut empty = SessionFolder::empty(archive.hold(folder));
-            if let Some(uid) = uid
-                && archive.marks.is_deleted(folder.copy(uid), urgency).await?
-            {
-                empty.deleted.insert(uid);
-            }
-            Ok(empty)
         };
         try_join(Box::pin(look), self.ports.check_idle_mark()).await.map(|(folder, ())| folder).map_err(for_clients)
+    }
+
+    async fn look_once(&self, folder: Scope, uid: Option<u64>, urgency: Urgency) -> Result<SessionFolder> {
+        let archive = &self.ports.archive;
+        let writes = self.ownership.known().await?.writes();
+        let is_deleted = match self.ports.has_tombstone(folder) {
+            // This deletion may have ended, and its name may be in use again.
+            true if !writes => return Err(not_owner()),
+            false if !writes => {
+                archive.marks.removals(folder.namespace, urgency).await?.iter().any(|mark| !mark.is_done)
+            }
+            has_tombstone => has_tombstone,
+        };
+        if !is_deleted {
+            archive.remove_deleted(folder);
+            return archive.look(folder, uid, urgency).await;
+        }
+        let mut empty = SessionFolder::empty(archive.hold(folder));
+        if let Some(uid) = uid
+            && archive.marks.is_deleted(folder.copy(uid), urgency).await?
+        {
+            empty.deleted.insert(uid);
+        }
+        Ok(empty)
     }
 
     /// As [`Self::look`], for a client whose session the cluster lacks.

@@ -13,6 +13,7 @@
 //! NVMe.
 
 use std::collections::HashMap;
+use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use kvkeep_core::directory::Located;
@@ -62,11 +63,17 @@ impl Claims {
         loop {
             let mut released = std::pin::pin!(self.released.notified());
             released.as_mut().enable();
-            if !*self.claimed.lock().entry(id).and_modify(|is_awaited| *is_awaited = true).or_default() {
-                break;
+            let was_awaited = match self.claimed.lock().entry(id) {
+                Entry::Occupied(mut other) => other.insert(true),
+                Entry::Vacant(free) => {
+                    free.insert(false);
+                    break;
+                }
+            };
+            if !was_awaited {
+                // The other task may only wait for its batch.
+                self.storage.directory.make_queued();
             }
-            // The other task may only wait for its batch.
-            self.storage.directory.make_queued();
             released.await;
         }
         let directory = self.storage.directory.read();

@@ -158,6 +158,7 @@ impl<T> WaitingCall<'_, T> {
 
     /// Leaves the call to the next holder of the lock, unless `batch` calls are queued or [`PATIENCE`] ends.
     pub(super) async fn in_batch_of(mut self, batch: usize) -> T {
+        // It stays only within the first slice, so that a removal or an eviction never overtakes it.
         if self.queued < batch.min(SLICE_KEYS)
             && let Ok(Ok(result)) = tokio::time::timeout(PATIENCE, &mut self.result).await
         {

@@ -179,6 +179,7 @@ impl DramEvictor {
 
     /// Empties the extent or file with the fewest bytes in use. `false`: none of its parts could be dropped.
     fn reclaim(&self, tenant: TenantId, len: u32) -> bool {
+        self.storage.directory.make_queued();
         let mut freed = false;
         for (slot, id) in self.storage.arena.reclaim_candidates(tenant, len, &self.quotas.within_dram_quota()) {
             let found = self.storage.locate(&id);

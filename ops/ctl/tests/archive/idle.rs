@@ -472,7 +472,7 @@ async fn the_record_of_a_session_with_many_uploads_returns_after_three_rounds_of
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_restore_or_prune_continues_at_the_token_that_it_has_printed() {
-    const SESSIONS: u64 = 80;
+    const SESSIONS: u64 = 160;
     let (vault, call) = (Vault::new(), Call::default());
     let old = Node::start(vault.options());
     let ns = engine(&old).await;
@@ -484,8 +484,8 @@ async fn an_interrupted_restore_or_prune_continues_at_the_token_that_it_has_prin
     for (command, total) in
         [("restore --all", "restored_sessions"), ("prune --older-than 0s --yes", "deleted_sessions")]
     {
-        // A page then has about 20 objects, and takes a second.
-        let limits = "max_deadline_ms = 4000\ndefault_deadline_ms = 4000".into();
+        // A page then has at most 50 objects, and takes a quarter of the deadline.
+        let limits = "max_deadline_ms = 10000\ndefault_deadline_ms = 10000".into();
         let mut options = Options { limits, ..large(vault.options(), "") };
         options.sections = options.sections.replace("requests_per_s = 2000", "requests_per_s = 20");
         options.sections = options.sections.replace("list_interval_ms = 200", "list_interval_ms = 60000");
@@ -495,7 +495,8 @@ async fn an_interrupted_restore_or_prune_continues_at_the_token_that_it_has_prin
         let mut ctl = Command::new(env!("CARGO_BIN_EXE_kvkeepctl"));
         ctl.env_clear().args(["--endpoint", &node.endpoint(), "archive"]).args(command.split(' '));
         let mut running = ctl.stderr(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(running.stderr.take().unwrap()).lines().map(Result::unwrap);
+        let lines = BufReader::new(running.stderr.take().unwrap()).lines().map(Result::unwrap);
+        let mut lines = lines.inspect(|line| println!("{command}: {line}"));
         let token = lines.find_map(|line| Some(line.split_once("--resume ")?.1.split_once('`')?.0.to_owned()));
         running.kill().and_then(|()| running.wait()).unwrap();
         let resumed = ask(&node, &format!("archive {command} --resume {}", token.expect("it has printed a token")));

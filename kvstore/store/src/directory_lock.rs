@@ -271,7 +271,8 @@ mod tests {
         calls.lock.lock().start_profile();
         join_all((0..=SLICE_KEYS).map(|number| Arc::clone(&calls).make(number))).await;
         assert_eq!(*calls.made.lock(), Vec::from_iter(0..=SLICE_KEYS));
-        assert_eq!(calls.lock.lock().take_profile().values().map(|(count, _)| *count).max(), Some(2));
+        // The profile lists the holder and its queued calls separately.
+        assert_eq!(Vec::from_iter(calls.lock.lock().take_profile().values().map(|(count, _)| *count)), [2, 2]);
     }
 
     #[tokio::test]

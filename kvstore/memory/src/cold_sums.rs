@@ -18,12 +18,12 @@ pub fn cold_sums(part: &[u8]) -> RunningSums {
 /// Adds the next bytes of a part to its checksums.
 pub fn add_cold(sums: &mut RunningSums, bytes: &[u8]) {
     #[cfg(target_arch = "x86_64")]
-    if is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq") {
+    if let Some(sums_of) = interleaved::available().next() {
         let mut ahead = None::<std::array::IntoIter<u32, CHUNKS>>;
         sums.add_with(bytes.len(), |range, crc| {
             if range.len() == SUM_CHUNK_BYTES && ahead.as_ref().is_none_or(|ahead| ahead.len() == 0) {
                 // SAFETY: the processor has the features.
-                ahead = bytes[range.start..].first_chunk().map(|group| unsafe { interleaved::sums(group) }.into_iter());
+                ahead = bytes[range.start..].first_chunk().map(|group| unsafe { sums_of(group) }.into_iter());
             }
             ahead.as_mut().and_then(Iterator::next).unwrap_or_else(|| {
                 let mut hasher = crc32fast::Hasher::new_with_initial(crc);
@@ -40,13 +40,14 @@ pub fn add_cold(sums: &mut RunningSums, bytes: &[u8]) {
 #[cfg(target_arch = "x86_64")]
 mod interleaved {
     use std::arch::x86_64::{
-        __m256i, _MM_HINT_T0, _mm_prefetch, _mm256_clmulepi64_epi128, _mm256_set_epi64x, _mm256_xor_si256,
+        __m128i, __m256i, _MM_HINT_T0, _mm_clmulepi64_si128, _mm_prefetch, _mm_xor_si128, _mm256_clmulepi64_epi128,
+        _mm256_xor_si256,
     };
     use std::mem::transmute;
 
     use kvkeep_core::SUM_CHUNK_BYTES;
 
-    use super::CHUNKS;
+    use super::{CHUNKS, GROUP_BYTES};
     use crate::folding::{crc_of, power_of_x};
 
     const STEP_BYTES: usize = 64;
@@ -54,30 +55,48 @@ mod interleaved {
     const PREFETCH_STEPS: usize = 8;
     const FACTORS: [i64; 2] = [power_of_x(8 * STEP_BYTES + 32), power_of_x(8 * STEP_BYTES - 32)];
 
-    #[target_feature(enable = "avx2,vpclmulqdq")]
-    pub(super) fn sums(group: &[u8; CHUNKS * SUM_CHUNK_BYTES]) -> [u32; CHUNKS] {
-        let (factors, steps) = (_mm256_set_epi64x(FACTORS[1], FACTORS[0], FACTORS[1], FACTORS[0]), group.as_chunks().0);
-        // SAFETY: any bits are a valid vector.
-        let read = |step: usize| unsafe { transmute::<[u8; STEP_BYTES], [__m256i; 2]>(steps[step]) };
-        let fold = |earlier, next| {
-            let low = _mm256_xor_si256(_mm256_clmulepi64_epi128::<0x00>(earlier, factors), next);
-            _mm256_xor_si256(low, _mm256_clmulepi64_epi128::<0x11>(earlier, factors))
-        };
-        let mut folded: [_; CHUNKS] = std::array::from_fn(|chunk| read(chunk * STEPS));
-        for [first, _] in &mut folded {
-            *first = _mm256_xor_si256(*first, _mm256_set_epi64x(0, 0, 0, u32::MAX.into()));
-        }
-        for step in 1..STEPS {
-            for (chunk, folded) in folded.iter_mut().enumerate() {
-                let at = chunk * STEPS + step;
-                _mm_prefetch::<_MM_HINT_T0>(steps.as_ptr().wrapping_add(at + PREFETCH_STEPS).cast());
-                let next = read(at);
-                *folded = [fold(folded[0], next[0]), fold(folded[1], next[1])];
-            }
-        }
-        // SAFETY: any bits are valid bytes.
-        folded.map(|folded| crc_of(&unsafe { transmute::<[__m256i; 2], [u8; STEP_BYTES]>(folded) }))
+    type GroupSums = unsafe fn(&[u8; GROUP_BYTES]) -> [u32; CHUNKS];
+
+    /// The functions that this processor can run, from the fastest on.
+    pub(super) fn available() -> impl Iterator<Item = GroupSums> {
+        let has_wide = is_x86_feature_detected!("avx2") && is_x86_feature_detected!("vpclmulqdq");
+        let all: [(GroupSums, bool); 2] = [(wide, has_wide), (narrow, is_x86_feature_detected!("pclmulqdq"))];
+        all.into_iter().filter_map(|(sums, is_available)| is_available.then_some(sums))
     }
+
+    macro_rules! group_sums {
+        ($name:ident, $features:literal, $vector:ty, $multiply:ident, $xor:ident) => {
+            #[target_feature(enable = $features)]
+            fn $name(group: &[u8; GROUP_BYTES]) -> [u32; CHUNKS] {
+                type Step = [$vector; STEP_BYTES / size_of::<$vector>()];
+                let steps = group.as_chunks::<STEP_BYTES>().0;
+                // SAFETY: any bits are valid vectors and bytes.
+                unsafe {
+                    let factors = transmute::<[[i64; 2]; size_of::<$vector>() / 16], $vector>([FACTORS; _]);
+                    let mut folded: [Step; CHUNKS] = std::array::from_fn(|chunk| {
+                        let mut first = steps[chunk * STEPS];
+                        first[..4].iter_mut().for_each(|byte| *byte = !*byte);
+                        transmute::<[u8; STEP_BYTES], Step>(first)
+                    });
+                    for step in 1..STEPS {
+                        for (chunk, folded) in folded.iter_mut().enumerate() {
+                            let at = chunk * STEPS + step;
+                            _mm_prefetch::<_MM_HINT_T0>(steps.as_ptr().wrapping_add(at + PREFETCH_STEPS).cast());
+                            for (folded, next) in folded.iter_mut().zip(transmute::<[u8; STEP_BYTES], Step>(steps[at]))
+                            {
+                                let low = $xor($multiply::<0x00>(*folded, factors), next);
+                                *folded = $xor(low, $multiply::<0x11>(*folded, factors));
+                            }
+                        }
+                    }
+                    folded.map(|folded| crc_of(&transmute::<Step, [u8; STEP_BYTES]>(folded)))
+                }
+            }
+        };
+    }
+
+    group_sums!(wide, "avx2,vpclmulqdq", __m256i, _mm256_clmulepi64_epi128, _mm256_xor_si256);
+    group_sums!(narrow, "pclmulqdq", __m128i, _mm_clmulepi64_si128, _mm_xor_si128);
 }
 
 #[cfg(test)]
@@ -93,6 +112,12 @@ mod tests {
         for (shift, chunks, more) in [(0, 0, 1), (0, 3, 65_535), (0, 4, 0), (1, 4, 1), (31, 9, 777)] {
             let part = &bytes[shift..][..chunks * SUM_CHUNK_BYTES + more];
             assert_eq!(cold_sums(part).finish(), ChunkSums::of(part), "{shift} {chunks} {more}");
+        }
+        #[cfg(target_arch = "x86_64")]
+        for sums_of in interleaved::available() {
+            let group = bytes[1..].first_chunk().unwrap();
+            // SAFETY: the processor has the features.
+            assert_eq!(unsafe { sums_of(group) }, ChunkSums::of(group).as_slice());
         }
     }
 

@@ -11,6 +11,8 @@ use std::mem::transmute;
 
 use kvkeep_core::SUM_CHUNK_BYTES;
 
+use crate::copy::prefetch_step;
+
 pub(crate) const STEP_BYTES: usize = 128;
 /// The hardware prefetcher stops at the end of each page of 4 KiB. Several ranges side by side hide that pause by themselves.
 const PREFETCH_BYTES: usize = 4096;
@@ -37,13 +39,14 @@ pub(crate) fn crc_of(folded: &[u8]) -> u32 {
 
 macro_rules! folding_copy {
     ($name:ident, $features:literal, $vector:ty, $stream:ident, $multiply:ident, $xor:ident) => {
-        /// Copies the first `len` bytes of `N` consecutive chunks side by side, and continues the CRC of each.
+        /// Copies the first `len` bytes of `N` consecutive chunks side by side, and continues the CRC of each. `STREAMS`: with
+        /// non-temporal stores.
         ///
         /// # Safety
         /// As [`crate::copy::copy_cold_raw`] for each range. `to` is aligned to 32 bytes, and `len` is a positive multiple of
         /// [`STEP_BYTES`].
         #[target_feature(enable = $features)]
-        pub(crate) unsafe fn $name<const N: usize>(
+        pub(crate) unsafe fn $name<const N: usize, const STREAMS: bool>(
             to: *mut u8,
             from: *const u8,
             len: usize,
@@ -59,12 +62,20 @@ macro_rules! folding_copy {
                 });
                 let copy = |at: usize, n: usize| {
                     let bytes = from.add(at).cast::<$vector>().add(n).read_unaligned();
-                    $stream(to.add(at).cast::<$vector>().add(n), bytes);
+                    let to = to.add(at).cast::<$vector>().add(n);
+                    if STREAMS {
+                        $stream(to, bytes)
+                    } else {
+                        // Otherwise the compiler may turn the copy into a second read of the source.
+                        to.write_volatile(bytes)
+                    }
                     bytes
                 };
                 let last = len - STEP_BYTES;
                 for at in (0..last).step_by(STEP_BYTES) {
-                    if N == 1 {
+                    if !STREAMS {
+                        prefetch_step(to.add(at), from.add(at));
+                    } else if N == 1 {
                         _mm_prefetch::<_MM_HINT_T1>(from.wrapping_add(at + PREFETCH_BYTES).cast());
                         _mm_prefetch::<_MM_HINT_T1>(from.wrapping_add(at + PREFETCH_BYTES + 64).cast());
                     }

@@ -1,7 +1,7 @@
 //! Memory that the server and its clients share.
 //!
 //! Read in this order: [`mapping`] (a mapped file, and its huge pages) -> [`truncation`] (a mapping whose file may shrink) ->
-//! [`copy`] (copies that bypass the cache) -> [`summed_copy`] (the same, with checksums in the same pass) -> [`cold_sums`]
+//! [`copy`] (copies of memory that is not in the cache) -> [`summed_copy`] (the same, with checksums in the same pass) -> [`cold_sums`]
 //! (checksums without a copy).
 
 pub mod cold_sums;

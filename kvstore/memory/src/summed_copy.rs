@@ -7,7 +7,7 @@
 use kvkeep_core::SUM_CHUNK_BYTES;
 use kvkeep_core::checksum::RunningSums;
 
-use crate::copy::{RANGES, copy_cold_raw, prefers_several_ranges};
+use crate::copy::{Access, RANGES, copy_cold_raw};
 #[cfg(target_arch = "x86_64")]
 use crate::folding;
 
@@ -16,14 +16,14 @@ const BUFFER_BYTES: usize = 4096;
 #[repr(align(64))]
 struct AlignedBuffer([u8; BUFFER_BYTES]);
 
-/// Copies `len` bytes past the cache, and adds them to `sums`.
+/// Copies `len` bytes that are not read again soon, and adds them to `sums`.
 ///
 /// # Safety
 /// As [`copy_cold_raw`].
 pub unsafe fn copy_summed(to: *mut u8, from: *const u8, len: usize, sums: &mut RunningSums) {
     let fastest = SummingLoop::available().next().unwrap_or(SummingLoop::Buffered);
     // SAFETY: the caller's promise.
-    unsafe { fastest.copy(prefers_several_ranges(), to, from, len, sums) }
+    unsafe { fastest.copy(Access::best(), to, from, len, sums) }
 }
 
 /// The instructions of a copy.
@@ -51,18 +51,19 @@ impl SummingLoop {
 
     /// # Safety
     /// As [`copy_cold_raw`], and the loop is available.
-    unsafe fn copy(self, side_by_side: bool, to: *mut u8, from: *const u8, len: usize, sums: &mut RunningSums) {
+    unsafe fn copy(self, access: Access, to: *mut u8, from: *const u8, len: usize, sums: &mut RunningSums) {
         // The checksums of the chunks that were copied ahead.
         let (mut ahead, mut next) = ([0; RANGES], RANGES);
         sums.add_with(len, |range, crc| {
             let (to, from) = (to.wrapping_add(range.start), from.wrapping_add(range.start));
             if next == RANGES {
-                if !side_by_side || range.len() < SUM_CHUNK_BYTES || len - range.start < RANGES * SUM_CHUNK_BYTES {
+                let is_short = range.len() < SUM_CHUNK_BYTES || len - range.start < RANGES * SUM_CHUNK_BYTES;
+                if is_short || access != Access::SideBySide {
                     // SAFETY: the range is within `len`, and the caller promises the rest.
-                    return unsafe { self.chunks(to, from, range.len(), [crc]) }[0];
+                    return unsafe { self.chunks(access, to, from, range.len(), [crc]) }[0];
                 }
                 // SAFETY: the same for all these chunks.
-                (ahead, next) = (unsafe { self.chunks(to, from, SUM_CHUNK_BYTES, [0; RANGES]) }, 0);
+                (ahead, next) = (unsafe { self.chunks(access, to, from, SUM_CHUNK_BYTES, [0; RANGES]) }, 0);
             }
             next += 1;
             ahead[next - 1]
@@ -73,7 +74,15 @@ impl SummingLoop {
     ///
     /// # Safety
     /// As [`Self::copy`] for each range.
-    unsafe fn chunks<const N: usize>(self, to: *mut u8, from: *const u8, len: usize, crcs: [u32; N]) -> [u32; N] {
+    #[cfg_attr(not(target_arch = "x86_64"), expect(unused_variables))]
+    unsafe fn chunks<const N: usize>(
+        self,
+        access: Access,
+        to: *mut u8,
+        from: *const u8,
+        len: usize,
+        crcs: [u32; N],
+    ) -> [u32; N] {
         let buffered = |start: usize, end: usize, crcs: [u32; N]| {
             std::array::from_fn(|chunk| {
                 let at = chunk * SUM_CHUNK_BYTES + start;
@@ -85,7 +94,11 @@ impl SummingLoop {
         if len >= BUFFER_BYTES && self != Self::Buffered {
             let head = to.align_offset(64);
             let end = len - (len - head) % folding::STEP_BYTES;
-            let copy = if self == Self::Wide { folding::copy_wide::<N> } else { folding::copy_narrow::<N> };
+            let copy = match (self, access) {
+                (_, Access::Prefetched) => folding::copy_narrow::<N, false>,
+                (Self::Wide, _) => folding::copy_wide::<N, true>,
+                _ => folding::copy_narrow::<N, true>,
+            };
             // SAFETY: the range is aligned and has whole steps, and the caller promises the rest.
             return buffered(end, len, unsafe {
                 copy(to.add(head), from.add(head), end - head, buffered(0, head, crcs))
@@ -126,17 +139,17 @@ mod tests {
             Vec::from_iter((0..14 * SUM_CHUNK_BYTES as u32 + 777).map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8));
         let group = RANGES * SUM_CHUNK_BYTES;
         let pieces = [from.len(), 120, 4096, 4097, SUM_CHUNK_BYTES, 100_001, group - 1, group, 400_003];
-        for (kind, side_by_side) in SummingLoop::available().flat_map(|kind| [(kind, false), (kind, true)]) {
+        for (kind, access) in SummingLoop::available().flat_map(|kind| Access::ALL.map(|access| (kind, access))) {
             for (shift, piece) in [0, 1, 16, 32, 63].into_iter().flat_map(|shift| pieces.map(|piece| (shift, piece))) {
                 let (mut to, mut sums) = (vec![0_u8; from.len() + 192], RunningSums::default());
                 let start = to.as_ptr().align_offset(64) + shift;
                 for (to, from) in to[start..][..from.len()].chunks_mut(piece).zip(from.chunks(piece)) {
                     // SAFETY: both slices have the same length.
-                    unsafe { kind.copy(side_by_side, to.as_mut_ptr(), from.as_ptr(), from.len(), &mut sums) };
+                    unsafe { kind.copy(access, to.as_mut_ptr(), from.as_ptr(), from.len(), &mut sums) };
                 }
-                assert!(to[start..][..from.len()] == from, "{kind:?} {shift} {piece}");
+                assert!(to[start..][..from.len()] == from, "{kind:?} {access:?} {shift} {piece}");
                 assert!(to[..start].iter().chain(&to[start + from.len()..]).all(|byte| *byte == 0));
-                assert_eq!(sums.finish(), ChunkSums::of(&from), "{kind:?} {shift} {piece}");
+                assert_eq!(sums.finish(), ChunkSums::of(&from), "{kind:?} {access:?} {shift} {piece}");
             }
         }
     }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use kvkeep_core::slot_seqlock::STATE_PUBLISHED;
 use kvkeep_core::{PartMeta, Result, SlotRef};
+use kvkeep_memory::cold_sums::cold_sums;
 
 use super::MAX_FILE_BYTES;
 use super::file::{ArenaFile, SlotState};
@@ -214,7 +215,7 @@ fn examine(shared: &ArenaShared, index: u16, header: &ArenaFileHeader, until: In
                 extent.clear_entry(slot);
                 continue;
             };
-            if !meta.sums.matches(&memory.bytes()[..meta.len as usize]) {
+            if cold_sums(&memory.bytes()[..meta.len as usize]).finish() != meta.sums {
                 damaged += 1;
                 extent.clear_entry(slot);
                 continue;

@@ -9,6 +9,7 @@ use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::error::{Error, ErrorKind, Result};
 use kvkeep_core::part::{NvmePlace, PartMeta};
 use kvkeep_core::types::Durability;
+use kvkeep_memory::cold_sums::cold_sums;
 
 use super::encryption::{SEAL_HEADER_BYTES, is_encrypted, read_header};
 use super::entry::PartCopy;
@@ -36,6 +37,18 @@ enum ReadAttempt {
     Other,
     Corrupt(Corruption),
     Failed(Error),
+}
+
+impl ReadAttempt {
+    /// Compares the length and the checksums of the bytes that were read with those of the part.
+    fn verified(meta: PartMeta, len: usize, sums: RunningSums) -> Self {
+        let sums = sums.finish();
+        if len == meta.len as usize && sums == meta.sums {
+            return Self::Right(Box::new(meta));
+        }
+        let right = sums.as_slice().iter().zip(meta.sums.as_slice()).take_while(|(is, was)| is == was);
+        Self::Corrupt(Corruption::Chunk(right.count()))
+    }
 }
 
 /// The copy of a part at one place in a store.
@@ -151,10 +164,7 @@ impl NvmeStore {
         if let Some(inline_at) = shape.inline_at {
             into.as_mut_slice()[..bytes].copy_from_slice(&head.as_slice()[inline_at..inline_at + bytes]);
         }
-        match header.meta.sums.first_mismatch(0, &into.as_slice()[..bytes]) {
-            None => (ReadAttempt::Right(Box::new(header.meta)), into),
-            Some(chunk) => (ReadAttempt::Corrupt(Corruption::Chunk(chunk)), into),
-        }
+        (ReadAttempt::verified(header.meta, bytes, cold_sums(&into.as_slice()[..bytes])), into)
     }
 
     /// Reads the pages that have a record into a buffer, and decodes the record from there.
@@ -321,12 +331,7 @@ impl RecordDecoder {
 
     /// Compares the decoded bytes with the checksums of the part. So a bug in a lossless codec is a miss.
     fn finish(self) -> ReadAttempt {
-        let (meta, sums) = (self.header.meta, self.sums.finish());
-        if self.decoded == meta.len as usize && sums == meta.sums {
-            return ReadAttempt::Right(Box::new(meta));
-        }
-        let right = sums.as_slice().iter().zip(meta.sums.as_slice()).take_while(|(is, was)| is == was);
-        ReadAttempt::Corrupt(Corruption::Chunk(right.count()))
+        ReadAttempt::verified(self.header.meta, self.decoded, self.sums)
     }
 }
 

@@ -10,6 +10,7 @@ use kvkeep_core::ids::{Handle, PartId};
 use kvkeep_core::layout::MAX_PART_BYTES;
 use kvkeep_core::part::{NvmePlace, PartMeta, Promise};
 use kvkeep_core::types::Durability;
+use kvkeep_memory::cold_sums::cold_sums;
 
 use super::config::SyncReason;
 use super::entry::{IndexEntry, PartCopy, index_key};
@@ -122,7 +123,7 @@ impl NvmeStore {
         durable: bool,
     ) -> Result<NvmePlace> {
         let shared = &self.shared;
-        if !meta.sums.matches(&payload.as_slice()[..meta.len as usize]) {
+        if cold_sums(&payload.as_slice()[..meta.len as usize]).finish() != meta.sums {
             return Err(Error::new(
                 ErrorKind::Checksum,
                 "the bytes of the part do not match their checksums; nothing was written",

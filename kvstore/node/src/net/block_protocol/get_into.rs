@@ -1,6 +1,6 @@
 //! Get into registered memory: the server copies from the slot into the memory of the client, or the NVMe device writes there.
 //!
-//! Lower bound for a part of 1 MiB: one pass of non-temporal copies (1 MiB read, 1 MiB written), which also computes the
+//! Lower bound for a part of 1 MiB: one copy (1 MiB read, 1 MiB written), which also computes the
 //! checksums, and no system call except for the two messages. From NVMe: a DMA transfer into the region,
 //! and one pass for the checksums. A part that is lent to the client costs only that pass.
 

@@ -1,7 +1,7 @@
 //! Put from registered memory: reserve, copy and commit in one call.
 //!
-//! Lower bound for a part of 1 MiB: one pass over the memory of the client, with its checksum, into the slot by non-temporal
-//! stores, and no system call except for the two messages. The checksum is computed from the copied bytes, because the client
+//! Lower bound for a part of 1 MiB: one pass over the memory of the client, with its checksum, into the slot,
+//! and no system call except for the two messages. The checksum is computed from the copied bytes, because the client
 //! can change its memory at any time.
 
 use std::collections::HashMap;

@@ -14,10 +14,13 @@ use super::storage::Storage;
 use super::types::VICTIMS_PER_SLICE;
 
 /// NVMe is evicted in batches of this many bytes, with one index update and one sync for all of them. A batch is also
-/// limited to a small share of the tier, because half of a batch is empty on average.
+/// limited to a small share of the tier, because half of a batch is empty on average. Larger batches hardly help a virtual disk, whose
+/// sync holds up reads for as long as it needs to store all earlier writes.
 const NVME_EVICT_BYTES: u64 = 16 << 20;
 /// This limit is one of this many equal shares of the tier.
 const NVME_EVICT_SHARE: u64 = 64;
+/// A batch also ends at this many parts, which limits the wait for the index.
+const NVME_EVICT_PARTS: usize = 1024;
 
 /// Bytes to evict from NVMe at once, if a tier or a quota has this size.
 fn nvme_batch(size: u64) -> u64 {
@@ -99,12 +102,20 @@ impl NvmeEvictor {
     /// Frees at least `bytes` of NVMe, or as much as possible. Returns how many. `of`: for more blocks of this
     /// tenant: see `DirectoryEviction::victim_of`.
     async fn evict_nvme(&self, of: Option<TenantId>, bytes: u64) -> u64 {
-        let (freed, dropped) = self.take_victims(of, bytes);
+        let (mut freed, mut dropped) = (0, Vec::new());
+        while freed < bytes && dropped.len() < NVME_EVICT_PARTS {
+            let (more_bytes, more) = self.take_victims(of, bytes - freed);
+            if more.is_empty() {
+                break;
+            }
+            freed += more_bytes;
+            dropped.extend(more);
+        }
         self.remover.free_copies(dropped).await;
         freed
     }
 
-    /// Removes their copies from the directory, under one lock.
+    /// Removes the copies of a slice of victims from the directory, under one lock.
     fn take_victims(&self, of: Option<TenantId>, bytes: u64) -> (u64, Vec<DroppedPart>) {
         let now = self.clock.policy();
         let (mut freed, mut dropped) = (0, Vec::with_capacity(VICTIMS_PER_SLICE));

@@ -1,8 +1,9 @@
-//! Gets of many small parts from NVMe, which the server reads in batches.
+//! Many small parts on NVMe, which the server reads and evicts in batches.
 
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 
 use bytes::Bytes;
+use kvkeep_client::convert::Retention;
 use kvkeep_client::{Call, GetItem, Namespace, Put, PutBlock, Region};
 use kvkeep_core::{Durability, MissReason};
 use kvkeep_tests::{Node, Options, layouts, leaks, payload};
@@ -95,4 +96,29 @@ async fn a_burst_beyond_the_queue_of_writes_reaches_nvme_afterwards() {
         stats.counters["kvkeep_nvme_written_parts_total"] == 200
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_full_tier_evicts_a_whole_batch_of_small_parts_for_one_sync() {
+    const PART_BYTES: usize = 8 << 10;
+    let (nvme_bytes, nvme) = (64 << 20, "warm_bytes_per_s = 0\ncodec = \"raw\"".into());
+    let (mut node, layout) =
+        (Node::start(Options { nvme_bytes, nvme, ..Options::default() }), layouts::plain(PART_BYTES as u64));
+    let (ns, call) = (super::namespace(&node.client().await, &layout).await, Call::default());
+    for prefix in 0..100 {
+        let put = super::put_of(&payload::prefix(prefix, 64), PART_BYTES, Durability::Cached);
+        ns.put(&Put { retention: Retention::Keep, ..put }, &call).await.unwrap();
+    }
+    // Only parts without a copy in DRAM count as evicted, and a durable put returns after the eviction that it needs.
+    node.terminate().await;
+    node.restart();
+    let ns = super::namespace(&node.client().await, &layout).await;
+    for prefix in 100..200 {
+        ns.put(&super::put_of(&payload::prefix(prefix, 32), PART_BYTES, Durability::Durable), &call).await.unwrap();
+        match ns.client().stats(&call).await.unwrap().counters["kvkeep_evicted_parts_total"] {
+            0 => {}
+            evicted => return assert_eq!(evicted * PART_BYTES as u64, nvme_bytes / 64),
+        }
+    }
+    panic!("the tier has not become full");
 }

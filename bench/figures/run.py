@@ -18,7 +18,9 @@ INSTALLS = {
     "kvkeep-bench device": "command -v fio || ops/deps/install fio",
     "kvkeep-bench peers": "command -v redis-server || ops/deps/install redis-server",
     LOCK_EXAMPLE: "ops/deps/with-rocksdb cargo release-build -p kvkeep-store --example directory_lock",
-    PEERS_VENV: f"ops/deps/venv {PEERS_VENV} bench/peers/requirements.txt",
+    # Mooncake's wheel lacks some of its libraries.
+    PEERS_VENV: f"ops/deps/venv {PEERS_VENV} bench/peers/requirements.txt && "
+    f"({PEERS_VENV}/bin/python -c 'import mooncake.store' || ops/deps/install libcurl4 libibverbs1 libnuma1)",
     f"{SCRIPT}/engines": f"{SCRIPT}/engines/download.py",
 }
 """What a command with these words needs first."""

@@ -60,3 +60,10 @@ fn too_few_rounds_for_a_full_run_are_refused() {
     assert!(!out.status.success());
     assert!(String::from_utf8_lossy(&out.stderr).contains("at least 9"));
 }
+
+#[test]
+fn a_path_whose_store_has_not_started_is_refused_with_the_reason() {
+    let out = run(&["--quick", "--only", "peer", "--paths", "mooncake_tcp", "--python", "/no/python"]);
+    let stderr = String::from_utf8_lossy(&out.stderr);
+    assert!(!out.status.success() && stderr.contains("Skipped Mooncake, TCP: start /no/python: "), "{stderr}");
+}

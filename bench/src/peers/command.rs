@@ -1,5 +1,6 @@
 //! The command `peers`: selects the paths, measures them and compares them.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use anyhow::{bail, ensure};
@@ -74,9 +75,9 @@ pub async fn command(mut command: PeersCommand) -> anyhow::Result<bool> {
     }
     let path = |case: &Case<Path>| case.name.split([' ', ',']).next().unwrap_or_default().to_owned();
     if let Some(unknown) = command.paths.iter().find(|name| !cases.iter().any(|case| path(case) == **name)) {
-        let mut names: Vec<_> = cases.iter().map(path).collect();
-        names.dedup();
-        bail!("--paths: there is no path {unknown:?}. The paths are {}", names.join(", "));
+        let names = Vec::from_iter(cases.iter().map(path).collect::<BTreeSet<_>>()).join(", ");
+        let skipped: String = report.skipped.iter().map(|(what, why)| format!(". Skipped {what}: {why}")).collect();
+        bail!("--paths: there is no path {unknown:?}. The paths are [{names}]{skipped}");
     }
     cases.retain(|case| command.paths.is_empty() || command.paths.contains(&path(case)));
     ensure!(!cases.is_empty(), "there is nothing to measure");

@@ -90,7 +90,7 @@ unsafe fn copy_avx2(access: Access, to: *mut u8, from: *const u8, len: usize) {
     /// Distance in bytes at which the source is prefetched: 107 us per MiB instead of 122 us on the measured machine.
     const AHEAD: usize = 8 * 1024;
     const LINES: usize = 4 * 32;
-    // A streaming store needs 32-byte alignment. Slots have it, but ranges within them may not.
+    // Both kinds of store need 32-byte alignment. Slots have it, but ranges within them may not.
     let head = to.align_offset(32).min(len);
     let whole = (len - head) / LINES * LINES;
     // SAFETY: head, whole and the rest add up to `len`. After `head`, the destination is 32-byte aligned, and LINES is a

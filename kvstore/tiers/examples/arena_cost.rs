@@ -119,7 +119,7 @@ fn copies(arena: &Arena, len: usize) -> Result<(), Failure> {
             }
         }
     }
-    let names = ["copy into cold slots, std", "copy into cold slots, streaming", "crc32 of cold slots"];
+    let names = ["copy into cold slots, std", "copy into cold slots, copy_cold", "crc32 of cold slots"];
     for (name, rounds) in names.into_iter().zip(figures) {
         line(&format!("{name}, {} KiB", len >> 10), "GB/s", rounds);
     }

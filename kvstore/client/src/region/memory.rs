@@ -171,7 +171,7 @@ impl Memory {
         unsafe { std::ptr::copy_nonoverlapping(from.as_ptr(), self.at(offset, from.len()), from.len()) }
     }
 
-    /// Copies `len` bytes from other memory, past the cache, and adds them to `sums`.
+    /// Copies `len` bytes from other memory, and adds them to `sums`.
     ///
     /// # Panics
     /// If a range is outside of its memory.

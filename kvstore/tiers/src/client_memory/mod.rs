@@ -1,6 +1,6 @@
 //! Memory of clients that the server reads and writes. A client registers it by sending a file descriptor.
 //!
-//! The file is mapped, so bytes are copied without the CPU cache, or transferred by the disk's DMA. Unless it is sealed against
+//! The file is mapped, so bytes are copied without a system call, or transferred by the disk's DMA. Unless it is sealed against
 //! shrinking, the client may truncate it at any time, which fails the running copies (`kvkeep_memory::truncation`). From then on
 //! the region is accessed with `pread` and `pwrite`, as is an unsealed file that cannot be mapped.
 //!

@@ -19,7 +19,7 @@ def _flags(words: Sequence[str], parts: Sequence[Part]) -> argparse.Namespace:
     names = [part.name for part in parts]
     parser = argparse.ArgumentParser(prog="make bench", description=__doc__, epilog=f"parts: {', '.join(names)}")
     add = parser.add_argument
-    add("--quick", action="store_true", help="run each part once with little data, and publish nothing")
+    add("--quick", action="store_true", help="run each part briefly, replace the last such run, and publish nothing")
     add("--only", nargs="+", metavar="PREFIX", default=[], help="measure these parts of the run, without publishing it")
     add("--pages", action="store_true", help="only rewrite the pages from bench/results")
     flags = parser.parse_args(words)

@@ -60,7 +60,9 @@ def full_tiers() -> Iterator[Row]:
 
 def headline() -> Iterator[Row]:
     def show(samples: Samples) -> str:
-        return ", ".join(f"{call} **{_l2_ratio(samples, call)}**" for call in CALLS) + _l2_failures(samples, *CALLS)
+        rates = ", ".join(f"{call} **{_l2_ratio(samples, call)}**" for call in CALLS)
+        overall = ", ".join(_l2_ratio(samples, f"{call}_overall") for call in CALLS)
+        return f"{rates}; overall {overall}{_l2_failures(samples, *CALLS)}"
 
     yield from full_tiers()
     for size, rounds in L2_CASES:
@@ -209,8 +211,9 @@ def _source(result: Result) -> str:
 def texts(columns: Sequence[Result]) -> dict[str, str]:
     """Returns each generated text by its name."""
     found = {"runs": "\n".join(map(_source, columns)) or "No run is published."}
-    columns = columns or [{"processor": "result"}]
+    heads = [f"{each['processor']}, at `{each['commit']}`" for each in columns] or ["result"]
+    columns = columns or [{}]
     for rows, title in TABLES.items():
         cells = ([row.label, *map(row.cell, columns)] for row in rows())
-        found[rows.__name__.replace("_", "-")] = table([title, *(each["processor"] for each in columns)], cells)
+        found[rows.__name__.replace("_", "-")] = table([title, *heads], cells)
     return found

@@ -122,7 +122,8 @@ def test_a_damaged_idle_copy_can_be_deleted(site, secret, position):
     url, _ = secret
     site.let_leave(1)
     site.server.kill()
-    for path in site.objects():
+    # A kill can leave an unfinished upload, which may be empty. The deletion must remove it too.
+    for path in (path for path in site.objects() if "#" not in path.name):
         content = bytearray(path.read_bytes())
         content[position] ^= 0xFF
         path.write_bytes(content)

@@ -549,6 +549,76 @@ async fn a_put_that_needs_room_drops_no_only_copy_that_is_being_read() {
     node.close().await;
 }
 
+/// One rank puts a prefix in one commit, and then reads an earlier one. Returns its hits.
+async fn put_and_get_as_rank(client: &Client, rank: RankId, prefix: u8) -> usize {
+    let (blocks, len) = (&client.node.blocks, client.part_bytes);
+    let data = |prefix, index| [prefix, index, rank.0 as u8, 0].repeat(len / 4);
+    let parts = vec![NewPart { group: GroupId(0), rank, len: len as u32 }];
+    let block = |index| NewBlock { key: key(prefix, index), parts: parts.clone(), token_ids: Arc::default() };
+    let first = wish(client.handle, prefix, 0, len, Durability::Cached);
+    let wish = PutRequest { blocks: (0..CHAIN_LEN).map(block).collect(), keep: true, ..first };
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+    let (mut upload, mut written) = (blocks.writer(client.caller), Vec::new());
+    for (index, answer) in (0..).zip(blocks.reserve(client.caller, wish, deadline).await.unwrap().answers) {
+        let PartAnswer::Slot(id) = answer else { panic!("{answer:?}") };
+        upload.chunk(id, 0, &data(prefix, index)).unwrap();
+        written.push((id, Vec::new()));
+    }
+    drop(upload);
+    let committed = blocks.commit(client.caller, RequestInfo::default(), written).await;
+    assert!(committed.into_iter().all(|(_, part)| !part.unwrap().superseded));
+    let (earlier, mut hits) = (prefix.saturating_sub(6), 0);
+    for index in 0..CHAIN_LEN {
+        let digest = blocks.digests(client.caller, client.handle, [key(earlier, index).as_bytes()])[0];
+        let id = PartId { digest, group: GroupId(0), rank };
+        let read = PartRead { id, key: Some(key(earlier, index)), offset: 0, length: 0, version: None };
+        if let Fetched::Hit { part, .. } = blocks.fetch(client.caller, client.handle, read, Compare::All).await {
+            assert!(*part == *data(earlier, index), "wrong bytes for {id:?}");
+            hits += 1;
+        }
+    }
+    hits
+}
+
+/// The parts of all ranks are stored, written, promoted and evicted side by side.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn the_usage_of_full_tiers_counts_every_copy_of_eight_ranks_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path(), ByteSize::mib(128));
+    config.nvme.codec = kvkeep_codec::Lossless::Raw;
+    // The sixth prefix before the newest one has then left DRAM.
+    config.policy = PolicyKind::Lru;
+    let node = open_as(config).await;
+    let mut layout = layout();
+    layout.groups[0].ranks = 8;
+    let registered = node.namespaces.register_namespace(CALLER, "ranks".into(), layout, "weights-1".into()).await;
+    let (handle, mut hits) = (registered.unwrap().namespace.handle(), 0);
+    for prefix in 0..20 {
+        let mut ranks = tokio::task::JoinSet::new();
+        for rank in 0..8 {
+            let client = Client { part_bytes: 64 << 10, ..Client::new(&node, handle, rank) };
+            ranks.spawn(async move { put_and_get_as_rank(&client, RankId(rank.into()), prefix).await });
+        }
+        hits += ranks.join_all().await.into_iter().sum::<usize>();
+    }
+    let (blocks, counters) = (&node.blocks, &node.blocks.counters);
+    let seen = [hits as u64, counters.promoted_parts.get(), counters.evicted_parts.get()];
+    assert!(!seen.contains(&0), "hits, promotions and evictions: {seen:?}");
+    // Nothing changes after the stop.
+    node.close().await;
+    let (mut cursor, mut parts) = (Some(0), Vec::new());
+    while let Some(at) = cursor {
+        let views;
+        (views, cursor) = blocks.inventory.scan(at, usize::MAX);
+        parts.extend(views.into_iter().flat_map(|view| view.parts));
+    }
+    let usage = blocks.inventory.usage(handle);
+    let in_dram = parts.iter().filter(|part| part.slot.is_some()).count() as u64;
+    let on_nvme = parts.iter().filter(|part| part.place.is_some()).count() as u64;
+    assert_eq!((usage.parts, usage.upper_bytes, usage.lower_bytes), (parts.len() as u64, in_dram << 16, on_nvme << 16));
+    assert_eq!(usage.parts, counters.put_parts.get() - counters.evicted_parts.get());
+}
+
 /// Puts and removes blocks all the time. A watcher must receive `stored` and `removed` alternately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn events_come_in_the_order_of_the_changes() {

@@ -12,8 +12,7 @@
 //! A part that is loaded into DRAM stays on NVMe, so it is written only once, but both tiers together hold only as much as
 //! NVMe.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use kvkeep_core::directory::Located;
@@ -31,13 +30,6 @@ pub(super) struct Claim<'a> {
     pub(super) promise: Option<Promise>,
 }
 
-impl Claim<'_> {
-    /// Whether another task waits for the part.
-    pub(super) fn is_awaited(&self) -> bool {
-        self.claims.claimed.lock().get(&self.id) == Some(&true)
-    }
-}
-
 impl Drop for Claim<'_> {
     fn drop(&mut self) {
         self.claims.claimed.lock().remove(&self.id);
@@ -48,8 +40,7 @@ impl Drop for Claim<'_> {
 /// The parts that are being written to NVMe.
 pub(super) struct Claims {
     storage: Arc<Storage>,
-    /// For each, whether another task waits for it.
-    claimed: Mutex<HashMap<PartId, bool>>,
+    claimed: Mutex<HashSet<PartId>>,
     released: Notify,
 }
 
@@ -63,16 +54,8 @@ impl Claims {
         loop {
             let mut released = std::pin::pin!(self.released.notified());
             released.as_mut().enable();
-            let was_awaited = match self.claimed.lock().entry(id) {
-                Entry::Occupied(mut other) => other.insert(true),
-                Entry::Vacant(free) => {
-                    free.insert(false);
-                    break;
-                }
-            };
-            if !was_awaited {
-                // The other task may only wait for its batch.
-                self.storage.directory.make_queued();
+            if self.claimed.lock().insert(id) {
+                break;
             }
             released.await;
         }

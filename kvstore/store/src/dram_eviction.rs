@@ -1,7 +1,8 @@
 //! Eviction from DRAM: ahead of demand, and on demand if a put finds no free slot.
 //!
 //! If a part is on NVMe, only its DRAM copy is dropped (a demotion). If it is being written there, eviction waits for the
-//! write. Otherwise the part is lost. If NVMe has the blocks after it, which are of no use without it, it is written first.
+//! write. Otherwise the part is lost. If NVMe or another node has the blocks after it, which are of no use without it, it is
+//! written first.
 //!
 //! If a DRAM copy is being read, dropping it frees no memory until the read ends. If it is the only copy, it is not dropped.
 
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use kvkeep_core::directory::{Directory, Dropped, Level, Located, Victim};
+use kvkeep_core::directory::{Directory, Dropped, EvictionBatch, Level, Located, VictimChoice};
 use kvkeep_core::{Digest, Error, ErrorKind, HistoryEvent, MissReason, Result, SlotRef, TenantId, Tier};
 use kvkeep_tiers::dram::{NoRoom, NoRoomReason, Purpose, ReclaimHint, Reserved};
 use tokio::sync::Notify;
@@ -32,15 +33,6 @@ const MAX_READ_ROOM_WAIT: Duration = Duration::from_millis(500);
 const MAX_LATE_EVICTIONS: u32 = 32;
 /// Interval at which the watermarks are checked even if nothing wakes the evictor.
 const WATERMARK_POLL: Duration = Duration::from_millis(100);
-
-/// The action for a victim that is leased or being written to NVMe.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Blocked {
-    /// Wait. The end of the lease or of the write wakes the evictor.
-    Wait,
-    /// Take the next victim.
-    Skip,
-}
 
 /// Keeps DRAM free, and hands out its slots.
 pub struct DramEvictor {
@@ -160,26 +152,27 @@ impl DramEvictor {
         let is_freed = match no_room.hint {
             // Free memory is being prepared.
             None => return false,
-            Some(ReclaimHint::AnyBytes) => self.evict_dram(no_room.short_bytes.max(u64::from(len)), Blocked::Skip) > 0,
+            Some(ReclaimHint::AnyBytes) => {
+                self.evict_dram(no_room.short_bytes.max(u64::from(len)), VictimChoice::Any) > 0
+            }
             // The next victims belong to tenants that use more than their share. Single slots of theirs do not help this one.
             Some(_) if self.quotas.has_dram_quota(tenant) => {
-                self.reclaim(tenant, len) || self.evict_dram_of(tenant, u64::from(len)) > 0
+                self.reclaim(tenant, len) || self.evict_dram(u64::from(len), VictimChoice::For(tenant)) > 0
             }
             // The coldest parts mostly have the right size. If not, empty the cheapest extent.
             Some(ReclaimHint::SameSize) => {
-                self.evict_dram(u64::from(len), Blocked::Skip) > 0 || self.reclaim(tenant, len)
+                self.evict_dram(u64::from(len), VictimChoice::Any) > 0 || self.reclaim(tenant, len)
             }
             Some(ReclaimHint::OtherSizes) => {
-                self.reclaim(tenant, len) || self.evict_dram(u64::from(len), Blocked::Skip) > 0
+                self.reclaim(tenant, len) || self.evict_dram(u64::from(len), VictimChoice::Any) > 0
             }
         };
         // If nothing can be evicted of those who exceed their share, the tenant loses blocks of its own.
-        is_freed || self.evict_dram_of(tenant, u64::from(len)) > 0
+        is_freed || self.evict_dram(u64::from(len), VictimChoice::For(tenant)) > 0
     }
 
     /// Empties the extent or file with the fewest bytes in use. `false`: none of its parts could be dropped.
     fn reclaim(&self, tenant: TenantId, len: u32) -> bool {
-        self.storage.directory.make_queued();
         let mut freed = false;
         for (slot, id) in self.storage.arena.reclaim_candidates(tenant, len, &self.quotas.within_dram_quota()) {
             let found = self.storage.locate(&id);
@@ -206,54 +199,24 @@ impl DramEvictor {
         }
     }
 
-    /// Frees at least `bytes` of DRAM, or as much as possible. Returns how many.
-    fn evict_dram(&self, bytes: u64, blocked: Blocked) -> u64 {
-        let now = self.clock.policy();
-        self.evict_victims(bytes, blocked, |directory| match blocked {
-            Blocked::Wait => directory.eviction_mut().victim_in_turn(Level::Upper, now),
-            Blocked::Skip => directory.eviction_mut().victim(Level::Upper, now),
-        })
-    }
-
-    /// The same for more blocks of this tenant: see `DirectoryEviction::victim_of`.
-    fn evict_dram_of(&self, tenant: TenantId, bytes: u64) -> u64 {
-        let now = self.clock.policy();
-        self.evict_victims(bytes, Blocked::Skip, |directory| {
-            directory.eviction_mut().victim_of(tenant, Level::Upper, now)
-        })
-    }
-
-    fn evict_victims(&self, bytes: u64, blocked: Blocked, next: impl Fn(&mut Directory) -> Option<Victim>) -> u64 {
-        let (now, mut freed, mut victims) = (self.clock.policy(), 0, 0..VICTIMS_PER_SLICE);
-        let is_saved = |part: &Located| part.place.is_some() && !part.leased;
-        while freed < bytes && !victims.is_empty() {
-            // Most victims are on NVMe and not leased. The directory alone decides about those, so they share one lock.
-            let (mut dropped, mut other) = (Vec::with_capacity(SLICE_KEYS), None);
-            let mut directory = self.storage.directory.lock();
-            while freed < bytes && dropped.len() < SLICE_KEYS && victims.next().is_some() {
-                let Some(victim) = next(&mut directory) else { break };
-                if !victim.parts.iter().all(is_saved) {
-                    other = Some(victim);
-                    break;
-                }
-                let worth = directory.eviction().index_value(&victim.digest, now);
-                directory.eviction_mut().evict(&victim, Level::Upper);
-                let record =
-                    || self.storage.journal.record(&victim.digest, HistoryEvent::Demoted, None, Tier::Nvme, worth);
-                dropped.extend(victim.parts.iter().filter_map(|part| Some((part.slot?, record()))));
-                freed += victim.parts.iter().map(|part| u64::from(part.len)).sum::<u64>();
+    /// Frees at least `bytes` of DRAM, or as much as a slice of victims has. Returns how many. `InTurn` also waits for a victim that is
+    /// being written to NVMe: the end of the write, or of a lease, wakes the evictor.
+    fn evict_dram(&self, bytes: u64, choice: VictimChoice) -> u64 {
+        let (mut freed, mut demoted) = (0, 0);
+        for _ in 0..VICTIMS_PER_SLICE {
+            if freed >= bytes || demoted >= SLICE_KEYS {
+                break;
             }
-            drop(directory);
-            self.storage.counters.demoted_parts.add(dropped.len() as u64);
-            dropped.into_iter().for_each(|(slot, pending)| self.free(slot, pending));
-            let Some(victim) = other else { break };
+            let batch = self.demote(bytes - freed, choice);
+            (freed, demoted) = (freed + batch.bytes, demoted + batch.parts.len());
+            let Some(victim) = batch.undecided else { break };
             if victim.continues_below {
                 self.write_queue.write_later(&self.storage.arena, &victim.parts, true);
             }
             let is_dirty = |p: &Located| p.place.is_none() && self.write_queue.is_dirty(&p.id, p.version);
             if victim.parts.iter().any(is_dirty) {
                 self.write_queue.hurry();
-                if blocked == Blocked::Wait {
+                if choice == VictimChoice::InTurn {
                     break;
                 }
             }
@@ -265,6 +228,21 @@ impl DramEvictor {
             freed += dropped.map(|part| u64::from(part.len)).sum::<u64>();
         }
         freed
+    }
+
+    /// Most victims are on NVMe and not leased. The directory alone decides about those, so they share one lock.
+    fn demote(&self, bytes: u64, choice: VictimChoice) -> EvictionBatch {
+        let (mut batch, now) = (EvictionBatch::new(Level::Upper, bytes), self.clock.policy());
+        let mut directory = self.storage.directory.lock();
+        directory.eviction_mut().evict(&mut batch, choice, now);
+        let mut journal = self.storage.journal.take_over(directory);
+        let dropped = Vec::from_iter(batch.parts.iter().filter_map(|(part, worth)| {
+            Some((part.slot?, journal.record(&part.id.digest, HistoryEvent::Demoted, None, Tier::Nvme, *worth)))
+        }));
+        drop(journal);
+        self.storage.counters.demoted_parts.add(dropped.len() as u64);
+        dropped.into_iter().for_each(|(slot, pending)| self.free(slot, pending));
+        batch
     }
 
     /// Drops a copy, unless it was removed or must stay now: the lock of the directory was released after the victim was
@@ -332,10 +310,10 @@ impl DramEvictor {
             // While memory is not critical, wait for a blocked victim instead of skipping it: skipping evicts something more
             // valuable. Slots that are being written count as free, because the next victim may be one of them.
             let room = usage.free_bytes >= low / 2;
-            let (blocked, free) = if room {
-                (Blocked::Wait, usage.free_bytes + usage.reserved_bytes)
+            let (choice, free) = if room {
+                (VictimChoice::InTurn, usage.free_bytes + usage.reserved_bytes)
             } else {
-                (Blocked::Skip, usage.free_bytes)
+                (VictimChoice::Any, usage.free_bytes)
             };
             if free >= low {
                 continue;
@@ -344,7 +322,7 @@ impl DramEvictor {
             // Set this before the search, so that an obstacle that ends during the search is not missed.
             self.below_watermark.store(true, Ordering::Release);
             while wanted > 0 {
-                let freed = self.evict_dram(wanted, blocked);
+                let freed = self.evict_dram(wanted, choice);
                 if freed == 0 {
                     break;
                 }
@@ -406,7 +384,7 @@ impl DramEvictor {
     /// `None`: the bytes fit.
     pub(super) fn evict_own_dram(&self, tenant: TenantId, len: u32) -> Option<bool> {
         let (used, quota) = self.quotas.exceeded(tenant, Level::Upper, len)?;
-        let freed = self.evict_dram_of(tenant, used + u64::from(len) - quota);
+        let freed = self.evict_dram(used + u64::from(len) - quota, VictimChoice::For(tenant));
         self.quotas.count_evicted(tenant, Level::Upper, freed);
         Some(freed > 0)
     }

@@ -1,6 +1,6 @@
 //! Records changes of blocks: a bounded history for `explain`, and a bounded ring of events for `watch_events`.
 //!
-//! A change is recorded under the lock of the directory, so both are in the order of the changes. Watchers also get the
+//! The record of a change begins under the lock of the directory, so both are in the order of the changes. Watchers also get the
 //! keys, which may have to be read from disk. [`PendingEvent::publish`] adds them later.
 //!
 //! To keep that lock short, a change only joins a backlog there, which the next user of the rings moves into them.
@@ -15,6 +15,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 use super::clock::Clock;
+use super::directory_lock::DirectoryGuard;
 
 /// A recorded change whose event is not published yet. If this value is dropped, watchers get no event.
 #[must_use]
@@ -80,6 +81,34 @@ struct ChangeBacklog {
     last: u64,
 }
 
+/// Records changes. Their events must not be published or dropped while it exists.
+pub(super) struct ChangeRecorder<'a> {
+    journal: &'a Arc<BlockJournal>,
+    backlog: MutexGuard<'a, ChangeBacklog>,
+}
+
+impl ChangeRecorder<'_> {
+    /// See [`BlockJournal::record`].
+    pub(super) fn record(
+        &mut self,
+        digest: &Digest,
+        what: HistoryEvent,
+        why: Option<MissReason>,
+        tier: Tier,
+        index_value: Option<f32>,
+    ) -> PendingEvent {
+        let kind = match what {
+            HistoryEvent::Stored => EventKind::Stored,
+            HistoryEvent::Promoted => EventKind::Promoted,
+            HistoryEvent::Demoted => EventKind::Demoted,
+            _ => EventKind::Removed,
+        };
+        self.backlog.changes.push((*digest, HistoryEntry { unix_ms: 0, what, tier: Some(tier), why, index_value }));
+        self.backlog.last += 1;
+        PendingEvent { journal: Arc::clone(self.journal), number: self.backlog.last, kind, tier, is_published: false }
+    }
+}
+
 struct Rings {
     history: History,
     events: EventRing,
@@ -127,16 +156,14 @@ impl BlockJournal {
         tier: Tier,
         index_value: Option<f32>,
     ) -> PendingEvent {
-        let kind = match what {
-            HistoryEvent::Stored => EventKind::Stored,
-            HistoryEvent::Promoted => EventKind::Promoted,
-            HistoryEvent::Demoted => EventKind::Demoted,
-            _ => EventKind::Removed,
-        };
-        let mut backlog = self.backlog.lock();
-        backlog.changes.push((*digest, HistoryEntry { unix_ms: 0, what, tier: Some(tier), why, index_value }));
-        backlog.last += 1;
-        PendingEvent { journal: Arc::clone(self), number: backlog.last, kind, tier, is_published: false }
+        ChangeRecorder { journal: self, backlog: self.backlog.lock() }.record(digest, what, why, tier, index_value)
+    }
+
+    /// Releases the directory after a batch of changes. Nobody else records or reads any until the result is dropped.
+    pub(super) fn take_over(self: &Arc<Self>, directory: DirectoryGuard<'_>) -> ChangeRecorder<'_> {
+        let backlog = self.backlog.lock();
+        drop(directory);
+        ChangeRecorder { journal: self, backlog }
     }
 
     /// Records that a damaged copy was quarantined. Watchers get no event.

@@ -5,7 +5,7 @@
 //! get     DRAM slot, or NVMe -> slot (promoted) -> caller
 //! evict   ahead of demand: drop DRAM copies that NVMe has, then the coldest blocks
 //! ```
-//! [`BlockStore`] serves requests ([`put`], [`upload`], [`get`], [`mapped`], [`loans`], [`lookup`], [`transfer`], `control`). It leaves all
+//! [`BlockStore`] serves requests ([`put`], [`upload`], [`commit`], [`get`], [`mapped`], [`loans`], [`lookup`], [`transfer`], `control`). It leaves all
 //! other work to components, which own their state and their tasks and never call back into it. Each component uses only those
 //! below it:
 //!
@@ -25,7 +25,7 @@
 //! | `Inventory`, `BlockRetention`, `SharedEviction` | use the directory for the rest of the node, which cannot lock it |
 //! | `Storage` | holds the directory, the arena and the device, which `Recovery` opens and fills at the start |
 //!
-//! Read in this order: `storage` -> [`put`] -> [`upload`] -> [`get`] -> [`lookup`] -> `dram_eviction` -> `write_behind` ->
+//! Read in this order: `storage` -> [`put`] -> [`upload`] -> [`commit`] -> [`get`] -> [`lookup`] -> `dram_eviction` -> `write_behind` ->
 //! `nvme_writer` -> [`recovery`] -> [`snapshot`] -> `lifecycle`, which connects the components.
 //!
 //! `kvkeep_core::directory` makes the decisions. Its lock is never held across an await, nor for more than [`SLICE_KEYS`]
@@ -36,6 +36,7 @@
 mod claims;
 pub mod clock;
 pub mod clock_record;
+pub mod commit;
 mod compression;
 pub mod config;
 mod control;

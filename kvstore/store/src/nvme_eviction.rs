@@ -4,19 +4,18 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kvkeep_core::directory::{Level, Located};
+use kvkeep_core::directory::{EvictionBatch, Level, Located, VictimChoice};
 use kvkeep_core::{ErrorKind, HistoryEvent, MissReason, Result, TenantId, Tier};
 
 use super::clock::Clock;
 use super::quotas::{QuotaAccounts, fits, quota_error};
 use super::removal::{DroppedPart, Remover};
 use super::storage::Storage;
-use super::types::VICTIMS_PER_SLICE;
 
 /// NVMe is evicted in batches of this many bytes, with one index update and one sync for all of them. A batch is also
-/// limited to a small share of the tier, because half of a batch is empty on average. Larger batches hardly help a virtual disk, whose
-/// sync holds up reads for as long as it needs to store all earlier writes.
-const NVME_EVICT_BYTES: u64 = 16 << 20;
+/// limited to a small share of the tier, because half of a batch is empty on average. A smaller one holds the directory's lock
+/// longer for each block.
+const NVME_EVICT_BYTES: u64 = 64 << 20;
 /// This limit is one of this many equal shares of the tier.
 const NVME_EVICT_SHARE: u64 = 64;
 /// A batch also ends at this many parts, which limits the wait for the index.
@@ -92,19 +91,20 @@ impl NvmeEvictor {
         self.gap_bytes.store(free_bytes, Ordering::Relaxed);
         let bytes = nvme_batch(self.nvme_bytes).max(u64::from(len));
         // If nothing can be evicted of those who exceed their share, the tenant loses blocks of its own.
-        if self.evict_nvme(None, bytes).await == 0 && self.evict_nvme(Some(tenant), u64::from(len)).await == 0 {
+        if self.evict_nvme(VictimChoice::Any, bytes).await == 0
+            && self.evict_nvme(VictimChoice::For(tenant), u64::from(len)).await == 0
+        {
             return MadeRoom::None;
         }
         self.made.fetch_add(1, Ordering::Release);
         MadeRoom::Here
     }
 
-    /// Frees at least `bytes` of NVMe, or as much as possible. Returns how many. `of`: for more blocks of this
-    /// tenant: see `DirectoryEviction::victim_of`.
-    async fn evict_nvme(&self, of: Option<TenantId>, bytes: u64) -> u64 {
+    /// Frees at least `bytes` of NVMe, or as much as possible. Returns how many.
+    async fn evict_nvme(&self, choice: VictimChoice, bytes: u64) -> u64 {
         let (mut freed, mut dropped) = (0, Vec::new());
         while freed < bytes && dropped.len() < NVME_EVICT_PARTS {
-            let (more_bytes, more) = self.take_victims(of, bytes - freed);
+            let (more_bytes, more) = self.take_victims(choice, bytes - freed);
             if more.is_empty() {
                 break;
             }
@@ -116,29 +116,20 @@ impl NvmeEvictor {
     }
 
     /// Removes the copies of a slice of victims from the directory, under one lock.
-    fn take_victims(&self, of: Option<TenantId>, bytes: u64) -> (u64, Vec<DroppedPart>) {
-        let now = self.clock.policy();
-        let (mut freed, mut dropped) = (0, Vec::with_capacity(VICTIMS_PER_SLICE));
+    fn take_victims(&self, choice: VictimChoice, bytes: u64) -> (u64, Vec<DroppedPart>) {
+        let (mut batch, now) = (EvictionBatch::new(Level::Lower, bytes), self.clock.policy());
         let mut directory = self.storage.directory.lock();
-        while freed < bytes && dropped.len() < VICTIMS_PER_SLICE {
-            let victim = match of {
-                Some(tenant) => directory.eviction_mut().victim_of(tenant, Level::Lower, now),
-                None => directory.eviction_mut().victim(Level::Lower, now),
-            };
-            let Some(victim) = victim.filter(|victim| !victim.parts.is_empty()) else { break };
-            let worth = directory.eviction().index_value(&victim.digest, now);
-            directory.eviction_mut().evict(&victim, Level::Lower);
-            for part in victim.parts {
-                let (what, why) = (HistoryEvent::Evicted, Some(MissReason::Evicted));
-                let record = || self.storage.journal.record(&victim.digest, what, why, Tier::Nvme, worth);
-                freed += u64::from(part.len);
-                // A copy in DRAM stays.
-                dropped.push((Located { slot: None, ..part }, part.slot.is_none().then(record)));
-            }
-        }
-        drop(directory);
+        directory.eviction_mut().evict(&mut batch, choice, now);
+        let mut journal = self.storage.journal.take_over(directory);
+        let dropped = Vec::from_iter(batch.parts.into_iter().map(|(part, worth)| {
+            let (what, why) = (HistoryEvent::Evicted, Some(MissReason::Evicted));
+            let record = || journal.record(&part.id.digest, what, why, Tier::Nvme, worth);
+            // A copy in DRAM stays.
+            (Located { slot: None, ..part }, part.slot.is_none().then(record))
+        }));
+        drop(journal);
         self.storage.counters.evicted_parts.add(dropped.iter().filter(|(_, event)| event.is_some()).count() as u64);
-        (freed, dropped)
+        (batch.bytes, dropped)
     }
 
     /// Evicts blocks of a tenant from NVMe until `len` more bytes fit into its quota.
@@ -154,7 +145,7 @@ impl NvmeEvictor {
         while let Some((used, quota)) = self.quotas.exceeded(tenant, Level::Lower, len) {
             fits(len, quota)?;
             let excess = used + u64::from(len) - quota;
-            let freed = self.evict_nvme(Some(tenant), excess.max(nvme_batch(quota))).await;
+            let freed = self.evict_nvme(VictimChoice::For(tenant), excess.max(nvme_batch(quota))).await;
             self.quotas.count_evicted(tenant, Level::Lower, freed);
             if freed == 0 {
                 self.quotas.note_refused(tenant);

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 use kvkeep_codec::Encoding;
+use kvkeep_core::directory::Placed;
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::{
     Digest, Durability, Error, ErrorKind, Handle, MissReason, NvmePlace, PartId, PartMeta, Promise, Result, SlotRef,
@@ -73,27 +74,28 @@ impl NvmeWriter {
         })
     }
 
-    /// Writes a published slot to NVMe and updates the directory. `once_written` is called in between, and returns for how many
-    /// other changes the update may wait.
+    /// Writes a published slot to NVMe and updates the directory.
     pub(super) async fn write_down(
         &self,
         claim: &Claim<'_>,
         meta: &PartMeta,
         slot: SlotRef,
         wanted: WriteGoal,
-        once_written: impl FnOnce() -> usize,
     ) -> Result<()> {
         // The part may have been promised to others since its slot was published.
         let promise = claim.promise.map_or(meta.promise(), |known| known.join(meta.promise()));
         let meta = &meta.clone().promised(promise);
         let (place, _grant) = self.put_nvme(claim, meta, slot, wanted).await?;
         let PartMeta { id, version, .. } = *meta;
-        // Set copy and durability under one lock. Otherwise the copy could be evicted in between.
-        let is_placed = self.storage.directory.queue(id.digest, move |directory| {
+        let is_placed = if wanted != WriteGoal::Durable && claim.promise == Some(promise) {
+            self.storage.directory.add_copy(&id, version, Placed::Lower(place), || ()).is_some()
+        } else {
+            // Set copy and durability under one lock. Otherwise the copy could be evicted in between.
+            let mut directory = self.storage.directory.lock();
             directory.set_place(&id, version, place)
                 && directory.promises_mut().raise_durability(&id, version, promise).is_some()
-        });
-        if is_placed.in_batch_of(once_written()).await {
+        };
+        if is_placed {
             return Ok(());
         }
         self.storage.free_places(&[PartCopy { handle: meta.handle, id: meta.id, place }]).await;
@@ -209,7 +211,7 @@ impl NvmeWriter {
         if let Some(slot) = found.filter(|found| found.place.is_none()).and_then(|found| found.slot)
             && let Some(pinned) = self.storage.arena.pin(slot)
         {
-            self.write_down(&claim, &pinned.meta()?, slot, WriteGoal::Kept, || 0).await?;
+            self.write_down(&claim, &pinned.meta()?, slot, WriteGoal::Kept).await?;
         }
         Ok(self.storage.locate(&id).and_then(|part| Some(PartCopy { handle: part.handle, id, place: part.place? })))
     }
@@ -270,7 +272,7 @@ impl NvmeWriter {
         let slot = found.slot.ok_or_else(gone)?;
         // The only copy of a part is not evicted while it is pinned.
         let pinned = self.storage.arena.pin(slot).ok_or_else(gone)?;
-        self.write_down(&claim, &pinned.meta()?.promised(promise), slot, WriteGoal::Durable, || 0).await
+        self.write_down(&claim, &pinned.meta()?.promised(promise), slot, WriteGoal::Durable).await
     }
 }
 

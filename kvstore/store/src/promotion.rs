@@ -1,40 +1,34 @@
 //! Promotion: reads a part from NVMe into a slot in DRAM, for a get, a prefetch or the warm set.
-//!
-//! Callers get the bytes at once. While other promotions run, the directory learns of the slots in batches.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 
-use kvkeep_core::directory::Located;
+use kvkeep_core::directory::{Located, Placed};
 use kvkeep_core::{HistoryEvent, Key, MissReason, PartStatus, Tier};
 use kvkeep_tiers::nvme::padded;
-use tokio::sync::watch;
 
+use super::Caller;
 use super::dram_eviction::DramEvictor;
 use super::read_coalescing::{CoalescedReads, ReadOutcome};
 use super::storage::Storage;
-use super::{Caller, SLICE_KEYS};
 
 /// Loads parts from NVMe into DRAM.
 pub struct Promoter {
     storage: Arc<Storage>,
     evictor: Arc<DramEvictor>,
     reads: CoalescedReads,
-    /// Those of them that have no answer yet.
-    running: AtomicUsize,
     /// The running reads from other nodes into DRAM.
     pub(super) remote_reads: CoalescedReads,
 }
 
 impl Promoter {
     pub(super) fn new(storage: &Arc<Storage>, evictor: &Arc<DramEvictor>) -> Arc<Self> {
-        let (reads, running, remote_reads) = Default::default();
-        Arc::new(Self { storage: Arc::clone(storage), evictor: Arc::clone(evictor), reads, running, remote_reads })
+        let (reads, remote_reads) = Default::default();
+        Arc::new(Self { storage: Arc::clone(storage), evictor: Arc::clone(evictor), reads, remote_reads })
     }
 
     /// The number of reads into DRAM that wait for their bytes.
     pub(super) fn under_way(&self) -> usize {
-        self.running.load(Ordering::Relaxed) + self.remote_reads.under_way()
+        self.reads.under_way() + self.remote_reads.under_way()
     }
 
     /// Reads one part from NVMe into a slot, once for all callers that wait for it.
@@ -43,18 +37,11 @@ impl Promoter {
             return ReadOutcome::Again;
         }
         let (promoter, found, key) = (Arc::clone(self), *found, key.cloned());
-        let promote = move |answer| async move { promoter.promote(caller, &found, key, &answer).await };
+        let promote = move || async move { promoter.promote(caller, &found, key).await };
         self.reads.join(found.id, found.version, promote).await
     }
 
-    async fn promote(
-        &self,
-        caller: Caller,
-        found: &Located,
-        key: Option<Key>,
-        answer: &watch::Sender<Option<ReadOutcome>>,
-    ) -> ReadOutcome {
-        let running = RunningPromotion::new(self);
+    async fn promote(&self, caller: Caller, found: &Located, key: Option<Key>) -> ReadOutcome {
         let Some(mut slot) = self.evictor.slot_for_read(caller.tenant, found.len).await else {
             return ReadOutcome::No(PartStatus::Throttled, MissReason::Late);
         };
@@ -81,17 +68,10 @@ impl Promoter {
             }
         };
         let Some(part) = self.storage.arena.pin(at) else { return ReadOutcome::Again };
-        let (storage, version) = (Arc::clone(&self.storage), found.version);
-        let promoted = self.storage.directory.queue(id.digest, move |directory| {
-            directory.set_slot(&id, version, at).then(|| {
-                storage.counters.promoted_parts.one();
-                storage.journal.record(&id.digest, HistoryEvent::Promoted, None, Tier::Dram, None)
-            })
-        });
-        drop(running);
-        answer.send_replace(Some(ReadOutcome::Ready(part.clone(), meta.clone())));
-        match promoted.in_batch_of(SLICE_KEYS).await {
+        let record = || self.storage.journal.record(&id.digest, HistoryEvent::Promoted, None, Tier::Dram, None);
+        match self.storage.directory.add_copy(&id, found.version, Placed::Upper(at), record) {
             Some(pending) => {
+                self.storage.counters.promoted_parts.one();
                 pending.publish(&meta);
                 self.evictor.part_added();
             }
@@ -101,23 +81,5 @@ impl Promoter {
             }
         }
         ReadOutcome::Ready(part, meta)
-    }
-}
-
-/// A promotion that has no answer yet. The last one to end brings the directory up to date.
-struct RunningPromotion<'a>(&'a Promoter);
-
-impl<'a> RunningPromotion<'a> {
-    fn new(promoter: &'a Promoter) -> Self {
-        promoter.running.fetch_add(1, Ordering::AcqRel);
-        Self(promoter)
-    }
-}
-
-impl Drop for RunningPromotion<'_> {
-    fn drop(&mut self) {
-        if self.0.running.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.storage.directory.make_queued();
-        }
     }
 }

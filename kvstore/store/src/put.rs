@@ -1,4 +1,4 @@
-//! Put: reserve, write, commit.
+//! Put: reserve, [write](super::upload), [commit](super::commit).
 //!
 //! Lower bound for a part of 1 MiB over gRPC, in addition to the gRPC library: one copy (message to slot), one pass for the
 //! checksums, no system call, and no fsync for durability `cached`. Durability `durable` adds one O_DIRECT write of header
@@ -7,19 +7,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{FutureExt as _, StreamExt as _, stream};
+use futures_util::FutureExt as _;
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::checksum::RunningSums;
-use kvkeep_core::directory::{Inserted, Placed};
 use kvkeep_core::{
-    ChunkSums, Digest, Durability, Error, ErrorKind, GroupId, Handle, HistoryEvent, Instant, Key, LeaseId, Lifetime,
-    NvmePlace, PartId, PartMeta, RankId, RequestId, RequestInfo, Result, RetainedBy, SlotRef, Tier, Version,
+    ChunkSums, Digest, Durability, Error, ErrorKind, GroupId, Handle, Instant, Key, LeaseId, Lifetime, PartId,
+    PartMeta, RankId, RequestId, RequestInfo, Result, RetainedBy, Tier, Version,
 };
 
-use super::nvme_writer::WriteGoal;
 use super::put_search::PutSearch;
 use super::reservations::{NotReserved, Reservation, ReservationId};
-use super::{BlockStore, Caller, NO_ROOM_RETRY, failpoint};
+use super::{BlockStore, Caller, NO_ROOM_RETRY};
 
 /// One part of a put.
 #[derive(Clone, Copy, Debug)]
@@ -112,23 +110,10 @@ pub struct ReserveAnswer {
     pub disk_wait: Duration,
 }
 
-/// Result of the commit of one part.
-#[derive(Debug)]
-pub struct CommittedPart {
-    /// Version of the stored copy.
-    pub version: Version,
-    /// Its durability.
-    pub durability: Durability,
-    /// Another writer committed first.
-    pub superseded: bool,
-}
-
 /// When to retry for a part that another client is writing.
 const IN_PROGRESS_RETRY: Duration = Duration::from_millis(20);
 /// Longest wait for free memory, unless the put must keep everything.
 const MAX_ROOM_WAIT: Duration = Duration::from_secs(2);
-/// Most durable writes of one commit that run at the same time.
-const MAX_DURABLE_WRITES_PER_COMMIT: usize = 32;
 
 impl BlockStore {
     /// First step of a put: returns which parts are needed, and slots for them. If there is no free memory, it waits at most
@@ -379,185 +364,6 @@ impl BlockStore {
         if !reserved.is_empty() {
             self.abandon(caller, reserved.into_iter());
         }
-    }
-
-    /// Third step of a put, for many parts. Durable parts are written concurrently, so that they share flushes and syncs.
-    pub async fn commit(
-        self: &Arc<Self>,
-        caller: Caller,
-        info: RequestInfo,
-        parts: Vec<(ReservationId, Vec<u32>)>,
-    ) -> Vec<(ReservationId, Result<CommittedPart>)> {
-        stream::iter(parts)
-            .map(|(id, sums)| {
-                let store = Arc::clone(self);
-                let mut part = Box::pin(async move { (id, store.commit_part(caller, &info, id, &sums).await) });
-                // The first poll of a cached part queues its insert, and the second makes it. Taking the first here lets the parts
-                // share one lock without a detour through the scheduler.
-                match part.as_mut().now_or_never() {
-                    Some(committed) => std::future::ready(committed).left_future(),
-                    None => part.right_future(),
-                }
-            })
-            .buffered(MAX_DURABLE_WRITES_PER_COMMIT)
-            .collect()
-            .await
-    }
-
-    async fn commit_part(
-        self: &Arc<Self>,
-        caller: Caller,
-        info: &RequestInfo,
-        id: ReservationId,
-        client_sums: &[u32],
-    ) -> Result<CommittedPart> {
-        let mut reservation = self.reservations.lock().take(id, caller.tenant)?;
-        reservation.accept_lent(client_sums);
-        let (written, wanted) = (reservation.written, reservation.meta.len);
-        if reservation.slot.is_some() && written != wanted {
-            self.reservations.lock().give_back(id, reservation);
-            return Err(Error::new(ErrorKind::WrongSize, "the part is not complete; write the rest, then commit")
-                .with("written", written)
-                .with("bytes", wanted));
-        }
-        let result = async {
-            let Some(slot) = reservation.slot.take() else { return self.raise(&reservation).await };
-            let promise =
-                self.promises.promise_now(reservation.meta.durability, reservation.meta.retained_by, reservation.ttl);
-            let mut meta = reservation.meta.clone().promised(promise);
-            // The checksums were computed while the bytes were written into the slot. Since then, only the writer of this
-            // reservation could have changed it.
-            meta.sums = std::mem::take(&mut reservation.sums).finish();
-            if !client_sums.is_empty() && client_sums != meta.sums.as_slice() {
-                let what = "the checksums of the client do not match the received bytes; put again";
-                return Err(Error::new(ErrorKind::Checksum, what));
-            }
-            let namespace = self.views.get(caller.tenant, meta.handle.namespace).ok();
-            let namespace =
-                namespace.filter(|n| n.weights_version == meta.handle.weights_version).ok_or_else(|| {
-                    Error::new(ErrorKind::StaleWeights, "the weights of this namespace changed during the put")
-                })?;
-            // The bytes must be complete before the entry makes them visible.
-            let published = slot.publish(&meta);
-            failpoint::at("commit.published");
-            let result = self.make_visible(namespace, &reservation, &meta, published?, info).await;
-            failpoint::at("commit.visible");
-            result
-        };
-        let result = result.await;
-        self.reservations.lock().finish(id);
-        if result.is_err() {
-            self.counters.put_refused_parts.one();
-        }
-        result
-    }
-
-    async fn make_visible(
-        self: &Arc<Self>,
-        namespace: Arc<NamespaceRecord>,
-        reservation: &Reservation,
-        meta: &PartMeta,
-        at: SlotRef,
-        info: &RequestInfo,
-    ) -> Result<CommittedPart> {
-        // A durable part becomes visible only when it is durable. Otherwise a client could depend on a part that a power cut
-        // removes.
-        let (mut place, mut claim, mut dirty) = (None, None, None);
-        if reservation.meta.durability == Durability::Durable {
-            let (ours, found) = self.claims.claim(meta.id).await;
-            // Another put has stored the part since this one was reserved. Writing this one now would replace the other one
-            // in the NVMe index.
-            if found.is_some() {
-                drop(ours);
-                return self.give_way(reservation, at, None).await;
-            }
-            match self.nvme_writer.put_nvme(&ours, meta, at, WriteGoal::Durable).await {
-                Ok((written, grant)) => (place, claim) = (Some(written), Some((ours, grant))),
-                Err(e) => {
-                    self.storage.arena.free(at);
-                    return Err(e);
-                }
-            }
-        } else if self.storage.nvme.is_some() {
-            self.write_queue.note_put();
-            dirty = Some(self.write_queue.keep_in_dram(meta));
-        }
-        let now = self.clock.policy();
-        let info = RequestInfo { priority: reservation.priority.or(info.priority), ..*info };
-        let (store, part) = (Arc::clone(self), meta.clone());
-        let insert = self.storage.directory.queue(meta.id.digest, move |directory| {
-            let inserted = directory.insert(&part, &namespace.layout, Placed::Upper(at), &info, now);
-            let stored = matches!(inserted, Ok(Inserted::Stored));
-            if stored && let Some(place) = place {
-                directory.set_place(&part.id, part.version, place);
-            }
-            if matches!(inserted, Ok(Inserted::Exists { durability: Durability::Durable, .. })) {
-                store.unsaved.note(&part.id);
-            }
-            (
-                inserted,
-                stored.then(|| store.journal.record(&part.id.digest, HistoryEvent::Stored, None, Tier::Dram, None)),
-            )
-        });
-        let (inserted, pending) = insert.soon().await;
-        drop(claim);
-        match inserted {
-            Err(e) => {
-                self.storage.drop_copies(meta, at, place).await;
-                Err(e)
-            }
-            Ok(Inserted::Exists { .. }) => self.give_way(reservation, at, place).await,
-            Ok(Inserted::Stored) => {
-                if let Some(pending) = pending {
-                    pending.publish_stored(meta, reservation.parent_key.clone(), Arc::clone(&reservation.token_ids));
-                }
-                self.dram_evictor.part_added();
-                self.counters.put_parts.one();
-                self.counters.put_bytes.add(u64::from(meta.len));
-                if let Some(dirty) = dirty {
-                    self.held.push(meta, at, reservation.keep, dirty, &info).await;
-                }
-                Ok(CommittedPart { version: meta.version, durability: reservation.meta.durability, superseded: false })
-            }
-        }
-    }
-
-    /// Handles a put that lost against another put of the same part. The stored bytes stay, with the higher one of both
-    /// durabilities.
-    async fn give_way(
-        &self,
-        reservation: &Reservation,
-        at: SlotRef,
-        place: Option<NvmePlace>,
-    ) -> Result<CommittedPart> {
-        self.storage.drop_copies(&reservation.meta, at, place).await;
-        self.counters.put_superseded_parts.one();
-        Ok(CommittedPart { superseded: true, ..self.raise(reservation).await? })
-    }
-
-    /// Adds the promise of a put to a stored part.
-    async fn raise(&self, reservation: &Reservation) -> Result<CommittedPart> {
-        let PartMeta { id, handle, retained_by, .. } = reservation.meta;
-        let gone =
-            || Error::new(ErrorKind::Expired, "the part was removed before its durability was raised; put it again");
-        let found = self.storage.locate(&id).ok_or_else(gone)?;
-        let promise = self.promises.promise_now(reservation.meta.durability, retained_by, reservation.ttl);
-        if reservation.meta.durability == Durability::Durable {
-            self.nvme_writer.make_durable(handle, id, promise).await?;
-        } else {
-            self.storage
-                .directory
-                .lock()
-                .promises_mut()
-                .raise_durability(&id, found.version, promise)
-                .ok_or_else(gone)?;
-            self.promises.save_promise(handle, id).await?;
-        }
-        Ok(CommittedPart {
-            version: found.version,
-            durability: reservation.meta.durability.max(found.durability),
-            superseded: false,
-        })
     }
 }
 

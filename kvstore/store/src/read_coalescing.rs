@@ -33,10 +33,10 @@ impl CoalescedReads {
     }
 
     /// Joins the running read of this part, or starts it. The read runs in its own task, so it continues if one of its
-    /// callers is cancelled. It can answer them before it ends, and later callers then get the same answer.
+    /// callers is cancelled.
     pub async fn join<F, Fut>(&self, id: PartId, version: Version, start: F) -> ReadOutcome
     where
-        F: FnOnce(watch::Sender<Option<ReadOutcome>>) -> Fut,
+        F: FnOnce() -> Fut,
         Fut: Future<Output = ReadOutcome> + Send + 'static,
     {
         let mut waiter = {
@@ -47,7 +47,7 @@ impl CoalescedReads {
                     let (tell, waiter) = watch::channel(None);
                     reads.insert((id, version), waiter.clone());
                     let landing = ReadEntry { reads: Arc::clone(&self.0), key: (id, version) };
-                    let read = start(tell.clone());
+                    let read = start();
                     tokio::spawn(async move {
                         let result = read.await;
                         drop(landing);

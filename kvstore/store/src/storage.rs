@@ -45,7 +45,7 @@ impl Storage {
         })
     }
 
-    /// The location of a part. It can lack a copy that was just written or promoted.
+    /// The location of a part.
     #[track_caller]
     pub(super) fn locate(&self, id: &PartId) -> Option<Located> {
         self.directory.read().locate(&id.digest, id.group, id.rank)

@@ -54,7 +54,7 @@ impl BlockStore {
         F: FnOnce() -> Fut,
         Fut: Future<Output = ReadOutcome> + Send + 'static,
     {
-        let fetched = match self.promoter.remote_reads.join(read.id, ANY_VERSION, |_| transfer()).await {
+        let fetched = match self.promoter.remote_reads.join(read.id, ANY_VERSION, transfer).await {
             ReadOutcome::Ready(part, meta) => read.hit(part, meta, Tier::Remote).unwrap_or_else(|other| other),
             ReadOutcome::Again => Fetched::No(PartStatus::Miss, MissReason::Evicted),
             ReadOutcome::No(status, reason) => Fetched::No(status, reason),

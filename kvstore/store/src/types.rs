@@ -6,7 +6,7 @@ use kvkeep_core::{InstanceId, TenantId};
 
 /// Most keys that are processed each time the directory is locked.
 pub const SLICE_KEYS: usize = 256;
-/// Most victims that are checked before the lock is released.
+/// Most victims that are checked one by one before other tasks can run.
 pub(super) const VICTIMS_PER_SLICE: usize = 64;
 /// How soon to retry after a refusal for lack of memory.
 pub const NO_ROOM_RETRY: Duration = Duration::from_millis(50);

@@ -131,20 +131,15 @@ impl WriteBehind {
     async fn write_one(self: Arc<Self>, job: WriteBehindJob, turn: OwnedSemaphorePermit) {
         let (meta, goal) = (&job.meta, if job.keep { WriteGoal::Kept } else { WriteGoal::BestEffort });
         let (claim, found) = self.claims.claim(meta.id).await;
-        // The device begins the next write while the directory's update waits for others.
-        let once_written = || {
-            drop(turn);
-            if job.then_drop || claim.is_awaited() { 0 } else { self.queue.parts_per_quarter(meta.len) }
-        };
         // Continue only if the part was not removed, replaced or written by another task since it was queued.
         if found.is_some_and(|f| f.version == meta.version && f.place.is_none())
-            && let Err(error) = self.writer.write_down(&claim, meta, job.slot, goal, once_written).await
+            && let Err(error) = self.writer.write_down(&claim, meta, job.slot, goal).await
         {
             self.storage.counters.write_behind_dropped.one();
             tracing::debug!(part = ?meta.id, %error, "part not written to NVMe");
         }
         let (id, then_drop) = (meta.id, job.then_drop);
-        drop((claim, job));
+        drop((claim, job, turn));
         self.queue_postponed();
         if then_drop {
             let found = self.storage.locate(&id);

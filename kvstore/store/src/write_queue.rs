@@ -1,7 +1,7 @@
 //! The queue of parts that wait to be written to NVMe. They stay in DRAM until then.
 //!
 //! The queue is limited by bytes (`dram.max_dirty_bytes`). If it is full, a put that must keep everything waits. Any other
-//! part is queued later. It is lost if its DRAM copy is dropped before, except if NVMe has the blocks after it.
+//! part is queued later. It is lost if its DRAM copy is dropped before, unless NVMe or another node has the blocks after it.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -89,11 +89,6 @@ impl WriteQueue {
     /// Bytes that are queued or being written.
     pub(super) fn dirty_bytes(&self) -> u64 {
         self.max_bytes.saturating_sub(self.bytes.available_permits() as u64 * UNIT)
-    }
-
-    /// How many parts of this size fill a quarter of the queue.
-    pub(super) fn parts_per_quarter(&self, len: u32) -> usize {
-        (self.max_bytes / UNIT / 4 / u64::from(self.permits(len))) as usize
     }
 
     /// Notes that a client puts blocks.

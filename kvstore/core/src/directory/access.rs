@@ -1,34 +1,16 @@
-//! Accesses, victims, and the hottest blocks.
+//! Accesses, what the policy learns from them, and the hottest blocks.
 
 use std::collections::HashSet;
 use std::ops::Deref;
 
+use super::policy::Access;
 use super::policy::sage::fit::{Fit, Fitted};
-use super::policy::{Access, Leased};
 use super::weight::Weight;
-use crate::ids::{Digest, Instant, TenantId};
-use crate::types::{MissReason, Priority, RequestInfo};
+use crate::ids::{Digest, Instant};
+use crate::types::{Priority, RequestInfo};
 
-use super::entry::{DirectoryEntry, EntryId, Level, TrackedPart};
-use super::namespace_layout::Need;
-use super::{Directory, DirectoryEviction, Located, Placed, PooledDirectory};
-
-/// The next block to evict from a level.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Victim {
-    /// The block.
-    pub digest: Digest,
-    /// There is a lease over it. This occurs only on the upper level, as a last resort, and only if the lower level has all
-    /// parts.
-    pub leased: bool,
-    /// Only the spare parts of the block are dropped; its other parts stay.
-    pub spare: bool,
-    /// The block is evicted from the upper level, and the lower one has the block after it. That one is of no use without this
-    /// one, so the lower level should have both.
-    pub continues_below: bool,
-    /// The parts to drop. All of them have a copy on the requested level.
-    pub parts: Vec<Located>,
-}
+use super::entry::{EntryId, Level};
+use super::{Directory, DirectoryEviction};
 
 impl DirectoryEviction<&mut Directory> {
     /// Counts an access: one per request and block, at a lease, get or touch. `false`: the block is not stored.
@@ -90,85 +72,6 @@ impl DirectoryEviction<&mut Directory> {
     pub fn end_fit(&mut self, fitted: Fitted) {
         self.0.policy.end_fit(fitted);
     }
-
-    /// The next block to evict from `level`; `None`: nothing can be evicted. Until the caller drops its copies or defers it,
-    /// the result stays the same.
-    ///
-    /// Prefixes that another node has taken over are evicted first, then spare parts, then the leaves that the policy chooses. A durable block is never evicted from the
-    /// lower level, and is evicted from the upper level only after it is on the lower one. A leased block is never evicted
-    /// from the lower level. It is evicted from the upper one only if nothing else is left and the lower level has all its
-    /// parts.
-    pub fn victim(&mut self, level: Level, now: Instant) -> Option<Victim> {
-        self.next_victim(level, now, Leased::PassOver)
-    }
-
-    /// The same for a caller that can wait: also returns `None` if the next block in order is leased. The block after it is
-    /// more valuable.
-    pub fn victim_in_turn(&mut self, level: Level, now: Instant) -> Option<Victim> {
-        self.next_victim(level, now, Leased::WaitFor)
-    }
-
-    fn next_victim(&mut self, level: Level, now: Instant, leased: Leased) -> Option<Victim> {
-        let orders = self.0.quotas.orders(level);
-        self.victim_in(&orders, level, now, leased)
-    }
-
-    /// The next block to evict from the first of these orders that has one.
-    pub(super) fn victim_in(&mut self, orders: &[usize], level: Level, now: Instant, leased: Leased) -> Option<Victim> {
-        if let Some(id) = self.surplus_victim(orders, level) {
-            return Some(Victim { continues_below: false, ..self.as_victim(id, level, false) });
-        }
-        for order in orders {
-            let (id, spare) = match self.spare_victim(*order, level) {
-                Some(id) => (Some(id), true),
-                None => (PooledDirectory(self.0).victim(*order, level, now, leased), false),
-            };
-            if let Some(id) = id {
-                return Some(self.as_victim(id, level, spare));
-            }
-            if leased == Leased::WaitFor && self.0.policy.first(*order, level).is_some() {
-                return None;
-            }
-        }
-        if level == Level::Lower || leased == Leased::WaitFor {
-            return None;
-        }
-        let id = orders.iter().find_map(|order| self.0.policy.leased(*order).victim(&mut self.0.slab))?;
-        Some(self.as_victim(id, level, false))
-    }
-
-    /// Drops the copies of a victim of `level` in one change. The directory must not have changed since the victim was chosen.
-    pub fn evict(&mut self, victim: &Victim, level: Level) {
-        let Some(entry) = self.0.slab.find(&victim.digest) else { return };
-        for part in victim.parts.iter().rev() {
-            let at = match level {
-                Level::Upper => part.slot.map(Placed::Upper),
-                Level::Lower => part.place.map(Placed::Lower),
-            };
-            if let Some(at) = at {
-                self.0.take_copy(entry, &part.id, at);
-            }
-        }
-        self.0.after_change(entry, Some(MissReason::Evicted));
-    }
-
-    /// Skips this victim for now, because it is pinned or being written to the lower level. Other blocks are evicted first.
-    pub fn defer(&mut self, digest: &Digest, level: Level) {
-        self.defer_surplus(digest, level);
-        let Some(id) = self.0.slab.find(digest) else { return };
-        // Its spare parts are then evicted with the whole block, or after the next change of the block.
-        if self.0.slab[id].has(DirectoryEntry::SPARE_LISTED[level as usize]) {
-            self.leave_spare(id, level);
-        } else if self.0.slab[id].resident(level) {
-            self.0.policy.defer(&mut self.0.slab, id, level);
-        }
-    }
-
-    /// The next block to evict from `level` for more blocks of a tenant: one of its own, or of all tenants without a quota if it has
-    /// none. `None`: nothing of these can be evicted.
-    pub fn victim_of(&mut self, tenant: TenantId, level: Level, now: Instant) -> Option<Victim> {
-        self.victim_in(&[self.0.quotas.of(tenant).order(level)], level, now, Leased::PassOver)
-    }
 }
 
 impl<D: Deref<Target = Directory>> DirectoryEviction<D> {
@@ -189,33 +92,10 @@ impl<D: Deref<Target = Directory>> DirectoryEviction<D> {
         self.0.policy.ghosts()
     }
 
-    /// A block that can be dropped from the upper level before its memory is needed: its session has ended, its client's
-    /// hints were never wrong, and the lower level has the block. It stays until the caller drops its copies. Leased and
-    /// pinned blocks are not returned.
-    pub fn finished_victim(&self) -> Option<Victim> {
-        let id = self.0.policy.finished(&self.0.slab, Level::Upper, &|id| self.0.slab[id].saved())?;
-        Some(self.as_victim(id, Level::Upper, false))
-    }
-
     /// The value that the policy gives a block, times its weight: hits per second per block of memory. The victim has the
     /// lowest value. `None`: the block is not stored, or the policy has no such value.
     pub fn index_value(&self, digest: &Digest, now: Instant) -> Option<f32> {
         self.0.policy.value(&*self.0.slab.peek(digest).filter(|e| !e.parts.is_empty())?, now)
-    }
-
-    fn as_victim(&self, id: EntryId, level: Level, spare: bool) -> Victim {
-        let e = &self.0.slab[id];
-        let layout = self.0.layouts.get(e.layout);
-        let goes = |p: &&TrackedPart| {
-            p.on(level) && !(spare && layout.rules.groups[usize::from(p.group().0)].need == Need::All)
-        };
-        Victim {
-            digest: e.digest,
-            leased: e.leases > 0,
-            spare,
-            continues_below: level == Level::Upper && !spare && e.resident_children[Level::Lower as usize] > 0,
-            parts: e.parts.as_slice().iter().filter(goes).map(|p| self.0.located(e, p)).collect(),
-        }
     }
 
     /// At most `most` blocks of `level`, hottest first and parents always before their children. This is the order in which

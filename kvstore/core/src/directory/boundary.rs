@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 use crate::layout::KvLayout;
 use crate::types::MissReason;
 
-use super::entry::TrackedPart;
 use super::namespace_layout::{LayoutRules, Need};
+use super::parts::TrackedParts;
 
 /// Bytes on the upper level, and bytes on the lower level only.
 type LevelBytes = [u64; 2];
@@ -70,25 +70,27 @@ impl Boundary {
 
     /// Adds the next block: its stored parts in (group, rank) order, or why there is none, if known. Returns whether all its
     /// parts are stored.
-    pub(super) fn add(&mut self, parts: &[TrackedPart], gone: Option<MissReason>) -> bool {
+    pub(super) fn add(&mut self, parts: &TrackedParts, gone: Option<MissReason>) -> bool {
         let index = self.seen;
         self.seen += 1;
-        let mut rest = parts;
+        let mut rest = parts.iter().peekable();
         let mut whole = !parts.is_empty();
         let mut valid = u64::from(self.seen).is_multiple_of(self.rules.unit);
         let mut needed = LevelBytes::default();
         // The parts are in the order of the groups, so one pass over both is enough.
         for (i, (group, run)) in self.rules.groups.iter().zip(&mut self.runs).enumerate() {
-            let mine = rest.iter().take_while(|p| usize::from(p.group().0) == i).count();
-            let (part, others) = rest.split_at(mine);
-            rest = others;
+            let (mut ranks, mut sum) = (0, run.sum);
+            while let Some(p) = rest.next_if(|p| usize::from(p.group().0) == i) {
+                ranks += 1;
+                sum[p.fastest_level() as usize] += u64::from(p.len());
+            }
             if !group.ends_at(index) {
                 continue;
             }
-            let here = part.len() == group.ranks as usize;
+            let here = ranks == group.ranks;
             if here {
                 run.parts += 1;
-                part.iter().for_each(|p| run.sum[p.fastest_level() as usize] += u64::from(p.len));
+                run.sum = sum;
             } else {
                 run.parts = 0;
                 whole = false;
@@ -143,6 +145,7 @@ impl Boundary {
 
 #[cfg(test)]
 mod tests {
+    use super::super::parts::{Placed, TrackedPart};
     use super::super::testing::{layout, place, slot};
     use super::*;
     use crate::ids::Version;
@@ -156,15 +159,15 @@ mod tests {
         for (index, word) in (0..).zip(prefix.split(' ')) {
             let mut parts = Vec::new();
             for ((group, rank), letter) in layout.parts_at(index).zip(word.chars()) {
-                let mut part = TrackedPart::new(group, rank, Version(1), 10, Durability::Cached, RetainedBy::Caller);
+                let part = TrackedPart::new(group, rank, Version(1), 10, Durability::Cached, RetainedBy::Caller);
                 match letter {
-                    'u' => part.slot = Some(slot(0)),
-                    'l' => part.place = Some(place(0)),
-                    _ => continue,
+                    'u' => parts.push(part.placed(Placed::Upper(slot(0)))),
+                    'l' => parts.push(part.placed(Placed::Lower(place(0)))),
+                    _ => {}
                 }
-                parts.push(part);
             }
-            assert_eq!(boundary.add(&parts, None), parts.len() == layout.parts_at(index).count() && !parts.is_empty());
+            let is_whole = parts.len() == layout.parts_at(index).count() && !parts.is_empty();
+            assert_eq!(boundary.add(&TrackedParts::Several(parts), None), is_whole);
         }
         boundary
     }
@@ -215,7 +218,7 @@ mod tests {
         assert_eq!(gap(&[(Rule::All, 1, 2)], "uu u- --"), Some(Gap { index: 1, reason: Some(MissReason::Incomplete) }));
         assert_eq!(gap(&[(Rule::Window { tokens: 1 }, 1, 1)], "- u - -"), Some(Gap { index: 2, reason: None }));
         let mut evicted = boundary(&layout(&[(Rule::All, 1, 1)]), "u");
-        assert!(!evicted.add(&[], Some(MissReason::Evicted)));
+        assert!(!evicted.add(&TrackedParts::None, Some(MissReason::Evicted)));
         assert_eq!(evicted.gap, Some(Gap { index: 1, reason: Some(MissReason::Evicted) }));
     }
 

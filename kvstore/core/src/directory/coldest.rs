@@ -69,16 +69,16 @@ impl DirectoryEviction<&mut Directory> {
             next = self.0.slab.parent(id);
             let e = &self.0.slab[id];
             let rules = &self.0.layouts.get(e.layout).rules;
-            has_gap |= !rules.whole(e.index, e.parts.as_slice(), |need| need == Need::All);
+            has_gap |= !rules.whole(e.index, &e.parts, |need| need == Need::All);
             // The blocks before the first one have no parts that end there.
             has_gap |= next.is_none() && (0..e.index).any(|index| rules.parts_at(index) > 0);
-            let parts = e.parts.as_slice();
+            let parts = &e.parts;
             if !parts.is_empty() {
                 blocks.push(PrefixBlock {
                     digest: e.digest,
                     index: e.index,
                     parts: parts.iter().map(|part| self.0.located(e, part).id).collect(),
-                    bytes: parts.iter().map(|part| u64::from(part.len)).sum(),
+                    bytes: parts.iter().map(|part| u64::from(part.len())).sum(),
                     is_fork: e.children > 1,
                 });
             }

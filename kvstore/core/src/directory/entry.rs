@@ -1,20 +1,18 @@
-//! One tracked block and its parts, packed into 112 bytes. Blocks with several parts have a boxed list in addition, and so
-//! do blocks of layouts with `window` or `state` groups.
+//! One tracked block, packed into 112 bytes.
 //!
 //! ```text
 //! Entry 112 = digest 16 | parts 32 | last access 8 | list links 2 x 8 | parent 4 | layout 4 | prefix index 4
 //!           | children 4 | resident children 2 x 4 | leases 4 | accesses 4 | list seats 2 | flags 2 | quota 1 | policy data 3
-//! Part   32 = version 8 | slot 8 | place 8 | len 4 | group and rank 2 | durability 1 | retained by 1
 //! ```
 
 use super::weight::Weight;
-use crate::ids::{Digest, GroupId, Instant, RankId, Version};
-use crate::layout::{MAX_GROUPS, MAX_RANKS};
-use crate::part::{Lifetime, NvmePlace, SlotRef};
+use crate::ids::{Digest, Instant};
+use crate::part::Lifetime;
 use crate::types::{Durability, MissReason, RetainedBy};
 
 use super::list::Link;
 use super::namespace_layout::{LayoutId, Usage};
+use super::parts::{TrackedPart, TrackedParts};
 
 /// The two levels of a directory: DRAM and NVMe on a storage node, GPU memory and the node on an inference host. A block
 /// that is evicted from the upper level can stay on the lower one.
@@ -104,154 +102,6 @@ impl QuotaId {
     /// The order of eviction on a level. 0: the common one.
     pub(crate) fn order(self, level: Level) -> usize {
         if self.0 >> level as u8 & 1 == 1 { usize::from(self.0 >> 2) + 1 } else { 0 }
-    }
-}
-
-/// One part of a block and the places of its copies.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct TrackedPart {
-    pub version: Version,
-    pub slot: Option<SlotRef>,
-    pub place: Option<NvmePlace>,
-    pub len: u32,
-    /// Group (6 bits) and rank (10 bits).
-    at: u16,
-    pub durability: Durability,
-    /// The owner that requires it to be kept. A part that is not durable counts as put by a client.
-    pub retained_by: RetainedBy,
-}
-
-impl TrackedPart {
-    pub(crate) fn new(
-        group: GroupId,
-        rank: RankId,
-        version: Version,
-        len: u32,
-        durability: Durability,
-        retained_by: RetainedBy,
-    ) -> Self {
-        const { assert!(MAX_GROUPS <= 1 << 6 && MAX_RANKS <= 1 << 10) };
-        let retained_by = if durability == Durability::Cached { RetainedBy::Caller } else { retained_by };
-        Self { version, slot: None, place: None, len, at: group.0 << 10 | rank.0, durability, retained_by }
-    }
-
-    pub(crate) fn group(&self) -> GroupId {
-        GroupId(self.at >> 10)
-    }
-
-    pub(crate) fn rank(&self) -> RankId {
-        RankId(self.at & 0x3ff)
-    }
-
-    /// Its size if it is durable, or 0.
-    pub(crate) fn durable_bytes(&self) -> u64 {
-        if self.durability == Durability::Durable { u64::from(self.len) } else { 0 }
-    }
-
-    pub(crate) fn on(&self, level: Level) -> bool {
-        match level {
-            Level::Upper => self.slot.is_some(),
-            Level::Lower => self.place.is_some(),
-        }
-    }
-
-    /// The faster one of the levels that have a copy.
-    pub(crate) fn fastest_level(&self) -> Level {
-        if self.slot.is_some() { Level::Upper } else { Level::Lower }
-    }
-}
-
-/// The parts of a block that has, or can have, several, in (group, rank) order, with the links for the lists of spare parts.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct TrackedPartList {
-    pub parts: Vec<TrackedPart>,
-    /// Links in the lists of spare parts, per level.
-    pub spare: [Link; 2],
-    /// Link in the queue of prefix ends that must be searched.
-    pub trim: Link,
-}
-
-/// The parts of a block.
-#[derive(Clone, Debug)]
-pub(crate) enum TrackedParts {
-    /// No parts: the entry exists only for its children or leases.
-    None,
-    One(TrackedPart),
-    Many(Box<TrackedPartList>),
-}
-
-impl TrackedParts {
-    pub(crate) fn as_slice(&self) -> &[TrackedPart] {
-        match self {
-            TrackedParts::None => &[],
-            TrackedParts::One(p) => std::slice::from_ref(p),
-            TrackedParts::Many(m) => &m.parts,
-        }
-    }
-
-    pub(crate) fn as_mut_slice(&mut self) -> &mut [TrackedPart] {
-        match self {
-            TrackedParts::None => &mut [],
-            TrackedParts::One(p) => std::slice::from_mut(p),
-            TrackedParts::Many(m) => &mut m.parts,
-        }
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.as_slice().is_empty()
-    }
-
-    pub(crate) fn find(&self, group: GroupId, rank: RankId) -> Option<&TrackedPart> {
-        self.as_slice().iter().find(|p| p.group() == group && p.rank() == rank)
-    }
-
-    pub(crate) fn find_mut(&mut self, group: GroupId, rank: RankId) -> Option<&mut TrackedPart> {
-        self.as_mut_slice().iter_mut().find(|p| p.group() == group && p.rank() == rank)
-    }
-
-    /// Adds a part that is not there yet. `expected`: how many parts the block will have. `boxed`: use a list even for one
-    /// part.
-    pub(crate) fn add(&mut self, part: TrackedPart, expected: usize, boxed: bool) {
-        if let TrackedParts::Many(m) = self {
-            let at = m.parts.partition_point(|p| p.at < part.at);
-            m.parts.reserve_exact(1);
-            m.parts.insert(at, part);
-            return;
-        }
-        if self.is_empty() && !boxed && expected <= 1 {
-            *self = TrackedParts::One(part);
-            return;
-        }
-        let mut parts = Vec::with_capacity(expected.max(self.as_slice().len() + 1));
-        parts.extend_from_slice(self.as_slice());
-        parts.push(part);
-        parts.sort_unstable_by_key(|p| p.at);
-        *self = TrackedParts::Many(Box::new(TrackedPartList { parts, ..TrackedPartList::default() }));
-    }
-
-    /// Removes a part. An empty list stays boxed until [`TrackedParts::forget_empty`].
-    pub(crate) fn take(&mut self, group: GroupId, rank: RankId) -> Option<TrackedPart> {
-        match self {
-            TrackedParts::One(p) if p.group() == group && p.rank() == rank => {
-                let part = *p;
-                *self = TrackedParts::None;
-                Some(part)
-            }
-            TrackedParts::Many(m) => {
-                let at = m.parts.iter().position(|p| p.group() == group && p.rank() == rank)?;
-                Some(m.parts.remove(at))
-            }
-            TrackedParts::One(_) | TrackedParts::None => None,
-        }
-    }
-
-    /// Frees the box of an empty list. It must not be linked in any list.
-    pub(crate) fn forget_empty(&mut self) {
-        if let TrackedParts::Many(m) = self
-            && m.parts.is_empty()
-        {
-            *self = TrackedParts::None;
-        }
     }
 }
 
@@ -369,13 +219,13 @@ impl DirectoryEntry {
 
     /// The strongest durability of its parts.
     pub(crate) fn durability(&self) -> Durability {
-        self.parts.as_slice().iter().map(|p| p.durability).max().unwrap_or(Durability::Cached)
+        self.parts.iter().map(|p| p.durability).max().unwrap_or(Durability::Cached)
     }
 
     /// How long the block was promised to clients, if the side table has no entry for it.
     pub(crate) fn usual_lifetime(&self) -> Lifetime {
         let durable = |p: &TrackedPart| p.durability == Durability::Durable && p.retained_by == RetainedBy::Caller;
-        let durable_ends_ms = if self.parts.as_slice().iter().any(durable) { Lifetime::NEVER } else { 0 };
+        let durable_ends_ms = if self.parts.iter().any(durable) { Lifetime::NEVER } else { 0 };
         Lifetime { ends_ms: Lifetime::NEVER, durable_ends_ms }
     }
 
@@ -406,20 +256,12 @@ impl DirectoryEntry {
 
     /// The usage of this block alone.
     pub(crate) fn usage(&self) -> Usage {
-        let parts = self.parts.as_slice();
-        let bytes = |level| parts.iter().filter(|p| p.on(level)).map(|p| u64::from(p.len)).sum();
-        Usage {
-            blocks: u64::from(!parts.is_empty()),
-            parts: parts.len() as u64,
-            upper_bytes: bytes(Level::Upper),
-            lower_bytes: bytes(Level::Lower),
-            durable_parts: parts.iter().filter(|p| p.durability == Durability::Durable).count() as u64,
-            durable_bytes: parts.iter().map(TrackedPart::durable_bytes).sum(),
-        }
+        let block = Usage { blocks: u64::from(!self.parts.is_empty()), ..Usage::default() };
+        self.parts.iter().map(TrackedPart::usage).fold(block, Usage::plus)
     }
 
     /// Whether the lower level has a copy of every part that has a slot. Then dropping the slots loses nothing.
     pub(crate) fn saved(&self) -> bool {
-        self.parts.as_slice().iter().all(|p| p.slot.is_none() || p.place.is_some())
+        self.parts.iter().all(|p| p.on(Level::Lower) || !p.on(Level::Upper))
     }
 }

@@ -14,6 +14,7 @@ use std::time::Duration;
 use crate::ids::Instant;
 
 use super::Directory;
+use super::cache_warming::warm_for_removal;
 use super::entry::{DirectoryEntry, EntryId, Level};
 use super::run::MAX_RUN_BLOCKS;
 
@@ -93,6 +94,7 @@ impl Directory {
             self.policy.unlink(&mut self.slab, at, Level::Lower);
             ids.push(at);
         }
+        warm_for_removal(&self.slab, ids.iter().copied());
         self.slab.fold(child, &ids);
     }
 

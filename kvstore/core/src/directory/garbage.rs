@@ -110,12 +110,12 @@ impl<D: Deref<Target = Directory>> DirectoryPromises<D> {
             let Some(e) = self.0.slab.live(id) else { continue };
             let folded = self.0.slab.folded_before(e).inspect(|_| checked += 1).map(Cow::Owned);
             for e in folded.chain([Cow::Borrowed(e)]).filter(|e| e.has(DirectoryEntry::DURABLE)) {
-                let durable = e.parts.as_slice().iter().filter(|p| p.durability == Durability::Durable);
+                let durable = e.parts.iter().filter(|p| p.durability == Durability::Durable);
                 slice.durable_parts += durable.clone().count() as u64;
                 let kept = durable.filter(|p| p.retained_by == RetainedBy::Sessions);
                 let parts = kept.clone().count() as u32;
                 if parts > 0 && !marks.has(&e.digest) && !self.is_spared(&e.digest) {
-                    slice.unnamed.push((e.digest, parts, kept.map(|p| u64::from(p.len)).sum()));
+                    slice.unnamed.push((e.digest, parts, kept.map(|p| u64::from(p.len())).sum()));
                 }
             }
         }

@@ -1,6 +1,7 @@
 //! Doubly linked lists whose links are in the entries themselves: no allocation, every operation O(1).
 
-use super::entry::{DirectoryEntry, EntryId, Level, TrackedParts};
+use super::entry::{DirectoryEntry, EntryId, Level};
+use super::parts::TrackedParts;
 use super::slab::Slab;
 
 /// The links of an entry in one list.
@@ -31,11 +32,11 @@ impl LinkKind {
     fn link(self, entry: &mut DirectoryEntry) -> &mut Link {
         match (self, &mut entry.parts) {
             (LinkKind::Policy(level), _) => &mut entry.links[level as usize],
-            (LinkKind::Spare(level), TrackedParts::Many(m)) => &mut m.spare[level as usize],
-            (LinkKind::Trim, TrackedParts::Many(m)) => &mut m.trim,
-            (LinkKind::Spare(_) | LinkKind::Trim, TrackedParts::None | TrackedParts::One(_)) => {
+            (LinkKind::Spare(level), TrackedParts::Linked(m)) => &mut m.spare[level as usize],
+            (LinkKind::Trim, TrackedParts::Linked(m)) => &mut m.trim,
+            (LinkKind::Spare(_) | LinkKind::Trim, _) => {
                 unreachable!(
-                    "only blocks with a part list are in these lists, and they are unlinked before the list is freed"
+                    "only blocks with these links are in such lists, and they are unlinked before the links are freed"
                 )
             }
         }

@@ -10,11 +10,12 @@ use crate::layout::{KvLayout, Rule};
 use crate::part::{Lifetime, NvmePlace, PartMeta, Promise};
 use crate::types::{Durability, Priority, RetainedBy};
 
-use super::entry::{DirectoryEntry, TrackedPart};
+use super::entry::DirectoryEntry;
 use super::namespace_layout::{LayoutId, Usage};
+use super::parts::TrackedPart;
 use super::run::MAX_RUN_BLOCKS;
 use super::weight::Weight;
-use super::{Directory, Inserted};
+use super::{Directory, Inserted, Placed};
 
 /// What the directory needs to know about a part on the lower level. The fields are those of [`PartMeta`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -144,9 +145,8 @@ impl<'a> PrefixLoader<'a> {
                 return None;
             }
             let FoundPart { id, version, len, durability, retained_by, .. } = *part;
-            let mut tracked = TrackedPart::new(id.group, id.rank, version, len, durability, retained_by);
-            tracked.place = Some(part.place);
-            e.parts.add(tracked, expected, false);
+            let tracked = TrackedPart::new(id.group, id.rank, version, len, durability, retained_by);
+            e.parts.add(tracked.placed(Placed::Lower(part.place)), expected, false);
             lifetime = lifetime.join(Promise::new(durability, retained_by, part.lifetime).lifetime);
         }
         (lifetime == e.usual_lifetime()).then_some(e)

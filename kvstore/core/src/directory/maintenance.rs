@@ -170,7 +170,7 @@ impl Directory {
             leases: e.leases,
             accesses: e.accesses,
             last_access: e.last_access,
-            parts: e.parts.as_slice().iter().map(|p| self.located(e, p)).collect(),
+            parts: e.parts.iter().map(|p| self.located(e, p)).collect(),
             gone: e.gone_for(),
         }
     }

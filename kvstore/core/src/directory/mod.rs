@@ -2,8 +2,9 @@
 //! node protects it, and no call works on more than a slice (256 keys) at a time.
 //!
 //! ```text
-//! mod.rs                 Directory: commit, locate, promote, drop, remove
-//!  ├ entry.rs            one block, 112 bytes
+//! mod.rs                 Directory: commit, locate, drop, remove
+//!  ├ entry.rs, parts.rs  one block in 112 bytes, and its parts
+//!  ├ shared_changes.rs   UncountedCopy: second copies and further parts, during searches
 //!  ├ slab.rs, list.rs    entries by id and by digest, and linked lists of them
 //!  ├ cache_warming.rs    lets the cache misses of a batch overlap
 //!  ├ folding.rs          which cold blocks lose their entries
@@ -20,7 +21,8 @@
 //! promises.rs            DirectoryPromises: promises for a block, and when they end
 //!  ├ sessions.rs         pins, and whether a manifest can refer to a block
 //!  └ garbage.rs          garbage collection of durable blocks that no manifest refers to
-//! access.rs              DirectoryEviction: accesses, victims, the hottest blocks
+//! access.rs              DirectoryEviction: accesses, learning, the hottest blocks
+//!  ├ victims.rs          the next victims, and their eviction in batches
 //!  ├ policy/             the order of eviction
 //!  ├ coldest.rs          the next victims, and their prefixes, for other nodes
 //!  ├ surplus.rs          prefixes that another node has taken over
@@ -51,6 +53,7 @@ mod list;
 mod loading;
 mod maintenance;
 mod namespace_layout;
+mod parts;
 mod policy;
 mod pooled;
 mod prefix_lookup;
@@ -59,10 +62,12 @@ mod quotas;
 mod run;
 mod saving;
 mod sessions;
+mod shared_changes;
 mod short_lists;
 mod slab;
 mod surplus;
 mod trim;
+mod victims;
 mod weight;
 
 #[cfg(test)]
@@ -83,7 +88,6 @@ use crate::layout::KvLayout;
 use crate::part::{NvmePlace, PartMeta, Promise, SlotRef};
 use crate::types::{Durability, MissReason, PolicyKind, Priority, RequestInfo, RetainedBy};
 
-pub use access::Victim;
 pub use cache_warming::{warm_for_change, warm_for_search};
 pub use coldest::{ColdEnd, PrefixBlock, PrefixSlice};
 pub use entry::{Level, MAX_QUOTAS};
@@ -92,6 +96,7 @@ pub use lease_table::{LeaseInfo, LeaseLimits, LeaseRequest};
 pub use loading::{FoundPart, PrefixLoader};
 pub use maintenance::{BlockView, StaleSlice};
 pub use namespace_layout::Usage;
+pub use parts::Placed;
 pub use policy::sage::PeerObservations;
 pub use policy::sage::fit::{Fit, Fitted};
 pub use pooled::{IsContinued, PooledDirectory};
@@ -100,11 +105,14 @@ pub use promises::Promised;
 pub use quotas::TenantQuota;
 pub use saving::SavedPrefix;
 pub use sessions::PartDurability;
+pub use shared_changes::UncountedCopy;
+pub use victims::{EvictionBatch, Victim, VictimChoice};
 
-use entry::{DirectoryEntry, EntryId, MAX_ENTRIES, ORDERS, ParentLink, TrackedPart};
+use entry::{DirectoryEntry, EntryId, MAX_ENTRIES, ORDERS, ParentLink};
 use lease_table::{LeaseTable, ReleasedLease};
 use list::{LinkKind, List};
 use namespace_layout::{LayoutId, NamespaceLayouts};
+use parts::{TrackedPart, TrackedParts};
 use policy::Policy;
 use policy::lru::Lru;
 use policy::sage::{MAX_GHOSTS, Sage};
@@ -141,15 +149,6 @@ impl Default for DirectoryLimits {
             leases: LeaseLimits::default(),
         }
     }
-}
-
-/// Where the bytes of a committed part are.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Placed {
-    /// On the upper level.
-    Upper(SlotRef),
-    /// On the lower level.
-    Lower(NvmePlace),
 }
 
 /// Result of a commit.
@@ -398,21 +397,21 @@ impl Directory {
     ) -> Inserted {
         let (group, rank) = (meta.id.group, meta.id.rank);
         let others = (!self.slab[id].parts.is_empty()).then(|| self.promises().lifetime(&self.slab[id]));
-        if let Some(known) = self.slab[id].parts.find(group, rank).copied() {
-            if known.version == meta.version {
+        if let Some(known) = self.slab[id].parts.find(group, rank).cloned() {
+            if known.version() == meta.version {
                 let added = self.set_copy(&meta.id, meta.version, at);
                 self.promises_mut().raise_durability(&meta.id, meta.version, meta.promise());
-                let exists = Inserted::Exists { version: known.version, durability: known.durability };
+                let exists = Inserted::Exists { version: known.version(), durability: known.durability };
                 return if added { Inserted::Stored } else { exists };
             }
             // The result promises the part that stays to the caller, so its promise is renewed.
             let durability = known.durability.min(meta.durability);
             self.promises_mut().renew(
                 &meta.id,
-                known.version,
+                known.version(),
                 Promise::new(durability, meta.retained_by, meta.lifetime),
             );
-            return Inserted::Exists { version: known.version, durability: known.durability };
+            return Inserted::Exists { version: known.version(), durability: known.durability };
         }
         let first = self.slab[id].parts.is_empty();
         if first {
@@ -420,12 +419,8 @@ impl Directory {
             self.slab[id].set_quota(self.quotas.of(tenant));
         }
         self.index_in_prefix(id, meta);
-        let mut part = TrackedPart::new(group, rank, meta.version, meta.len, meta.durability, meta.retained_by);
-        match at {
-            Placed::Upper(slot) => part.slot = Some(slot),
-            Placed::Lower(place) => part.place = Some(place),
-        }
-        self.add_part(id, part);
+        let part = TrackedPart::new(group, rank, meta.version, meta.len, meta.durability, meta.retained_by);
+        self.add_part(id, part.placed(at));
         self.promises_mut().promise_new(id, meta.promise(), others);
         if first {
             let weight = self.eviction().weight_of(id, info.priority.unwrap_or(Priority::Normal));
@@ -454,7 +449,8 @@ impl Directory {
     }
 
     fn parts_of<'a>(&'a self, entry: Option<Cow<'a, DirectoryEntry>>) -> impl Iterator<Item = Located> + 'a {
-        (0..).map_while(move |n| entry.as_ref().and_then(|e| Some(self.located(e, e.parts.as_slice().get(n)?))))
+        let positions = entry.as_ref().map_or(0, |e| e.parts.positions());
+        (0..positions).filter_map(move |n| entry.as_ref().and_then(|e| Some(self.located(e, e.parts.get(n)?))))
     }
 
     /// The location of a part, if it can be read.
@@ -466,28 +462,16 @@ impl Directory {
     fn located(&self, e: &DirectoryEntry, p: &TrackedPart) -> Located {
         Located {
             id: PartId { digest: e.digest, group: p.group(), rank: p.rank() },
-            version: p.version,
-            len: p.len,
+            version: p.version(),
+            len: p.len(),
             durability: p.durability,
             retained_by: p.retained_by,
-            slot: p.slot,
-            place: p.place,
+            slot: p.slot(),
+            place: p.place(),
             handle: self.layouts.get(e.layout).handle,
             leased: e.leases > 0,
             accesses: e.accesses,
         }
-    }
-
-    /// Records that the part was written to the lower level. `false`: the part was removed, has another version, or has a
-    /// copy there already; the caller frees the place.
-    pub fn set_place(&mut self, id: &PartId, version: Version, place: NvmePlace) -> bool {
-        self.set_copy(id, version, Placed::Lower(place))
-    }
-
-    /// Records that the part was promoted to the upper level. `false`: the part was removed, has another version, or has a
-    /// copy there already; the caller frees the slot.
-    pub fn set_slot(&mut self, id: &PartId, version: Version, slot: SlotRef) -> bool {
-        self.set_copy(id, version, Placed::Upper(slot))
     }
 
     /// Drops the copy in `slot`. If it was the last one, `reason` is recorded.
@@ -507,9 +491,7 @@ impl Directory {
         if parts.is_empty() {
             return None;
         }
-        for p in &parts {
-            self.take_part(id, p.id.group, p.id.rank);
-        }
+        Level::BOTH.into_iter().for_each(|level| self.take_copies(id, level, |_| true));
         self.after_change(id, Some(reason));
         Some(parts)
     }
@@ -562,95 +544,51 @@ impl Directory {
         self.eviction_mut().note_end(parent);
     }
 
-    fn set_copy(&mut self, id: &PartId, version: Version, at: Placed) -> bool {
-        let Some(entry) = self.slab.open(&id.digest) else { return false };
-        let e = &mut self.slab[entry];
-        let Some(part) = e.parts.find_mut(id.group, id.rank).filter(|p| p.version == version) else { return false };
-        let level = match at {
-            Placed::Upper(slot) if part.slot.is_none() => {
-                part.slot = Some(slot);
-                Level::Upper
-            }
-            Placed::Lower(place) if part.place.is_none() => {
-                part.place = Some(place);
-                Level::Lower
-            }
-            Placed::Upper(_) | Placed::Lower(_) => return false,
-        };
-        let len = u64::from(part.len);
-        self.count(entry, |usage| *usage.bytes_mut(level) += len);
-        self.after_change(entry, None);
-        true
-    }
-
     fn drop_copy(&mut self, id: &PartId, at: Placed, reason: MissReason) -> Dropped {
         let Some(entry) = self.slab.open(&id.digest) else { return Dropped::None };
-        let left = self.take_copy(entry, id, at);
-        if left != Dropped::None {
-            self.after_change(entry, Some(reason));
-        }
+        let part = self.slab[entry].parts.find(id.group, id.rank);
+        let Some(part) = part.filter(|part| part.is_at(at)) else { return Dropped::None };
+        let has_both = Level::BOTH.iter().all(|level| part.on(*level));
+        self.take_copies(entry, at.level(), |part| (part.group(), part.rank()) == (id.group, id.rank));
+        let left = match at.level() {
+            Level::Upper if has_both => Dropped::StillOnLower,
+            Level::Lower if has_both => Dropped::StillOnUpper,
+            _ if self.slab[entry].parts.is_empty() => Dropped::BlockGone,
+            _ => Dropped::PartGone,
+        };
+        self.after_change(entry, Some(reason));
         left
     }
 
-    /// Call [`Directory::after_change`] afterwards.
-    fn take_copy(&mut self, entry: EntryId, id: &PartId, at: Placed) -> Dropped {
-        let e = &mut self.slab[entry];
-        let Some(part) = e.parts.find_mut(id.group, id.rank) else { return Dropped::None };
-        let level = match at {
-            Placed::Upper(slot) if part.slot == Some(slot) => {
-                part.slot = None;
-                Level::Upper
+    /// Drops the copies on `level` of the parts for which `goes` is true, and the parts that have no other copy. Call
+    /// [`Directory::after_change`] afterwards.
+    fn take_copies(&mut self, id: EntryId, level: Level, mut goes: impl FnMut(&TrackedPart) -> bool) {
+        let (parts, mut less) = (&mut self.slab[id].parts, Usage::default());
+        parts.retain(|part| {
+            if !part.on(level) || !goes(part) {
+                return true;
             }
-            Placed::Lower(place) if part.place == Some(place) => {
-                part.place = None;
-                Level::Lower
+            *less.bytes_mut(level) += u64::from(part.len());
+            part.drop_copy(level);
+            if !part.is_stored() {
+                less = less.plus(part.usage());
             }
-            Placed::Upper(_) | Placed::Lower(_) => return Dropped::None,
-        };
-        let len = u64::from(part.len);
-        let left = (part.slot, part.place);
-        self.count(entry, |usage| *usage.bytes_mut(level) -= len);
-        match left {
-            (Some(_), _) => Dropped::StillOnUpper,
-            (None, Some(_)) => Dropped::StillOnLower,
-            (None, None) => {
-                self.take_part(entry, id.group, id.rank);
-                if self.slab[entry].parts.is_empty() { Dropped::BlockGone } else { Dropped::PartGone }
-            }
-        }
+            part.is_stored()
+        });
+        less.blocks = u64::from(less.parts > 0 && parts.is_empty());
+        self.count(id, |usage| *usage = usage.minus(less));
     }
 
     fn add_part(&mut self, id: EntryId, part: TrackedPart) {
-        let is_first = self.slab[id].parts.is_empty();
-        self.count(id, |usage| {
-            usage.blocks += u64::from(is_first);
-            usage.parts += 1;
-            usage.durable_parts += u64::from(part.durability == Durability::Durable);
-            usage.durable_bytes += part.durable_bytes();
-            for level in Level::BOTH {
-                *usage.bytes_mut(level) += if part.on(level) { u64::from(part.len) } else { 0 };
-            }
-        });
+        let more = Usage { blocks: u64::from(self.slab[id].parts.is_empty()), ..part.usage() };
+        self.count(id, |usage| *usage = usage.plus(more));
         let e = &mut self.slab[id];
         let rules = &self.layouts.get(e.layout).rules;
-        e.parts.add(part, rules.parts_at(e.index), !rules.plain);
-    }
-
-    /// Removes a part from its block. Call [`Directory::after_change`] afterwards.
-    fn take_part(&mut self, id: EntryId, group: GroupId, rank: RankId) -> Option<TrackedPart> {
-        let e = &mut self.slab[id];
-        let part = e.parts.take(group, rank)?;
-        let was_last = e.parts.is_empty();
-        self.count(id, |usage| {
-            usage.parts -= 1;
-            usage.blocks -= u64::from(was_last);
-            usage.durable_parts -= u64::from(part.durability == Durability::Durable);
-            usage.durable_bytes -= part.durable_bytes();
-            for level in Level::BOTH {
-                *usage.bytes_mut(level) -= if part.on(level) { u64::from(part.len) } else { 0 };
-            }
-        });
-        Some(part)
+        let expected = rules.parts_at(e.index);
+        if e.parts.is_empty() && rules.plain && expected > 1 && part.on(Level::Upper) {
+            e.parts = TrackedParts::expecting(rules.ranks_at(e.index), expected);
+        }
+        e.parts.add(part, expected, !rules.plain);
     }
 
     /// Changes the usage of the namespace and of the quota of a block.
@@ -667,7 +605,7 @@ impl Directory {
         e.set(DirectoryEntry::DURABLE, e.durability() == Durability::Durable);
         for level in Level::BOTH {
             let e = &mut self.slab[id];
-            let is = e.parts.as_slice().iter().any(|p| p.on(level));
+            let is = e.parts.iter().any(|p| p.on(level));
             if is == e.resident(level) {
                 continue;
             }
@@ -696,7 +634,7 @@ impl Directory {
         if self.slab[id].parts.is_empty() {
             self.eviction_mut().leave_seats(id);
             let e = &mut self.slab[id];
-            e.parts.forget_empty();
+            e.parts = TrackedParts::None;
             reason.into_iter().for_each(|reason| e.set_gone(reason));
             // The next use of a block that has moved is seen by another node, so its absence here teaches nothing.
             let is_evicted =

@@ -13,7 +13,10 @@ use crate::part::{Lifetime, Promise};
 use crate::types::{Durability, MissReason, PartStatus, PolicyKind, RequestInfo, RetainedBy};
 
 use super::testing::{ask, audit, digest, layout, meta, place, slot};
-use super::{Directory, DirectoryLimits, Dropped, Inserted, Level, Placed, PrefixLookup, TenantQuota, Victim};
+use super::{
+    Directory, DirectoryLimits, Dropped, EvictionBatch, Inserted, Level, Placed, PrefixLookup, TenantQuota,
+    UncountedCopy, Victim, VictimChoice,
+};
 
 mod model;
 
@@ -34,6 +37,8 @@ fn layouts() -> Vec<KvLayout> {
         layout(&[(window(2), 1, 1)]),
         layout(&[(Rule::All, 2, 1), (window(3), 1, 1), (Rule::State, 1, 2)]),
         layout(&[(window(4), 2, 1), (Rule::State, 2, 1)]),
+        layout(&[(Rule::All, 1, 3)]),
+        layout(&[(Rule::All, 1, 2), (Rule::All, 2, 1)]),
     ]
 }
 
@@ -48,6 +53,8 @@ struct World {
     next: u64,
     /// Digests by node.
     digests: Vec<Digest>,
+    /// Set while copies are added through a shared reference, where that is possible.
+    uncounted: Option<Vec<UncountedCopy>>,
 }
 
 impl World {
@@ -56,7 +63,7 @@ impl World {
         let limits =
             DirectoryLimits { leases: model.limits, max_ghosts: 16, max_cold_blocks: 16, ..DirectoryLimits::default() };
         let dir = Directory::new(limits, kind);
-        Self { dir, model, now: 1, next: 1, digests: (0..NODES as u32).map(digest).collect() }
+        Self { dir, model, now: 1, next: 1, digests: (0..NODES as u32).map(digest).collect(), uncounted: None }
     }
 
     fn draw(&mut self) -> u64 {
@@ -85,10 +92,14 @@ impl World {
         m.tenant = self.model.tenants[n];
         m.handle.namespace = NamespaceId(m.tenant.0);
         let at = if how.is_multiple_of(2) { Placed::Upper(slot(copy)) } else { Placed::Lower(place(copy)) };
-        let got = self
-            .dir
-            .insert(&m, &self.model.layout, at, &RequestInfo::default(), Instant(self.now))
-            .expect("the part fits the layout");
+        let layout = self.model.layout.clone();
+        let join = |dir: &Directory| UncountedCopy::join(dir, &m, &layout, slot(copy));
+        let got = if matches!(at, Placed::Upper(_)) && self.share(join) {
+            Inserted::Stored
+        } else {
+            let inserted = self.dir.insert(&m, &layout, at, &RequestInfo::default(), Instant(self.now));
+            inserted.expect("the part fits the layout")
+        };
         let key = (n, id.group.0, id.rank.0);
         let known = self.model.parts.get(&key).copied();
         match known {
@@ -111,15 +122,40 @@ impl World {
         let fresh = self.draw();
         let known = self.model.parts.get_mut(&(n, id.group.0, id.rank.0));
         let version = Version(known.as_ref().filter(|_| !stale).map_or(u64::MAX, |p| p.version));
-        let (got, expected) = if nvme {
-            let expected =
-                known.filter(|p| p.place.is_none() && !stale).map(|p| p.place = Some(place(fresh))).is_some();
-            (self.dir.set_place(&id, version, place(fresh)), expected)
+        let known = known.filter(|_| !stale);
+        let (at, expected) = if nvme {
+            (Placed::Lower(place(fresh)), known.filter(|p| p.place.is_none()).map(|p| p.place = Some(place(fresh))))
         } else {
-            let expected = known.filter(|p| p.slot.is_none() && !stale).map(|p| p.slot = Some(slot(fresh))).is_some();
-            (self.dir.set_slot(&id, version, slot(fresh)), expected)
+            (Placed::Upper(slot(fresh)), known.filter(|p| p.slot.is_none()).map(|p| p.slot = Some(slot(fresh))))
         };
-        assert_eq!(got, expected);
+        let got = self.share(|dir| UncountedCopy::add(dir, &id, version, at)) || self.dir.set_copy(&id, version, at);
+        assert_eq!(got, expected.is_some());
+    }
+
+    /// Tries a change through a shared reference. `false`: it was not made, and the directory is ready for any other.
+    fn share(&mut self, change: impl FnOnce(&Directory) -> Option<UncountedCopy>) -> bool {
+        let Some(uncounted) = &mut self.uncounted else { return false };
+        let Some(copy) = change(&self.dir) else {
+            UncountedCopy::count(&mut self.dir, uncounted);
+            return false;
+        };
+        uncounted.push(copy);
+        true
+    }
+
+    /// Stores and copies parts of a prefix rank by rank. Searches find each copy before it is counted.
+    fn put_by_ranks(&mut self, end: usize, (a, b, c): (u8, u8, u8)) {
+        self.uncounted = Some(Vec::new());
+        for pick in (0..=b % 3).map(|rank| a.wrapping_add(rank)) {
+            for n in self.model.path(end) {
+                match c % 4 {
+                    0 | 1 => self.insert(n, pick, if c > 240 { c } else { 8 }),
+                    level => self.copy(n, pick, level == 2, false),
+                }
+                self.check_parts();
+            }
+        }
+        UncountedCopy::count(&mut self.dir, &mut self.uncounted.take().expect("it was set above"));
     }
 
     fn drop_copy(&mut self, id: &PartId, nvme: bool) {
@@ -213,7 +249,16 @@ impl World {
             self.dir.eviction_mut().defer(&victim.digest, level);
             return None;
         }
-        self.dir.eviction_mut().evict(&victim, level);
+        let (mut batch, now) = (EvictionBatch::new(level, 1), Instant(self.now));
+        let value = self.dir.eviction().index_value(&victim.digest, now);
+        self.dir.eviction_mut().evict(&mut batch, VictimChoice::Any, now);
+        if victim.leased || victim.parts.iter().any(|p| p.place.is_none()) {
+            assert_eq!((level, batch.parts.len(), batch.undecided.as_ref()), (Level::Upper, 0, Some(&victim)));
+            victim.parts.iter().for_each(|p| self.drop_copy(&p.id, false));
+            return Some(victim);
+        }
+        assert_eq!(batch.parts, Vec::from_iter(victim.parts.iter().map(|part| (*part, value))));
+        assert_eq!((batch.bytes, batch.undecided), (victim.parts.iter().map(|p| u64::from(p.len)).sum(), None));
         for key in victim.parts.iter().map(|p| (n, p.id.group.0, p.id.rank.0)) {
             let part = self.model.parts.get_mut(&key).expect("the model has the parts of a victim");
             match level {
@@ -380,9 +425,7 @@ impl World {
         assert_eq!(outcome.lease, self.model.leases.get(&name).map(|l| l.id));
     }
 
-    /// All results of the directory agree with the model.
-    fn check(&self) {
-        audit(&self.dir);
+    fn check_parts(&self) {
         let m = &self.model;
         for n in 0..NODES {
             let view = self.dir.view(&self.digests[n]);
@@ -394,7 +437,13 @@ impl World {
             assert_eq!((l.version.0, l.len, l.durability), (p.version, p.len, p.durability));
             assert_eq!((l.slot, l.place, l.leased), (p.slot, p.place, m.lease_count(*n) > 0));
         }
-        let totals = self.dir.totals();
+    }
+
+    /// All results of the directory agree with the model.
+    fn check(&self) {
+        audit(&self.dir);
+        self.check_parts();
+        let (m, totals) = (&self.model, self.dir.totals());
         let bytes = |level| m.parts.values().filter(|p| p.on(level)).map(|p| u64::from(p.len)).sum::<u64>();
         assert_eq!((totals.upper_bytes, totals.lower_bytes), (bytes(Level::Upper), bytes(Level::Lower)));
         assert_eq!(totals.parts as usize, m.parts.len());
@@ -415,7 +464,8 @@ impl World {
         if op % 3 == 0 {
             self.dir.fold(0, u32::MAX, Instant(self.now));
         }
-        match op % 17 {
+        match op % 20 {
+            17.. => self.put_by_ranks(n, (a, b, c)),
             16 => self.set_quotas((a, b, c)),
             0..=4 => self.insert(n, b, c),
             5 => self.copy(n, b, true, c == 0),

@@ -3,10 +3,11 @@
 use std::collections::HashMap;
 use std::num::NonZeroU32;
 
-use crate::ids::{Handle, TenantId};
+use crate::ids::{GroupId, Handle, RankId, TenantId};
 use crate::layout::{KvLayout, Rule};
 
-use super::entry::{Level, TrackedPart};
+use super::entry::Level;
+use super::parts::TrackedParts;
 
 /// Index of a [`NamespaceLayout`]. It takes four bytes in every entry instead of eight, and gives direct access to the
 /// rules.
@@ -115,8 +116,14 @@ impl LayoutRules {
         self.groups.iter().filter(|g| g.ends_at(index)).map(|g| g.ranks as usize).sum()
     }
 
+    /// Their groups and ranks, in order.
+    pub(crate) fn ranks_at(&self, index: u32) -> impl Iterator<Item = (GroupId, RankId)> {
+        let groups = (0..).map(GroupId).zip(&self.groups).filter(move |(_, g)| g.ends_at(index));
+        groups.flat_map(|(group, g)| (0..g.ranks).map(move |rank| (group, RankId(rank as u16))))
+    }
+
     /// Whether `parts` has all ranks of each group that `asked` selects and that has a part ending at `index`.
-    pub(crate) fn whole(&self, index: u32, parts: &[TrackedPart], asked: impl Fn(Need) -> bool) -> bool {
+    pub(crate) fn whole(&self, index: u32, parts: &TrackedParts, asked: impl Fn(Need) -> bool) -> bool {
         self.groups.iter().enumerate().filter(|(_, g)| asked(g.need) && g.ends_at(index)).all(|(i, g)| {
             let here = parts.iter().filter(|p| usize::from(p.group().0) == i).count();
             here == g.ranks as usize

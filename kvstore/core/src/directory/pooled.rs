@@ -132,7 +132,7 @@ impl PooledDirectory<'_> {
                 continue;
             }
             highest = highest.max(value);
-            bytes = bytes.saturating_sub(e.parts.as_slice().iter().map(|part| u64::from(part.len)).sum());
+            bytes = bytes.saturating_sub(e.parts.iter().map(|part| u64::from(part.len())).sum());
             let Some(parent) = slab.parent(leaves[n]).filter(|parent| slab[*parent].resident(level)) else { continue };
             let left = children.entry(slab[parent].digest).or_insert(slab[parent].resident_children[level as usize]);
             *left -= 1;

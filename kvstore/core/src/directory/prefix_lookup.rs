@@ -19,13 +19,13 @@ use crate::types::{MissReason, PartStatus, RequestInfo};
 
 use super::Directory;
 use super::boundary::{Boundary, Gap};
-use super::entry::{DirectoryEntry, EntryId, Level, TrackedPart};
+use super::cache_warming::{BURST, warm_entries};
+use super::entry::{DirectoryEntry, EntryId, Level};
 use super::lease_table::LeaseRequest;
+use super::parts::{TrackedPart, TrackedParts};
 
 /// Most blocks per locking of the directory.
 pub const SLICE: usize = 256;
-/// Number of searches whose cache misses overlap.
-pub(super) const BURST: usize = 32;
 
 /// Result of a lookup.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -89,18 +89,20 @@ impl PrefixLookup {
     /// With a lease: `Throttled` or `TooLarge` with the limit, or `Expired` if the lease has ended meanwhile. Blocks that
     /// this lookup had leased are then released.
     pub fn feed(&mut self, dir: &mut Directory, digests: &[Digest], now: Instant) -> Result<()> {
+        let none = TrackedParts::None;
         for digests in digests.chunks(BURST) {
             // All searches come first: they are independent, so their cache misses overlap.
             let mut found = [None; BURST];
             for (found, digest) in found.iter_mut().zip(digests) {
                 *found = dir.slab.open(digest);
             }
+            warm_entries(&dir.slab, found.into_iter().flatten());
             let mut hits = [(0, EntryId::NONE); BURST];
             let mut hit_count = 0;
             for id in &found[..digests.len()] {
                 let index = self.boundary.seen;
                 let entry = id.map(|id| &dir.slab[id]);
-                let parts = entry.map_or(&[][..], |e| e.parts.as_slice());
+                let parts = entry.map_or(&none, |e| &e.parts);
                 let whole = self.boundary.add(parts, entry.and_then(DirectoryEntry::gone_for));
                 if let Some((statuses, levels)) = &mut self.detail {
                     statuses.push(if whole { PartStatus::Hit } else { PartStatus::Miss }.code());

@@ -19,7 +19,8 @@ use crate::ids::{Digest, Instant, PartId, Version};
 use crate::part::{Lifetime, NvmePlace, Promise};
 use crate::types::{Durability, MissReason, RetainedBy};
 
-use super::entry::{DirectoryEntry, EntryId, TrackedPart};
+use super::entry::{DirectoryEntry, EntryId};
+use super::parts::TrackedPart;
 use super::{Directory, DirectoryPromises, Located};
 
 /// An expired block that is leased or pinned stays, and is checked again after this time.
@@ -94,7 +95,7 @@ impl DirectoryPromises<&mut Directory> {
     /// another version. Otherwise returns whether the promise is now stronger or longer.
     pub fn raise_durability(&mut self, id: &PartId, version: Version, promise: Promise) -> Option<bool> {
         let entry = self.0.slab.open(&id.digest)?;
-        let part = *self.0.slab[entry].parts.find(id.group, id.rank).filter(|p| p.version == version)?;
+        let part = self.0.slab[entry].parts.find(id.group, id.rank).filter(|p| p.version() == version)?.clone();
         let before = self.promise_of(&self.0.slab[entry], &part);
         let lifetime = self.lifetime(&self.0.slab[entry]);
         let now = before.join(Promise { lifetime: self.0.lifetimes.own(promise.lifetime), ..promise });
@@ -149,7 +150,7 @@ impl DirectoryPromises<&mut Directory> {
     /// Updates a block to the remaining promises to clients, and to sessions if any refer to it.
     fn keep_promises(&mut self, id: EntryId, life: Lifetime, sessions: bool, why: MissReason) -> Option<Vec<Located>> {
         let before = self.0.slab[id].usage();
-        for part in self.0.slab[id].parts.as_mut_slice().iter_mut().filter(|p| p.durability == Durability::Durable) {
+        for part in self.0.slab[id].parts.iter_mut().filter(|p| p.durability == Durability::Durable) {
             if sessions && part.retained_by == RetainedBy::Sessions {
                 continue;
             }
@@ -206,7 +207,7 @@ impl<D: Deref<Target = Directory>> DirectoryPromises<D> {
         let part = e.parts.find(id.group, id.rank)?;
         let promise = self.promise_of(&e, part);
         let promise = Promise { lifetime: self.0.lifetimes.unix(promise.lifetime), ..promise };
-        Some(Promised { place: part.place, promise })
+        Some(Promised { place: part.place(), promise })
     }
 
     fn promise_of(&self, entry: &DirectoryEntry, part: &TrackedPart) -> Promise {

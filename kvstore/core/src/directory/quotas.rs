@@ -272,6 +272,7 @@ impl<D: Deref<Target = Directory>> DirectoryQuotas<D> {
 mod tests {
     use super::*;
     use crate::directory::testing::{audit, digest, directory, part, plain, put_for};
+    use crate::directory::{EvictionBatch, VictimChoice};
     use crate::ids::Instant;
     use crate::ids::Version;
     use crate::part::{Lifetime, Promise};
@@ -341,6 +342,14 @@ mod tests {
         assert_eq!(evict_to(&mut dir, 32, &owners), [2, 20, 10]);
     }
 
+    /// No block is on the lower level, so a victim stays.
+    fn victim_for(dir: &mut Directory, tenant: TenantId, level: Level) -> Option<crate::Digest> {
+        let mut batch = EvictionBatch::new(level, 1);
+        dir.eviction_mut().evict(&mut batch, VictimChoice::For(tenant), Instant(9));
+        assert!(batch.parts.is_empty());
+        batch.undecided.map(|victim| victim.digest)
+    }
+
     #[test]
     fn a_tenant_with_a_quota_evicts_its_own_blocks() {
         let mut dir = directory();
@@ -348,13 +357,9 @@ mod tests {
         apply(&mut dir, &[quota(B, Some(100), None)]);
         assert_eq!(dir.quotas().quota(B, Level::Upper), Some((200, 100)));
         assert_eq!((dir.quotas().quota(B, Level::Lower), dir.quotas().quota(A, Level::Upper)), (None, None));
-        assert_eq!(dir.eviction_mut().victim_of(B, Level::Upper, Instant(9)).unwrap().digest, digest(2000));
-        assert!(
-            dir.eviction_mut()
-                .victim_of(A, Level::Upper, Instant(9))
-                .is_some_and(|victim| victim.digest != digest(2000))
-        );
-        assert!(dir.eviction_mut().victim_of(B, Level::Lower, Instant(9)).is_none());
+        assert_eq!(victim_for(&mut dir, B, Level::Upper), Some(digest(2000)));
+        assert!(victim_for(&mut dir, A, Level::Upper).is_some_and(|victim| victim != digest(2000)));
+        assert_eq!(victim_for(&mut dir, B, Level::Lower), None);
     }
 
     #[test]
@@ -367,7 +372,7 @@ mod tests {
             assert!(dir.promises_mut().raise_durability(&part(n, 0, 0), Version(1), promise).is_some());
         }
         assert_eq!(dir.eviction_mut().victim(Level::Upper, Instant(9)), None);
-        assert!(dir.eviction_mut().victim_of(A, Level::Upper, Instant(9)).is_some(), "for blocks of its own");
+        assert!(victim_for(&mut dir, A, Level::Upper).is_some(), "for blocks of its own");
         assert_eq!(dir.quotas().common_durable_bytes(), 2000);
         let shares = [TenantId(0), A].map(|tenant| dir.quotas().share(tenant, Level::Lower, 1600));
         assert_eq!(shares, [600, 1000]);

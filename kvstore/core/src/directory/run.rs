@@ -16,7 +16,8 @@ use crate::ids::{Digest, GroupId, Instant, RankId, Version};
 use crate::part::NvmePlace;
 use crate::types::{Durability, RetainedBy};
 
-use super::entry::{DirectoryEntry, Level, TrackedPart, TrackedPartList, TrackedParts};
+use super::entry::{DirectoryEntry, Level};
+use super::parts::{Placed, TrackedPart, TrackedParts};
 
 /// Most blocks of a run. A change of one of them unfolds all.
 pub(super) const MAX_RUN_BLOCKS: usize = 128;
@@ -115,7 +116,7 @@ impl RunBytes {
 
     /// The entries of the blocks, without parents. `next` is the entry of the block after them. It has their namespace and quota.
     pub(super) fn decode<'a>(&'a self, next: &DirectoryEntry) -> impl Iterator<Item = DirectoryEntry> + use<'a> {
-        let (layout, quota, count) = (next.layout, next.quota(), self.len());
+        let (layout, quota, is_linked, count) = (next.layout, next.quota(), next.parts.is_linked(), self.len());
         let next_is_on = Level::BOTH.map(|level| u32::from(next.resident(level)));
         let mut rest = &self.0[2 + count * usize::from(self.0[1])..];
         let mut last = LastBlock::default();
@@ -128,10 +129,7 @@ impl RunBytes {
             e.set_quota(quota);
             e.parts = match last.state.listed_parts {
                 0 => TrackedParts::One(last.parts[0].tracked()),
-                _ => {
-                    let parts = last.parts.iter().map(PartState::tracked).collect();
-                    TrackedParts::Many(Box::new(TrackedPartList { parts, ..TrackedPartList::default() }))
-                }
+                _ => TrackedParts::list(last.parts.iter().map(PartState::tracked).collect(), is_linked),
             };
             e
         })
@@ -143,8 +141,8 @@ impl PartState {
         let (is_durable, for_sessions) =
             (part.durability == Durability::Durable, part.retained_by == RetainedBy::Sessions);
         let at = u64::from(part.group().0) << 10 | u64::from(part.rank().0);
-        let shape = at << 34 | u64::from(part.len) << 2 | u64::from(is_durable) << 1 | u64::from(for_sessions);
-        Self { version: part.version.0, shape, place: part.place.map_or(0, NvmePlace::raw) }
+        let shape = at << 34 | u64::from(part.len()) << 2 | u64::from(is_durable) << 1 | u64::from(for_sessions);
+        Self { version: part.version().0, shape, place: part.place().map_or(0, NvmePlace::raw) }
     }
 
     fn tracked(&self) -> TrackedPart {
@@ -153,15 +151,15 @@ impl PartState {
         let retained_by = if self.shape & 1 != 0 { RetainedBy::Sessions } else { RetainedBy::Caller };
         let mut part =
             TrackedPart::new(group, rank, Version(self.version), (self.shape >> 2) as u32, durability, retained_by);
-        (part.retained_by, part.place) = (retained_by, NvmePlace::from_raw(self.place));
-        part
+        part.retained_by = retained_by;
+        NvmePlace::from_raw(self.place).map(Placed::Lower).into_iter().fold(part, TrackedPart::placed)
     }
 }
 
 impl LastBlock {
     fn encode(&mut self, e: &DirectoryEntry, out: &mut Vec<u8>) {
-        let parts = e.parts.as_slice();
-        let listed_parts = if matches!(e.parts, TrackedParts::One(_)) { 0 } else { parts.len() };
+        let (parts, count) = (&e.parts, e.parts.iter().count());
+        let listed_parts = if matches!(parts, TrackedParts::One(_)) { 0 } else { count };
         let state = BlockState {
             accesses: e.accesses,
             flags: e.flags,
@@ -182,7 +180,7 @@ impl LastBlock {
             out.extend(state.policy);
         }
         (self.last_access, self.index, self.state) = (e.last_access.0, e.index.into(), state);
-        self.parts.resize(parts.len(), PartState::default());
+        self.parts.resize(count, PartState::default());
         for (n, (part, last)) in parts.iter().map(PartState::of).zip(&mut self.parts).enumerate() {
             if n > 0 {
                 changes = ChangesByte::begin(out);

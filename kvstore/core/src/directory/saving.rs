@@ -10,7 +10,7 @@
 use crate::ids::{Digest, Handle, Instant, NamespaceId, PartId, WeightsVersion};
 use crate::part::{Lifetime, Promise};
 
-use super::entry::{DirectoryEntry, EntryId, Level, TrackedParts};
+use super::entry::{DirectoryEntry, EntryId, Level};
 use super::namespace_layout::LayoutId;
 use super::run::{MAX_RUN_BLOCKS, RunBytes};
 use super::{Directory, FoundPart};
@@ -69,11 +69,11 @@ impl SavedPrefix {
                 let [ends_ms, durable_ends_ms] = [take(bytes)?, take(bytes)?].map(u64::from_le_bytes);
                 lifetime = Lifetime { ends_ms, durable_ends_ms };
             }
-            for part in e.parts.as_slice() {
+            for part in e.parts.iter() {
                 let Promise { durability, retained_by, lifetime } =
                     Promise::new(part.durability, part.retained_by, lifetime);
                 let id = PartId { digest: e.digest, group: part.group(), rank: part.rank() };
-                let (index, version, len, place) = (e.index, part.version, part.len, part.place?);
+                let (index, version, len, place) = (e.index, part.version(), part.len(), part.place()?);
                 parts.push(FoundPart { id, parent, index, version, len, durability, retained_by, lifetime, place });
             }
             parent = Some(e.digest);
@@ -110,9 +110,7 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> PrefixSaver<'_, W> {
         }
         if e.resident(Level::Lower) {
             let mut lower = e.clone();
-            if let TrackedParts::Many(list) = &mut lower.parts {
-                list.parts.retain(|part| part.place.is_some());
-            }
+            lower.parts.retain(|part| part.on(Level::Lower));
             self.waiting.push(lower);
         }
         Ok(())
@@ -141,7 +139,7 @@ impl<E, W: FnMut(&[u8]) -> Result<(), E>> PrefixSaver<'_, W> {
         record.extend((run.bytes() as u32).to_le_bytes());
         record.extend(run.as_bytes());
         for e in blocks {
-            self.parts += e.parts.as_slice().len() as u64;
+            self.parts += e.parts.iter().count() as u64;
             if e.has(DirectoryEntry::EXPIRES) {
                 let Lifetime { ends_ms, durable_ends_ms } = directory.lifetimes.unix(directory.promises().lifetime(&e));
                 record.extend([ends_ms, durable_ends_ms].map(u64::to_le_bytes).as_flattened());

@@ -7,8 +7,9 @@ use crate::ids::{Digest, PartId};
 use crate::part::Lifetime;
 use crate::types::{Durability, RetainedBy};
 
-use super::entry::{DirectoryEntry, EntryId, Level, TrackedPart};
+use super::entry::{DirectoryEntry, EntryId, Level};
 use super::namespace_layout::Need;
+use super::parts::TrackedPart;
 use super::{Directory, DirectoryPromises};
 
 /// A part of a block to which a manifest is to refer.
@@ -84,7 +85,7 @@ impl<D: Deref<Target = Directory>> DirectoryPromises<D> {
     /// group. `None`: a manifest cannot refer to it.
     pub fn durability(&self, digest: &Digest) -> Option<std::vec::IntoIter<PartDurability>> {
         let e = self.0.slab.peek(digest)?;
-        let (parts, rules) = (e.parts.as_slice(), &self.0.layouts.get(e.layout).rules);
+        let (parts, rules) = (&e.parts, &self.0.layouts.get(e.layout).rules);
         let whole = rules.whole(e.index, parts, |need| need == Need::All);
         // A promise to a client is not enough if it has a time to live.
         let callers = self.lifetime(&e).durable_ends_ms == Lifetime::NEVER;

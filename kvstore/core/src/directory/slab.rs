@@ -14,7 +14,8 @@ use hashbrown::HashTable;
 use crate::ids::Digest;
 
 use super::cold::{ColdRun, ColdRuns};
-use super::entry::{DirectoryEntry, EntryId, ParentLink, RunId, TrackedParts};
+use super::entry::{DirectoryEntry, EntryId, ParentLink, RunId};
+use super::parts::TrackedParts;
 use super::run::RunBytes;
 
 /// Entries of one chunk.

@@ -172,7 +172,7 @@ pub(crate) fn audit(dir: &Directory) {
         trim += u32::from(e.has(DirectoryEntry::TRIM));
         for level in Level::BOTH {
             let l = level as usize;
-            assert_eq!(e.resident(level), e.parts.as_slice().iter().any(|p| p.on(level)));
+            assert_eq!(e.resident(level), e.parts.iter().any(|p| p.on(level)));
             spare[l] += u32::from(e.has(DirectoryEntry::SPARE_LISTED[l]));
             listed[l] += u32::from(e.seat[l] != 0);
             if e.resident(level) {

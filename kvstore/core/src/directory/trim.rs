@@ -8,7 +8,7 @@
 
 use std::ops::Deref;
 
-use super::entry::{DirectoryEntry, EntryId, Level, TrackedParts};
+use super::entry::{DirectoryEntry, EntryId, Level};
 use super::namespace_layout::Need;
 use super::{Directory, DirectoryEviction};
 
@@ -21,8 +21,7 @@ impl DirectoryEviction<&mut Directory> {
     /// Queues `id`, which may have become the end of a prefix, or an end that is used differently.
     pub(super) fn note_end(&mut self, id: EntryId) {
         let e = &self.0.slab[id];
-        let boxed = matches!(e.parts, TrackedParts::Many(_)) && !self.0.layouts.get(e.layout).rules.plain;
-        if boxed && e.children != 1 && !e.has(DirectoryEntry::TRIM) {
+        if e.parts.is_linked() && e.children != 1 && !e.has(DirectoryEntry::TRIM) {
             self.0.slab[id].set(DirectoryEntry::TRIM, true);
             self.0.trim.push_back(&mut self.0.slab, id);
         }
@@ -70,8 +69,8 @@ impl DirectoryEviction<&mut Directory> {
             self.set_spare(at, false);
             let e = &self.0.slab[at];
             let rules = &self.0.layouts.get(e.layout).rules;
-            if rules.whole(e.index, e.parts.as_slice(), |need| matches!(need, Need::Last(_))) {
-                let state = || rules.whole(e.index, e.parts.as_slice(), |need| need == Need::State);
+            if rules.whole(e.index, &e.parts, |need| matches!(need, Need::Last(_))) {
+                let state = || rules.whole(e.index, &e.parts, |need| need == Need::State);
                 if boundary.is_none() && (u64::from(e.index) + 1).is_multiple_of(unit) && state() {
                     boundary = Some(e.index);
                 }
@@ -151,6 +150,6 @@ impl<D: Deref<Target = Directory>> DirectoryEviction<D> {
         let early = |need: Need| need != Need::All;
         e.leases == 0
             && (!e.has(DirectoryEntry::DURABLE) || (level == Level::Upper && e.saved()))
-            && e.parts.as_slice().iter().any(|p| p.on(level) && early(groups[usize::from(p.group().0)].need))
+            && e.parts.iter().any(|p| p.on(level) && early(groups[usize::from(p.group().0)].need))
     }
 }

@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use kvkeep_core::{Durability, Error, ErrorKind, GroupId, Key, Priority, RankId, Result, RetainedBy};
 use kvkeep_proto::v1;
+use kvkeep_store::commit::CommittedPart;
 use kvkeep_store::failpoint;
-use kvkeep_store::put::{CommittedPart, NewBlock, NewPart, PartAnswer, PutRequest};
+use kvkeep_store::put::{NewBlock, NewPart, PartAnswer, PutRequest};
 use kvkeep_store::reservations::ReservationId;
 use kvkeep_store::upload::Uploaded;
 use kvkeep_wire::convert;

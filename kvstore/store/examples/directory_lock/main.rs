@@ -6,7 +6,7 @@
 //! [that of a large node](store::add_ballast). The time includes leases, eviction, write-behind, promotion and folding. Timers
 //! take the same share of the time at any load, which is subtracted from what the load can have.
 //!
-//! Searches share the lock, so their time is divided by [`SEARCHERS`]. The saturating load is an upper bound: one thread makes all
+//! The time of calls that share the lock is divided by [`SHARERS`]. The saturating load is an upper bound: one thread makes all
 //! calls, so neither the lock nor the directory moves between cores. The store's other locks are not measured.
 
 #![expect(clippy::disallowed_methods, reason = "it measures this lock")]
@@ -38,7 +38,7 @@ const ROUNDS: usize = 5;
 const ROUND_PARTS: u64 = 1536;
 const ROUND_LOOKUPS: u64 = 50;
 /// Threads that share the lock at the limit: a quarter of the cores of a host with eight GPUs.
-const SEARCHERS: f64 = 32.0;
+const SHARERS: f64 = 32.0;
 /// Files that take the lock only on a timer during this benchmark.
 const TIMERS: [&str; 3] = ["maintenance.rs", "removal.rs", "policy_state.rs"];
 
@@ -65,7 +65,7 @@ async fn measure(store: &BlockStore, name: String, mut round: impl AsyncFnMut() 
                 *lines.entry(line.to_string()).or_default() += held.as_nanos() as f64 / units / ROUNDS as f64;
             }
         }
-        let (per_second, gb) = ((1.0 - timers) / (seconds + shared / SEARCHERS), f64::from(PART_BYTES) / 1e9);
+        let (per_second, gb) = ((1.0 - timers) / (seconds + shared / SHARERS), f64::from(PART_BYTES) / 1e9);
         samples.push(match work {
             Work::Parts(_) => BTreeMap::from([
                 ("held_ns_per_part", seconds * 1e9),

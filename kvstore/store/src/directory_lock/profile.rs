@@ -15,7 +15,7 @@ pub type LockProfile = HashMap<Holder, (u64, Duration)>;
 pub struct Holder {
     /// The line.
     pub line: &'static Location<'static>,
-    /// It only searches, side by side with others.
+    /// It holds the lock side by side with others.
     pub is_shared: bool,
 }
 

@@ -74,6 +74,11 @@ const PARKED: u8 = 0;
 const LEASED: u8 = 255;
 const DEFERRED: u8 = 254;
 
+/// Whether a block was skipped as a victim, and returns to the order with its next change.
+pub(crate) fn is_deferred(e: &DirectoryEntry) -> bool {
+    e.seat.contains(&DEFERRED)
+}
+
 /// An order of eviction. All calls pass entries that are resident on the given level. `on_insert` is the first call for an
 /// entry.
 ///

@@ -1,6 +1,7 @@
 //! [`PooledDirectory`]: lets the directories of several nodes evict as one would, although prefixes are spread over them.
 //!
-//! - A block whose successor is on another node only looks like a leaf, so it waits until that successor is gone.
+//! - A block whose successor is on another node only looks like a leaf, so it waits until that successor is gone. If only DRAM has
+//!   it, it is written to NVMe to wait there, unless the queue for that is full.
 //! - The value of the next victims shows on which node new blocks cost least.
 //! - The policy learns from the observations of all nodes, and a block that returns gets the history that another node remembers.
 
@@ -33,6 +34,13 @@ pub(super) struct PoolState {
     /// Leaves that were next in order, and are in no list because another node continues them.
     waiting: BTreeSet<Digest>,
     changed_gaps: BTreeSet<Digest>,
+}
+
+impl PoolState {
+    /// Whether the lower level should keep a block for another node's successor.
+    pub(super) fn continues_below(&self, digest: &Digest) -> bool {
+        self.level == Level::Lower && (self.is_continued)(digest)
+    }
 }
 
 /// See the module.

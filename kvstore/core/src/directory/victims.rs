@@ -25,7 +25,7 @@ pub struct Victim {
     pub leased: bool,
     /// Only the spare parts of the block are dropped; its other parts stay.
     pub spare: bool,
-    /// The block is evicted from the upper level, and the lower one has the block after it. That one is of no use
+    /// The block is evicted from the upper level, and the lower one or another node has the block after it. That one is of no use
     /// without this one, so the lower level should keep it.
     pub continues_below: bool,
     /// The parts to drop. All of them have a copy on the requested level.
@@ -108,7 +108,8 @@ impl Chosen {
 
     fn victim(self, directory: &Directory, level: Level) -> Victim {
         let e = &directory.slab[self.id];
-        let is_continued = || e.resident_children[Level::Lower as usize] > 0;
+        let is_elsewhere = || directory.pool.as_ref().is_some_and(|pool| pool.continues_below(&e.digest));
+        let is_continued = || e.resident_children[Level::Lower as usize] > 0 || is_elsewhere();
         Victim {
             digest: e.digest,
             leased: e.leases > 0,

@@ -42,6 +42,18 @@ fn a_block_that_another_node_continues_goes_last_until_its_successor_is_gone() {
 }
 
 #[test]
+fn a_block_that_another_node_continues_is_written_before_it_leaves_the_upper_level() {
+    let mut dir = Directory::new(DirectoryLimits::default(), PolicyKind::Lru);
+    PooledDirectory(&mut dir).join(Level::Lower, Box::new(|block| *block == digest(1)));
+    (0..2).for_each(|n| put(&mut dir, &plain(), n, None, 0, false));
+    let victims = [(); 2].map(|()| {
+        let is_written = dir.eviction_mut().victim(Level::Upper, NOW).unwrap().continues_below;
+        (evict(&mut dir), is_written)
+    });
+    assert_eq!(victims, [(digest(0), false), (digest(1), true)]);
+}
+
+#[test]
 fn a_block_leaves_for_another_node_without_a_ghost_unless_it_is_leased_or_written() {
     let mut dir = joined(PolicyKind::Sage, |_| false);
     (0..3).for_each(|n| put(&mut dir, &plain(), n, None, 0, n == 2));

@@ -142,3 +142,76 @@ impl DerefMut for DirectoryGuard<'_> {
         &mut self.locked
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use kvkeep_core::{
+        ChunkSums, Digest, DirectoryLimits, Durability, Group, GroupId, Handle, Instant, Key, KvLayout, Lifetime,
+        NamespaceId, NvmePlace, PartMeta, PolicyKind, RankId, RequestInfo, RetainedBy, Rule, SizeRule, SlotRef,
+        TenantId, Topology, WeightsVersion,
+    };
+
+    use super::*;
+
+    /// A directory with this many blocks of one byte in DRAM.
+    fn filled(blocks: usize) -> (DirectoryLock, Vec<PartId>) {
+        let group =
+            Group { rule: Rule::All, tokens_per_part: 1, ranks: 1, replicated: false, size: SizeRule::Exact(1) };
+        let layout = KvLayout {
+            model: "model".into(),
+            dtype: "bf16".into(),
+            memory_layout: "test".into(),
+            hash_algorithm: "test".into(),
+            hash_seed: String::new(),
+            tokens_per_block: 1,
+            topology: Topology { canonical: true, tp: 1, pp: 1, cp: 1 },
+            groups: vec![group],
+            prefill_us_per_token: 0,
+            prefill_doubles_at_tokens: 0,
+            near_row_values: 0,
+        };
+        let digests = (0..blocks as u128).map(|n| Digest::from_slice(&n.to_le_bytes()).unwrap());
+        let ids = Vec::from_iter(digests.map(|digest| PartId { digest, group: GroupId(0), rank: RankId(0) }));
+        let mut directory = Directory::new(DirectoryLimits::default(), PolicyKind::Lru);
+        for id in &ids {
+            let meta = PartMeta {
+                id: *id,
+                tenant: TenantId(0),
+                handle: Handle { namespace: NamespaceId(1), weights_version: WeightsVersion(1) },
+                key: Key::new(b"k").unwrap(),
+                version: Version(1),
+                durability: Durability::Cached,
+                retained_by: RetainedBy::Caller,
+                lifetime: Lifetime::FOREVER,
+                index: 0,
+                parent: None,
+                len: 1,
+                sums: ChunkSums::default(),
+            };
+            let at = Placed::Upper(SlotRef::from_raw(1).unwrap());
+            directory.insert(&meta, &layout, at, &RequestInfo::NONE, Instant(0)).unwrap();
+        }
+        (DirectoryLock::new(directory), ids)
+    }
+
+    #[test]
+    fn searches_run_side_by_side() {
+        let (lock, _) = filled(0);
+        let _first = lock.read();
+        assert!(lock.directory.try_read().is_some() && lock.directory.try_write().is_none());
+    }
+
+    #[test]
+    fn a_copy_is_found_at_once_and_counted_with_a_full_slice_or_by_the_next_exclusive_holder() {
+        let ((lock, ids), place) = (filled(SLICE_KEYS + 2), NvmePlace::from_raw(1).unwrap());
+        let add = |id| lock.add_copy(id, Version(1), Placed::Lower(place), || ()).is_some();
+        for (n, id) in (1..).zip(&ids) {
+            assert!(add(id));
+            let directory = lock.read();
+            assert_eq!(directory.locate(&id.digest, id.group, id.rank).unwrap().place, Some(place));
+            assert_eq!(directory.totals().lower_bytes as usize, n / SLICE_KEYS * SLICE_KEYS);
+        }
+        assert_eq!(lock.lock().totals().lower_bytes as usize, ids.len());
+        assert!(!add(&ids[0]), "it has a copy there");
+    }
+}

@@ -5,6 +5,7 @@ import itertools
 import json
 import os
 import pwd
+import re
 import shutil
 import signal
 import sqlite3
@@ -85,6 +86,7 @@ class Postgres(Process):
 
 class Database:
     address: str
+    kind: str
 
     @property
     def flags(self) -> tuple[str, str]:
@@ -104,6 +106,8 @@ class Database:
 
 
 class Sqlite(Database):
+    kind = "sqlite"
+
     def __init__(self, folder: Path) -> None:
         self.path = folder / "database" / "chats.db"
         self.address = str(self.path)
@@ -127,8 +131,16 @@ class Sqlite(Database):
         self.query(f"VACUUM INTO '{copy.path}'")
         return copy
 
+    def write_to(self, folder: Path) -> None:
+        shutil.copytree(self.path.parent, folder)
+
+    def read_from(self, folder: Path) -> None:
+        shutil.copytree(folder, self.path.parent)
+
 
 class PostgresDatabase(Database):
+    kind = "postgres"
+
     def __init__(self, server: Postgres, name: str) -> None:
         self.server, self.name, self.address = server, name, f"postgres://kvkeep:{PASSWORD}@{server.host}/{name}"
 
@@ -147,6 +159,18 @@ class PostgresDatabase(Database):
 
     def backup(self) -> "PostgresDatabase":
         copy = self.server.new_database()
-        command = [self.server.programs / "psql", "-Xq", "-v", "ON_ERROR_STOP=1", copy.address]
-        subprocess.run(command, input=self.everything(), check=True, stdout=subprocess.DEVNULL)
+        copy.load(self.everything())
         return copy
+
+    def load(self, dump: bytes) -> None:
+        command = [self.server.programs / "psql", "-Xq", "-v", "ON_ERROR_STOP=1", self.address]
+        subprocess.run(command, input=dump, check=True, stdout=subprocess.DEVNULL)
+
+    def write_to(self, folder: Path) -> None:
+        # Only recent versions of psql know these commands, which guard against a hostile server.
+        dump = re.sub(rb"(?m)^\\(un)?restrict \w+\n", b"", self.everything())
+        folder.mkdir()
+        (folder / "dump.sql").write_bytes(dump)
+
+    def read_from(self, folder: Path) -> None:
+        self.load((folder / "dump.sql").read_bytes())

@@ -8,12 +8,15 @@ import subprocess
 
 import pytest
 from llama_stack import ONE_SLOT, Answer, Stack, ask
-from programs import REPOSITORY, Gateway, Server, http
+from programs import REPOSITORY, Gateway, Server, eventually, http
+from scripted_connector import connect, stored
 from scripted_engine import MODEL
 from tiny_models import write_model
 
 DATA = REPOSITORY / "tests/compatibility/data"
-RELEASES = sorted({"0.3.0", *(file.parent.name for file in DATA.glob("*/conversations.tar.gz"))})
+# A release whose folder is missing must fail, so they are named here.
+RELEASES = sorted({"0.3.0", "0.4.0", *(file.parent.name for file in DATA.glob("*/conversations.tar.gz"))})
+LATER_RELEASES = [release for release in RELEASES if release != "0.3.0"]
 SIZES = {"dram": "64MiB", "nvme": "64MiB"}
 # The kind of model, the build and its flags.
 LLAMA_FIXTURES = {
@@ -26,13 +29,19 @@ LLAMA_FIXTURES = {
 }
 
 
+def unpack(release, name, folder):
+    """Returns the description of the fixture."""
+    subprocess.run(["tar", "-xzf", DATA / release / f"{name}.tar.gz", "-C", folder], check=True)
+    return json.loads((folder / "expected.json").read_text())
+
+
 def restart_with(server, release, name):
     """Replaces the server's data with a fixture, and returns its description."""
     server.lose_memory()
     shutil.rmtree(server.data)
-    subprocess.run(["tar", "-xzf", DATA / release / f"{name}.tar.gz", "-C", server.folder], check=True)
+    expected = unpack(release, name, server.folder)
     server.start()
-    return json.loads((server.folder / "expected.json").read_text())
+    return expected
 
 
 def without_additions(value, released):
@@ -43,19 +52,57 @@ def without_additions(value, released):
     return value
 
 
+def last_prompt(engine):
+    """Skips the requests for one token, with which the gateway warms the cache in the background."""
+    return next(request["messages"] for request in reversed(engine.requests) if request.get("max_tokens") != 1)
+
+
+def assert_reads_the_same(gateway, expected):
+    for path, (released_status, released) in expected["replies"].items():
+        status, reply = http(f"{gateway.url}/{path}")
+        assert status == released_status, path
+        assert status == 404 or without_additions(reply, released) == released, path
+
+
+def assert_continues(client, engine, expected):
+    for fields, messages in expected["prompts"]:
+        response = client.responses.create(model=MODEL, **fields)
+        assert last_prompt(engine) == messages
+        assert client.responses.retrieve(response.id).output_text == "re: Go on."
+
+
 @pytest.mark.parametrize("release", RELEASES)
 def test_conversations_and_responses_read_the_same_and_continue(engine, release):
     with Server(**SIZES) as server:
         expected = restart_with(server, release, "conversations")
         with Gateway(engine.url, server.endpoint) as gateway, gateway.client() as client:
-            for path, (released_status, released) in expected["replies"].items():
-                status, reply = http(f"{gateway.url}/{path}")
-                assert status == released_status, path
-                assert status == 404 or without_additions(reply, released) == released, path
-            for fields, messages in expected["prompts"]:
-                response = client.responses.create(model=MODEL, **fields)
-                assert engine.requests[-1]["messages"] == messages
-                assert client.responses.retrieve(response.id).output_text == "re: Go on."
+            assert_reads_the_same(gateway, expected)
+            assert_continues(client, engine, expected)
+
+
+@pytest.mark.parametrize("protection", ["plain", "encrypted"])
+@pytest.mark.parametrize("release", LATER_RELEASES)
+def test_a_database_reads_the_same_and_continues(engine, server, new_database, tmp_path, release, protection):
+    database = new_database()
+    expected = unpack(release, f"{database.kind}-{protection}", tmp_path)
+    database.read_from(tmp_path / "database")
+    key = ("--key-file", tmp_path / "master-key") if protection == "encrypted" else ()
+    for words, released in expected["commands"]:
+        assert without_additions(database.user(*words, *key), released) == released, words
+    # The recorded times must not depend on today's date.
+    database.query("UPDATE jobs SET due_at = 0")
+    with connect(server, tmp_path.name) as namespace:
+        for session in (expected["erased_session"], expected["held_session"]):
+            namespace.sessions.open(session)
+        with Gateway(engine.url, server.endpoint, *database.flags, *key) as gateway, gateway.client() as client:
+            assert_reads_the_same(gateway, expected)
+            threads = database.count("threads")
+            client.responses.create(model=MODEL, **expected["resent"])
+            assert database.count("threads") == threads, "a resent history continues its thread"
+            assert_continues(client, engine, expected)
+            eventually(lambda: list(stored(namespace)) == [expected["held_session"]], 120)
+            assert http(f"{gateway.url}/users/{expected['holder']}", method="DELETE")[1]["files"] == 1
+            eventually(lambda: not stored(namespace), 120)
 
 
 @contextlib.contextmanager
@@ -80,6 +127,12 @@ def test_llama_continues_from_the_stored_blocks(tmp_path, release, name):
     with continuing(tmp_path, release, name, ()) as (stack, answer, released):
         assert answer.cached_tokens == released.cached_tokens
         assert (stack.stop_gateway(), list(stack.namespaces())) == ([], [name])
+
+
+@pytest.mark.parametrize("release", LATER_RELEASES)
+def test_llama_continues_from_full_windows(tmp_path, release):
+    with continuing(tmp_path, release, "newest-swa-full", ("--swa-full",)) as (stack, answer, released):
+        assert (answer.cached_tokens, stack.stop_gateway()) == (released.cached_tokens, [])
 
 
 @pytest.mark.parametrize("flags", [(), ("--swa-full",)])

@@ -20,7 +20,7 @@ PROGRAMS = ("kvkeepd", "kvkeepctl", "kvkeep-agent", "kvkeep-bench", "kvkeep-gate
 VARIABLES = {
     "kvkeepd": ("kvstore/node/src", ["KVKEEP_LOG"]),
     "clients": ("kvstore/client/src", ["KVKEEP_ENDPOINT", "KVKEEP_TOKEN", "KVKEEP_CA", "KVKEEP_KVKEEPD"]),
-    "kvkeep-gateway": ("gateway/src", ["KVKEEP_ENGINE_KEY"]),
+    "kvkeep-gateway": ("gateway/src", ["KVKEEP_ENGINE_KEY", "KVKEEP_API_KEY", "PGPASSWORD"]),
 }
 
 
@@ -74,8 +74,9 @@ def walk_python(build: Build, words: tuple[str, ...] = ()) -> Iterator[tuple[str
             yield from walk_python(build, (name,))
         return
     facts = set()
-    for head in re.findall(r"^  (-\S+(?: \S+)*)", section(text, "options"), re.MULTILINE):
-        takes_value = not head.split()[-1].startswith("-")
+    for indent, head in re.findall(r"^  ((?:  )?)(-\S+(?: \S+)*)", text, re.MULTILINE):
+        # The description of a group lists further flags, all of which take a value.
+        takes_value = bool(indent) or not head.split()[-1].startswith("-")
         facts |= {flag + "=" * takes_value for flag in re.findall(r"(?:^|, )(--?[\w-]+)", head)}
     positional = section(text, "positional arguments")
     facts |= {f"argument {at}" for at, _ in enumerate(re.findall(r"^  \w", positional, re.MULTILINE), 1)}

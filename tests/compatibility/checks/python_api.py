@@ -22,9 +22,12 @@ OFFERED = {
     "lmcache.vllm": {"KVKeepLMCacheConnector": "constructor", "Options": "fields"},
     "revision": {"of_weights": "members", "short": "members"},
     "sglang": {"KVKeepStorage": "constructor"},
-    "transformers": {"PrefixStore": "members", "SessionNotSaved": "members", "Unsupported": "members"},
+    "transformers": dict.fromkeys(
+        ("PrefixStore", "SessionNotSaved", "Unsupported", "of_parameters", "STAGING_BYTES", "GPU_STAGING_BYTES"),
+        "members",
+    ),
     "vllm": {"KVKeepConnector": "constructor"},
-    "vllm_tier": {"KVKeepTier": "constructor"},
+    "vllm_tier": {"KVKeepTier": "constructor", "layout_of": "members", "weights_id_of": "members"},
     "weights": {"of_weights": "members", "short": "members"},
 }
 Kind = griffe.ParameterKind

@@ -10,7 +10,7 @@ from record import CHECKS
 TODAY = Build(ROOT)
 STUBS = ROOT / "python/kvkeep/_native.pyi"
 # A release whose folder is missing must fail, so they are named here.
-VERSIONS = sorted({"0.2.0", "0.3.0", *(folder.name for folder in RELEASES.glob("*"))})
+VERSIONS = sorted({"0.2.0", "0.3.0", "0.4.0", *(folder.name for folder in RELEASES.glob("*"))})
 
 
 @pytest.mark.parametrize("check", CHECKS)

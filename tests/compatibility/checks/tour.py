@@ -70,6 +70,8 @@ session close -n model fork
 session delete -n model fork --yes
 archive restore chat --as restored
 archive prune
+archive accept-loss --all --yes
+archive take-over --yes
 token create team --file tokens
 token create other --file tokens
 token list --file tokens
@@ -119,6 +121,7 @@ class Tour:
         workload = ["--workload=chat.toml", "--model=qwen3-0.6b", "--set=nvme=256G"]
         self.bench("plan", *workload, "--sweep=dram=1G,2G", "--min-hit-rate=1%", "--max-ttft-p95=10s")
         self.bench("plan-archive", "--model=qwen3-0.6b", "--users=1M")
+        self.bench("plan-conversations", "--model=qwen3-0.6b", "--users=1M")
         self.planner_names = run(self.programs / "kvkeep-bench", "plan", "--list").stdout
         node = [f"--kvkeepd={self.programs / 'kvkeepd'}", "--data-dir=validate", "--part-bytes=4KiB"]
         self.bench("validate", *workload, *node, "--set=dram=256G", "--limit=8", "--speed=10000")
@@ -160,7 +163,10 @@ class Tour:
         wait_until(lambda: "kvkeep_tenant_quota_bytes{" in fetch(f"http://{metrics}/metrics"), "the metrics of a quota")
         self.scraped = fetch(f"http://{metrics}/metrics")
         self.bench("replay", f"--endpoint={self.endpoint}", "--sessions=4", "--part-bytes=4KiB", "--deadline-ms=60000")
-        self.printed |= GatewayTour(self.host, self.endpoint).replies
+        gateways = GatewayTour(
+            self.host, self.endpoint, self.printed["kvkeepctl token create other --file tokens"][0]["token"]
+        )
+        self.printed |= gateways.replies
         self.ctl("namespace drop-blocks model --yes")
         self.ctl("namespace remove model --yes --force")
         self.ctl("encryption delete-keys default --yes")

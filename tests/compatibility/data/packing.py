@@ -3,7 +3,7 @@
 import subprocess
 from pathlib import Path
 
-KEPT = ["expected.json", "data", "drives", "dram", "session", "archive", "master-key"]
+KEPT = ["expected.json", "data", "drives", "dram", "session", "archive", "master-key", "database"]
 
 
 def pack(folder: Path, file: Path) -> None:

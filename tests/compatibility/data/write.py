@@ -187,7 +187,7 @@ class Server:
         return subprocess.run(command, cwd=self.folder, check=True, stdout=subprocess.PIPE, text=True).stdout
 
 
-def fill(server, *, nvme=True):
+def fill(server, *, nvme=True, before_deletion=lambda: None):
     """Stores blocks and sessions of every kind. The last change is an append."""
     chat, other = Namespace(server, "default", "chat"), Namespace(server, "acme", "chat")
     other.forget(other.put("old-weights", [50], "cached"))
@@ -213,6 +213,7 @@ def fill(server, *, nvme=True):
     chat.handle.sessions.hint("draft", finished=True)
     chat.handle.sessions.close("draft")
     chat.open("deleted", "cached")
+    before_deletion()
     chat.handle.sessions.delete("deleted")
     del chat.expected["sessions"]["deleted"]
     # It has more blocks than one run of a manifest, and a time to live of 100 years.
@@ -265,6 +266,34 @@ def idle(folder):
         server.process.terminate()
 
     return server, stop
+
+
+def owned(folder):
+    """The archive has an owner, the mark of a deletion, and token ids that continue those of an earlier upload."""
+    archive = folder / "archive"
+    server = Server(folder, ["--nvme-bytes", "64MiB", "--archive", str(archive)], "[archive]\ndelay_ms = 100\n")
+
+    def wait_for_copies(count):
+        while True:
+            status = json.loads(server.ctl("archive", "status", "--json"))
+            is_settled = (
+                status["ownership"] == "owner" and status["pending_sessions"] == status["pending_deletions"] == 0
+            )
+            if is_settled and server.ctl("archive", "list").count(" current ") == count:
+                return
+            time.sleep(0.5)
+
+    fill(server, before_deletion=lambda: wait_for_copies(3))
+    chat = server.namespaces[0]
+    chat.open("notes", "persistent")
+    keys = chat.put("notes", [300] * 4, "cached")
+    chat.append("notes", keys[:2])
+    wait_for_copies(5)
+    chat.append("notes", keys[2:], content=[(9, 3, "image-2")])
+    wait_for_copies(5)
+    assert any(file.read_bytes().startswith(b"KVKARCH\2") for file in archive.glob("v1/*/sessions/*/*"))
+    assert any(archive.glob("deleted/*"))
+    return server, server.process.terminate
 
 
 def memory_only(folder):
@@ -328,3 +357,5 @@ else:
 if OUTPUT.name not in ("0.1.0", "0.2.0"):
     write("drives", drives)
     write("idle", idle)
+if OUTPUT.name not in ("0.1.0", "0.2.0", "0.3.0"):
+    write("owned", owned)

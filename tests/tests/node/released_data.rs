@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvkeep_client::sessions::Append;
@@ -17,6 +18,11 @@ use serde_json::{Value, json};
 const DEFAULT_TOKEN: &str = "token-of-the-default-tenant";
 const OTHER_TOKEN: &str = "token-of-the-tenant-acme";
 const DRIVES: [&str; 3] = ["drives/a", "drives/b", "drives/c"];
+/// A release whose folder is missing must fail, so they are named here.
+const RELEASES: [&str; 4] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0"];
+/// Every other fixture exists in all releases after the first one that has it.
+const ONLY_IN_FIRST_RELEASE: [&str; 2] = ["killed-after-registration", "lossy"];
+const MAX_WAIT: Duration = Duration::from_secs(120);
 
 fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("compatibility/data")
@@ -29,6 +35,12 @@ fn cases(names: &[&str]) -> Vec<String> {
     let cases: Vec<_> = all.filter(|case| fixtures().join(format!("{case}.tar.gz")).exists()).collect();
     for name in names {
         assert!(cases.iter().any(|case| case.ends_with(&format!("/{name}"))), "no release has the fixture {name}");
+    }
+    for name in names.iter().filter(|name| !ONLY_IN_FIRST_RELEASE.contains(name)) {
+        let all = RELEASES.iter().map(|release| format!("{release}/{name}"));
+        for case in all.skip_while(|case| !cases.contains(case)) {
+            assert!(cases.contains(&case), "the fixture {case} is missing: restore it from git");
+        }
     }
     cases
 }
@@ -84,11 +96,33 @@ impl Fixture {
         }
     }
 
-    /// Sessions do not leave, however old the fixture becomes.
     fn use_archive(&mut self) {
-        let archive = self.node.beside("archive").display().to_string();
-        self.node.options_mut().arguments.extend(["--archive".to_owned(), archive]);
-        self.node.options_mut().sections = "[archive]\nidle_ms = 0\nidle_blocks_ms = 0\n".into();
+        self.use_archive_at(&self.node.beside("archive"), "");
+    }
+
+    /// Sessions do not leave, however old the fixture becomes.
+    fn use_archive_at(&mut self, archive: &Path, settings: &str) {
+        self.node.options_mut().arguments.extend(["--archive".to_owned(), archive.display().to_string()]);
+        self.node.options_mut().sections = format!("[archive]\nidle_ms = 0\nidle_blocks_ms = 0\n{settings}\n");
+    }
+
+    /// Returns the last heartbeat of each term, in their order.
+    fn heartbeats(&self) -> Vec<Value> {
+        let path = |term: u64| self.node.beside(&format!("archive/owner/{term:020}"));
+        (1..).map_while(|term| fs::read(path(term)).ok()).map(|beat| serde_json::from_slice(&beat).unwrap()).collect()
+    }
+
+    async fn wait_for_ownership(&self, wanted: &str) {
+        let (client, began) =
+            (self.node.client_with(|config| config.token = Some(DEFAULT_TOKEN.to_owned())).await, Instant::now());
+        loop {
+            let ownership = client.admin().archive(&Call::default()).await.map(|status| status.ownership);
+            if ownership.as_ref().is_ok_and(|ownership| ownership == wanted) {
+                return;
+            }
+            assert!(began.elapsed() < MAX_WAIT, "{}: the ownership is {ownership:?} instead of {wanted}", self.case);
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
     }
 
     fn start(&mut self) {
@@ -290,6 +324,53 @@ async fn the_idle_sessions_of_every_release_return_whole_and_take_more() {
 }
 
 #[tokio::test]
+async fn the_owner_of_a_released_archive_keeps_it_and_another_cluster_only_reads() {
+    for case in cases(&["owned"]) {
+        let (mut owner, mut other) = (Fixture::unpack(&case), Fixture::unpack(&case));
+        let claims = |of: &Fixture| of.heartbeats().iter().map(|beat| beat["claim"].clone()).collect::<Vec<_>>();
+        let released = claims(&owner);
+        assert_eq!(released.len(), 1, "{case} must have one term");
+        owner.restore_dram();
+        owner.use_archive();
+        owner.start();
+        owner.wait_for_ownership("owner").await;
+
+        fs::remove_dir_all(other.node.data_dir()).unwrap();
+        // It waits for so long that no busy machine lets the owner's heartbeat lapse.
+        other.use_archive_at(&owner.node.beside("archive"), "heartbeat_ms = 5000");
+        other.start();
+        owner.compare().await;
+        other.wait_for_ownership("reader").await;
+        let refusal = other.ctl(&["archive", "prune", "--older-than", "0s", "--idle", "--yes"]).unwrap_err();
+        assert!(refusal.contains("another cluster owns"), "{refusal}");
+
+        owner.write_more().await;
+        owner.compare().await;
+        owner.ctl(&["fsck"]).unwrap();
+        owner.ctl(&["archive", "fsck"]).unwrap();
+        assert_eq!(claims(&owner), released, "{case}: nobody has taken over, not even the owner from itself");
+    }
+}
+
+#[tokio::test]
+async fn a_new_cluster_takes_a_released_archive_only_after_its_heartbeat_has_lapsed() {
+    for case in cases(&["owned"]) {
+        let mut fixture = Fixture::unpack(&case);
+        let released = fixture.heartbeats().remove(0);
+        let lapse = 3 * Duration::from_millis(released["interval_ms"].as_u64().unwrap());
+        fs::remove_dir_all(fixture.node.data_dir()).unwrap();
+        // By its own interval, the new cluster would take over much sooner.
+        fixture.use_archive_at(&fixture.node.beside("archive"), "heartbeat_ms = 400");
+        let began = Instant::now();
+        fixture.start();
+        fixture.wait_for_ownership("owner").await;
+        assert!(began.elapsed() >= lapse, "{case}: it took over after {:?} instead of {lapse:?}", began.elapsed());
+        let terms = fixture.heartbeats();
+        assert_eq!((terms.len(), &terms[0]), (2, &released), "{case}: a takeover begins the next term");
+    }
+}
+
+#[tokio::test]
 async fn the_session_file_of_every_release_is_imported_whole() {
     for case in cases(&["stopped", "encrypted"]) {
         let mut fixture = Fixture::unpack(&case);
@@ -314,7 +395,8 @@ async fn the_session_file_of_every_release_is_imported_whole() {
 
 #[tokio::test]
 async fn the_archive_of_every_release_is_restored_whole() {
-    for case in cases(&["stopped", "encrypted", "idle"]).into_iter().filter(|case| !case.starts_with("0.1.0")) {
+    for case in cases(&["stopped", "encrypted", "idle", "owned"]).into_iter().filter(|case| !case.starts_with("0.1.0"))
+    {
         let mut fixture = Fixture::unpack(&case);
         fs::remove_dir_all(fixture.node.data_dir()).unwrap();
         fixture.use_archive();
@@ -325,6 +407,7 @@ async fn the_archive_of_every_release_is_restored_whole() {
             for id in expected["sessions"].as_object().unwrap().keys() {
                 fixture.compare_session(&namespace, expected, id, Source::Copy).await;
             }
+            assert!(namespace.sessions().get("deleted", &Call::default()).await.is_err(), "{case}");
         }
         fixture.ctl(&["archive", "fsck"]).unwrap();
     }

@@ -445,7 +445,7 @@ mod tests {
     #[test]
     fn every_case_is_drawn_once_and_groups_stay_together() {
         let groups = [0, 1, 0, 1, 1];
-        let mut rng = StdRng::seed_from_u64(1);
+        let mut rng = StdRng::seed_from_u64(crate::seeds::seed_or(1));
         let mut first = BTreeSet::new();
         for _ in 0..100 {
             let order = draw(&groups, &mut rng);

@@ -43,6 +43,9 @@ pub mod overload;
 pub mod peers;
 pub mod policy;
 pub mod replay;
+#[cfg(test)]
+#[path = "../../tests/src/seeds.rs"]
+mod seeds;
 pub mod sessions;
 pub mod stalls;
 pub mod tenants;

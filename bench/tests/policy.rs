@@ -1,6 +1,8 @@
 //! The hits of the eviction policies, for generated workloads and for the public traces.
 
 mod public_traces;
+#[path = "../../tests/src/seeds.rs"]
+mod seeds;
 
 use std::path::Path;
 
@@ -129,7 +131,7 @@ fn random_workload(rng: &mut StdRng) -> String {
 
 #[test]
 fn sage_keeps_up_with_lru_on_random_workloads() {
-    let seed = std::env::var("KVKEEP_SEED").map_or(1, |seed| seed.parse().expect("KVKEEP_SEED is a number"));
+    let seed = seeds::seed_or(1);
     let mut rng = StdRng::seed_from_u64(seed);
     for _ in 0..12 {
         let (workload, capacity) = (random_workload(&mut rng), 50f64.powf(rng.random()));

@@ -31,6 +31,9 @@ mod origins;
 mod preload;
 mod report;
 mod route;
+#[cfg(test)]
+#[path = "../../tests/src/seeds.rs"]
+mod seeds;
 mod sql;
 mod store;
 mod tenants;

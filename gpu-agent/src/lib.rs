@@ -18,6 +18,9 @@ pub mod device;
 mod lane;
 pub mod probe;
 mod regroup;
+#[cfg(test)]
+#[path = "../../tests/src/seeds.rs"]
+mod seeds;
 pub mod selftest;
 pub mod serve;
 pub mod tier;

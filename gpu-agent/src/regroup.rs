@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn both_steps_together_copy_what_the_rows_would() {
-        let mut rng = StdRng::seed_from_u64(1);
+        let mut rng = StdRng::seed_from_u64(crate::seeds::seed_or(1));
         for _ in 0..500 {
             let direction = if rng.random() { Direction::Load } else { Direction::Save };
             let (count, largest) = (rng.random_range(4..20), rng.random_range(2..5));

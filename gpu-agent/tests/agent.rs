@@ -1,5 +1,8 @@
 //! `kvkeep-agent` with the driver of `tests/fake-cuda`, and with broken ones.
 
+#[path = "../../tests/src/seeds.rs"]
+mod seeds;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
@@ -67,7 +70,9 @@ fn random_copies_with_faults_have_the_right_bytes_and_leak_nothing() {
     let folder = tempfile::tempdir().unwrap();
     let report = folder.path().join("report");
     let environment = [("FAKE_CUDA_REPORT", report.to_str().unwrap())];
-    let (output, text) = agent(&fake_driver(), &["selftest", "--operations", "1600", "--faults"], &environment);
+    let seed = seeds::seed_or(1).to_string();
+    let arguments = ["selftest", "--operations", "1600", "--faults", "--seed", &seed];
+    let (output, text) = agent(&fake_driver(), &arguments, &environment);
     assert!(output.status.success(), "{text}");
     let report: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(report).unwrap()).unwrap();
     assert_eq!(report["unregistered_copies"], 0, "{report}");

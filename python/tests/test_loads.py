@@ -6,6 +6,7 @@ import random
 import pytest
 from kvkeep.connectors import speed
 from kvkeep.connectors.loads import Loads
+from testbed import seeds
 
 DRAM, NVME = b"\2", b"\3"
 BLOCK = 16
@@ -43,7 +44,7 @@ class Engine:
         return self
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", seeds(20, first=0))
 def test_a_hit_is_within_a_step_of_loading_or_computing_it_all(seed):
     draw = random.Random(seed)
     engine = Engine(

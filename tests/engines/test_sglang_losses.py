@@ -26,6 +26,7 @@ from pools import (  # noqa: F401 (fixtures)
     server,
 )
 from sglang.srt.mem_cache.hicache_storage import PoolName, PoolTransfer
+from testbed import seed_or
 
 BOUND = 5.0
 """Time limit in seconds: much longer than an unreachable server may take, and shorter than a hanging test."""
@@ -125,7 +126,7 @@ def test_pages_that_were_given_back_are_not_written(own_server, made):
     store, keys = made(pool, at=own_server), page_keys(64)
     assert all(store.batch_set_v1(keys, indices(pool, range(64))))
     sentinel = torch.full_like(pool.kv_buffer[:, :PAGE].view(torch.int16), 0x5A5A)
-    rng, outcomes = random.Random(18), []
+    rng, outcomes = random.Random(seed_or(18)), []
 
     def read():
         got = store.batch_get_v1(keys, indices(pool, range(64, 128)))

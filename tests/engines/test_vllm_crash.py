@@ -7,6 +7,7 @@ import time
 
 from conftest import NEW_TOKENS, PROMPTS
 from harness import Engine, connector, prompt, wait_until
+from testbed import seed_or
 
 LOOPS = int(os.environ.get("KVKEEP_TEST_CRASHES", "20"))
 LENGTH = PROMPTS[1]
@@ -29,7 +30,7 @@ def what_is_held(server) -> dict:
 
 
 def test_killed_engines_leave_no_leases(server, folder, plain):
-    rng = random.Random(5)
+    rng = random.Random(seed_or(5))
     before = what_is_held(server)
     found_again = 0
     for loop in range(LOOPS):

@@ -4,7 +4,6 @@ KVKEEP_ROUNDS=100 tests/run tests/gateway/test_database_kills.py -s -n0
 """
 
 import itertools
-import os
 import random
 import threading
 import time
@@ -15,6 +14,7 @@ import pytest
 from databases import PostgresDatabase
 from llama_stack import Stack
 from programs import eventually
+from testbed import seed_or, seeds
 from tiny_models import write_model
 
 pytestmark = pytest.mark.llama
@@ -37,7 +37,8 @@ def talk(client, conversation, name, acknowledged, stop):
 
 
 def test_every_acknowledged_turn_is_stored_once_and_in_order(database, tmp_path):
-    rng, rounds = random.Random(os.environ.get("KVKEEP_SEED", "1")), int(os.environ.get("KVKEEP_ROUNDS", "5"))
+    rng = random.Random(str(seed_or(1)))
+    rounds = len(seeds(5))
     acknowledged, stop, slots = [], threading.Event(), ("--parallel", "2", "--ctx-size", "1024")
     with Stack(write_model(tmp_path / "m.gguf", "plain"), slots, database.flags) as stack, ThreadPoolExecutor() as pool:
         gateways = [stack.gateway, stack.add_gateway(*database.flags)]

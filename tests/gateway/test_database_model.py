@@ -3,7 +3,6 @@
 KVKEEP_SEED=100 KVKEEP_ROUNDS=20 tests/run tests/gateway/test_database_model.py
 """
 
-import os
 import random
 import re
 from collections import Counter
@@ -12,8 +11,8 @@ from dataclasses import dataclass, field
 import pytest
 from programs import Gateway, Server, http
 from scripted_engine import MODEL
+from testbed import seeds
 
-FIRST_SEED, ROUNDS = int(os.environ.get("KVKEEP_SEED", "1")), int(os.environ.get("KVKEEP_ROUNDS", "1"))
 STEPS_IN_SESSIONS, STEPS = 30, 170
 USERS = [None, "ada", "bob"]
 
@@ -139,7 +138,7 @@ class Model:
         return f"{self.gateway.url}/{'conversations' if name.startswith('conv_') else 'responses'}/{name}"
 
 
-@pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + ROUNDS))
+@pytest.mark.parametrize("seed", seeds(1))
 def test_the_database_has_what_was_acknowledged_once_and_nothing_else(engine, new_database, seed):
     database = new_database()
     model = Model(random.Random(f"{seed} {type(database).__name__}"), engine)

@@ -18,6 +18,7 @@ from scripted_engine import CRASH, WAIT
 from sent_hints import hints_of
 from test_responses import ask
 from test_safety import CHAT
+from testbed import seed_or
 from tiny_models import write_model
 from turns import say
 
@@ -108,7 +109,7 @@ def test_erasures_are_applied_again_to_a_backup_and_spare_what_came_later(api, d
 
 def test_no_page_of_sqlite_keeps_a_copy_of_an_erased_text(engine, tmp_path):
     """If rows were deleted, SQLite would leave about one of 3,000 in the unused part of a page."""
-    database, rng, users = Sqlite(tmp_path), random.Random(1), range(6)
+    database, rng, users = Sqlite(tmp_path), random.Random(seed_or(1)), range(6)
     with Gateway(engine.url, f"unix:{tmp_path}/nothing", *database.flags) as gateway:
         for number in range(100):
             name = rng.choice(users)

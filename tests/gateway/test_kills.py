@@ -3,7 +3,6 @@
 KVKEEP_ROUNDS=100 tests/run tests/gateway/test_kills.py -s
 """
 
-import os
 import random
 import time
 from collections import Counter
@@ -13,6 +12,7 @@ from dataclasses import dataclass
 import openai
 import pytest
 from programs import Gateway, LlamaServer, Server, eventually, http
+from testbed import seed_or, seeds
 
 pytestmark = pytest.mark.llama
 
@@ -82,7 +82,8 @@ def answer_at(engine, messages, cached):
 
 
 def test_every_acknowledged_turn_survives_and_equals_that_of_an_engine_that_was_never_killed():
-    seed, rounds = int(os.environ.get("KVKEEP_SEED", "1")), int(os.environ.get("KVKEEP_ROUNDS", "4"))
+    seed = seed_or(1)
+    rounds = len(seeds(4))
     rng, kills, restored = random.Random(seed), Counter(), 0
     with (
         Server() as server,

@@ -24,6 +24,7 @@ pub mod powercut;
 pub mod raw;
 pub mod raw_block;
 pub mod s3;
+mod seeds;
 pub mod sessions;
 pub mod shared_blocks;
 mod skip;
@@ -36,10 +37,9 @@ use std::process::Command;
 
 pub use kvkeep_payload::payload;
 pub use node::{Node, Options, address_to_keep};
+pub use seeds::{SEED_VARIABLE, seed_or, seeds};
 pub use skip::skipped;
 
-/// Environment variable with the seed of a test run.
-pub const SEED_VARIABLE: &str = "KVKEEP_SEED";
 /// Environment variable with the number of rounds of the crash tests.
 pub const ROUNDS_VARIABLE: &str = "KVKEEP_ROUNDS";
 
@@ -48,7 +48,7 @@ pub const ROUNDS_VARIABLE: &str = "KVKEEP_ROUNDS";
 /// # Panics
 /// If the variable is no number.
 pub fn seed(test: &str) -> u64 {
-    let seed = number(SEED_VARIABLE).unwrap_or(1);
+    let seed = seed_or(1);
     println!("seed {seed}; again: {SEED_VARIABLE}={seed} tests/rust --run-ignored all {test}");
     seed
 }

@@ -3,7 +3,7 @@
 from .build import ROOT, install, program
 from .kvkeepd import Kvkeepd, sizes
 from .process import Process, StartError, clean_environment, free_port, own_host
-from .seeds import seeds
+from .seeds import seed_or, seeds
 from .waiting import eventually
 
 __all__ = [
@@ -17,6 +17,7 @@ __all__ = [
     "install",
     "own_host",
     "program",
+    "seed_or",
     "seeds",
     "sizes",
 ]

@@ -28,7 +28,7 @@ impl Parser {
         for sample in &self.samples {
             assert!((self.parse)(sample), "a sample is refused: {}", sample.escape_ascii());
         }
-        let seed = std::env::var("KVKEEP_SEED").map_or(1, |seed| seed.parse().unwrap());
+        let seed = crate::seeds::seed_or(1);
         let (mut rng, mut accepted) = (SmallRng::seed_from_u64(seed), 0);
         for _ in 0..rounds {
             let sample = self.samples.choose(&mut rng).unwrap().clone();

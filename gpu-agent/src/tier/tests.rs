@@ -171,5 +171,5 @@ fn run(seed: u64) {
 #[test]
 fn engines_never_read_the_bytes_of_another_part() {
     // To replay a failure, run only its seed.
-    (0..100).for_each(run);
+    crate::seeds::seeds(0..100).for_each(run);
 }

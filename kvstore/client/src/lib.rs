@@ -63,6 +63,9 @@ mod process;
 pub mod put;
 pub mod region;
 mod region_io;
+#[cfg(test)]
+#[path = "../../../tests/src/seeds.rs"]
+mod seeds;
 mod servers;
 pub mod sessions;
 mod transport;

@@ -17,6 +17,9 @@ pub mod peer_health;
 pub mod pool;
 pub mod positions;
 pub mod prefix_index;
+#[cfg(test)]
+#[path = "../../../tests/src/seeds.rs"]
+mod seeds;
 pub mod sessions;
 pub mod spill;
 

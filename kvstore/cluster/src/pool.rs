@@ -158,10 +158,11 @@ mod tests {
     use rand::{Rng as _, SeedableRng as _};
 
     use super::*;
+    use crate::seeds::seeds;
 
     #[test]
     fn nodes_pool_behind_a_random_router_and_stop_behind_a_sticky_one() {
-        for seed in 0..50 {
+        for seed in seeds(0..50) {
             let (mut random, mut turns) = (StdRng::seed_from_u64(seed), Turns::default());
             turns.count(1000, true, false);
             assert!(!turns.are_wandering(), "a single conversation has changed its host");

@@ -80,6 +80,9 @@ pub mod removal;
 pub mod reservations;
 pub mod retention;
 pub mod scrub;
+#[cfg(test)]
+#[path = "../../../tests/src/seeds.rs"]
+mod seeds;
 pub mod sharing;
 pub mod small_reads;
 pub mod snapshot;

@@ -10,5 +10,7 @@ mod cluster;
 mod host;
 mod kill;
 mod model;
+#[path = "../../../tests/src/seeds.rs"]
+mod seeds;
 mod sequence;
 mod sim;

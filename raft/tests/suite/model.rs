@@ -71,7 +71,7 @@ fn from_env(name: &str) -> Option<u64> {
 }
 
 fn suite<D: Device>(test: &str, cases: u32, device: impl Fn() -> D) {
-    let seed = from_env("KVKEEP_SEED").unwrap_or(1);
+    let seed = crate::seeds::seed_or(1);
     let config = ProptestConfig {
         cases: from_env("KVKEEP_ROUNDS").map_or(cases, |n| n as u32),
         rng_seed: RngSeed::Fixed(seed),

@@ -5,6 +5,7 @@ use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
+use crate::seeds::seeds;
 
 const BLOCK: usize = 4;
 
@@ -99,7 +100,7 @@ fn rebuild(source: &SlotFile, geometry: &Geometry, cells: Vec<u32>) -> Vec<u8> {
 
 #[test]
 fn blocks_and_state_rebuild_the_file() {
-    for seed in 0..300 {
+    for seed in seeds(0..300) {
         let writer = Writer::random(seed);
         let (geometry, file) = SlotFile::examine(file_of(&writer.bytes())).unwrap();
         let planes = writer.layers as usize * if writer.has_values { 2 } else { 1 };
@@ -115,7 +116,7 @@ fn blocks_and_state_rebuild_the_file() {
 
 #[test]
 fn a_prefix_equals_the_file_of_a_shorter_prompt() {
-    for seed in 0..300 {
+    for seed in seeds(0..300) {
         let writer = Writer { state: Vec::new(), ..Writer::random(seed) };
         let (geometry, file) = SlotFile::examine(file_of(&writer.bytes())).unwrap();
         let prefix: Vec<_> = (0..(BLOCK + seed as usize % 20).min(file.tokens.len()) as u32).collect();
@@ -161,7 +162,7 @@ fn a_file_with_media_is_refused() {
 
 #[test]
 fn a_truncated_or_extended_file_is_refused() {
-    for seed in 0..10 {
+    for seed in seeds(0..10) {
         let bytes = Writer { state: Vec::new(), ..Writer::random(seed) }.bytes();
         let (geometry, _) = SlotFile::examine(file_of(&bytes)).unwrap();
         let file = file_of(&bytes);
@@ -176,7 +177,7 @@ fn a_truncated_or_extended_file_is_refused() {
 #[test]
 fn a_damaged_field_is_refused_or_stays_in_its_place() {
     let mut refused = 0;
-    for seed in 0..3000 {
+    for seed in seeds(0..3000) {
         let mut rng = StdRng::seed_from_u64(seed);
         let original = Writer { stream: 0, ..Writer::random(seed % 50) }.bytes();
         let (geometry, _) = SlotFile::examine(file_of(&original)).unwrap();

@@ -8,6 +8,7 @@ use rand::seq::SliceRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::*;
+use crate::seeds::seeds;
 
 const NODES: usize = 5;
 const CAPACITY: usize = 160;
@@ -173,7 +174,7 @@ fn run(seed: u64, load: [u32; NODES], with_spill: bool) -> (u64, u64) {
 
 #[test]
 fn a_prefix_moves_at_most_once_between_two_uses_and_full_nodes_gain_from_each_other() {
-    for seed in 0..3 {
+    for seed in seeds(0..3) {
         let (alone, _) = run(seed, LOAD, false);
         let (together, moved) = run(seed, LOAD, true);
         println!("seed {seed}: {alone} hits without spill, {together} with it, {moved} prefixes moved");
@@ -183,7 +184,7 @@ fn a_prefix_moves_at_most_once_between_two_uses_and_full_nodes_gain_from_each_ot
 
 #[test]
 fn full_nodes_with_equal_load_leave_each_other_alone() {
-    for seed in 0..3 {
+    for seed in seeds(0..3) {
         let (alone, _) = run(seed, [1; NODES], false);
         let (together, moved) = run(seed, [1; NODES], true);
         println!("seed {seed}: {alone} hits without spill, {together} with it, {moved} prefixes moved");

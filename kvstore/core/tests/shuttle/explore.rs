@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use shuttle::scheduler::{DfsScheduler, PctScheduler, RandomScheduler, Scheduler};
 use shuttle::{Config, Runner};
 
-/// The seed of the schedules, so that they are the same in every run.
+/// The default seed of the schedules, so that they are the same in every run.
 const SEED: u64 = 0x4b56_4b65_6570;
 /// Maximum number of preemptions at critical points in a schedule of [`random`]. Most known bugs need no more.
 const PCT_DEPTH: usize = 3;
@@ -28,9 +28,10 @@ pub fn every(scenario: fn()) -> usize {
 /// Tests this many interleavings: half of them uniformly random, half with few preemptions at unlikely points.
 pub fn random(iterations: usize, scenario: fn()) {
     let half = iterations / 2;
-    run(&format!("random, seed {SEED:#x}"), RandomScheduler::new_from_seed(SEED, half), scenario);
-    let pct = PctScheduler::new_from_seed(SEED, PCT_DEPTH, half);
-    run(&format!("PCT of depth {PCT_DEPTH}, seed {SEED:#x}"), pct, scenario);
+    let seed = crate::seeds::seed_or(SEED);
+    run(&format!("random, seed {seed:#x}"), RandomScheduler::new_from_seed(seed, half), scenario);
+    let pct = PctScheduler::new_from_seed(seed, PCT_DEPTH, half);
+    run(&format!("PCT of depth {PCT_DEPTH}, seed {seed:#x}"), pct, scenario);
 }
 
 /// Checks that a broken variant fails, and for the expected reason.

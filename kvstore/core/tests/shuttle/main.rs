@@ -13,4 +13,6 @@
 mod cancel_flag;
 mod explore;
 mod read_pins;
+#[path = "../../../../tests/src/seeds.rs"]
+mod seeds;
 mod slot_seqlock;

@@ -202,9 +202,10 @@ fn scenario(fault: Fault, how: End) {
 }
 
 fn explore(scenario: fn()) {
+    let seed = crate::seeds::seed_or(SEED);
     // A failure prints its schedule, which `shuttle::replay(scenario, ..)` runs again.
-    Runner::new(RandomScheduler::new_from_seed(SEED, ITERATIONS / 2), Config::default()).run(scenario);
-    Runner::new(PctScheduler::new_from_seed(SEED, 3, ITERATIONS / 2), Config::default()).run(scenario);
+    Runner::new(RandomScheduler::new_from_seed(seed, ITERATIONS / 2), Config::default()).run(scenario);
+    Runner::new(PctScheduler::new_from_seed(seed, 3, ITERATIONS / 2), Config::default()).run(scenario);
 }
 
 fn catches(because: &str, scenario: fn()) {

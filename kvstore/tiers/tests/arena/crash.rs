@@ -58,7 +58,7 @@ fn child_that_stores_until_it_is_killed() {
 
 #[test]
 fn what_was_published_before_a_sigkill_is_adopted_right() {
-    let seed = std::env::var("KVKEEP_SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(1u64);
+    let seed = crate::seeds::seed_or(1);
     println!("KVKEEP_SEED={seed}");
     let mut rng = rand::rngs::StdRng::seed_from_u64(seed);
     let dir = folder();

@@ -9,3 +9,5 @@ mod crash;
 mod model;
 mod recovery;
 mod room;
+#[path = "../../../../tests/src/seeds.rs"]
+mod seeds;

@@ -8,6 +8,7 @@ use kvkeep_tiers::nvme::Admission;
 use kvkeep_tiers::nvme::source::{Corruption, ReadResult};
 
 use crate::harness::{AUTO, Block, Rig, check, part, promise, settle};
+use crate::seeds::seeds;
 
 fn durable(n: u32) -> Block {
     part(n, u64::from(n) + 1, 100_000, Durability::Durable)
@@ -275,7 +276,7 @@ async fn a_put_whose_lengths_disagree_is_refused() {
 /// there and right, wrong bytes are never returned, and no unit is lost or belongs to two parts.
 #[test]
 fn operations_in_flight_at_a_cut_leave_what_was_acknowledged() {
-    for seed in 0..40 {
+    for seed in seeds(0..40) {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         runtime.block_on(async {
             let mut rig = Rig::new(6, seed);
@@ -312,7 +313,7 @@ fn operations_in_flight_at_a_cut_leave_what_was_acknowledged() {
                     acked
                 }));
             }
-            for _ in 0..seed * 40 {
+            for _ in 0..seed % 40 * 40 {
                 tokio::task::yield_now().await;
             }
             let after = rig.disk.cut(seed);

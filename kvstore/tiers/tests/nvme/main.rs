@@ -12,5 +12,7 @@ mod packs;
 mod reads;
 mod real;
 mod room;
+#[path = "../../../../tests/src/seeds.rs"]
+mod seeds;
 mod shrinking;
 mod syncs;

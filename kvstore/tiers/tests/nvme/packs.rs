@@ -12,6 +12,7 @@ use kvkeep_tiers::nvme::source::ReadResult;
 use kvkeep_tiers::nvme::{EntryDecision, IndexChange, IndexFamily, NvmeStore, Sequence, entry::index_key};
 
 use crate::harness::{Block, Rig, SEGMENT_BYTES, check, part};
+use crate::seeds::seeds;
 
 /// Puts parts at the same time.
 async fn put_together(store: &NvmeStore, parts: &[Block]) -> Vec<kvkeep_core::Result<NvmePlace>> {
@@ -70,7 +71,7 @@ async fn tiny_durable_parts_between_cached_ones_do_not_take_the_space_for_large_
 /// New parts fill the space of freed ones, and power cuts tear their pages. The neighbours that shared a page with the freed ones stay.
 #[tokio::test]
 async fn a_power_cut_during_later_writes_never_harms_a_durable_neighbour() {
-    for seed in 0..20 {
+    for seed in seeds(0..20) {
         let mut rig = Rig::new(1, seed);
         let store = rig.open();
         let first = parts(24, 10_000, Durability::Durable);

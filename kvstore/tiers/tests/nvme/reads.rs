@@ -9,6 +9,7 @@ use kvkeep_tiers::nvme::padded;
 use kvkeep_tiers::nvme::source::{ExpectedPart, ReadResult};
 
 use crate::harness::{Rig, part, promise};
+use crate::seeds::seeds;
 
 #[tokio::test]
 async fn blocks_of_every_shape_come_back() {
@@ -94,7 +95,7 @@ async fn a_superseded_copy_is_stale_and_the_new_one_is_read() {
 #[tokio::test]
 async fn a_cache_block_torn_by_a_cut_is_a_miss_without_quarantine() {
     let mut torn = 0;
-    for seed in 0..20 {
+    for seed in seeds(0..20) {
         let mut rig = Rig::new(2, seed);
         let store = rig.open();
         let b = part(1, 1, 60_000, Durability::Cached);

@@ -7,6 +7,7 @@ use kvkeep_tiers::io::Disk as _;
 use kvkeep_tiers::io::sim::{Dice, DiskFault, SimOp};
 
 use crate::harness::{Block, Rig, SEGMENT_BYTES, part};
+use crate::seeds::seeds;
 
 const MIB: u64 = 1 << 20;
 const SEGMENTS: u64 = 16;
@@ -55,7 +56,7 @@ async fn read_all(rig: &Rig, blocks: &[Block]) -> usize {
 
 #[tokio::test]
 async fn a_crash_or_power_cut_at_any_step_of_a_shrink_loses_no_durable_part() {
-    for (seed, op) in (1..).zip([SimOp::Read, SimOp::Write, SimOp::Flush, SimOp::Remove]) {
+    for (seed, op) in seeds(1..5).zip([SimOp::Read, SimOp::Write, SimOp::Flush, SimOp::Remove]) {
         for step in 0.. {
             let (mut rig, blocks) = filled(seed).await;
             let store = rig.open();
@@ -99,7 +100,7 @@ fn smallest(error: &Error) -> u64 {
 
 #[tokio::test]
 async fn a_refused_shrink_changes_nothing_and_names_a_capacity_that_works() {
-    for seed in 10..20 {
+    for seed in seeds(10..20) {
         let (mut rig, blocks) = filled(seed).await;
         let (cached, bytes) = (read_all(&rig, &blocks).await, file_bytes(&rig));
         rig.config.capacity_bytes = SEGMENT_BYTES;

@@ -9,12 +9,13 @@ use kvkeep_tiers::nvme::record::RecordHeader;
 use kvkeep_tiers::nvme::source::ReadResult;
 
 use crate::harness::{Rig, SEGMENT_BYTES, part, promise, settle};
+use crate::seeds::seeds;
 
 const SEEDS: u64 = 24;
 
 /// Runs `story` with many seeds, with the sync and without it. It returns whether the promise was kept.
 async fn red_without<F: Future<Output = bool>>(point: SyncReason, story: impl Fn(Rig, u64) -> F) {
-    for seed in 0..SEEDS {
+    for seed in seeds(0..SEEDS) {
         assert!(story(Rig::new(2, seed), seed).await, "seed {seed}: the promise is broken with every sync in place");
     }
     for seed in 0..SEEDS {

@@ -7,6 +7,7 @@ use tokio::time::{sleep, timeout_at};
 
 use super::*;
 use crate::fake_server::simulation::Simulation;
+use crate::seeds::seeds;
 use Direction::{Load, Save};
 
 const PIECE: Duration = Duration::from_millis(10);
@@ -124,7 +125,7 @@ fn a_serial_transfer_moves_one_piece_at_a_time() {
 
 #[test]
 fn random_transfers_move_each_piece_once_and_are_overtaken_by_at_most_a_quarter() {
-    for seed in 0..12 {
+    for seed in seeds(0..12) {
         let mut random = StdRng::seed_from_u64(seed);
         let link = TimedLink::new(random.random_range(1..=12));
         let mut draw = |n: u64| ([Load, Load, Save][random.random_range(0..3)], 1 << random.random_range(0..7), n * 7);

@@ -2,6 +2,7 @@
 
 use tokio::task::JoinSet;
 
+use super::seeds::seeds;
 use super::*;
 use crate::io::sim::{DiskFault, SimOp};
 
@@ -43,7 +44,7 @@ fn a_crowd_shares_one_flush() {
 
 #[test]
 fn a_flush_that_began_before_my_write_ended_does_not_cover_it() {
-    for seed in 0..32 {
+    for seed in seeds(0..32) {
         let (sim, disk, file) = setup();
         wait(async {
             disk.write(file, 0, filled(1, 1)).await.1.unwrap();

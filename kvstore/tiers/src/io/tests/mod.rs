@@ -4,6 +4,8 @@
 mod conformance;
 mod engines;
 mod flushing;
+#[path = "../../../../../tests/src/seeds.rs"]
+mod seeds;
 #[path = "../../../../../tests/src/skip.rs"]
 mod skip;
 mod unkind;

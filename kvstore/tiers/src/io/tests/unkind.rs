@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 
+use super::seeds::seeds;
 use super::*;
 use crate::io::sim::{Dice, DiskFault, FaultRates, SimOp};
 
@@ -277,7 +278,7 @@ fn a_story_repeats_itself() {
         });
         (sim.counts(), sim.cut(seed).contents("a.seg"))
     };
-    for seed in 0..8 {
+    for seed in seeds(0..8) {
         assert!(story(seed) == story(seed), "seed {seed}");
     }
     assert!(story(1) != story(2));

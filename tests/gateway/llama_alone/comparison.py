@@ -8,7 +8,7 @@ from .rules import Judge
 
 
 def compare(files, counts, settings, steps):
-    """Raises the first violation, and adds to `counts` what the sequence has covered."""
+    """Raises the first violation, a lost hit only if there is no other, and adds to `counts` what the sequence has covered."""
     settings = dict(settings)
     script = run_alone(files, settings, steps)
     counts["sequences that the engine alone ends early"] += len(script) < len(steps)
@@ -23,4 +23,6 @@ def compare(files, counts, settings, steps):
                 raise Violation("fails", f"the engine has ended with {code} at {step}")
             judge.observe(step, turns)
             counts[step["do"]] += 1
+        if judge.lost_hits:
+            raise judge.lost_hits[0]
         counts["restores"] += deployment.restores()

@@ -124,6 +124,8 @@ class Judge:
         self.counts, self.earlier, self.incomparable = counts, [], set()
         self.in_engine, self.saved = [], 0
         """The turns since the engine has started, and the tokens that KVKeep has saved them."""
+        self.lost_hits = []
+        """These violations are raised only after the last step, so that they hide no graver one."""
 
     def observe(self, step, turns):
         is_unused = not any(each.generates for each in self.in_engine)
@@ -144,8 +146,12 @@ class Judge:
 
     def require(self, holds, rule, turn, details):
         self.counts[f"checked: {rule}"] += 1
-        if not holds:
-            raise Violation(rule, f"request {turn.step['id']} of {len(turn.prompt)} tokens: {details}")
+        if holds:
+            return
+        violation = Violation(rule, f"request {turn.step['id']} of {len(turn.prompt)} tokens: {details}")
+        if rule not in (MORE_WORK, STORED_MISS):
+            raise violation
+        self.lost_hits.append(violation)
 
     def check_answer(self, turn):
         ours, alone = turn.behind, turn.alone

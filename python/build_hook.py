@@ -26,7 +26,8 @@ GLIBC_WITH_GLIBCXX = {24: (2, 28), 29: (2, 34), 30: (2, 35), 33: (2, 39)}
 
 def compile_with_cargo(root: str, *arguments: str) -> dict[str, Path]:
     """Runs cargo, and returns the programs and libraries that it built by the names of their targets."""
-    command = ["ops/deps/with-rocksdb", "cargo", *arguments, "--locked", "--message-format=json-render-diagnostics"]
+    cargo = ["ops/deps/with-rocksdb", "ops/dev/with-codegen-units", "cargo"]
+    command = [*cargo, *arguments, "--locked", "--message-format=json-render-diagnostics"]
     built = subprocess.run(command, cwd=root, stdout=subprocess.PIPE, text=True, check=False)
     if built.returncode:
         raise SystemExit("kvkeep: the programs were not built. The messages above say why")

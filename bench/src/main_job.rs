@@ -11,10 +11,11 @@ use kvkeep_client::ClientConfig;
 use kvkeep_core::size::ByteSize;
 
 use crate::compare::write_json;
+use crate::measure::share;
 use crate::node::{Node, NodeArgs};
 use crate::replay::engine::Replay;
 use crate::replay::options::ReplayArgs;
-use crate::replay::report::row;
+use crate::replay::report::{ReplayReport, row};
 use crate::replay::sessions::SessionCheck;
 use crate::replay::{open, run};
 
@@ -109,6 +110,7 @@ pub async fn command(mut command: MainCommand) -> anyhow::Result<bool> {
         + &row("CPU s/GB (server, client)", format!("{:.2} ({server:.2}, {client:.2})", server + client));
     eprintln!("{table}");
     let is_right = report.is_right() && sessions.is_right();
+    let summary = summary(&report, &sessions, ready_s, is_right);
     let report = serde_json::json!({
         "schema": "kvkeep.bench.main",
         "version": 1,
@@ -127,7 +129,34 @@ pub async fn command(mut command: MainCommand) -> anyhow::Result<bool> {
         "first_start_s": first_start_s,
     });
     write_json(&report, command.json.as_deref())?;
+    eprint!("{summary}");
     Ok(is_right)
+}
+
+/// Says what happened in words that need no knowledge of KVKeep.
+fn summary(report: &ReplayReport, after_kill: &SessionCheck, ready_s: f64, is_right: bool) -> String {
+    let tally = &report.tally;
+    let hit_percent = 100.0 * share(tally.hit_tokens, tally.input_tokens);
+    let compared_gb = tally.bytes_verified as f64 / 1e9;
+    let at_end = report.sessions.unwrap_or_default();
+    let sessions_lost = (at_end.sessions - at_end.whole).max(after_kill.sessions - after_kill.whole);
+    let verdict = if is_right {
+        "PASSED: every byte was right, and nothing that was stored as durable was lost."
+    } else {
+        "FAILED: KVKeep returned wrong bytes or lost durable data."
+    };
+    format!(
+        "KVKeep served {} requests, and had the KV cache of {hit_percent:.0} % of their prompt tokens.\n\
+         The server was killed half-way, and was ready again after {ready_s:.1} s.\n\
+         {compared_gb:.1} GB were read back and compared, and {} bytes were wrong.\n\
+         Of the durable data, {} of {} blocks and {sessions_lost} of {} sessions were lost.\n\
+         {verdict}\n",
+        tally.requests,
+        tally.bytes_wrong,
+        report.durable.blocks_lost,
+        report.durable.blocks_acknowledged,
+        at_end.sessions
+    )
 }
 
 /// Waits for the middle of the workload, kills the node and starts it again at the same address.

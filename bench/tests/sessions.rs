@@ -42,7 +42,12 @@ fn appends_and_a_restore_are_measured_and_reported() {
 #[test]
 fn every_durable_session_of_the_main_job_is_whole_after_the_kill_and_at_the_end() {
     let args = "main --sessions 40 --part-bytes 16KiB --session-share 0.5 --dram-bytes 64MiB --nvme-bytes 512MiB";
-    let (_, report) = run(&args.split(' ').collect::<Vec<_>>());
+    let (out, report) = run(&args.split(' ').collect::<Vec<_>>());
+    let said = String::from_utf8_lossy(&out.stderr);
+    let blocks = &report["replay"]["durable"]["blocks_acknowledged"];
+    let sessions = &report["replay"]["sessions"]["sessions"];
+    assert!(said.contains(&format!("0 of {blocks} blocks and 0 of {sessions} sessions were lost")), "{said}");
+    assert!(said.lines().last().is_some_and(|line| line.starts_with("PASSED: ")), "{said}");
     for sessions in [&report["replay"]["sessions"], &report["kill"]["sessions"]] {
         let number = |field: &str| sessions[field].as_u64().unwrap_or_else(|| panic!("{field} of {sessions}"));
         assert!(number("sessions") > 0);

@@ -8,11 +8,12 @@ MAKEFLAGS += --no-print-directory
 .DEFAULT_GOAL := help
 
 WITH  := ops/deps/with-rocksdb
+CARGO := ops/dev/with-codegen-units ops/dev/with-progress cargo
 # In CI, an outdated Cargo.lock is an error. Elsewhere, cargo updates it.
 LOCK  := $(if $(CI),--locked,)
 BIN   := target/release
 SCRIPT := PROFILE=release tests/run --script
-# Test modules (tests/tests/node/) that `make unit` also runs over TCP. The first run uses the Unix socket.
+# Test modules (tests/tests/node/) that `make unit` and the slow suite `tcp` also run over TCP. The first run uses the Unix socket.
 API   := put_get regions unshared_memory namespaces leases tenants capacity events restart
 
 # Trace for `make run`. `kvkeep-bench replay --help` lists the formats. Not set: a generated workload of conversations.
@@ -26,19 +27,35 @@ help: ## List all commands
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-15s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@printf '\n  make run TRACE=file.jsonl.zst   replay a recorded trace\n'
 
+.PHONY: run
+run: ## Run a workload against a server that is killed half-way, and compare every byte
+	@[[ "$(TRACE)" =~ ^-?$$ || -e "$(TRACE)" ]] || { echo "kvkeep: the trace $(TRACE) does not exist" >&2; exit 1; }
+	@ops/deps/prerequisites
+	@ops/dev/estimate run
+	@$(MAKE) build TARGETS='--bin kvkeepd --bin kvkeep-bench'
+	@$(BIN)/kvkeep-bench main $(if $(TRACE),--trace "$(TRACE)") $(ARGS)
+
+.PHONY: test
+test: ## Run all tests but the slow suites
+	@ops/deps/prerequisites --tests
+	@ops/dev/estimate test
+	@$(MAKE) debug
+	@python3 -B tests/ci/run_tests.py
+
+.PHONY: lint
+lint: ## Run the static checks: format, structure, lints, types and dependencies
+	@ops/deps/prerequisites --tests
+	@$(MAKE) --keep-going fmt structure lint-python deny clippy
+	@printf 'kvkeep: the static checks have passed\n' >&2
+
 # What `make build` compiles, as flags of cargo. Not set: all programs and the Python module.
 TARGETS :=
 
 .PHONY: build
 build: ## Build the programs and the Python module in release mode
-	@printf 'kvkeep: building in release mode (docs/install.md says how long the first build takes) ...\n' >&2
-	@started=$$SECONDS; $(WITH) cargo release-build $(LOCK) $(TARGETS) && \
+	@printf 'kvkeep: building in release mode. The last steps are the longest\n' >&2
+	@started=$$SECONDS; $(WITH) $(CARGO) release-build $(LOCK) $(TARGETS) && \
 	  printf 'kvkeep: built in %s s\n' "$$((SECONDS - started))" >&2
-
-.PHONY: run
-run: TARGETS := --bin kvkeepd --bin kvkeep-bench
-run: build ## Run a workload against a server that is killed half-way, and compare every byte
-	@$(BIN)/kvkeep-bench main $(if $(TRACE),--trace "$(TRACE)") $(ARGS)
 
 .PHONY: demo
 demo: build ## Chat with a small model, kill everything, and continue the conversation by its id (installs llama.cpp and the model)
@@ -50,7 +67,7 @@ MODEL    ?= llama-3.3-70b
 
 .PHONY: plan
 plan: ## Predict hit rate, time to first token and cost, and write target/plan.html: make plan TRACE=file MODEL=qwen3-32b
-	@cargo release-build $(LOCK) --bin kvkeep-bench
+	@$(CARGO) release-build $(LOCK) --bin kvkeep-bench
 	@$(BIN)/kvkeep-bench plan $(if $(TRACE),--trace "$(TRACE)",--workload "$(WORKLOAD)") --model "$(MODEL)" \
 	  --report target/plan.html --json target/plan.json $(ARGS)
 
@@ -62,15 +79,7 @@ cluster: build ## Run a workload against three nodes, kill one of them, and comp
 # Builds the programs together with the tests. Their dependencies then have the same features, so each crate is compiled once.
 .PHONY: debug
 debug: ## Build the programs, the Python module and the Rust tests in debug mode
-	@$(WITH) cargo build --workspace --lib --bins --tests $(LOCK)
-
-.PHONY: test
-test: ## Check format, structure, lints, dependencies and documentation, and run all tests but the slow suites
-	@$(MAKE) fmt structure lint-python deny debug
-	@# The tests often wait, so the slow lints use the idle processors. They begin once nextest has released cargo's lock.
-	@(sleep 15; CARGO_TERM_QUIET=true exec nice -n 19 $(MAKE) clippy doc) & lints=$$!; trap 'kill $$lints' INT TERM; status=0; \
-	  tests/rust || status=1; tests/run || status=1; $(MAKE) --keep-going unit-tcp doctests || status=1; \
-	  wait $$lints || { status=1; printf 'kvkeep: `make clippy doc` failed: its messages are above\n' >&2; }; exit $$status
+	@$(WITH) $(CARGO) build --workspace --lib --bins --tests $(LOCK)
 
 # Names from tests/ci/suites.toml, or flags of tests/ci/run_suites.py. Not set: the suites that CI chooses for the last commit.
 SUITES ?=
@@ -79,9 +88,14 @@ SUITES ?=
 test-slow: debug ## Run slow suites: those that CI would choose, or SUITES='s3 llama-newest'
 	@python3 -B tests/ci/run_suites.py $(SUITES)
 
+.PHONY: test-random
+test-random: MINUTES := 30
+test-random: debug ## Run every random test with fresh seeds, and print how to repeat each failure: make test-random MINUTES=60
+	@python3 -B tests/random/run_random.py --minutes $(MINUTES) $(ARGS)
+
 .PHONY: test-all
-test-all: ## Run `make test` and every slow suite (needs root, and takes hours)
-	@$(MAKE) --keep-going test test-slow SUITES=--all
+test-all: ## Run `make lint`, `make test` and every slow suite (needs root, and takes hours)
+	@$(MAKE) --keep-going lint test test-slow SUITES=--all
 
 .PHONY: deny
 deny: ## Check the licences, sources and duplicates of the Rust dependencies
@@ -105,12 +119,12 @@ lint-python: ## Check format, lints and types of the Python code (`tests/lint-py
 .PHONY: clippy
 clippy: ## Run clippy. A warning is an error
 	@printf 'kvkeep: lints\n' >&2
-	@$(WITH) cargo clippy --workspace --all-targets $(LOCK) -- -D warnings
+	@$(WITH) $(CARGO) clippy --workspace --all-targets $(LOCK) -- -D warnings
 
 .PHONY: doc
 doc: ## Build the Rust documentation. A warning is an error
 	@printf 'kvkeep: documentation\n' >&2
-	@RUSTDOCFLAGS='-D warnings' $(WITH) cargo doc --workspace --no-deps $(LOCK)
+	@RUSTDOCFLAGS='-D warnings' $(WITH) $(CARGO) doc --workspace --no-deps $(LOCK)
 
 .PHONY: reference
 reference: ## Write docs/configuration.md, docs/kvkeep.toml and docs/metrics.md from the code
@@ -203,6 +217,9 @@ MINUTES ?= 60
 soak: build debug ## Repeat the crash tests with new seeds, and check that memory stays flat: make soak MINUTES=120
 	@tests/soak-cluster $(MINUTES) & cluster=$$!; status=0; tests/soak $(MINUTES) || status=1; wait $$cluster && exit $$status
 
+# Published figures come from the code that `make dist` ships, on any number of processors.
+bench bench-archive bench-pace bench-idle: export CARGO_PROFILE_RELEASE_CODEGEN_UNITS := 1
+
 .PHONY: bench-archive
 bench-archive: build ## Measure the archive with a real S3 server (installs MinIO)
 	@tests/with-s3 --start $(BIN)/kvkeep-bench archive --bucket kvkeep $(ARGS)
@@ -222,5 +239,5 @@ bench: build ## Measure this commit, and rewrite the tables of the README and do
 	@$(FIGURES) $(ARGS)
 
 .PHONY: figures
-figures: ## Rewrite those tables from the files in bench/results
+figures: ## Rewrite those tables and the README's chart from the files in bench/results
 	@$(FIGURES) --pages

@@ -7,10 +7,10 @@ from fnmatch import fnmatch
 from pathlib import Path
 
 SHARES = 10
-TEST_MINUTES = 28
-"""The time of `make test` on a machine on which the suites take the times in suites.toml."""
+TEST_MINUTES = 10
+"""The time of `make test` after `make debug`, on a machine on which the suites take the times in suites.toml."""
 SHARE_MINUTES = 35
-"""The longest share, which then fits into the 70 minutes of .ci/run."""
+"""The longest share, which fits into the 70 minutes of .ci/run on such a machine."""
 LANDING_SECONDS = 3 * 3600
 """Git does not record which commits landed together, so those within this time count as one landing."""
 
@@ -20,7 +20,8 @@ class Suite:
     name: str
     run: str
     minutes: float
-    share: int
+    share: int | None
+    """`None`: it runs every time."""
     paths: list[str]
 
     def is_touched_by(self, files: Iterable[str]) -> bool:
@@ -30,7 +31,7 @@ class Suite:
 
 def read_suites() -> list[Suite]:
     tables = tomllib.loads(Path(__file__).with_name("suites.toml").read_text())
-    return [Suite(name, **table) for name, table in tables.items()]
+    return [Suite(name, **{"share": None} | table) for name, table in tables.items()]
 
 
 def turn_of(commit_times: Iterable[int], named: Mapping[int, int]) -> int:

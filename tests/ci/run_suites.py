@@ -1,4 +1,4 @@
-"""Runs slow suites of tests/ci/suites.toml: by default, the share of the last commit and the suites that its change touches."""
+"""Runs slow suites of tests/ci/suites.toml: by default, those that are due at the last commit and those that its change touches."""
 
 import argparse
 import contextlib
@@ -10,6 +10,7 @@ import sys
 import time
 from pathlib import Path
 
+from backlog import Backlog
 from rotation import LANDING_SECONDS, SHARES, TEST_MINUTES, Suite, due, read_suites, touched, turn_of
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -28,7 +29,8 @@ def git(*words: str) -> list[str]:
     return done.stdout.splitlines()
 
 
-def for_last_commit(suites: list[Suite], base: str | None, is_with_share: bool) -> list[Suite]:
+def for_last_commit(suites: list[Suite], base: str | None) -> tuple[list[Suite], list[Suite]]:
+    """Returns the share of the last commit, and the suites that its change touches."""
     if git("rev-parse", "--is-shallow-repository") == ["true"]:
         sys.exit("kvkeep: the rotation needs the whole history: run git fetch --unshallow")
     log = git("log", "--first-parent", "--format=%ct %(trailers:key=CI-Share,valueonly,separator=%x20)")
@@ -40,9 +42,13 @@ def for_last_commit(suites: list[Suite], base: str | None, is_with_share: bool) 
     )
     changed = git("diff", "--name-only", "--no-renames", *before, "--") if before else git("ls-files")
     turn = turn_of(times, named)
-    share = due(suites, turn) if is_with_share else []
-    say(f"{f'share {turn % SHARES}, and ' if share else ''}the suites for {len(changed)} changed files")
-    return share + [suite for suite in touched(suites, changed) if suite not in share]
+    say(f"it is the turn of share {turn % SHARES}, and {len(changed)} files have changed")
+    return due(suites, turn), touched(suites, changed)
+
+
+def in_order(*groups: list[Suite]) -> list[Suite]:
+    """Returns each suite once, at its first place."""
+    return list({suite.name: suite for group in groups for suite in group}.values())
 
 
 def outcome_of(suite: Suite, limit_minutes: float) -> str:
@@ -57,23 +63,29 @@ def outcome_of(suite: Suite, limit_minutes: float) -> str:
                 os.killpg(process.pid, signal.SIGTERM)
 
 
-def run(suites: list[Suite], within_minutes: float, test_minutes: float = 0) -> bool:
+def run(suites: list[Suite], within_minutes: float, test_minutes: float = 0, backlog: Backlog | None = None) -> bool:
     """Runs the suites that are expected to end in time, and returns whether they all passed. `test_minutes`, the time of
     `make test`, shows how slow the machine is before any suite has."""
     results, expected, spent, passed = [], 0.0, 0.0, True
     for suite in suites:
         usual = expected + (TEST_MINUTES if test_minutes else 0)
         minutes = suite.minutes * (max(1.0, (spent + test_minutes) / usual) if usual else 1.0)
-        if spent + minutes > within_minutes:
-            results.append(f"{suite.name}: NOT RUN, because only {within_minutes - spent:.0f} minutes were left")
+        if suite.share is not None and spent + minutes > within_minutes:
+            results.append(
+                f"{suite.name}: NOT RUN, because only {max(0, within_minutes - spent):.0f} minutes were left"
+            )
             continue
         began = time.monotonic()
         outcome = outcome_of(suite, PATIENCE * minutes + INSTALL_MINUTES)
         took = (time.monotonic() - began) / 60
         expected, spent, passed = expected + suite.minutes, spent + took, passed and outcome == "passed"
         results.append(f"{suite.name}: {outcome} in {took:.1f} minutes ({suite.minutes} expected)")
+        if backlog and outcome == "passed":
+            backlog.remove(suite)
     for result in results:
         say(result)
+    if backlog and backlog.suites:
+        say(f"not done, and first in the next run: {' '.join(suite.name for suite in backlog.suites)}")
     return passed
 
 
@@ -92,14 +104,21 @@ def main() -> None:
     suites = read_suites()
     if unknown := set(flags.names) - {suite.name for suite in suites}:
         parser.error(f"there is no suite {', '.join(sorted(unknown))}: `--all --list` shows their names")
+    backlog = Backlog(suites)
     if flags.names:
         suites = [suite for suite in suites if suite.name in flags.names]
+    elif flags.touched:
+        _, suites = for_last_commit(suites, flags.base)
     elif not flags.all:
-        suites = for_last_commit(suites, flags.base, not flags.touched)
+        share, changed = for_last_commit(suites, flags.base)
+        suites = in_order([suite for suite in suites if suite.share is None], backlog.suites, share, changed)
+        if not flags.list:
+            backlog.add(share)
     if flags.list:
         for suite in suites:
-            print(f"{suite.name:24} share {suite.share} {suite.minutes:4} minutes")
-    elif not run(suites, flags.within, flags.after):
+            turn = "always" if suite.share is None else f"share {suite.share}"
+            print(f"{suite.name:24} {turn:7} {suite.minutes:4} minutes")
+    elif not run(suites, flags.within, flags.after, backlog):
         sys.exit(1)
 
 

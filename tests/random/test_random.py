@@ -33,7 +33,6 @@ KEEPS_ITS_SEED = {
     "drawn_values_have_the_given_percentiles": "measures a distribution",
     "the_distance_estimates_the_change_of_the_layers_that_differ_most": "measures an estimate",
     "red_without": "looks for a planted bug",
-    "test_any_ten_landings_in_a_row_run_every_suite": "tests the pipeline, not the product",
     "test_the_plan_has_the_bytes_that_the_connector_stores": "lists the families, and draws its cases from `seeds`",
     "a_block_without_one_of_its_eight_ranks_is_a_miss": "filler",
     "a_damaged_part_and_a_short_buffer_cost_their_neighbours_nothing": "filler",

@@ -1,4 +1,4 @@
-"""Measures this commit, and replaces this processor's column in the README and docs/benchmarks.md.
+"""Measures this commit, and replaces this processor's column in docs/benchmarks.md, from which the README quotes.
 
 After an interruption or a failure, the same command measures only what is missing. Without root, the parts that need memory cgroups
 or network namespaces can fail. Those that replay public traces are left out unless KVKEEP_TRACES names their folder.
@@ -21,7 +21,7 @@ def _flags(words: Sequence[str], parts: Sequence[Part]) -> argparse.Namespace:
     add = parser.add_argument
     add("--quick", action="store_true", help="run each part briefly, replace the last such run, and publish nothing")
     add("--only", nargs="+", metavar="PREFIX", default=[], help="measure these parts of the run, without publishing it")
-    add("--pages", action="store_true", help="only rewrite the pages from bench/results")
+    add("--pages", action="store_true", help="only rewrite the pages and the chart from bench/results")
     flags = parser.parse_args(words)
     for prefix in flags.only:
         if not any(name.startswith(prefix) for name in names):
@@ -32,7 +32,7 @@ def _flags(words: Sequence[str], parts: Sequence[Part]) -> argparse.Namespace:
 def _show(finished: Result) -> None:
     for rows, title in tables.TABLES.items():
         lines = [f"  {row.label}: {row.cell({'parts': finished})}" for row in rows() if row.part in finished]
-        if lines and rows is not tables.headline:
+        if lines:
             print("\n".join([title, *lines]).replace("**", ""))
 
 

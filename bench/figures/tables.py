@@ -8,6 +8,7 @@ from .parts import DEVICE_CASES, INTERFACES, L2_CASES, TRACES, WORKLOADS
 from .results import FOLDER, Result, Samples, name_of
 
 OURS, SPEED, MISSING = "KVKeep", "gb_per_s", "not measured"
+UNPUBLISHED = "No run is published."
 CALLS = ("store", "load")
 CAPACITIES = (1, 2, 5, 10, 20, 50)
 
@@ -42,31 +43,27 @@ def _l2_ratio(samples: Samples, call: str) -> str:
     return f"{median(_ratios(samples, OURS, 'fs_native', f'{call}_{SPEED}')):.2f}"
 
 
-def _l2_failures(samples: Samples, *calls: str) -> str:
-    shares = ((store, call, mean(samples[store][f"{call}_failed_percent"])) for store in samples for call in calls)
-    return "".join(f"; {share:.2g} % of {store}'s {call}s failed" for store, call, share in shares if share)
+def _l2_failures(samples: Samples, call: str) -> str:
+    shares = ((store, mean(samples[store][f"{call}_failed_percent"])) for store in samples)
+    return "".join(f"; {share:.2g} % of {store}'s {call}s failed" for store, share in shares if share)
+
+
+def _fastest_peer(samples: Samples) -> str:
+    return max(sorted(samples.keys() - {OURS}), key=lambda store: median(samples[store][SPEED]))
+
+
+def _misses(samples: Samples, store: str) -> str:
+    return f"{mean(samples[store]['miss_percent']):.1f} %"
 
 
 def _against_fastest(samples: Samples) -> str:
-    peer = max(sorted(samples.keys() - {OURS}), key=lambda store: median(samples[store][SPEED]))
-    ours, theirs = (mean(samples[store]["miss_percent"]) for store in (OURS, peer))
-    return f"{_ratio(samples, OURS, peer)}; {ours:.1f} % misses, `{peer}` {theirs:.1f} %"
+    peer = _fastest_peer(samples)
+    return f"{_ratio(samples, OURS, peer)}; {_misses(samples, OURS)} misses, `{peer}` {_misses(samples, peer)}"
 
 
 def full_tiers() -> Iterator[Row]:
     for name in INTERFACES:
         yield Row(f"{name}'s interface, mixed load on full tiers", f"full-{name}", _against_fastest)
-
-
-def headline() -> Iterator[Row]:
-    def show(samples: Samples) -> str:
-        rates = ", ".join(f"{call} **{_l2_ratio(samples, call)}**" for call in CALLS)
-        overall = ", ".join(_l2_ratio(samples, f"{call}_overall") for call in CALLS)
-        return f"{rates}; overall {overall}{_l2_failures(samples, *CALLS)}"
-
-    yield from full_tiers()
-    for size, rounds in L2_CASES:
-        yield Row(f"`lmcache bench l2`, {_spaced(size)}, {rounds} rounds", f"l2-{size}-{rounds}", show)
 
 
 def lmcache() -> Iterator[Row]:
@@ -187,7 +184,6 @@ def hints() -> Iterator[Row]:
 
 HITS = f"token hits in % at a capacity of {' / '.join(map(str, CAPACITIES))} %"
 TABLES = {
-    headline: "KVKeep's speed against the fastest file store",
     full_tiers: "against the fastest file store",
     lmcache: "against `fs_native`",
     transports: "GB/s of gets / puts",
@@ -208,9 +204,28 @@ def _source(result: Result) -> str:
     return f"- {link}: commit `{result['commit']}` on {result['date']}, {result['machine']}"
 
 
-def texts(columns: Sequence[Result]) -> dict[str, str]:
-    """Returns each generated text by its name."""
-    found = {"runs": "\n".join(map(_source, columns)) or "No run is published."}
+def _headline(result: Result) -> str:
+    """The README's table: every engine's interface, on one processor."""
+
+    def speed(samples: Samples) -> str:
+        peer = _fastest_peer(samples)
+        return f"**{median(_ratios(samples, OURS, peer, SPEED)):.2f}** times that of `{peer}`"
+
+    def misses(samples: Samples) -> str:
+        return f"{_misses(samples, OURS)} against {_misses(samples, _fastest_peer(samples))}"
+
+    rows = ([name, *(Row(name, f"full-{name}", show).cell(result) for show in (speed, misses))] for name in INTERFACES)
+    figures = table(["interface", "KVKeep's throughput", "blocks missed"], rows)
+    return f"{figures}\n\nProcessor: {result['processor']}."
+
+
+def texts(columns: Sequence[Result], processor: str) -> dict[str, str]:
+    """Returns each generated text by its name. The README quotes the run on `processor`, or else the newest one."""
+    quoted = max(columns, key=lambda each: (each["processor"] == processor, each["date"]), default=None)
+    found = {
+        "runs": "\n".join(map(_source, columns)) or UNPUBLISHED,
+        "headline": _headline(quoted) if quoted else UNPUBLISHED,
+    }
     heads = [f"{each['processor']}, at `{each['commit']}`" for each in columns] or ["result"]
     columns = columns or [{}]
     for rows, title in TABLES.items():

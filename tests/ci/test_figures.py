@@ -1,17 +1,83 @@
-"""The published tables are those of bench/results, and `make bench` keeps each column to one commit."""
+"""The published tables and the chart are those of bench/results, and `make bench` keeps each column to one commit."""
 
 import json
+import re
 import shutil
 import subprocess
+from xml.etree import ElementTree
 
 import pytest
-from figures import cli, pages, parts, results, tables
+from figures import cli, pages, parts, results, simulated, tables
 from testbed import ROOT
 
 
 def test_the_pages_show_the_result_files():
     for file, page in pages.expected(ROOT).items():
         assert file.read_text() == page, f"`make figures` rewrites {file.name}"
+
+
+def test_the_readme_shows_the_current_chart():
+    assert f"]({results.CHART})" in (ROOT / "README.md").read_text()
+    assert (ROOT / results.CHART).read_text() == simulated.chart(recorded()), "`make figures` draws the chart"
+
+
+def test_the_readme_names_no_commit_and_no_simulated_peer():
+    readme = (ROOT / "README.md").read_text()
+    assert not re.findall(r"\b[0-9a-f]{8,}\b", readme)
+    assert {name for name in pages.MARKED.findall(readme) if name.startswith("simulated")} == {"simulated-gain"}
+
+
+def recorded():
+    return results.read(results.path(ROOT, results.SIMULATED))
+
+
+def bars(svg):
+    """Returns the width of each bar by its title."""
+    shapes = ElementTree.fromstring(svg).findall("{*}rect[{*}title]")
+    return {shape[0].text: float(shape.get("width")) for shape in shapes if shape[0].text.endswith(" ms")}
+
+
+def test_the_chart_has_every_workload_of_the_run_and_no_peer():
+    result = recorded()
+    svg = simulated.chart(result)
+    stores = [curve["store"] for model in result["models"] for curve in model["curves"]]
+    drawn = [re.search(r", ([^,]+): ", title)[1] for title in bars(svg)]
+    assert sorted(drawn) == sorted(store for store in stores if store in ("KVKeep", "no store"))
+    assert re.search(r"<text[^>]*>Simulated ", svg)
+
+
+@pytest.fixture
+def small_run():
+    def curve(trace, size, store, mean_ms, rates):
+        figures = {"requests_per_s": rates, "mean_ms": mean_ms, "p90_ms": mean_ms, "hits": 0, "moved": []}
+        return {"trace": trace, "working_set": size, "store": store} | figures
+
+    curves = [
+        curve("chat", 1, "KVKeep", [5, 35], [2, 6]),
+        curve("chat", 1, "no store", [50, 150], [1, 1]),
+        curve("chat", 3, "KVKeep", [50, 90], [1, 1]),
+        curve("chat", 3, "no store", [100, 100], [1, 1]),
+        curve("no reuse", 0, "KVKeep", [200, 200], [1, 1]),
+        curve("no reuse", 0, "no store", [100, 100], [2, 2]),
+    ]
+    return recorded() | {"models": [{"name": "A & B", "setup": "", "targets": [], "clients": [2, 4], "curves": curves}]}
+
+
+def test_bars_are_proportional_to_the_mean_of_all_loads(small_run):
+    widths = bars(simulated.chart(small_run))
+    full = widths["A & B, chat, 1 x DRAM, no store: 100 ms"]
+    assert widths["A & B, chat, 1 x DRAM, KVKeep: 20 ms"] == pytest.approx(0.2 * full, abs=0.2)
+    assert widths["A & B, no reuse, KVKeep: 200 ms"] == pytest.approx(2 * full, abs=0.2)
+
+
+def test_the_gain_against_no_store_covers_all_loads_and_names_the_smallest(small_run):
+    texts = simulated.texts(small_run)
+    assert "**10 to 90 % sooner**" in texts["simulated-gain"]
+    assert texts["simulated-no-store"].splitlines()[2:5] == [
+        "| A & B | chat, 1 x DRAM | **+200 %** (3.00 against 1.00) | **-80 %** (20 against 100) |",
+        "| A & B | chat, 3 x DRAM | **0 %** (1.00 against 1.00) | **-30 %** (70 against 100) |",
+        "| A & B | no reuse | **-50 %** (1.00 against 2.00) | **+100 %** (200 against 100) |",
+    ]
 
 
 def test_every_part_is_published_and_every_row_is_measured():
@@ -23,7 +89,7 @@ class Checkout:
 
     def __init__(self, root):
         self.root = root
-        for name in (*pages.PAGES, f"{results.FOLDER}/{results.SIMULATED}.json", "Makefile"):
+        for name in (*pages.PAGES, results.CHART, f"{results.FOLDER}/{results.SIMULATED}.json", "Makefile"):
             (root / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / name, root / name)
         pages.rewrite(root)
@@ -51,8 +117,11 @@ class Checkout:
         return cli.main(flags, self.root, chosen)
 
     def cells(self, name):
-        lines = (self.root / "README.md").read_text().splitlines()
-        [row] = [line for line in lines if line.startswith(f"| {name}'s interface")]
+        return self.row("docs/benchmarks.md", f"{name}'s interface")
+
+    def row(self, page, label):
+        lines = (self.root / page).read_text().splitlines()
+        [row] = [line for line in lines if line.startswith(f"| {label}")]
         return row.strip("| ").split(" | ")[1:]
 
     def ratios(self):
@@ -71,6 +140,28 @@ def times(ratio):
 def test_a_cell_has_the_median_of_the_pairs_with_the_fastest_peer_and_all_misses(checkout):
     assert checkout.bench(vLLM=times(1), SGLang={"KVKeep": [1, 4, 9], "a": [1, 1, 7], "b": [2, 8, 3]}) == 0
     assert checkout.cells("SGLang") == ["**0.50** (0.50 to 3.00) at 4.0 GB/s; 1.0 % misses, `b` 0.0 %"]
+    assert checkout.row("README.md", "SGLang") == ["**0.50** times that of `b`", "1.0 % against 0.0 %"]
+
+
+def test_the_readme_quotes_the_processor_of_the_simulation_or_else_the_newest_run(checkout, monkeypatch):
+    def quoted(processor, date, ratio):
+        monkeypatch.setattr(results, "processor", lambda: processor)
+        monkeypatch.setattr(results.time, "strftime", lambda _: date)
+        checkout.bench(vLLM=times(ratio), SGLang=times(ratio))
+        [named] = re.findall(r"^Processor: (.*)\.$", (checkout.root / "README.md").read_text(), re.MULTILINE)
+        return named, checkout.row("README.md", "vLLM")[0].split()[0]
+
+    simulating = recorded()["processor"]
+    assert quoted("A", "2027-01-01", 3) == ("A", "**3.00**")
+    assert quoted("B", "2027-01-02", 2) == ("B", "**2.00**")
+    assert quoted(simulating, "2027-01-03", 1) == (simulating, "**1.00**")
+    assert quoted("A", "2027-01-04", 4) == (simulating, "**1.00**")
+
+
+def test_a_new_simulation_redraws_the_chart_and_does_not_block_the_next_run(checkout, small_run):
+    pages.publish(checkout.root, results.SIMULATED, small_run)
+    assert (checkout.root / results.CHART).read_text() == simulated.chart(small_run)
+    assert checkout.bench(vLLM=times(2), SGLang=times(2)) == 0
 
 
 def test_a_run_continues_after_a_failure_and_the_next_one_starts_anew(checkout):

@@ -231,7 +231,7 @@ fn pass_on(mut client: TcpStream, server: &str, state: &Mutex<ProxyState>) -> io
         // This ends when the client gives up.
         S3Fault::Hang if injected(true) => return reader.read(&mut [0]).map(|_| ()),
         S3Fault::Slow if injected(true) => std::thread::sleep(Duration::from_millis(300)),
-        S3Fault::FlippedUpload if injected(head.starts_with("PUT")) => body[0] ^= 1,
+        S3Fault::FlippedUpload if injected(head.starts_with("PUT") && !body.is_empty()) => body[0] ^= 1,
         _ => {}
     }
     let (mut server, mut reply) = (TcpStream::connect(server)?, Vec::new());

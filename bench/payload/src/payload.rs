@@ -24,11 +24,11 @@ pub fn part(key: &[u8], group: GroupId, rank: RankId, writer: u64, bytes: usize)
     let start = key
         .iter()
         .fold(mix(writer ^ u64::from(group.0) << 32 ^ u64::from(rank.0) << 48), |h, b| mix(h ^ u64::from(*b)));
-    let mut data = Vec::with_capacity(bytes + 8);
+    let mut data = vec![0; bytes.next_multiple_of(8)];
     let mut word = start;
-    while data.len() < bytes {
+    for chunk in data.as_chunks_mut().0 {
         word = word.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        data.extend(mix(word).to_le_bytes());
+        *chunk = mix(word).to_le_bytes();
     }
     data.truncate(bytes);
     data.into()

@@ -40,7 +40,10 @@ pub fn open_empty(config: &ArenaConfig) -> Arena {
 /// The bytes of part number `n`. They differ for each number.
 pub fn payload(n: u64, len: usize) -> Vec<u8> {
     let word = |i: u64| ((n + 1) << 32 | i).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(23);
-    let mut bytes: Vec<u8> = (0..len.div_ceil(8) as u64).flat_map(|i| word(i).to_le_bytes()).collect();
+    let mut bytes = vec![0; len.next_multiple_of(8)];
+    for (i, chunk) in (0..).zip(bytes.as_chunks_mut().0) {
+        *chunk = word(i).to_le_bytes();
+    }
     bytes.truncate(len);
     bytes
 }

@@ -39,7 +39,11 @@ pub fn part(n: u32, version: u64, len: u32, durability: Durability) -> Block {
     let handle = Handle { namespace: NamespaceId(1), weights_version: WeightsVersion(1) };
     let key = n.to_le_bytes();
     let mut dice = Dice::new(version ^ u64::from(n) << 32);
-    let bytes: Vec<u8> = (0..len.div_ceil(8)).flat_map(|_| dice.next_u64().to_le_bytes()).take(len as usize).collect();
+    let mut bytes = vec![0u8; (len as usize).next_multiple_of(8)];
+    for chunk in bytes.as_chunks_mut().0 {
+        *chunk = dice.next_u64().to_le_bytes();
+    }
+    bytes.truncate(len as usize);
     let meta = PartMeta {
         id: PartId {
             digest: DigestKey::from_bytes([7; 16]).digest(KeyDomain(0), handle, &key),

@@ -90,3 +90,15 @@ def test_the_newest_release_passes_too():
     command = [sys.executable, "-m", "pytest", "-qs", "--tb=short", "--import-mode=prepend", "-k", "not newest", *files]
     environment = {"KVKEEP_ROUNDS": "40"} | os.environ | {"PYTHONPATH": path}
     subprocess.run([*command, "-o", "pythonpath=tests/skips"], env=environment, check=True)
+
+
+def test_a_cache_is_saved_although_the_model_got_hooks_while_an_early_exit_had_changed_its_configuration(server):
+    """transformers adds its hooks at the first request for hidden states, which here is a pass with fewer layers."""
+    model = models.build("rope")
+    ids = torch.tensor([models.TEXT[:19]])
+    with PrefixStore(model, server.endpoint, salt="early exit", block_tokens=4, deadline=120) as store:
+        assert store.namespace.ready(120)
+        cache, _ = store.restore(ids)
+        early_exit = {"assistant_early_exit": 1, "output_hidden_states": True, "return_dict_in_generate": True}
+        out = model.generate(ids, past_key_values=cache, max_new_tokens=3, **early_exit)
+        assert store.save(out.sequences, cache) >= 16

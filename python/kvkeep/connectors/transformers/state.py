@@ -73,7 +73,9 @@ class Tensors(NamedTuple):
 class State:
     """Everything that can be read quickly. It never changes."""
 
-    def __init__(self, config: PreTrainedConfig, model: torch.nn.Module | None, before: State | None):
+    def __init__(
+        self, config: PreTrainedConfig, model: torch.nn.Module | None, before: State | None, *, is_in_pass: bool = False
+    ):
         self._config, self._model = config, model
         modules = list(model.modules()) if model is not None else []
         self._children = [module._modules for module in modules if module._modules or type(module) in _CONTAINERS]
@@ -87,6 +89,9 @@ class State:
         self._marks = [stamp.mark for stamp in stamps]
         self._storages = [stamp.storage for stamp in stamps if stamp.storage is not None]
         self._settings = model_settings(config)
+        self._lasting_settings: object = before._lasting_settings if before and is_in_pass else self._settings
+        """Those that were last seen between calls. An early exit changes the configuration for single passes."""
+        self._is_temporary = self._settings != self._lasting_settings
         self._adapters = {id(m): (vars(m), len(vars(m)), _attributes(m)) for m in modules if _is_of_peft(m)}
         self._random = [(vars(m), name) for m in modules for name in _random_settings(m)]
 
@@ -121,7 +126,7 @@ class State:
             and list(_values(self._children)) == self._child_list
             and list(itertools.chain.from_iterable(self._hook_tables)) == self._hook_ids
             and all(len(now) == size and known.items() <= now.items() for now, size, known in self._adapters.values())
-            and (not thoroughly or model_settings(self._config) == self._settings)
+            and (not (thoroughly or self._is_temporary) or model_settings(self._config) == self._settings)
             and (not thoroughly or sample_of(tensors) == self.tensors.sample)
         )
 

@@ -84,7 +84,7 @@ class Watcher:
         """Returns the current state."""
         state = self._state
         if not state.holds(thoroughly=thoroughly):
-            state = self._state = State(self.config, self.model, state)
+            state = self._state = State(self.config, self.model, state, is_in_pass=not thoroughly)
         return state
 
     def autocast(self, state: State) -> str:

@@ -18,6 +18,10 @@ API   := put_get regions unshared_memory namespaces leases tenants capacity even
 
 # Trace for `make run`. `kvkeep-bench replay --help` lists the formats. Not set: a generated workload of conversations.
 TRACE ?=
+# zsh does not expand the tilde of TRACE=~/file.
+override TRACE := $(if $(filter ~/%,$(firstword $(TRACE))),$(subst ~/,$(HOME)/,$(TRACE)),$(TRACE))
+# Saves the user a long build that would end with this error.
+CHECK_TRACE = [[ "$(TRACE)" =~ ^-?$$ || -e "$(TRACE)" ]] || { echo "kvkeep: the trace $(TRACE) does not exist" >&2; exit 1; }
 # Further flags for `make run` and `make plan`: make run ARGS='--json out.json'
 ARGS  ?=
 
@@ -29,7 +33,7 @@ help: ## List all commands
 
 .PHONY: run
 run: ## Run a workload against a server that is killed half-way, and compare every byte
-	@[[ "$(TRACE)" =~ ^-?$$ || -e "$(TRACE)" ]] || { echo "kvkeep: the trace $(TRACE) does not exist" >&2; exit 1; }
+	@$(CHECK_TRACE)
 	@ops/deps/prerequisites
 	@ops/dev/estimate run
 	@$(MAKE) build TARGETS='--bin kvkeepd --bin kvkeep-bench'
@@ -41,6 +45,10 @@ test: ## Run all tests but the slow suites
 	@ops/dev/estimate test
 	@$(MAKE) debug
 	@python3 -B tests/ci/run_tests.py
+
+# Otherwise the folder of this name would make the typo succeed.
+.PHONY: tests
+tests: test
 
 .PHONY: lint
 lint: ## Run the static checks: format, structure, lints, types and dependencies
@@ -67,6 +75,7 @@ MODEL    ?= llama-3.3-70b
 
 .PHONY: plan
 plan: ## Predict hit rate, time to first token and cost, and write target/plan.html: make plan TRACE=file MODEL=qwen3-32b
+	@$(CHECK_TRACE)
 	@$(CARGO) release-build $(LOCK) --bin kvkeep-bench
 	@$(BIN)/kvkeep-bench plan $(if $(TRACE),--trace "$(TRACE)",--workload "$(WORKLOAD)") --model "$(MODEL)" \
 	  --report target/plan.html --json target/plan.json $(ARGS)

@@ -106,6 +106,40 @@ def test_a_user_who_cannot_install_learns_everything_that_is_missing_at_once(tmp
     assert "https://sh.rustup.rs | sh" in without_rust and f"install -y {packages}\n" in without_rust
 
 
+@pytest.mark.parametrize(
+    ("tool", "script", "advice"),
+    [
+        (
+            "python3",
+            'test "$1" = --version && echo Python 3.10.2',
+            "3.11 or newer, but .*python3 reports 'Python 3.10.2'",
+        ),
+        ("cargo", "false", "rustup default stable"),
+        ("cargo", "echo cargo 1.80.0", "Rust 1.80.0 is too old"),
+    ],
+)
+def test_a_tool_that_is_old_or_broken_is_named_at_once(tmp_path, tool, script, advice):
+    (tmp_path / tool).write_text(f"#!/bin/sh\n{script}\n")
+    (tmp_path / tool).chmod(0o755)
+    done = call("ops/deps/prerequisites", "--tests", PATH=f"{tmp_path}:{os.environ['PATH']}")
+    assert done.returncode == 1 and re.search(advice, done.stderr), done.stderr
+
+
+def test_a_path_with_a_space_is_refused_before_anything_is_compiled(tmp_path):
+    folder = tmp_path / "my clone"
+    shutil.copytree(ROOT / "ops/deps", folder / "ops/deps")
+    shutil.copy(ROOT / "Cargo.toml", folder)
+    done = call("ops/deps/prerequisites", cwd=folder)
+    assert done.returncode == 1 and "my clone' contains a space" in done.stderr
+
+
+@pytest.mark.parametrize("target", ["run", "plan"])
+def test_a_trace_that_does_not_exist_is_refused_before_the_build(target):
+    done = call("make", target, "TRACE=~/no such trace")
+    assert done.returncode != 0
+    assert done.stderr.startswith(f"kvkeep: the trace {Path.home()}/no such trace does not exist\n")
+
+
 def test_the_estimate_depends_on_the_processors_and_on_what_is_built(tmp_path):
     shutil.copytree(ROOT / "ops/dev", tmp_path / "ops/dev")
 

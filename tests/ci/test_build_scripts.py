@@ -13,9 +13,9 @@ MANIFEST = '[package]\nname = "sample"\nedition = "2024"\n[dependencies]\nitoa =
 
 
 def call(*command, cwd=ROOT, **variables):
-    inherited = {name: value for name, value in os.environ.items() if not name.startswith("CARGO_PROFILE")}
+    of_the_caller = ("CARGO_PROFILE", "CARGO_TARGET_DIR", "MAKE", "MFLAGS")
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith(of_the_caller)}
     environment = inherited | {"CARGO_NET_OFFLINE": "true"} | {name: str(value) for name, value in variables.items()}
-    environment.pop("CARGO_TARGET_DIR", None)
     return subprocess.run(command, cwd=cwd, env=environment, capture_output=True, text=True, check=False)
 
 

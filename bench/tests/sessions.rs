@@ -58,6 +58,22 @@ fn every_durable_session_of_the_main_job_is_whole_after_the_kill_and_at_the_end(
     }
 }
 
+#[test]
+fn sessions_whose_prompts_together_exceed_dram_are_stored_whole() {
+    let line = |n: u64| {
+        let hash_ids = Vec::from_iter(n * 1000..n * 1000 + 100);
+        let request =
+            serde_json::json!({"timestamp": n, "input_length": 51_200, "output_length": 1, "hash_ids": hash_ids});
+        format!("{request}\n")
+    };
+    let trace = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&trace, String::from_iter((0..8).map(line))).unwrap();
+    let args = "main --engines 8 --session-share 1 --durable-share 0 --dram-bytes 64MiB --nvme-bytes 1GiB --trace";
+    let (_, report) = run(&Vec::from_iter(args.split(' ').chain(trace.path().to_str())));
+    let sessions = &report["replay"]["sessions"];
+    assert_eq!((&sessions["whole"], &sessions["blocks"]), (&8.into(), &800.into()), "{sessions}");
+}
+
 /// The command fails after other errors than refusals, without a time in a refusal, over the memory limit, and if the node has not
 /// released everything at the end.
 #[test]

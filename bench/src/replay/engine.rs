@@ -8,12 +8,13 @@ use anyhow::Context;
 use bytes::Bytes;
 use kvkeep_client::{
     CachedPrefix, Call, Error, ErrorKind, GetItem, LookupQuery, Namespace, PartOutcome, Put, PutBlock, PutPart,
+    Retention,
 };
 use kvkeep_core::{Durability, ErrorKind as CoreKind, MissReason, PartStatus, RequestId, Tier, Version};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::ledger::{Ledger, PartName, SessionLedger};
-use super::options::{PaceArg, PolicyClockArg, ReplayOptions, RetentionArg};
+use super::options::{PaceArg, PolicyClockArg, ReplayOptions};
 use super::tally::{FirstHit, Tally};
 use crate::blocks::{PrefixId, key, seed};
 use crate::part_bytes;
@@ -100,7 +101,7 @@ impl Replay {
         request: &Request,
         LoadedPrefix { call, keys, read }: &LoadedPrefix,
     ) -> anyhow::Result<()> {
-        self.put_from(request, keys, read.len(), call).await?;
+        self.put_from(request, keys, read.len(), self.options.retention(), call).await?;
         if self.options.is_kept(request.session) {
             self.keep(request, keys, call).await?;
         }
@@ -125,11 +126,12 @@ impl Replay {
         request: &Request,
         keys: &[Bytes],
         first: usize,
+        retention: Retention,
         call: &Call,
     ) -> anyhow::Result<()> {
         let mut done = first;
         while done < keys.len() {
-            match self.retry("put", || self.put_batch(request, keys, done, call)).await? {
+            match self.retry("put", || self.put_batch(request, keys, done, retention, call)).await? {
                 0 => break,
                 blocks => done += blocks,
             }
@@ -241,7 +243,14 @@ impl Replay {
     }
 
     /// Puts the next blocks of a prefix. Returns how many are done. 0: the others are not worth a try.
-    async fn put_batch(&self, request: &Request, keys: &[Bytes], from: usize, call: &Call) -> Result<usize, Error> {
+    async fn put_batch(
+        &self,
+        request: &Request,
+        keys: &[Bytes],
+        from: usize,
+        retention: Retention,
+        call: &Call,
+    ) -> Result<usize, Error> {
         let options = &self.options;
         let to = keys.len().min(from + options.blocks_per_batch(options.args.put_batch_bytes));
         let durability = options.durability(request.session);
@@ -258,7 +267,7 @@ impl Replay {
             first_block: from as u32,
             blocks: (from..to).map(block).collect(),
             durability: Some(durability),
-            retention: options.retention(),
+            retention,
             ..Put::default()
         };
         let began = Instant::now();
@@ -291,13 +300,7 @@ impl Replay {
         match refused {
             None => Ok(to - from),
             // Without durability, the engine continues without the block. Otherwise it waits for space.
-            Some(e)
-                if busy(&e)
-                    && durability == Durability::Cached
-                    && options.args.retention == RetentionArg::BestEffort =>
-            {
-                Ok(0)
-            }
+            Some(e) if busy(&e) && durability == Durability::Cached && retention == Retention::BestEffort => Ok(0),
             Some(e) => Err(e),
         }
     }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use kvkeep_client::sessions::{Append, ManifestBlock, Restore, Restored};
-use kvkeep_client::{Call, Error, ErrorKind, OpenSession};
+use kvkeep_client::{Call, Error, ErrorKind, OpenSession, Retention};
 use kvkeep_core::{Durability, ErrorKind as CoreKind, RequestId, Tier};
 use kvkeep_payload::payload::mix;
 use serde::Serialize;
@@ -65,7 +65,10 @@ impl Replay {
                 self.sessions.note(request.session, whole, tokens);
                 return Ok(());
             }
-            self.put_from(request, &keys[..whole.len()], from_block, call).await?;
+            // Another engine may still be putting some of them.
+            tokio::time::sleep(OUTAGE_PAUSE).await;
+            // A busy server drops blocks of best effort, however often they are put.
+            self.put_from(request, &keys[..whole.len()], from_block, Retention::Keep, call).await?;
         }
         bail!("session {id}: its blocks are always evicted before the append")
     }

@@ -16,6 +16,9 @@ from rotation import LANDING_SECONDS, SHARES, TEST_MINUTES, Suite, due, read_sui
 ROOT = Path(__file__).resolve().parents[2]
 PATIENCE, INSTALL_MINUTES = 3, 15
 """A suite fails after this multiple of its expected time, and these further minutes for what it installs."""
+OVERTIME_MINUTES = 8
+"""A suite of the rotation is stopped this long after the time of the whole run, and stays due."""
+TOO_LONG = "FAILED at its time limit"
 
 
 def say(text: str) -> None:
@@ -57,7 +60,7 @@ def outcome_of(suite: Suite, limit_minutes: float) -> str:
         try:
             return "FAILED" if process.wait(60 * limit_minutes) else "passed"
         except subprocess.TimeoutExpired:
-            return "FAILED at its time limit"
+            return TOO_LONG
         finally:
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGTERM)
@@ -76,9 +79,13 @@ def run(suites: list[Suite], within_minutes: float, test_minutes: float = 0, bac
             )
             continue
         began = time.monotonic()
-        outcome = outcome_of(suite, PATIENCE * minutes + INSTALL_MINUTES)
+        own_limit = PATIENCE * minutes + INSTALL_MINUTES
+        run_limit = math.inf if suite.share is None else within_minutes + OVERTIME_MINUTES - spent
+        outcome = outcome_of(suite, min(own_limit, run_limit))
+        if outcome == TOO_LONG and run_limit < own_limit:
+            outcome = "NOT FINISHED"
         took = (time.monotonic() - began) / 60
-        expected, spent, passed = expected + suite.minutes, spent + took, passed and outcome == "passed"
+        expected, spent, passed = expected + suite.minutes, spent + took, passed and "FAILED" not in outcome
         results.append(f"{suite.name}: {outcome} in {took:.1f} minutes ({suite.minutes} expected)")
         if backlog and outcome == "passed":
             backlog.remove(suite)

@@ -87,6 +87,16 @@ def test_a_suite_that_hangs_fails():
     assert outcome_of(suite("hangs", command="sleep 1000 | cat"), 0.01) == "FAILED at its time limit"
 
 
+def test_a_suite_that_outlasts_the_run_is_stopped_and_stays_due(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(run_suites, "OVERTIME_MINUTES", 0)
+    slow = suite("slow", 0.001, command="sleep 20")
+    backlog = Backlog([slow], tmp_path / "due")
+    backlog.add([slow])
+    assert run([slow], 0.01, backlog=backlog)
+    assert "slow: NOT FINISHED" in capsys.readouterr().out
+    assert backlog.suites == [slow]
+
+
 @pytest.fixture
 def pipeline(tmp_path, monkeypatch):
     """Runs the command of .ci/run for a share, and returns the suites that it has started."""

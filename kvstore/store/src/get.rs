@@ -10,6 +10,7 @@ use kvkeep_core::directory::{Located, warm_for_search};
 use kvkeep_core::{
     Error, ErrorKind, Handle, Key, MissReason, PartId, PartMeta, PartStatus, SUM_CHUNK_BYTES, SlotRef, Tier, Version,
 };
+use kvkeep_memory::cold_sums::cold_sums;
 use kvkeep_tiers::dram::Pinned;
 use kvkeep_tiers::io::IoBuf;
 use kvkeep_tiers::nvme::padded;
@@ -112,7 +113,7 @@ type CheckedCopy = (Box<PartMeta>, std::ops::Range<usize>, usize);
 /// Whether the checksums of these chunks of 64 KiB are right.
 fn chunks_match(part: &Pinned, meta: &PartMeta, chunks: std::ops::Range<usize>) -> bool {
     let bytes = chunks.start * SUM_CHUNK_BYTES..(chunks.end * SUM_CHUNK_BYTES).min(part.len());
-    chunks.is_empty() || meta.sums.first_mismatch(chunks.start, &part[bytes]).is_none()
+    chunks.is_empty() || meta.sums.as_slice().get(chunks) == Some(cold_sums(&part[bytes]).finish().as_slice())
 }
 
 impl PartRead {

@@ -4,6 +4,8 @@
 //! sessions, `wire.proto` the envelope of the block protocol, `nodes.proto` the messages between nodes, and `admin.proto` the
 //! calls for operators.
 
+mod codec;
+
 /// Version 1 of the protocol.
 #[allow(
     missing_docs,
@@ -24,3 +26,9 @@ pub const PROTOCOL_MAJOR: u32 = 1;
 pub const PROTOCOL_MINOR: u32 = 0;
 /// Metadata key of a failed gRPC call. Its value is the encoded `v1::ErrorDetail`.
 pub const ERROR_DETAIL_KEY: &str = "kvkeep-error-bin";
+/// Metadata key of a gRPC call: the instance that owns its leases and reservations, in hexadecimal digits.
+pub const INSTANCE_KEY: &str = "kvkeep-instance";
+/// Metadata key of a gRPC call: the tenant for which an administrator acts, percent-encoded.
+pub const TENANT_KEY: &str = "kvkeep-tenant";
+/// Metadata key of the reply to an authenticated gRPC call: `v1::HelloReply::server_epoch`, in decimal digits.
+pub const SERVER_EPOCH_KEY: &str = "kvkeep-server-epoch";

@@ -73,11 +73,11 @@ def main() -> None:
     # The trailer `kvkeep-error-bin` of a failed call has an ErrorDetail.
     store = blocks_pb2_grpc.BlocksStub(grpc.insecure_channel(endpoint, [("grpc.use_local_subchannel_pool", 1)]))
     try:
-        store.Stats(kv.StatsRequest())
-        raise AssertionError("a call without hello did not fail")
+        store.Touch(kv.TouchRequest())
+        raise AssertionError("a call without a handle did not fail")
     except grpc.RpcError as e:
         trailer = dict(e.trailing_metadata())["kvkeep-error-bin"]
-        assert types_pb2.ErrorDetail.FromString(trailer).kind == "hello_required", e
+        assert types_pb2.ErrorDetail.FromString(trailer).kind == "invalid_argument", e
     print(f"stock grpcio {grpc.__version__}: {3 * len(keys) + 1} blocks of {BLOCK_BYTES} bytes put, found and read again")
 
 

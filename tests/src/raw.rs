@@ -72,6 +72,16 @@ impl Raw {
         Self { blocks, sessions: SessionsClient::new(channel), instance }
     }
 
+    /// Opens a connection without calling `Hello`.
+    pub async fn without_hello(node: &Node) -> Self {
+        let channel = channel(node).await;
+        Self {
+            blocks: BlocksClient::new(channel.clone()),
+            sessions: SessionsClient::new(channel),
+            instance: InstanceId([0; 16]),
+        }
+    }
+
     /// Registers a namespace.
     ///
     /// # Panics

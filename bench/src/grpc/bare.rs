@@ -139,6 +139,10 @@ macro_rules! service {
                 Ok(Response::new(reply))
             }
 
+            async fn put(&self, _: Request<Streaming<proto::PutRequest>>) -> Result<Response<proto::PutReply>, Status> {
+                Err(Status::unimplemented("this service has only get and write"))
+            }
+
             async fn watch_events(
                 &self,
                 _: Request<proto::WatchEventsRequest>,

@@ -1,5 +1,6 @@
-//! One gRPC connection and its hello. If the connection breaks, tonic connects again, and the server requires a new
-//! hello. It is sent once, even if many calls wait for it.
+//! One gRPC connection and its hello. Each call says who makes it, so it also works on a new connection or through a proxy. The hello
+//! is repeated when a reply shows that the server has restarted, or when a server up to 0.4 asks for it. It is sent once, even if many
+//! calls wait for it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,8 +12,9 @@ use kvkeep_input::{pem, secrets};
 use kvkeep_proto::v1::admin_client::AdminClient;
 use kvkeep_proto::v1::blocks_client::BlocksClient;
 use kvkeep_proto::v1::sessions_client::SessionsClient;
-use kvkeep_proto::{PROTOCOL_MAJOR, PROTOCOL_MINOR, v1};
-use tonic::metadata::{Ascii, MetadataValue};
+use kvkeep_proto::{INSTANCE_KEY, PROTOCOL_MAJOR, PROTOCOL_MINOR, SERVER_EPOCH_KEY, TENANT_KEY, v1};
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 use tonic::service::Interceptor;
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Certificate, Channel, ClientTlsConfig, Endpoint};
@@ -41,8 +43,8 @@ const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of times that a private server is started for the first hello.
 const MAX_INTRODUCTIONS: u32 = 3;
 
-/// The channel of the generated clients. It adds the token to each call.
-pub(crate) type GrpcChannel = InterceptedService<Channel, Bearer>;
+/// The channel of the generated clients.
+pub(crate) type GrpcChannel = InterceptedService<Channel, CallerMetadata>;
 
 /// Returns a client of the block service.
 pub(crate) fn blocks(channel: GrpcChannel) -> BlocksClient<GrpcChannel> {
@@ -59,17 +61,43 @@ pub(crate) fn sessions(channel: GrpcChannel) -> SessionsClient<GrpcChannel> {
     SessionsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-/// Adds `authorization: Bearer` to every call.
+/// Adds the token, the instance and the tenant to every call.
 #[derive(Clone)]
-pub(crate) struct Bearer(Option<MetadataValue<Ascii>>);
+pub(crate) struct CallerMetadata(Vec<(&'static str, MetadataValue<Ascii>)>);
 
-impl Interceptor for Bearer {
+impl CallerMetadata {
+    fn of(config: &ClientConfig) -> Result<Self> {
+        let mut texts = vec![(INSTANCE_KEY, hex::encode(config.instance.0))];
+        if let Some(tenant) = &config.tenant {
+            texts.push((TENANT_KEY, utf8_percent_encode(tenant, NON_ALPHANUMERIC).to_string()));
+        }
+        if let Some(token) = token(config) {
+            secrets::check_visible(token)
+                .map_err(|_| Error::config("the token has an invisible character: copy it again"))?;
+            texts.push(("authorization", format!("Bearer {token}")));
+        }
+        let entry = |(key, text): (&'static str, String)| {
+            let mut value: MetadataValue<Ascii> =
+                text.parse().map_err(|_| Error::config("the token has characters that HTTP headers do not allow"))?;
+            value.set_sensitive(true);
+            Ok((key, value))
+        };
+        texts.into_iter().map(entry).collect::<Result<_>>().map(Self)
+    }
+}
+
+impl Interceptor for CallerMetadata {
     fn call(&mut self, mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
-        if let Some(value) = &self.0 {
-            request.metadata_mut().insert("authorization", value.clone());
+        for (key, value) in &self.0 {
+            request.metadata_mut().insert(*key, value.clone());
         }
         Ok(request)
     }
+}
+
+/// Returns the epoch of the server that has sent a reply. Servers up to 0.4 name none.
+pub(crate) fn server_epoch(metadata: &MetadataMap) -> Option<u64> {
+    metadata.get(SERVER_EPOCH_KEY)?.to_str().ok()?.parse().ok()
 }
 
 /// Name, limits and other properties of a server, from its answer to the hello.
@@ -258,6 +286,8 @@ pub(crate) struct GrpcConnection {
     channel: GrpcChannel,
     /// Number of the valid hello on this connection, or 0 if there is none.
     greeted: AtomicU64,
+    /// The epoch of the server that has answered it.
+    greeted_epoch: AtomicU64,
     gate: tokio::sync::Mutex<u64>,
 }
 
@@ -292,21 +322,10 @@ impl GrpcConnection {
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(MAX_FRAME_BYTES);
         let channel = endpoint::channel(&endpoint, target.clone(), config.connect_timeout);
-        let bearer = match token(config) {
-            None => None,
-            Some(token) => {
-                secrets::check_visible(token)
-                    .map_err(|_| Error::config("the token has an invisible character: copy it again"))?;
-                let mut value: MetadataValue<Ascii> = format!("Bearer {token}")
-                    .parse()
-                    .map_err(|_| Error::config("the token has characters that HTTP headers do not allow"))?;
-                value.set_sensitive(true);
-                Some(value)
-            }
-        };
         Ok(Self {
-            channel: InterceptedService::new(channel, Bearer(bearer)),
+            channel: InterceptedService::new(channel, CallerMetadata::of(config)?),
             greeted: AtomicU64::new(0),
+            greeted_epoch: AtomicU64::new(0),
             gate: tokio::sync::Mutex::new(0),
         })
     }
@@ -356,6 +375,7 @@ impl GrpcConnection {
                 }
                 let hello = Arc::new(self.hello(config, within).await?);
                 *last += 1;
+                self.greeted_epoch.store(hello.server_epoch, Ordering::Release);
                 self.greeted.store(*last, Ordering::Release);
                 Ok((*last, Some(hello)))
             };
@@ -374,6 +394,11 @@ impl GrpcConnection {
         let reply = tokio::time::timeout(within, blocks(self.channel()).hello(request)).await;
         let reply = reply.map_or(Err(Error::late("hello")), |reply| reply.map_err(|s| Error::from_status("hello", s)));
         Greeting::from_proto(reply.map_err(Error::in_hello)?.into_inner())
+    }
+
+    /// Whether the last hello went to the server with this epoch.
+    pub(crate) fn has_greeted(&self, epoch: u64) -> bool {
+        self.greeted_epoch.load(Ordering::Acquire) == epoch
     }
 
     /// Makes the next call send a new hello, because another server may answer now.

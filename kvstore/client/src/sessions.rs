@@ -27,8 +27,6 @@
 //! If the server is unreachable, these calls fail, whatever [`crate::OnUnreachable`] is configured. An engine then
 //! continues without the session.
 
-mod append;
-mod branches;
 mod info;
 mod restore;
 mod save;
@@ -38,23 +36,26 @@ use bytes::Bytes;
 use kvkeep_core::Tier;
 use kvkeep_proto::v1;
 use kvkeep_wire::session_kind::{PERSISTENT_ATTRIBUTE, PERSISTENT_FEATURE};
+use kvkeep_wire::sessions::{append_in_steps, block_from_proto};
 
 use crate::call::Call;
 use crate::convert;
 use crate::error::Result;
 use crate::namespace::Namespace;
 use crate::transport::ControlRequest;
+use info::session_of;
 
-pub use append::{Append, Appended};
-pub use branches::MAX_BRANCHES;
-pub use info::{ForkOrigin, ListSessions, ManifestBlock, ManifestPage, OpenSession, SessionInfo, SessionPage, Tokens};
+pub use info::{ListSessions, ManifestPage, OpenSession, SessionPage, Tokens};
 pub use restore::{MissingRun, Progress, Restore, Restored, Restoring};
-pub use save::{Conversation, SaveOptions, Saved};
+pub use save::SaveOptions;
 pub use walk::ManifestWalk;
 
 pub use crate::convert::{SessionHint, SessionState};
 pub use kvkeep_proto::v1::ContentPart;
 pub use kvkeep_wire::session_kind::SessionKind;
+pub use kvkeep_wire::sessions::{
+    Append, Appended, Conversation, ForkOrigin, MAX_BRANCHES, ManifestBlock, Saved, SessionInfo,
+};
 
 /// The sessions of a namespace. Clones are cheap.
 #[derive(Clone)]
@@ -140,7 +141,7 @@ impl Sessions {
             parent_blocks: open.parent.as_ref().map_or(0, |p| p.blocks),
         };
         let reply = self.ask(call, request).await?;
-        Ok((SessionInfo::from_proto(reply.session)?, reply.created))
+        Ok((session_of(reply.session)?, reply.created))
     }
 
     /// Appends blocks and token ids to a session. Returns when the blocks have the durability of the session. Fails
@@ -149,29 +150,16 @@ impl Sessions {
     /// A large append is split into several calls, with the token ids first. After an error, repeat the same append: it
     /// continues where the first one stopped.
     pub async fn append(&self, id: &str, append: &Append, call: &Call) -> Result<Appended> {
-        let mut all = Appended { repeated: true, ..Appended::default() };
-        for step in append.steps(self.ns.batch())? {
-            let request = |ctx| v1::AppendSessionRequest {
-                ctx: Some(ctx),
-                name: self.name(id),
-                from_block: append.from_block + step.keys.start as u64,
-                keys: append.keys[step.keys.clone()].to_vec(),
-                from_token: append.from_token + step.tokens.start as u64,
-                token_ids: append.token_ids[step.tokens.clone()].to_vec(),
-                content: append.content[step.content.clone()].to_vec(),
-            };
-            let reply = self.ask(call, request).await?;
-            let repeated = all.repeated && reply.repeated;
-            let v1::AppendSessionReply { blocks, tokens, copies, wanted_copies, .. } = reply;
-            all = Appended { blocks, tokens, repeated, copies, wanted_copies };
-        }
-        Ok(all)
+        let send = |step: v1::AppendSessionRequest| {
+            self.ask(call, move |ctx| v1::AppendSessionRequest { ctx: Some(ctx), name: self.name(id), ..step.clone() })
+        };
+        append_in_steps(append, self.ns.batch(), send).await
     }
 
     /// Returns a session. Fails with `unknown_session` if it does not exist.
     pub async fn get(&self, id: &str, call: &Call) -> Result<SessionInfo> {
         let reply = self.ask(call, |ctx| v1::GetSessionRequest { ctx: Some(ctx), name: self.name(id) }).await?;
-        SessionInfo::from_proto(reply.session)
+        session_of(reply.session)
     }
 
     /// Returns one page of sessions, sorted by id. `page_token` is empty for the first page, and then the token of the
@@ -207,7 +195,7 @@ impl Sessions {
             active_only,
         };
         let reply = self.ask(call, request).await?;
-        let sessions = reply.sessions.into_iter().map(|s| SessionInfo::from_proto(Some(s))).collect::<Result<_>>()?;
+        let sessions = reply.sessions.into_iter().map(|s| session_of(Some(s))).collect::<Result<_>>()?;
         Ok(SessionPage { sessions, next_page_token: reply.next_page_token })
     }
 
@@ -216,7 +204,7 @@ impl Sessions {
     pub async fn manifest(&self, id: &str, first: u64, count: u32, call: &Call) -> Result<ManifestPage> {
         let request = |ctx| v1::ManifestRequest { ctx: Some(ctx), name: self.name(id), first_block: first, count };
         let reply = self.ask(call, request).await?;
-        let blocks = reply.blocks.into_iter().map(ManifestBlock::from_proto).collect::<Result<_>>()?;
+        let blocks = reply.blocks.into_iter().map(block_from_proto).collect::<Result<_, _>>()?;
         Ok(ManifestPage { blocks, total: reply.total })
     }
 
@@ -239,7 +227,7 @@ impl Sessions {
             whole: at_block.is_none(),
         };
         let reply = self.ask(call, request).await?;
-        Ok((SessionInfo::from_proto(reply.session)?, reply.created))
+        Ok((session_of(reply.session)?, reply.created))
     }
 
     /// Truncates a session to its first `blocks` blocks. `keep_tokens` keeps all token ids. After a change of weights,
@@ -250,7 +238,7 @@ impl Sessions {
     pub async fn truncate(&self, id: &str, blocks: u64, keep_tokens: bool, call: &Call) -> Result<SessionInfo> {
         let request = |ctx| v1::TruncateSessionRequest { ctx: Some(ctx), name: self.name(id), blocks, keep_tokens };
         let reply = self.ask(call, request).await?;
-        SessionInfo::from_proto(reply.session)
+        session_of(reply.session)
     }
 
     /// Protects the current and future blocks of a session from eviction in a tier (DRAM or NVMe).
@@ -258,13 +246,13 @@ impl Sessions {
         let request =
             |ctx| v1::PinSessionRequest { ctx: Some(ctx), name: self.name(id), tier: convert::tier_to_proto(tier) };
         let reply = self.ask(call, request).await?;
-        SessionInfo::from_proto(reply.session)
+        session_of(reply.session)
     }
 
     /// Ends [`Self::pin`].
     pub async fn unpin(&self, id: &str, call: &Call) -> Result<SessionInfo> {
         let reply = self.ask(call, |ctx| v1::UnpinSessionRequest { ctx: Some(ctx), name: self.name(id) }).await?;
-        SessionInfo::from_proto(reply.session)
+        session_of(reply.session)
     }
 
     /// Sends hints about the future of a session to the eviction policy. Returns the number of affected blocks.
@@ -281,7 +269,7 @@ impl Sessions {
     /// Closes a session. It accepts no appends until it is opened again.
     pub async fn close(&self, id: &str, call: &Call) -> Result<SessionInfo> {
         let reply = self.ask(call, |ctx| v1::CloseSessionRequest { ctx: Some(ctx), name: self.name(id) }).await?;
-        SessionInfo::from_proto(reply.session)
+        session_of(reply.session)
     }
 
     /// Deletes a session, its branches, and the data that only they use. Returns whether it existed. If the call was repeated,

@@ -21,7 +21,7 @@ use crate::block_protocol::pool::Pool;
 use crate::budget::Bucket;
 use crate::call::Call;
 use crate::config::{ClientConfig, OnUnreachable, Route};
-use crate::connection::{Greeting, GrpcChannel, GrpcConnection};
+use crate::connection::{Greeting, GrpcChannel, GrpcConnection, server_epoch};
 use crate::error::{Error, ErrorKind, Result};
 use crate::region::cancel_flags::CancelFlags;
 use crate::region::mapped::Files;
@@ -227,7 +227,16 @@ impl ClientInner {
                 self.store_hello(hello);
                 let left = tries.left(method)?;
                 let answer = tokio::time::timeout(left, send(connection.channel(), left)).await;
-                answer.map_err(|_| Error::late(method))?.map_err(|status| {
+                let answer = answer.map_err(|_| Error::late(method))?;
+                let epoch =
+                    server_epoch(answer.as_ref().map_or_else(tonic::Status::metadata, tonic::Response::metadata));
+                if epoch.is_some_and(|epoch| !connection.has_greeted(epoch)) {
+                    connection.forget(hello_number);
+                    // The call has its answer, so it must not fail with this hello, which the next call would repeat.
+                    let greeted = connection.greet(&self.config, tries.left(method).unwrap_or_default()).await;
+                    self.store_hello(greeted.ok().and_then(|(_, hello)| hello));
+                }
+                answer.map_err(|status| {
                     let error = Error::from_status(method, status);
                     if error.kind() == ErrorKind::HelloRequired {
                         connection.forget(hello_number);

@@ -14,6 +14,7 @@
 //! they first connect. Blocks are removed only if their weights are known to be old. If the catalogue has never had them, a
 //! single server refuses to start, and a member asks the others, or leaves the blocks unused until a restart with a majority.
 
+use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::{Arc, OnceLock};
@@ -39,18 +40,19 @@ use tonic::codegen::http;
 use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
-use tower::Service as _;
+use tonic_health::ServingStatus;
+use tonic_health::server::HealthReporter;
 
 use crate::api::Api;
 use crate::api::hello::Endpoints;
 use crate::clients::connection::Instances;
 use crate::clients::starting;
-use crate::clients::unsent_replies::charge_body;
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::config::address::{BlockListen, SocketFile};
 use crate::net::block_protocol::accept::Acceptor;
 use crate::net::grpc::GrpcApi;
+use crate::net::grpc::gate::Gate;
 use crate::net::nodes;
 use crate::node::Node;
 
@@ -78,7 +80,7 @@ pub struct Starting {
     grpc: Option<SocketAddr>,
     block_port: u16,
     /// The gRPC services. Not set until the node is open.
-    routes: Arc<OnceLock<Routes>>,
+    gate: Arc<OnceLock<Gate>>,
     acceptor: Acceptor,
     servers: Servers,
 }
@@ -102,7 +104,7 @@ pub(crate) async fn bind(
     let block_port = block.as_ref().map_or(Ok(0), |listener| listener.local_addr().map(|a| a.port()))?;
     let tls = certificate.map(ServerCertificate::acceptor).transpose()?;
     let acceptor = Acceptor::new(instances, stop);
-    let mut ports = Starting { grpc, block_port, routes: Arc::default(), acceptor, servers: JoinSet::new() };
+    let mut ports = Starting { grpc, block_port, gate: Arc::default(), acceptor, servers: JoinSet::new() };
     if let Some(listener) = block {
         ports.servers.spawn(ports.acceptor.clone().blocks(listener, tls.clone()).map(Ok).boxed());
     }
@@ -134,15 +136,15 @@ impl Starting {
         server: Server,
         incoming: impl Stream<Item = io::Result<S>> + Send + 'static,
     ) {
-        let routes = Arc::clone(&self.routes);
+        let gate = Arc::clone(&self.gate);
         let service = tower::service_fn(move |request: http::Request<Body>| {
-            let routes = routes.get().cloned();
-            async move {
-                match crate::clients::old_clients::check_method(request.uri().path()).and(routes.ok_or_else(starting)) {
-                    Ok(mut routes) => routes.call(request).await.map(charge_body),
-                    Err(error) => Ok(convert::status_from_error(&error).into_http()),
-                }
-            }
+            let gate =
+                crate::clients::old_clients::check_method(request.uri().path()).and(gate.get().ok_or_else(starting));
+            let response = match gate {
+                Ok(gate) => gate.clone().serve(request),
+                Err(error) => std::future::ready(convert::status_from_error(&error).into_http()).boxed(),
+            };
+            response.map(Ok::<_, Infallible>)
         });
         let stop = self.acceptor.stop.clone().cancelled_owned();
         self.servers.spawn(server.serve_with_incoming_shutdown(service, incoming, stop));
@@ -160,12 +162,12 @@ impl Starting {
         // The path is absolute or empty, because the configuration is resolved.
         let unix_socket = path.to_string_lossy().into_owned();
         let (health, health_service) = tonic_health::server::health_reporter();
-        health.set_serving::<BlocksServer<GrpcApi>>().await;
+        report_health(&health, ServingStatus::Serving).await;
         let routes = routes(&node)?.add_service(health_service).prepare();
         // A node is opened only once, so no value is set twice. gRPC is last, because `Hello` returns the other endpoints.
         let _ = node.api.endpoints.set(Endpoints { block_port: self.block_port, unix_socket });
         let _ = self.acceptor.api.set(Arc::clone(&node.api));
-        let _ = self.routes.set(routes);
+        let _ = self.gate.set(Gate { api: Arc::clone(&node.api), routes });
         if let Some(unix) = unix {
             let (grpc, incoming) = mpsc::channel(GRPC_BACKLOG);
             self.servers.spawn(self.acceptor.clone().unix(unix, config.auth.unix_uids.clone(), grpc).map(Ok).boxed());
@@ -198,12 +200,25 @@ fn routes(node: &Arc<Node>) -> anyhow::Result<Routes> {
     let sessions =
         SessionsServer::new(api.clone()).max_decoding_message_size(max_message).max_encoding_message_size(max_message);
     let admin = AdminServer::new(api).max_encoding_message_size(max_message);
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(v1::FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        .build_v1()
-        .context("reflection")?;
-    Ok(Routes::new(blocks).add_service(sessions).add_service(admin).add_service(reflection))
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(v1::FILE_DESCRIPTOR_SET)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    Ok(Routes::new(blocks)
+        .add_service(sessions)
+        .add_service(admin)
+        .add_service(reflection().build_v1().context("reflection")?)
+        // Python's client for reflection knows only this version.
+        .add_service(reflection().build_v1alpha().context("reflection")?))
+}
+
+async fn report_health(health: &HealthReporter, status: ServingStatus) {
+    for service in
+        ["", v1::blocks_server::SERVICE_NAME, v1::sessions_server::SERVICE_NAME, v1::admin_server::SERVICE_NAME]
+    {
+        health.set_service_status(service, status).await;
+    }
 }
 
 /// Binds a TCP port. If this fails, the error names the flag for another address.
@@ -259,7 +274,7 @@ pub struct Bound {
     /// path of the socket.
     pub ready: String,
     node: Arc<Node>,
-    health: tonic_health::server::HealthReporter,
+    health: HealthReporter,
     acceptor: Acceptor,
     servers: Servers,
     /// Dropping this removes the file of the socket.
@@ -283,7 +298,7 @@ impl Bound {
             result = ended => return result,
         }
         let limit = self.node.begin_stop() + self.node.config.shutdown.calls();
-        self.health.set_not_serving::<BlocksServer<GrpcApi>>().await;
+        report_health(&self.health, ServingStatus::NotServing).await;
         // This ends the streams of watchers, which have no end of their own. Other calls get some time to end.
         self.node.blocks.stopping().cancel();
         served.close();

@@ -5,7 +5,7 @@
 //! [`reader`] (frames from a stream) -> [`calls`] (makes calls) -> [`peer_process`] (timeouts that distinguish a busy peer from a
 //! dead one).
 //! [`mapped_table`] encodes the locations of parts in memory that a client has mapped. [`branch_ids`] has the ids of the former
-//! branches of a session, and [`session_kind`] the kinds of sessions.
+//! branches of a session, and [`session_kind`] the kinds of sessions. [`sessions`] saves conversations, which both sides can do.
 
 pub use kvkeep_branch_ids as branch_ids;
 pub mod calls;
@@ -15,4 +15,5 @@ pub mod mapped_table;
 pub mod peer_process;
 pub mod reader;
 pub mod session_kind;
+pub mod sessions;
 pub mod stream;

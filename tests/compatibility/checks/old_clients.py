@@ -30,6 +30,8 @@ ABOUT = (
     "The frames between the SDK and the server during the job `transfers` of engine.py, and the SDK's shared memory."
 )
 EXAMPLE = ("tests/python/client.py", "tests/python/kvkeep_stubs.py")
+# The examples up to 0.4 end by provoking an error with a call that lacks a hello. That call must succeed.
+PROVOKED = "a call without hello did not fail"
 HEAD = struct.Struct("<II")
 # Values that the server chooses, and that later requests repeat.
 IDS = {"leaseId", "leaseIds", "reservationId", "regionId"}
@@ -228,5 +230,9 @@ def breaks(build: Build, release: Path) -> list[str]:
             (host.folder / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(release / f"grpc-{Path(name).stem}.txt", host.folder / name)
         done = run(sys.executable, host.folder / EXAMPLE[0], address, codes=(0, 1))
-        found = [] if "found and read again" in done.stdout else [f"the gRPC client has failed: {done.stderr}"]
+        if PROVOKED in (host.folder / EXAMPLE[0]).read_text():
+            has_worked = f"AssertionError: {PROVOKED}" in done.stderr
+        else:
+            has_worked = "found and read again" in done.stdout
+        found = [] if has_worked else [f"the gRPC client has failed: {done.stderr}"]
         return found + replayed(host, address, release)

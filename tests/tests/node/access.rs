@@ -21,12 +21,12 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
 use tonic::codegen::http::uri::PathAndQuery;
 
-const READER: &str = "reader-0123456789abcdef";
-const WRITER: &str = "writer-0123456789abcdef";
-const ROOT: &str = "root-0123456789abcdef";
-const SCRAPER: &str = "scraper-0123456789abcdef";
+pub const READER: &str = "reader-0123456789abcdef";
+pub const WRITER: &str = "writer-0123456789abcdef";
+pub const ROOT: &str = "root-0123456789abcdef";
+pub const SCRAPER: &str = "scraper-0123456789abcdef";
 /// Time limit for a change to be used.
-const MAX_RELOAD: Duration = Duration::from_secs(30);
+pub const MAX_RELOAD: Duration = Duration::from_secs(30);
 
 /// The role that each call of the API needs. `Hello` authenticates the client.
 const ROLES: [(Role, &[&str]); 3] = [
@@ -57,12 +57,14 @@ const ROLES: [(Role, &[&str]); 3] = [
         &[
             "Blocks/UpdateWeights",
             "Blocks/RemoveNamespace",
+            "Blocks/Put",
             "Blocks/Reserve",
             "Blocks/Write",
             "Blocks/Commit",
             "Blocks/Remove",
             "Sessions/Open",
             "Sessions/Append",
+            "Sessions/Save",
             "Sessions/Fork",
             "Sessions/Truncate",
             "Sessions/Pin",
@@ -101,7 +103,7 @@ const ROLES: [(Role, &[&str]); 3] = [
     ),
 ];
 
-fn options() -> Options {
+pub fn options() -> Options {
     let tokens = [("acme", READER, Role::Read), ("acme", WRITER, Role::Write), ("ops", ROOT, Role::Admin)];
     let line = |(tenant, token, role)| format!("{tenant} {token} {role}");
     let tokens = tokens.map(line).into_iter().chain([format!("ops {SCRAPER} metrics")]);
@@ -112,7 +114,7 @@ async fn client(node: &Node, token: &str) -> Client {
     node.client_with(|c| c.token = Some(token.into())).await
 }
 
-fn hello(token: &str) -> v1::HelloRequest {
+pub fn hello(token: &str) -> v1::HelloRequest {
     v1::HelloRequest { token: token.into(), ..raw::hello(InstanceId(rand::random())) }
 }
 
@@ -124,7 +126,7 @@ async fn block(node: &Node, token: &str) -> RawBlock {
 }
 
 /// Waits until the condition is true.
-async fn until(what: &str, condition: impl AsyncFn() -> bool) {
+pub async fn until(what: &str, condition: impl AsyncFn() -> bool) {
     let since = Instant::now();
     while !condition().await {
         assert!(since.elapsed() < MAX_RELOAD, "{what}");
@@ -133,7 +135,7 @@ async fn until(what: &str, condition: impl AsyncFn() -> bool) {
 }
 
 /// Runs `kvkeepctl token` on the tokens file of a node. Returns what it prints.
-fn token(node: &Node, arguments: &[&str]) -> String {
+pub fn token(node: &Node, arguments: &[&str]) -> String {
     let mut command = Command::new(binary("kvkeepctl"));
     let output = command.arg("token").args(arguments).arg("--file").arg(node.beside("tokens")).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));

@@ -154,15 +154,14 @@ async fn bytes_that_are_not_those_the_client_summed_are_not_stored() {
 }
 
 #[tokio::test]
-async fn a_call_without_hello_is_refused_and_so_is_another_major_version() {
+async fn a_hello_with_another_major_version_or_a_wrong_instance_is_refused() {
     let node = Node::start(Options::default());
     let mut blocks = BlocksClient::new(raw::channel(&node).await);
-    let refused = blocks.stats(v1::StatsRequest { ctx: None }).await.unwrap_err();
-    assert_eq!(kind_of(refused), convert::HELLO_REQUIRED);
+    blocks.stats(v1::StatsRequest { ctx: None }).await.expect("a call needs no hello");
     let mut future = raw::hello(InstanceId([1; 16]));
     future.major += 1;
     assert_eq!(kind_of(blocks.hello(future).await.unwrap_err()), "invalid_argument");
-    for instance in [vec![], vec![1; 15], vec![1; 17]] {
+    for instance in [vec![1], vec![1; 15], vec![1; 17]] {
         let hello = v1::HelloRequest { instance_id: instance.into(), ..raw::hello(InstanceId([1; 16])) };
         assert_eq!(kind_of(blocks.hello(hello).await.unwrap_err()), "invalid_argument");
     }

@@ -1,6 +1,7 @@
 //! Tests of one node, with the real server.
 //!
 //! - `put_get`, `put_races`, `regions`, `engine`, `namespaces` and `notes` test what engines do, and `grpc` a client without the SDK.
+//! - `grpc_callers` tests whose rights such a client has, and `grpc_put` and `grpc_save` its calls that replace work of the SDK.
 //! - `gpu` tests memory of GPUs, `gpu_tier` the blocks that stay there, and `regions` both kinds of memory.
 //! - `unshared_memory` tests the heap of an engine, `drives` several NVMe folders, and `snapshot` the start after a clean stop.
 //! - `access` tests roles, changes of tokens and certificates, and the audit log.
@@ -39,6 +40,9 @@ mod full_tiers;
 mod gpu;
 mod gpu_tier;
 mod grpc;
+mod grpc_callers;
+mod grpc_put;
+mod grpc_save;
 mod kill_loop;
 mod leases;
 mod load_estimates;

@@ -90,6 +90,10 @@ type Steps = Pin<Box<dyn Stream<Item = Result<v1::RestoreProgress, Status>> + Se
 
 #[tonic::async_trait]
 impl Sessions for Fake {
+    async fn save(&self, _: Request<v1::SaveSessionRequest>) -> Result<Response<v1::SaveSessionReply>, Status> {
+        Err(Status::unimplemented("not here"))
+    }
+
     async fn open(&self, r: Request<v1::OpenSessionRequest>) -> Result<Response<v1::OpenSessionReply>, Status> {
         self.answer("open_session", r, |state, request| {
             let id = request.name.clone().unwrap().session_id;

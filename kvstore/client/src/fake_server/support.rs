@@ -365,6 +365,10 @@ impl Blocks for Fake {
     async fn get(&self, _: Request<v1::GetRequest>) -> Result<Response<Self::GetStream>, Status> {
         Err(Status::unimplemented("not here"))
     }
+    async fn put(&self, _: Request<Streaming<v1::PutRequest>>) -> Result<Response<v1::PutReply>, Status> {
+        Err(Status::unimplemented("not here"))
+    }
+
     async fn write(&self, _: Request<Streaming<v1::WriteRequest>>) -> Result<Response<v1::WriteReply>, Status> {
         Err(Status::unimplemented("not here"))
     }

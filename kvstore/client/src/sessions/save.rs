@@ -1,47 +1,14 @@
-//! Makes a session follow a conversation of which the caller has the whole history.
-//!
-//! ```text
-//! it continues the session   append ──> verify ──> prune the branches
-//! it diverges                fork ──> truncate ──> close the fork ──> append ──> verify ──> prune the branches
-//! ```
-//! The fork comes first, so a crash between any two steps loses nothing. Clients take no lock, and a truncation can therefore remove
-//! what another client has appended since the fork. The open fork warns of that: a client that finds one after its append keeps the
-//! conversation in a fork of its own, and one that finds the session changed begins again.
+//! Makes a session follow a conversation of which the caller has the whole history. `kvkeep_wire::sessions` has the steps.
 
-use std::time::{Duration, Instant};
-
-use bytes::Bytes;
-use kvkeep_core::{Durability, ErrorKind as CoreKind};
+use kvkeep_proto::v1;
 use kvkeep_wire::branch_ids;
+use kvkeep_wire::sessions::{
+    Append, Appended, Conversation, ManifestBlock, SavePort, Saved, SessionInfo, branches_among, save,
+};
 
 use crate::call::Call;
 use crate::error::{Error, ErrorKind, Result};
-use crate::sessions::branches::{BranchList, MAX_PENDING_MS, Transcript, common_length, if_exists};
-use crate::sessions::{Append, Appended, ManifestBlock, OpenSession, SessionHint, SessionInfo, SessionKind, Sessions};
-
-/// Maximum number of times that one call reads the session. It needs up to four unless other clients change the session.
-const MAX_READS: usize = 32;
-/// A truncation begins within this time after its fork, so it has ended before others stop to expect it.
-const MAX_FORK_AGE: Duration = Duration::from_millis(MAX_PENDING_MS / 5);
-
-/// A whole conversation.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Conversation {
-    /// All token ids, also those after the last whole block.
-    pub token_ids: Vec<u32>,
-    /// The keys of its first blocks, which must be stored already. There can be none.
-    pub keys: Vec<Bytes>,
-    /// As in the layout of the namespace.
-    pub tokens_per_block: u32,
-}
-
-impl Conversation {
-    /// Returns the conversation with these token ids, and the keys of its first blocks.
-    pub fn new(token_ids: Vec<u32>, keys: Vec<Bytes>, tokens_per_block: u32) -> Self {
-        Self { token_ids, keys, tokens_per_block }
-    }
-}
+use crate::sessions::{ListSessions, OpenSession, SessionHint, Sessions};
 
 /// Options of [`Sessions::save`]. Begin with the default, and set the fields that differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,45 +18,6 @@ pub struct SaveOptions {
     pub open: OpenSession,
     /// The session gets exactly this conversation, and what it had instead is not kept as a branch.
     pub replace: bool,
-}
-
-/// The result of [`Sessions::save`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Saved {
-    /// The session afterwards. It has another conversation if another client has saved one at the same time.
-    pub session: SessionInfo,
-    /// The result of the last append, with the number of copies.
-    pub appended: Appended,
-    /// Number of blocks at the end that were left out, because the first of them is not stored on this node.
-    pub missing_blocks: u64,
-    /// The id of the new branch with the former conversation, if there is one.
-    pub branch: Option<String>,
-    /// The branches that were deleted because the session had too many.
-    pub dropped: Vec<SessionInfo>,
-}
-
-/// The next change that a session needs for a conversation.
-enum NextChange {
-    Truncate { blocks: u64, keep_tokens: bool },
-    Append(Append),
-    Nothing,
-}
-
-/// One call of [`Sessions::save`].
-struct Saving<'a> {
-    sessions: &'a Sessions,
-    id: &'a str,
-    call: &'a Call,
-    ids: &'a [u32],
-    /// Without those from the first missing block on.
-    keys: &'a [Bytes],
-    tokens_per_block: usize,
-    replace: bool,
-    appended: Option<Appended>,
-    branch: Option<String>,
-    /// The number of token ids that the session had, as long as this call has only continued it.
-    continues_from: Option<u64>,
 }
 
 impl Sessions {
@@ -105,187 +33,80 @@ impl Sessions {
         options: &SaveOptions,
         call: &Call,
     ) -> Result<Saved> {
-        let Conversation { token_ids: ids, keys, tokens_per_block } = conversation;
-        let tokens_per_block = *tokens_per_block as usize;
-        if ids.len().checked_div(tokens_per_block).is_none_or(|blocks| blocks < keys.len()) {
-            return Err(Error::invalid("a conversation needs the token ids of all its blocks")
-                .with("token_ids", ids.len())
-                .with("keys", keys.len())
-                .with("tokens_per_block", tokens_per_block));
-        }
-        let (mut info, _) = self.open(id, &options.open, call).await?;
-        let (replace, appended, branch) = (options.replace, None, None);
-        let continues_from = Some(info.tokens).filter(|tokens| *tokens < ids.len() as u64);
-        let mut saving =
-            Saving { sessions: self, id, call, ids, keys, tokens_per_block, replace, appended, branch, continues_from };
-        for _ in 0..MAX_READS {
-            let dropped = saving.advance(info).await?;
-            info = self.get(id, call).await?;
-            if let Some((dropped, appended)) = dropped.zip(saving.appended) {
-                let missing_blocks = (keys.len() - saving.keys.len()) as u64;
-                return Ok(Saved { session: info, appended, missing_blocks, branch: saving.branch, dropped });
-            }
-        }
-        let message = "other clients keep changing the session; try again";
-        Err(kvkeep_core::Error::new(CoreKind::Throttled, message).with("session", id).into())
+        save(&SdkSave { sessions: self, open: &options.open, call }, id, conversation, options.replace).await
+    }
+
+    /// Returns the former branches that [`Self::save`] has kept of a session, the newest one first.
+    pub async fn branches(&self, id: &str, call: &Call) -> Result<Vec<SessionInfo>> {
+        let which = ListSessions { id_prefix: branch_ids::prefix(id), ..ListSessions::default() };
+        Ok(branches_among(self.list(&which, usize::MAX, call).await?.0, id))
     }
 }
 
-impl Saving<'_> {
-    /// Reads the session and makes its next change. If the conversation is safe, this returns the dropped branches.
-    async fn advance(&mut self, info: SessionInfo) -> Result<Option<Vec<SessionInfo>>> {
-        let (current, blocks) = self.read(info).await?;
-        match self.next_change(&current, &blocks) {
-            NextChange::Nothing if self.appended.is_none() => {
-                self.append(&self.repetition(&current.info, &blocks)).await?
-            }
-            NextChange::Nothing => return self.finish(&current, &blocks).await,
-            _ if self.appended.is_some() && self.is_in_branch().await? => return Ok(Some(Vec::new())),
-            NextChange::Truncate { blocks, keep_tokens } => self.truncate(&current.info, blocks, keep_tokens).await?,
-            NextChange::Append(append) => self.append(&append).await?,
-        }
-        Ok(None)
-    }
+/// Sends the calls of one save to the server.
+struct SdkSave<'a> {
+    sessions: &'a Sessions,
+    open: &'a OpenSession,
+    call: &'a Call,
+}
 
-    async fn read(&self, info: SessionInfo) -> Result<(Transcript, Vec<ManifestBlock>)> {
-        let ids = self.sessions.tokens_all(&info.id, self.call).await?.ids;
-        let blocks = self.sessions.manifest_all(&info.id, self.call).await?;
-        Ok((Transcript { info, ids }, blocks))
-    }
+#[tonic::async_trait]
+impl SavePort for SdkSave<'_> {
+    type Error = Error;
 
-    fn next_change(&self, session: &Transcript, blocks: &[ManifestBlock]) -> NextChange {
-        let SessionInfo { blocks: from_block, tokens: from_token, weights_current, .. } = session.info;
-        let same_tokens = common_length(&session.ids, self.ids);
-        let (continues, is_within) = (same_tokens as u64 == from_token, same_tokens == self.ids.len() && !self.replace);
-        if !weights_current {
-            return NextChange::Truncate { blocks: 0, keep_tokens: continues || is_within };
-        }
-        let blocks_by_tokens = same_tokens / self.tokens_per_block;
-        // A node does not know the keys of blocks that it does not have.
-        let is_same = |(n, block): &(usize, &ManifestBlock)| match block.key.as_ref().zip(self.keys.get(*n)) {
-            Some((theirs, ours)) => theirs == ours,
-            None => *n < blocks_by_tokens,
-        };
-        let same_blocks = blocks.iter().enumerate().take_while(is_same).count();
-        let fits = (continues && same_blocks == blocks.len())
-            || (is_within && same_blocks >= self.keys.len().min(blocks.len()));
-        if !fits {
-            let blocks = if continues { same_blocks } else { same_blocks.min(blocks_by_tokens) };
-            return NextChange::Truncate { blocks: blocks as u64, keep_tokens: false };
-        }
-        // No append gets its copies while the session names a lost block. The caller's keys replace it, if their blocks are stored.
-        if session.info.is_damaged()
-            && session.info.durability == Durability::Durable
-            && let Some(lost) = blocks.iter().position(|block| !block.is_here())
-        {
-            return NextChange::Truncate { blocks: lost as u64, keep_tokens: true };
-        }
-        let keys = self.keys.get(from_block as usize..).unwrap_or_default().to_vec();
-        let token_ids = self.ids[same_tokens..].to_vec();
-        if keys.is_empty() && token_ids.is_empty() {
-            return NextChange::Nothing;
-        }
-        NextChange::Append(Append { from_block, keys, from_token, token_ids, content: Vec::new() })
-    }
-
-    /// Returns an append that adds nothing. An earlier call may have failed after its append because it had too few copies, which the
-    /// server checks again if the append of a durable block is repeated.
-    fn repetition(&self, session: &SessionInfo, blocks: &[ManifestBlock]) -> Append {
-        let is_known =
-            |n: &usize| session.durability == Durability::Durable && blocks.get(*n).is_some_and(ManifestBlock::is_here);
-        match self.keys.len().checked_sub(1).filter(is_known) {
-            Some(last) => Append { from_block: last as u64, keys: self.keys[last..].to_vec(), ..Append::default() },
-            None => Append { from_block: session.blocks, ..Append::default() },
+    fn refusal(error: &Error) -> Option<kvkeep_core::ErrorKind> {
+        match error.kind() {
+            ErrorKind::Refused(kind) => Some(kind),
+            _ => None,
         }
     }
 
-    async fn fork(&self) -> Result<String> {
-        let branch = branch_ids::make(self.id, rand::random());
-        self.sessions.fork(self.id, &branch, None, self.call).await?;
-        Ok(branch)
+    fn field<'e>(error: &'e Error, name: &str) -> Option<&'e str> {
+        error.context().find_map(|(field, value)| (field == name).then_some(value))
     }
 
-    async fn truncate(&mut self, session: &SessionInfo, blocks: u64, keep_tokens: bool) -> Result<()> {
-        self.continues_from = None;
-        let began = Instant::now();
-        let keeps_branch = session.kind() != SessionKind::Cached && !self.replace;
-        let branch = if keeps_branch { Some(self.fork().await?) } else { None };
-        if began.elapsed() < MAX_FORK_AGE {
-            match self.sessions.truncate(self.id, blocks, keep_tokens, self.call).await {
-                // Another client has made the session shorter.
-                Err(error) if error.kind() == ErrorKind::Refused(CoreKind::InvalidArgument) => {}
-                result => drop(result?),
-            }
-        }
-        if let Some(branch) = branch {
-            self.sessions.close(&branch, self.call).await?;
-            self.branch.get_or_insert(branch);
-        }
-        Ok(())
+    async fn open(&self, id: &str) -> Result<SessionInfo> {
+        Ok(self.sessions.open(id, self.open, self.call).await?.0)
     }
 
-    async fn append(&mut self, append: &Append) -> Result<()> {
-        match self.sessions.append(self.id, append, self.call).await {
-            Ok(appended) => self.appended = Some(appended),
-            // A block is missing, or another client has changed the session.
-            Err(error) if error.kind() == ErrorKind::Refused(CoreKind::Conflict) => {
-                let missing = error.context().find(|(name, _)| *name == "index_in_append");
-                if let Some(index) = missing.and_then(|(_, index)| index.parse::<usize>().ok()) {
-                    // A long append has several calls, of which the first ones may have succeeded.
-                    let stored = self.sessions.get(self.id, self.call).await?.blocks.max(append.from_block);
-                    self.keys = &self.keys[..(stored as usize + index).min(self.keys.len().saturating_sub(1))];
-                }
-            }
-            // The server keeps space for token ids, from which the refused blocks can be computed again.
-            Err(error)
-                if error.kind() == ErrorKind::Refused(CoreKind::Full)
-                    && !append.keys.is_empty()
-                    && !append.token_ids.is_empty() =>
-            {
-                let tokens = Append { keys: Vec::new(), ..append.clone() };
-                drop(self.sessions.append(self.id, &tokens, self.call).await);
-                return Err(error);
-            }
-            Err(error) => return Err(error),
-        }
-        Ok(())
+    async fn get(&self, id: &str) -> Result<SessionInfo> {
+        self.sessions.get(id, self.call).await
     }
 
-    /// Whether a later conversation of another client has moved this one to a branch.
-    async fn is_in_branch(&self) -> Result<bool> {
-        for info in self.sessions.branches(self.id, self.call).await? {
-            if let Some((branch, blocks)) = if_exists(self.read(info).await)?
-                && matches!(self.next_change(&branch, &blocks), NextChange::Nothing)
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+    async fn token_ids(&self, id: &str) -> Result<Vec<u32>> {
+        Ok(self.sessions.tokens_all(id, self.call).await?.ids)
     }
 
-    /// Makes sure that no running truncation removes the conversation, and prunes the branches. `None`: the session has changed.
-    async fn finish(&mut self, current: &Transcript, blocks: &[ManifestBlock]) -> Result<Option<Vec<SessionInfo>>> {
-        let Self { sessions, id, call, .. } = *self;
-        let mut branches = BranchList::read(sessions, &current.info, call).await?;
-        if branches.has_pending() {
-            let own = self.fork().await?;
-            branches.all.insert(0, sessions.close(&own, call).await?);
-        }
-        // Only an append makes a session longer, so these four values identify what it has.
-        let state = |info: &SessionInfo| (info.uid, info.appends, info.blocks, info.tokens);
-        if state(&sessions.get(id, call).await?) != state(&current.info) {
-            return Ok(None);
-        }
-        if self.continues_from.is_some_and(|from_token| !branches.needs_pruning(from_token, &current.info)) {
-            return Ok(Some(Vec::new()));
-        }
-        let (duplicates, dropped) = branches.prune(sessions, (current, blocks), call).await?;
-        let deleted = || duplicates.iter().chain(&dropped);
-        self.branch.take_if(|branch| deleted().any(|info| info.id == *branch));
-        // A deletion resets the priority of the blocks that the branch shares with the session.
-        if current.info.priority != 0 && deleted().any(|info| info.priority != 0) {
-            sessions.hint(id, &[SessionHint::Priority(current.info.priority)], call).await?;
-        }
-        Ok(Some(dropped))
+    async fn manifest(&self, id: &str) -> Result<Vec<ManifestBlock>> {
+        self.sessions.manifest_all(id, self.call).await
+    }
+
+    async fn branches(&self, id: &str) -> Result<Vec<SessionInfo>> {
+        self.sessions.branches(id, self.call).await
+    }
+
+    async fn append(&self, id: &str, append: &Append) -> Result<Appended> {
+        self.sessions.append(id, append, self.call).await
+    }
+
+    async fn fork(&self, id: &str, to: &str) -> Result<()> {
+        self.sessions.fork(id, to, None, self.call).await.map(drop)
+    }
+
+    async fn truncate(&self, id: &str, blocks: u64, keep_tokens: bool) -> Result<()> {
+        self.sessions.truncate(id, blocks, keep_tokens, self.call).await.map(drop)
+    }
+
+    async fn close(&self, id: &str) -> Result<SessionInfo> {
+        self.sessions.close(id, self.call).await
+    }
+
+    async fn delete(&self, id: &str, superseded: bool) -> Result<()> {
+        let how = v1::DeleteSessionRequest { superseded, ..Default::default() };
+        self.sessions.delete_as(id, how, self.call).await.map(drop)
+    }
+
+    async fn set_priority(&self, id: &str, priority: i32) -> Result<()> {
+        self.sessions.hint(id, &[SessionHint::Priority(priority)], self.call).await.map(drop)
     }
 }

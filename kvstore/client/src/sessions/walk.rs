@@ -1,11 +1,12 @@
 //! Reads complete lists, manifests and token ids, page by page.
 
 use bytes::Bytes;
+use kvkeep_wire::sessions::{ManifestBlock, SessionInfo};
 
 use crate::call::Call;
 use crate::error::{Error, Result};
 use crate::sessions::Sessions;
-use crate::sessions::info::{ListSessions, ManifestBlock, SessionInfo, Tokens};
+use crate::sessions::info::{ListSessions, Tokens};
 
 /// Reads the blocks of a session page by page. It includes blocks that are appended in the meantime.
 pub struct ManifestWalk<'a> {

@@ -1,6 +1,6 @@
 //! Hello: authenticates a connection, and returns properties and limits of the server.
 
-use kvkeep_core::{Error, ErrorKind, Result, Role};
+use kvkeep_core::{Error, ErrorKind, Result, Role, TenantId};
 use kvkeep_proto::{PROTOCOL_MAJOR, PROTOCOL_MINOR, v1};
 use kvkeep_store::failpoint;
 use kvkeep_wire::convert;
@@ -18,48 +18,58 @@ pub struct Endpoints {
     pub unix_socket: String,
 }
 
+/// Returns the role that a client needs to name this tenant. An empty name stands for its own.
+pub fn role_to_act_for(tenant: &str) -> Role {
+    if tenant.is_empty() { Role::Read } else { Role::Admin }
+}
+
 impl Api {
-    /// Answers a hello. `bearer` is a token that was sent beside the message.
-    pub async fn hello(
-        &self,
-        connection: &Connection,
-        request: v1::HelloRequest,
-        bearer: Option<String>,
-    ) -> Result<v1::HelloReply> {
+    /// Answers a hello, and ties its instance to the connection.
+    pub async fn hello(&self, connection: &Connection, request: &v1::HelloRequest) -> Result<v1::HelloReply> {
+        let (Identity { role, token, .. }, tenant) = self.check_hello(connection.via, request).await?;
+        let instance = convert::instance_from_proto(&request.instance_id)?;
+        let hello = ClientHello { instance, tenant, role, is_node: false, is_untied: false, via: connection.via };
+        connection.say_hello(hello, token).await?;
+        let reply = self.hello_reply(connection.via, tenant);
+        tracing::debug!(client = %request.client, %instance, tenant = %reply.tenant, via = %connection.via, "hello");
+        if let Some(cluster) = &self.cluster {
+            cluster.connections.expect_tenant(tenant);
+        }
+        failpoint::at("hello.said");
+        Ok(reply)
+    }
+
+    /// Returns the client of a hello, and the tenant for which it acts.
+    pub async fn check_hello(&self, via: Via, request: &v1::HelloRequest) -> Result<(Identity, TenantId)> {
         if request.major != PROTOCOL_MAJOR {
             let message = "this server speaks another major version of the protocol";
             return Err(Error::new(ErrorKind::InvalidArgument, message)
                 .with("client", request.major)
                 .with("server", PROTOCOL_MAJOR));
         }
-        crate::clients::old_clients::check_hello(&request)?;
-        let instance = convert::instance_from_proto(&request.instance_id)?;
-        let token = if request.token.is_empty() { bearer.unwrap_or_default() } else { request.token };
-        // An administrator can act for any tenant.
-        let needed = if request.tenant.is_empty() { Role::Read } else { Role::Admin };
-        let Identity { tenant: own_tenant, role, token } =
-            self.authenticate(connection.via, &token, "Hello", needed)?;
-        let (tenant_name, tenant) = match self.catalogue.tenant_id(&request.tenant) {
-            Some(tenant) => (request.tenant, tenant),
-            None if request.tenant.is_empty() => {
-                let tenant = self.namespaces.tenant(&own_tenant).await?;
-                (own_tenant, tenant)
-            }
-            None => {
-                let message = "there is no such tenant: `kvkeep tenant list` shows all of them. A tenant exists after the first \
-                               client with its token has connected, or after `kvkeep tenant set-quota`";
-                return Err(Error::new(ErrorKind::InvalidArgument, message).with("tenant", request.tenant));
-            }
-        };
-        let hello = ClientHello { instance, tenant, role, is_node: false, via: connection.via };
-        connection.say_hello(hello, token).await?;
-        tracing::debug!(client = %request.client, %instance, tenant = %tenant_name, via = %connection.via, "hello");
-        if let Some(cluster) = &self.cluster {
-            cluster.connections.expect_tenant(tenant);
+        crate::clients::old_clients::check_hello(request)?;
+        let identity = self.authenticate(via, &request.token, "Hello", role_to_act_for(&request.tenant))?;
+        let tenant = self.acting_tenant(&identity, &request.tenant).await?;
+        Ok((identity, tenant))
+    }
+
+    /// Returns the tenant that a client has named, or its own if `named` is empty. The client must have [`role_to_act_for`] it.
+    pub async fn acting_tenant(&self, identity: &Identity, named: &str) -> Result<TenantId> {
+        if named.is_empty() {
+            return self.namespaces.tenant(&identity.tenant).await;
         }
-        failpoint::at("hello.said");
+        self.catalogue.catch_up_if(self.catalogue.tenant_id(named).is_none()).await?;
+        self.catalogue.tenant_id(named).ok_or_else(|| {
+            let message = "there is no such tenant: `kvkeep tenant list` shows all of them. A tenant exists after the first \
+                           client with its token has connected, or after `kvkeep tenant set-quota`";
+            Error::new(ErrorKind::InvalidArgument, message).with("tenant", named)
+        })
+    }
+
+    /// Describes this server to a client.
+    pub fn hello_reply(&self, via: Via, tenant: TenantId) -> v1::HelloReply {
         let endpoints = self.endpoints.get().cloned().unwrap_or_default();
-        Ok(v1::HelloReply {
+        v1::HelloReply {
             major: PROTOCOL_MAJOR,
             minor: PROTOCOL_MINOR,
             features: [
@@ -67,6 +77,8 @@ impl Api {
                 ("whole_put", true),
                 ("packed_keys", true),
                 ("locate", true),
+                ("grpc_put", true),
+                ("save", true),
                 ("loans", true),
                 ("loans_in_any_file", true),
                 (kvkeep_wire::session_kind::PERSISTENT_FEATURE, true),
@@ -80,14 +92,14 @@ impl Api {
             server: concat!("kvkeepd ", env!("CARGO_PKG_VERSION")).into(),
             server_epoch: self.inspect_api.epoch,
             limits: Some(self.limits()),
-            tenant: tenant_name,
+            tenant: self.catalogue.tenant_name(tenant),
             node: self.config.node_name.clone(),
             block_port: u32::from(endpoints.block_port),
             unix_socket: endpoints.unix_socket,
-            may_map: connection.via.may_map(&self.config.auth),
-            may_register: matches!(connection.via, Via::Unix { .. }),
+            may_map: via.may_map(&self.config.auth),
+            may_register: matches!(via, Via::Unix { .. }),
             cluster_id: self.cluster.as_ref().map_or(0, |_| self.catalogue.first_cluster_id()),
-        })
+        }
     }
 
     fn limits(&self) -> v1::Limits {

@@ -7,7 +7,7 @@
 //!
 //! | part | files |
 //! |---|---|
-//! | [`SessionApi`] | `sessions`, `restore`, `idle_sessions` |
+//! | [`SessionApi`] | `sessions`, `save`, `restore`, `idle_sessions` |
 //! | [`CatalogueApi`] | `namespaces`, `tenants`, `keys` |
 //! | [`ArchiveApi`] | `archive`, `archive_checks` |
 //! | [`InspectApi`] | `inspect`, `gauges`, `fsck` |
@@ -31,6 +31,7 @@ mod nodes;
 pub mod put;
 pub mod restore;
 pub mod roles;
+pub mod save;
 pub mod sessions;
 mod tenants;
 
@@ -79,6 +80,8 @@ pub struct ApiCall {
     pub role: Role,
     /// The client is another node of the cluster. It names blocks by their digests, and is answered from this node only.
     pub is_node: bool,
+    /// As [`ClientHello::is_untied`].
+    pub is_untied: bool,
     /// Where the client is.
     pub via: Via,
     /// The reply is useless to the client after this time.
@@ -161,7 +164,8 @@ impl Api {
         let default = Duration::from_millis(u64::from(limits.default_deadline_ms));
         let deadline = Instant::now() + context.deadline.unwrap_or(default).min(max);
         let caller = Caller { instance: hello.instance, tenant: hello.tenant };
-        Ok(ApiCall { caller, role: hello.role, is_node: hello.is_node, via: hello.via, deadline, context, span })
+        let ClientHello { role, is_node, is_untied, via, .. } = *hello;
+        Ok(ApiCall { caller, role, is_node, is_untied, via, deadline, context, span })
     }
 
     /// Checks the handle and the keys of a call.

@@ -44,7 +44,9 @@ impl CatalogueApi {
         let texts = [&request.name, &request.weights_id, &layout.model, &layout.dtype, &layout.memory_layout];
         check_printable(texts.into_iter().map(String::as_str))?;
         let is_known = |n: &Arc<NamespaceRecord>| n.tenant == call.caller.tenant && n.name == request.name;
-        if !call.role.includes(Role::Write) && !self.blocks.views.all().iter().any(is_known) {
+        let cannot_create = || !call.role.includes(Role::Write) && !self.blocks.views.all().iter().any(is_known);
+        self.catalogue.catch_up_if(cannot_create()).await?;
+        if cannot_create() {
             let message = "the namespace does not exist, and creating it needs a token with the role write";
             return Err(Error::new(ErrorKind::Denied, message).with("name", request.name).with("role", call.role));
         }

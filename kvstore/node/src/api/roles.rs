@@ -7,7 +7,8 @@ use kvkeep_proto::v1::envelope::Message;
 
 use super::Api;
 use crate::clients::auth::Identity;
-use crate::clients::connection::{ClientHello, Connection, Via};
+use crate::clients::callers::TokenUse;
+use crate::clients::connection::{ClientHello, Via};
 
 /// A request of a client. A request without a role cannot be served: it does not compile.
 pub trait ClientRequest {
@@ -70,12 +71,14 @@ roles! {
         RemoveNamespace: RemoveNamespaceRequest => |m, api| {
             Some(namespace(api, Some(v1::Handle { namespace_id: m.namespace_id, ..Default::default() })))
         },
+        Put: PutRequest,
         Reserve: ReserveRequest,
         Write: WriteRequest,
         Commit: CommitRequest,
         Remove: RemoveRequest => |m, api| Some(format!("{} blocks of {}", m.keys.len(), namespace(api, m.handle))),
         OpenSession: OpenSessionRequest,
         AppendSession: AppendSessionRequest,
+        SaveSession: SaveSessionRequest,
         ForkSession: ForkSessionRequest,
         TruncateSession: TruncateSessionRequest,
         PinSession: PinSessionRequest,
@@ -167,25 +170,27 @@ impl Api {
         checked.inspect_err(|error| self.refused(via, hash, call, error))
     }
 
-    /// Checks that the client of a connection has the role `needed`. A refusal is logged.
+    /// Checks that a client has the role `needed`. A refusal is logged.
     ///
     /// # Errors
     /// `Denied`.
-    pub fn check_role(&self, connection: &Connection, hello: &ClientHello, call: &str, needed: Role) -> Result<()> {
+    pub fn check_role(&self, hello: &ClientHello, token: Option<&TokenUse>, call: &str, needed: Role) -> Result<()> {
         if hello.is_node {
             return Ok(());
         }
-        let hash = || connection.token().map(|token| token.hash);
-        check(hello.role, needed).inspect_err(|error| self.refused(connection.via, hash(), call, error))
+        let hash = || token.map(|token| token.hash);
+        check(hello.role, needed).inspect_err(|error| self.refused(hello.via, hash(), call, error))
     }
 
-    fn refused(&self, via: Via, token: Option<TokenHash>, call: &str, error: &Error) {
+    /// Counts and logs a refusal.
+    pub fn refused(&self, via: Via, token: Option<TokenHash>, call: &str, error: &Error) {
         self.telemetry.counters.denied_calls.one();
         self.clients.auth.refusals.add(via, token, call, error);
     }
 }
 
-fn check(role: Role, needed: Role) -> Result<()> {
+/// Checks that a role includes another one.
+pub fn check(role: Role, needed: Role) -> Result<()> {
     if role.includes(needed) {
         return Ok(());
     }

@@ -166,7 +166,7 @@ impl SessionApi {
         let tokens = AppendedTokens { first: request.from_token, ids: request.token_ids, content: content.collect() };
         tokens.check()?;
         let (from_block, keys, tokens) = (request.from_block, request.keys, Some(tokens));
-        let append = AppendRequest { name, handle, from_block, keys, tokens };
+        let append = AppendRequest { name, handle, from_block, keys, tokens, may_be_elsewhere: call.is_untied };
         let attempt = |append: AppendRequest| async {
             let (sessions, caller) = (Arc::clone(&self.sessions), call.caller);
             let appending = async move { sessions.append_session(caller, append).await };

@@ -191,7 +191,14 @@ impl SessionBlocks for NodePorts {
         keys: Vec<Bytes>,
         tokens: Option<AppendedTokens>,
     ) -> Result<()> {
-        let append = AppendRequest { name: name.clone(), handle: namespace.handle(), from_block, keys, tokens };
+        let append = AppendRequest {
+            name: name.clone(),
+            handle: namespace.handle(),
+            from_block,
+            keys,
+            tokens,
+            may_be_elsewhere: false,
+        };
         self.sessions.append_session(Caller::node(namespace.tenant), append).await.map(drop)
     }
 

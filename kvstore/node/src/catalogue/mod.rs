@@ -110,6 +110,15 @@ impl Registry {
         self.shared.catalogue.read().weights_age(handle)
     }
 
+    /// Applies all acknowledged changes first, if a client names something that this node does not know. The client may have created it
+    /// through another node a moment ago.
+    ///
+    /// # Errors
+    /// As [`ConsensusGroup::barrier`].
+    pub async fn catch_up_if(&self, is_unknown: bool) -> Result<()> {
+        if is_unknown { self.group.barrier().await } else { Ok(()) }
+    }
+
     /// Changes the catalogue. When this returns, the change is durable and in the views. A command that changes nothing, or
     /// that the rules refuse, is answered from the state without a log entry. So engines can register as often as necessary.
     /// If another node has changed the catalogue a moment ago, the reply may be older: a handle of old weights gets misses.

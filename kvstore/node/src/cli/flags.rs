@@ -97,6 +97,10 @@ pub(super) struct Flags {
     /// File with access tokens, mode 0600. `kvkeep token create` adds one [default: none, clients on loopback need no token].
     #[arg(long, env = "KVKEEP_TOKENS_FILE", global = true, value_name = "FILE", help_heading = SECURITY)]
     tokens_file: Option<PathBuf>,
+    /// Require a token in every gRPC call, and not only in the first one of a connection. Necessary behind a gRPC proxy.
+    #[arg(long, env = "KVKEEP_REQUIRE_CALL_TOKENS", global = true)]
+    #[arg(value_parser = FlagValue(values::boolean), help_heading = SECURITY)]
+    require_call_tokens: bool,
     /// File with the TLS certificate chain (PEM) [default: none, no TLS].
     #[arg(long, env = "KVKEEP_TLS_CERT", global = true, value_name = "FILE", help_heading = SECURITY)]
     tls_cert: Option<PathBuf>,
@@ -207,6 +211,7 @@ impl Flags {
         c.cluster.join = self.join;
         c.cluster.rejoin = self.rejoin;
         c.auth.tokens_file = self.tokens_file.or(c.auth.tokens_file);
+        c.auth.require_call_tokens |= self.require_call_tokens;
         c.listen.tls_cert = self.tls_cert.or(c.listen.tls_cert);
         c.listen.tls_key = self.tls_key.or(c.listen.tls_key);
         c.nvme.off |= self.no_nvme;

@@ -1,6 +1,6 @@
 //! Decides who can use this node: the access tokens, and the tenant and role of each client.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::path::{Path, PathBuf};
 
 use kvkeep_core::access::TokenHash;
@@ -8,14 +8,33 @@ use kvkeep_core::{Error, ErrorKind, Result, Role};
 use kvkeep_input::secrets;
 use kvkeep_input::tokens::{TokenLine, parse_tokens};
 use parking_lot::RwLock;
-use subtle::ConstantTimeEq as _;
 use tokio_util::sync::CancellationToken;
 
 use crate::clients::audit::RefusalLog;
-use crate::clients::connection::{TokenUse, Via, is_own_user};
+use crate::clients::callers::TokenUse;
+use crate::clients::connection::{Via, is_own_user};
 
 /// Number of lines that a warning names.
 const NAMED_LINES: usize = 10;
+const NO_VALID_TOKEN: &str = "the client has no valid token for this server: set KVKEEP_TOKEN, or send `authorization: Bearer \
+                              TOKEN` with every gRPC call";
+
+/// The refusal of a client whose token is missing, wrong or revoked.
+pub fn unauthenticated() -> Error {
+    Error::new(ErrorKind::Denied, NO_VALID_TOKEN)
+}
+
+/// Tells [`unauthenticated`] from the refusal of a known client, which has the same kind.
+pub fn is_unauthenticated(error: &Error) -> bool {
+    error.message() == NO_VALID_TOKEN
+}
+
+/// Returns the token in the value of an `authorization` header. `None`: it has another scheme.
+pub fn bearer_token(value: &[u8]) -> Option<&str> {
+    let value = str::from_utf8(value).ok()?;
+    let (scheme, token) = value.split_once(' ').unwrap_or((value, ""));
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+}
 
 /// Tenant and role of an authenticated client.
 #[derive(Clone, Debug)]
@@ -35,7 +54,8 @@ struct AccessToken {
     revoked: CancellationToken,
 }
 
-type AccessTokens = BTreeMap<TokenHash, AccessToken>;
+/// By the bytes of their hashes. The table hashes these again with a random key, so the time of a search reveals nothing about them.
+type AccessTokens = HashMap<[u8; 32], AccessToken>;
 
 /// Authenticates the clients of a node. If it has no tokens, every client on loopback is an administrator of the tenant
 /// `default`.
@@ -111,16 +131,7 @@ impl Authenticator {
             _ => {}
         }
         let hash = TokenHash::of(token.as_bytes());
-        let mut found = None;
-        // All hashes are compared, so that the time shows nothing.
-        for (known, token) in &*tokens {
-            if bool::from(known.as_bytes().ct_eq(hash.as_bytes())) {
-                found = Some(token);
-            }
-        }
-        let AccessToken { tenant, role, revoked } = found.ok_or_else(|| {
-            Error::new(ErrorKind::Denied, "the client has no valid token for this server: set KVKEEP_TOKEN")
-        })?;
+        let AccessToken { tenant, role, revoked } = tokens.get(hash.as_bytes()).ok_or_else(unauthenticated)?;
         let token = TokenUse { hash, revoked: revoked.child_token() };
         Ok(Identity { tenant: tenant.clone(), role: *role, token: Some(token) })
     }
@@ -161,5 +172,5 @@ fn warn_of_unclear_lines(path: &Path, lines: &[(usize, TokenLine)]) {
 
 fn index(lines: Vec<(usize, TokenLine)>) -> AccessTokens {
     let token = |TokenLine { tenant, role, .. }| AccessToken { tenant, role, revoked: CancellationToken::new() };
-    lines.into_iter().map(|(_, line)| (line.hash, token(line))).collect()
+    lines.into_iter().map(|(_, line)| (*line.hash.as_bytes(), token(line))).collect()
 }

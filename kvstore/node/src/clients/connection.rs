@@ -1,33 +1,35 @@
-//! Connections and engine instances. The first call of a connection is a hello, which names its instance. An instance ends when
-//! its last connection has been closed for a grace period. Its leases and reservations end then, too.
+//! Connections and engine instances. A hello ties an instance to its connection, and the instance then ends when its last connection
+//! has been closed for a grace period. Its leases and reservations end then, too. HTTP/2 keep-alives detect silent clients.
 //!
-//! A token in every call would cost a check per get, and still not reveal that end. In return, revoking a token means closing
-//! its connections, and proxies that mix several clients in one connection are not supported. A second hello changes nothing.
-//! Calls before the first fail with `hello_required`, whereupon the SDK sends it and repeats them. HTTP/2 keep-alives detect
-//! silent clients.
+//! The block protocol requires a hello. A gRPC call needs none, because its library replaces connections without telling the program.
+//! Such a call holds its instance for as long as anything that it takes can last.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
-use kvkeep_core::access::TokenHash;
 use kvkeep_core::{Error, ErrorKind, InstanceId, Result, Role, TenantId};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// Time for the hello of a new connection. After it, the connection is closed.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
-/// At most one of this many equal shares of the connections can be from network clients that have not called Hello yet. If there are
+use super::callers::{Callers, TokenUse};
+
+/// Time for the hello or the first authenticated call of a new connection. After it, the connection is closed.
+pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
+/// At most one of this many equal shares of the connections can be from network clients that have not authenticated. If there are
 /// more, the oldest one is closed. So silent connections do not keep others out.
 const SILENT_SHARE: u32 = 4;
 /// This share of the connections is kept for the Unix socket, so that an operator can connect even if the network uses all
 /// others.
 const UNIX_SHARE: u32 = 16;
+/// Calls cannot name a further instance while there are this many.
+const MAX_INSTANCES: u64 = 16_384;
 
-/// The result of a connection's hello.
+/// The result of a connection's hello, or of the metadata of a gRPC call.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientHello {
     /// The instance of the client.
@@ -38,17 +40,10 @@ pub struct ClientHello {
     pub role: Role,
     /// The client is another node of the cluster.
     pub is_node: bool,
+    /// No hello ties the client to this connection, so its other calls may reach other nodes.
+    pub is_untied: bool,
     /// Where the client is.
     pub via: Via,
-}
-
-/// The token with which a client has connected.
-#[derive(Clone, Debug)]
-pub struct TokenUse {
-    /// The hash of the token.
-    pub hash: TokenHash,
-    /// Cancelled when the token is removed, or gets another tenant or role.
-    pub revoked: CancellationToken,
 }
 
 /// The endpoint on which a connection was accepted.
@@ -96,6 +91,10 @@ pub struct Connection {
     pub via: Via,
     /// Deadline for the hello.
     pub hello_by: tokio::time::Instant,
+    /// Who has used it.
+    pub callers: Callers,
+    /// The tenant for which it counts while it has no hello.
+    counted_for: Mutex<Option<TenantId>>,
     /// Cancelled when newer connections need the place, while there is no hello.
     crowded_out: CancellationToken,
     hello: OnceLock<(ClientHello, Option<TokenUse>)>,
@@ -115,18 +114,44 @@ impl Connection {
 
     /// Waits until the connection must be closed, and returns the reason.
     pub async fn expired(&self) -> &'static str {
-        self.hello_timeout().await;
-        match self.hello.get() {
-            None => "the client has not called Hello in time",
-            Some((_, None)) => std::future::pending().await,
-            Some((_, Some(token))) => {
-                token.revoked.cancelled().await;
-                "the token of the client was removed or changed"
+        tokio::select! {
+            biased;
+            () = self.callers.first_accepted() => {}
+            () = self.hello_timeout() => return "the client has not authenticated in time",
+        }
+        while let Some(revoked) = self.callers.any_valid() {
+            revoked.cancelled().await;
+            // The client of the hello needs a new connection to learn its new rights.
+            if self.token().is_some_and(|token| token.revoked.is_cancelled()) && !self.callers.seen().has_other_token {
+                break;
             }
+            // The running calls receive their errors meanwhile, and a call with a new token keeps the connection.
+            tokio::time::sleep(HELLO_TIMEOUT).await;
+        }
+        "the token of the client was removed or changed"
+    }
+
+    /// Records an authenticated call. Without a hello, the connection counts for the tenant of its first one.
+    ///
+    /// # Errors
+    /// `Throttled` if the tenant has too many connections.
+    pub fn accept_call(&self, tenant: TenantId, role: Role, token: Option<&TokenUse>) -> Result<()> {
+        let mut counted_for = self.counted_for.lock();
+        if counted_for.is_none() && self.hello().is_none() {
+            self.instances.count_untied(tenant, role)?;
+            *counted_for = Some(tenant);
+        }
+        self.callers.accept(token);
+        Ok(())
+    }
+
+    fn uncount(&self) {
+        if let Some(tenant) = self.counted_for.lock().take() {
+            self.instances.untied.lock().entry(tenant).and_modify(|connections| *connections -= 1);
         }
     }
 
-    /// Waits until the client must have called Hello.
+    /// Waits until the client must have authenticated.
     pub async fn hello_timeout(&self) {
         tokio::select! {
             () = tokio::time::sleep_until(self.hello_by) => {}
@@ -147,18 +172,21 @@ impl Connection {
         }
         self.instances.joined(hello).await?;
         // If two hellos arrive at the same time, only one is recorded and counted.
-        self.hello.set((hello, token)).or_else(|_| {
+        if self.hello.set((hello, token)).is_err() {
             self.instances.left(hello.instance);
-            self.hello().map_or(Ok(()), check)
-        })
+            return self.hello().map_or(Ok(()), check);
+        }
+        self.uncount();
+        self.callers.accept(self.token());
+        Ok(())
     }
 }
 
 fn other_hello() -> Error {
     Error::new(
         ErrorKind::Conflict,
-        "this connection or this instance has said hello as somebody else; open another (gRPC channels of one process may \
-         share one: grpc.use_local_subchannel_pool), or draw another instance id",
+        "this connection has said hello as somebody else, since gRPC channels of one process may share one: call without a hello, \
+         or open another connection (grpc.use_local_subchannel_pool)",
     )
 }
 
@@ -167,6 +195,7 @@ impl Drop for Connection {
         if let Some(hello) = self.hello() {
             self.instances.left(hello.instance);
         }
+        self.uncount();
         // The time is written first, so that a reader of `open` == 0 finds it.
         *self.instances.changed.lock() = Instant::now();
         self.instances.open.fetch_sub(1, Ordering::Release);
@@ -179,21 +208,33 @@ pub struct Instances {
     /// When the last connection was closed. Without one, the start of the node.
     changed: Mutex<Instant>,
     max_connections: u32,
-    /// Connections over the network that have not called Hello, oldest first.
+    /// Connections over the network that have not authenticated, oldest first.
     silent: Mutex<VecDeque<Weak<Connection>>>,
     grace: Duration,
-    live: Mutex<HashMap<InstanceId, Live>>,
+    live: Mutex<LiveInstances>,
+    /// The number of each tenant's connections that have no hello.
+    untied: Mutex<HashMap<TenantId, u32>>,
+    /// Derives the instance of each tenant.
+    secret: RandomState,
     /// Notified when an instance has ended completely.
     ended: Notify,
 }
 
+type LiveInstances = HashMap<InstanceId, Live>;
+
 struct Live {
     tenant: TenantId,
     connections: u32,
-    /// When the last connection was closed.
-    alone_since: Option<Instant>,
+    /// `None` while it has a connection.
+    ends: Option<Instant>,
     /// The instance is ending.
     ending: bool,
+}
+
+impl Live {
+    fn of(tenant: TenantId) -> Self {
+        Self { tenant, connections: 0, ends: None, ending: false }
+    }
 }
 
 impl Instances {
@@ -201,7 +242,17 @@ impl Instances {
     pub fn new(max_connections: u32, grace: Duration) -> Arc<Self> {
         let changed = Mutex::new(Instant::now());
         let (open, live, ended) = (AtomicU32::new(0), Mutex::default(), Notify::new());
-        Arc::new(Self { open, changed, max_connections, silent: Mutex::default(), grace, live, ended })
+        Arc::new(Self {
+            open,
+            changed,
+            max_connections,
+            silent: Mutex::default(),
+            grace,
+            live,
+            untied: Mutex::default(),
+            secret: RandomState::new(),
+            ended,
+        })
     }
 
     /// Adds a connection. `None` if too many are open: `max_connections`, or fewer for connections over the network.
@@ -217,7 +268,15 @@ impl Instances {
         }
         let hello_by = tokio::time::Instant::now() + HELLO_TIMEOUT;
         let (hello, crowded_out, instances) = (OnceLock::new(), CancellationToken::new(), Arc::clone(self));
-        let connection = Arc::new(Connection { via, hello_by, crowded_out, hello, instances });
+        let connection = Arc::new(Connection {
+            via,
+            hello_by,
+            callers: Callers::default(),
+            counted_for: Mutex::default(),
+            crowded_out,
+            hello,
+            instances,
+        });
         if matches!(via, Via::Tcp(_)) {
             self.add_silent(&connection);
         }
@@ -226,7 +285,7 @@ impl Instances {
 
     fn add_silent(&self, connection: &Arc<Connection>) {
         let mut silent = self.silent.lock();
-        silent.retain(|other| other.upgrade().is_some_and(|other| other.hello().is_none()));
+        silent.retain(|other| other.upgrade().is_some_and(|other| !other.callers.has_accepted()));
         silent.push_back(Arc::downgrade(connection));
         if silent.len() > (self.max_connections / SILENT_SHARE).max(1) as usize {
             let oldest = silent.pop_front().and_then(|oldest| oldest.upgrade());
@@ -245,62 +304,114 @@ impl Instances {
         (self.open.load(Ordering::Acquire) == 0).then(|| now.saturating_duration_since(*self.changed.lock()))
     }
 
-    /// Counts a connection of an instance. If the instance is ending at the moment, this waits for the end, which would
+    /// The instance of a tenant's calls that name none. Clients cannot guess it.
+    pub fn of_tenant(&self, tenant: TenantId) -> InstanceId {
+        let [high, low] = [0, 1].map(|half| u128::from(self.secret.hash_one((tenant, half))));
+        InstanceId((high << 64 | low).to_le_bytes())
+    }
+
+    /// Keeps the instance of a call for this time, unless a hello ties it to a connection.
+    ///
+    /// # Errors
+    /// `Conflict` if it belongs to another tenant; `Throttled` if there are too many instances.
+    pub async fn hold(&self, instance: InstanceId, tenant: TenantId, time: Duration) -> Result<()> {
+        self.change(instance, tenant, |live| {
+            if !live.contains_key(&instance) && instance != self.of_tenant(tenant) {
+                let of_tenant = live.values().filter(|l| l.tenant == tenant).count() as u64;
+                if live.len() as u64 >= MAX_INSTANCES || of_tenant >= TenantId::max_share(MAX_INSTANCES) {
+                    let message =
+                        "calls have named too many instances: use one `kvkeep-instance` for each engine, or none";
+                    return Err(Error::new(ErrorKind::Throttled, message).with("max", MAX_INSTANCES));
+                }
+            }
+            let entry = live.entry(instance).or_insert(Live::of(tenant));
+            if entry.connections == 0 {
+                entry.ends = Some(Instant::now() + time);
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    /// Changes or adds an instance of a tenant. If the instance is ending at the moment, this waits for the end, which would
     /// otherwise remove the new leases of the instance, too.
-    async fn joined(&self, hello: ClientHello) -> Result<()> {
+    async fn change(
+        &self,
+        instance: InstanceId,
+        tenant: TenantId,
+        change: impl FnOnce(&mut LiveInstances) -> Result<()>,
+    ) -> Result<()> {
         loop {
-            // This must come before `join`, so that no notification is missed.
+            // This must come before the look at the instance, so that no notification is missed.
             let ended = self.ended.notified();
-            if let Some(joined) = self.join(hello) {
-                return joined;
+            {
+                let mut live = self.live.lock();
+                match live.get(&instance) {
+                    Some(entry) if entry.ending => {}
+                    Some(entry) if entry.tenant != tenant => {
+                        let message = "this instance belongs to another tenant: draw another instance id";
+                        return Err(Error::new(ErrorKind::Conflict, message));
+                    }
+                    _ => return change(&mut live),
+                }
             }
             ended.await;
         }
     }
 
-    /// As [`Self::joined`]; `None` if the instance is ending at the moment.
-    fn join(&self, ClientHello { instance, tenant, role, .. }: ClientHello) -> Option<Result<()>> {
-        let mut live = self.live.lock();
-        let own = match live.get(&instance) {
-            Some(entry) if entry.ending => return None,
-            Some(entry) if entry.tenant != tenant => return Some(Err(other_hello())),
-            Some(entry) => entry.connections,
-            None => 0,
-        };
-        let of_tenant: u32 = live.values().filter(|l| l.tenant == tenant).map(|l| l.connections).sum();
-        // An instance can have half of the connections, but always one for control calls and one for blocks.
-        let own_is_full = own >= (self.max_connections / 2).max(2);
-        let tenant_is_full = role != Role::Admin
-            && of_tenant > 0
-            && u64::from(of_tenant) >= TenantId::max_share(self.max_connections.into());
-        if own_is_full || tenant_is_full {
-            let all = if own_is_full { own } else { of_tenant };
-            metrics::counter!("kvkeep_connections_refused_total").increment(1);
-            return Some(Err(Error::new(
-                ErrorKind::Throttled,
-                "this client has too many connections: close some, or raise listen.max_connections on the server",
-            )
-            .with("connections", all)
-            .with("listen.max_connections", self.max_connections)));
-        }
-        let entry = live.entry(instance).or_insert(Live { tenant, connections: 0, alone_since: None, ending: false });
-        entry.connections += 1;
-        entry.alone_since = None;
-        Some(Ok(()))
+    /// Counts a connection of an instance.
+    async fn joined(&self, ClientHello { instance, tenant, role, .. }: ClientHello) -> Result<()> {
+        self.change(instance, tenant, |live| {
+            let own = live.get(&instance).map_or(0, |entry| entry.connections);
+            // An instance can have half of the connections, but always one for control calls and one for blocks.
+            if own >= (self.max_connections / 2).max(2) {
+                return Err(self.too_many(own));
+            }
+            self.check_share(live, tenant, role)?;
+            let entry = live.entry(instance).or_insert(Live::of(tenant));
+            entry.connections += 1;
+            entry.ends = None;
+            Ok(())
+        })
+        .await
+    }
+
+    fn count_untied(&self, tenant: TenantId, role: Role) -> Result<()> {
+        let live = self.live.lock();
+        self.check_share(&live, tenant, role)?;
+        *self.untied.lock().entry(tenant).or_default() += 1;
+        Ok(())
+    }
+
+    /// Checks that a tenant may have one more connection.
+    fn check_share(&self, live: &LiveInstances, tenant: TenantId, role: Role) -> Result<()> {
+        let tied: u32 = live.values().filter(|l| l.tenant == tenant).map(|l| l.connections).sum();
+        let all = tied + self.untied.lock().get(&tenant).unwrap_or(&0);
+        let is_full =
+            role != Role::Admin && all > 0 && u64::from(all) >= TenantId::max_share(self.max_connections.into());
+        if is_full { Err(self.too_many(all)) } else { Ok(()) }
+    }
+
+    fn too_many(&self, connections: u32) -> Error {
+        metrics::counter!("kvkeep_connections_refused_total").increment(1);
+        let message = "this client has too many connections: close some, or raise listen.max_connections on the server";
+        Error::new(ErrorKind::Throttled, message)
+            .with("connections", connections)
+            .with("listen.max_connections", self.max_connections)
     }
 
     fn left(&self, instance: InstanceId) {
         if let Some(entry) = self.live.lock().get_mut(&instance) {
             entry.connections -= 1;
             if entry.connections == 0 {
-                entry.alone_since = Some(Instant::now());
+                entry.ends = Some(Instant::now() + self.grace);
             }
         }
     }
 
-    /// Returns the instances whose grace period is over. The caller must end them, and call [`Self::ended`] for each.
+    /// Returns the instances whose time is over. The caller must end them, and call [`Self::ended`] for each.
     pub fn take_ended(&self, now: Instant) -> Vec<InstanceId> {
-        let over = |l: &Live| !l.ending && l.alone_since.is_some_and(|since| now.duration_since(since) >= self.grace);
+        let over = |l: &Live| !l.ending && l.ends.is_some_and(|ends| now >= ends);
         let mut live = self.live.lock();
         let mut ended = Vec::new();
         for (id, instance) in live.iter_mut().filter(|(_, l)| over(l)) {
@@ -328,6 +439,7 @@ mod tests {
             tenant: TenantId(0),
             role: Role::Write,
             is_node: false,
+            is_untied: false,
             via,
         }
     }
@@ -425,6 +537,37 @@ mod tests {
         assert!(b.hello().is_none());
         drop(b);
         assert!(all.take_ended(Instant::now()).is_empty(), "the other's end is not this one's");
+    }
+
+    #[test]
+    fn connections_without_a_hello_count_for_their_tenant() {
+        let all = Instances::new(16, Duration::ZERO);
+        let call = |tenant| {
+            let connection = all.admit(Via::Unix { uid: 0, pid: 0 })?;
+            connection.accept_call(TenantId(tenant), Role::Write, None).ok().map(|()| connection)
+        };
+        let mut open: Vec<_> = std::iter::from_fn(|| call(1)).collect();
+        assert_eq!(open.len(), 12);
+        assert!(call(2).is_some());
+        open.pop();
+        assert!(call(1).is_some());
+    }
+
+    #[tokio::test]
+    async fn instances_that_calls_name_are_limited_and_end_by_time() {
+        let all = Instances::new(8, Duration::ZERO);
+        let hour = Duration::from_secs(3600);
+        let id = |n: u64| InstanceId(u128::from(n).to_le_bytes());
+        let share = TenantId::max_share(MAX_INSTANCES);
+        all.live.lock().extend((1..share).map(|n| (id(n), Live::of(TenantId(1)))));
+        let hold = async |instance, tenant| all.hold(instance, TenantId(tenant), hour).await.map_err(|e| e.kind());
+        assert_eq!(hold(id(0), 1).await, Ok(()));
+        assert_eq!(hold(id(0), 2).await, Err(ErrorKind::Conflict));
+        assert_eq!(hold(id(share), 1).await, Err(ErrorKind::Throttled));
+        assert_eq!(hold(id(share), 2).await, Ok(()));
+        assert_eq!(hold(all.of_tenant(TenantId(1)), 1).await, Ok(()));
+        assert!(all.take_ended(Instant::now() + hour / 2).is_empty());
+        assert_eq!(all.take_ended(Instant::now() + hour).len(), 3);
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! Who is connected, and what each client may use.
 //!
-//! `connection` has the connections and engine instances, `auth` their identities, and `regions` their memory. `read_budget` and
+//! `connection` has the connections and engine instances, `callers` who shares a connection, `auth` their identities, and
+//! `regions` their memory. `read_budget` and
 //! `unsent_replies` limit the memory for clients that do not read, and `admission` refuses work while the node is overloaded. `audit`
 //! logs what operators do, `reload` reads changed tokens and certificates again, and `idle` notices when all clients have left.
 
 pub(crate) mod admission;
 pub(crate) mod audit;
 pub(crate) mod auth;
+pub mod callers;
 pub mod connection;
 pub(crate) mod idle;
 pub(crate) mod old_clients;
@@ -55,6 +57,8 @@ pub(crate) struct Clients {
     pub unsent_replies: Arc<TenantShares>,
     /// The number of connected event watchers of each tenant.
     pub watchers: Arc<TenantShares>,
+    /// The number of conversations that the server is saving for each tenant.
+    pub saves: Arc<TenantShares>,
 }
 
 impl Clients {
@@ -73,6 +77,7 @@ impl Clients {
             ),
             unsent_replies: Arc::default(),
             watchers: Arc::default(),
+            saves: Arc::default(),
         })
     }
 

@@ -319,18 +319,39 @@ impl RemoteBlocks {
         None
     }
 
-    /// Brings the blocks of an append to this node, if pooling has left them on others. It stops at the first one that nobody has.
-    pub(crate) async fn gather(self: &Arc<Self>, caller: Caller, handle: Handle, digests: &[Digest]) {
-        let was_pooled = self.pooling.end_for_sessions(handle.namespace);
-        let Some(namespace) = self.blocks.views.any(handle.namespace).filter(|_| was_pooled) else { return };
-        // All blocks of a pooled layout have the same parts.
-        let parts = |digest| namespace.layout.parts_at(0).map(move |(group, rank)| PartId { digest, group, rank });
-        let ids: Vec<_> = digests.iter().copied().flat_map(parts).collect();
-        for ids in ids.chunks(MAX_PARTS * max_connections()) {
-            join_all(ids.iter().map(|id| self.copy_part(caller, handle, *id, None))).await;
-            if !ids.iter().all(|id| self.blocks.inventory.has_part(id)) {
+    /// Brings the blocks of an append to this node, if pooling or the client may have left them on others. It stops at the first one that
+    /// nobody has.
+    pub(crate) async fn gather(
+        self: &Arc<Self>,
+        caller: Caller,
+        handle: Handle,
+        first_block: u64,
+        digests: &[Digest],
+        may_be_elsewhere: bool,
+    ) {
+        let is_needed = self.pooling.end_for_sessions(handle.namespace) || may_be_elsewhere;
+        let Some(namespace) = self.blocks.views.any(handle.namespace).filter(|_| is_needed) else { return };
+        let is_whole = |(_, digest): &(u32, Digest)| self.blocks.inventory.is_whole(digest);
+        let indexes = first_block.try_into().unwrap_or(u32::MAX)..u32::MAX;
+        let missing: Vec<_> = indexes.zip(digests.iter().copied()).filter(|block| !is_whole(block)).collect();
+        let parts = |&(index, digest): &(u32, Digest)| {
+            namespace.layout.parts_at(index).map(move |(group, rank)| PartId { digest, group, rank })
+        };
+        let most_parts = missing.iter().map(|block| parts(block).count()).max().unwrap_or(0).max(1);
+        for blocks in missing.chunks((MAX_PARTS * max_connections()).div_ceil(most_parts)) {
+            let ids: Vec<_> = blocks.iter().flat_map(parts).collect();
+            join_all(ids.into_iter().map(|id| self.copy_part(caller, handle, id, None))).await;
+            if !blocks.iter().all(is_whole) {
                 return;
             }
+        }
+        // A block is whole without its windows and states, which the end of a session needs.
+        let at_end = namespace.layout.parts_at_end(first_block.saturating_add(digests.len() as u64));
+        let with_id = |(index, group, rank): (u64, _, _)| {
+            Some(PartId { digest: *digests.get(index.checked_sub(first_block)? as usize)?, group, rank })
+        };
+        for ids in Vec::from_iter(at_end.filter_map(with_id)).chunks(MAX_PARTS * max_connections()) {
+            join_all(ids.iter().map(|id| self.copy_part(caller, handle, *id, None))).await;
         }
     }
 

@@ -130,6 +130,9 @@ pub struct AuthSection {
     /// File with a line `tenant sha256:HEX [role]` for each token, mode 0600. `kvkeep token create` adds one. Not set: every
     /// client on loopback is an administrator of the tenant `default`.
     pub tokens_file: Option<PathBuf>,
+    /// Requires a token in the metadata of every gRPC call, instead of letting calls without one inherit the rights of the `Hello` on
+    /// their connection. It must be set behind a gRPC proxy, whose clients share connections.
+    pub require_call_tokens: bool,
     /// Ids of further users that can open the Unix socket, as the tenant `default`. The user of the server and root always
     /// can.
     pub unix_uids: BTreeSet<u32>,

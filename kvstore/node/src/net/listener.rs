@@ -10,13 +10,13 @@ use tonic::transport::server::Connected;
 
 use crate::clients::connection::Connection;
 
-/// Maximum number of bytes that a client can send before its hello. Later, the server has buffers for whole messages.
-const MAX_BYTES_BEFORE_HELLO: usize = 256 << 10;
+/// Maximum number of bytes that are read from a client until it has authenticated. Later, the server has buffers for whole messages.
+pub const MAX_UNAUTHENTICATED_BYTES: usize = 256 << 10;
 
 /// A stream and its connection.
 pub struct Accepted<S> {
     stream: S,
-    /// Received bytes, counted up to the hello.
+    /// Received bytes, counted until a caller has authenticated.
     received: usize,
     connection: Arc<Connection>,
     /// [`Connection::expired`].
@@ -30,7 +30,7 @@ impl<S> Accepted<S> {
         Self { stream, received: 0, connection, expired: Box::pin(async move { watched.expired().await }) }
     }
 
-    /// Fails if the client has not called `Hello` in time, or its token is no longer valid. The gRPC server then closes the
+    /// Fails if the client has not authenticated in time, or its token is no longer valid. The gRPC server then closes the
     /// connection. Reads and writes both check this, because a connection may only read or only write.
     fn check_valid(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let Poll::Ready(reason) = self.expired.as_mut().poll(cx) else { return Ok(()) };
@@ -51,14 +51,16 @@ impl<S> Connected for Accepted<S> {
 impl<S: AsyncRead + Unpin> AsyncRead for Accepted<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check_valid(cx)?;
+        if self.connection.callers.has_accepted() {
+            return Pin::new(&mut self.stream).poll_read(cx, buf);
+        }
+        // The first call can be a large one whose token is still being checked. `expired` wakes this task, whatever the result.
+        if self.received >= MAX_UNAUTHENTICATED_BYTES {
+            return Poll::Pending;
+        }
         let before = buf.filled().len();
         let read = Pin::new(&mut self.stream).poll_read(cx, buf);
-        if self.received <= MAX_BYTES_BEFORE_HELLO && self.connection.hello().is_none() {
-            self.received += buf.filled().len() - before;
-            if self.received > MAX_BYTES_BEFORE_HELLO {
-                return Poll::Ready(Err(io::Error::other("the client has sent too much before its hello")));
-            }
-        }
+        self.received += buf.filled().len() - before;
         read
     }
 }

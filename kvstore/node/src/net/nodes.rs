@@ -106,7 +106,7 @@ async fn serve_calls(
     let Some(connection) = acceptor.instances.admit(Via::Tcp(peer)) else { return Ok(()) };
     let instance = convert::instance_from_proto(&instance_id).map_err(io::Error::other)?;
     let (tenant, via) = (TenantId(tenant_id), connection.via);
-    let hello = ClientHello { instance, tenant, role: Role::Write, is_node: true, via };
+    let hello = ClientHello { instance, tenant, role: Role::Write, is_node: true, is_untied: false, via };
     connection.say_hello(hello, None).await.map_err(io::Error::other)?;
     let serving = connection::serve(api, connection, frames, write, acceptor.stop);
     acceptor.served.track_future(serving).await;

@@ -25,6 +25,7 @@ use tokio::task::AbortHandle;
 use tokio_rustls::TlsAcceptor;
 
 use crate::api::Api;
+use crate::clients::auth::bearer_token;
 use crate::clients::connection::Via;
 use crate::clients::starting;
 
@@ -94,9 +95,8 @@ pub async fn serve(listener: TcpListener, metrics: PrometheusHandle, access: Opt
 /// Checks the token of a request.
 fn check(api: &OnceLock<Arc<Api>>, via: Via, request: &Request<Incoming>) -> Result<(), Error> {
     let api = api.get().ok_or_else(starting)?;
-    let value = request.headers().get(AUTHORIZATION).and_then(|value| str::from_utf8(value.as_bytes()).ok());
-    let (scheme, token) = value.and_then(|value| value.split_once(' ')).unwrap_or_default();
-    let token = if scheme.eq_ignore_ascii_case("bearer") { token.trim() } else { "" };
+    let token =
+        request.headers().get(AUTHORIZATION).and_then(|value| bearer_token(value.as_bytes())).unwrap_or_default();
     api.authenticate(via, token, "Metrics", Role::Metrics).map(drop)
 }
 

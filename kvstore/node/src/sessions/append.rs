@@ -24,6 +24,8 @@ pub struct AppendRequest {
     pub keys: Vec<Bytes>,
     /// Token ids to append, if there are any.
     pub tokens: Option<AppendedTokens>,
+    /// The client may have put the blocks on other nodes.
+    pub may_be_elsewhere: bool,
 }
 
 impl Sessions {
@@ -33,14 +35,14 @@ impl Sessions {
     /// `Conflict` if the session does not have `from_block` blocks, or a block is not completely cached; `StaleWeights`;
     /// `UnknownSession`; `Full` or `Unavailable` if too few nodes store a copy.
     pub async fn append_session(&self, caller: Caller, request: AppendRequest) -> Result<v1::AppendSessionReply> {
-        let AppendRequest { name, handle, from_block, keys, tokens } = &request;
+        let AppendRequest { name, handle, from_block, keys, tokens, may_be_elsewhere } = &request;
         self.namespaces.current_namespace(caller, *handle)?;
         let digests = self.blocks.digests(caller, *handle, keys.iter().map(|k| &k[..]));
         let (_, session) = self.session(caller, name).await?;
         if !session.names(*from_block, &digests) {
             self.pins_allow(&session, digests.len()).await?;
             if let Some(remote) = &self.replicas.remote {
-                remote.gather(caller, *handle, &digests).await;
+                remote.gather(caller, *handle, *from_block, &digests, *may_be_elsewhere).await;
             }
         }
         let tokens = tokens.as_ref().filter(|t| !t.ids.is_empty());

@@ -149,7 +149,7 @@ impl ConnectionReader {
                 return Err(violation("too many hellos"));
             }
             let api = &self.peer.api;
-            let answer = api.hello(&self.peer.connection, hello, None).await.map(Message::HelloReply);
+            let answer = api.hello(&self.peer.connection, &hello).await.map(Message::HelloReply);
             let refused = answer.is_err();
             self.peer.answer(call, answer).await;
             return if refused { Err(violation("a hello that was refused")) } else { Ok(()) };
@@ -161,7 +161,7 @@ impl ConnectionReader {
             return Err(violation("a call before hello"));
         };
         let (name, role) = role_of(&message);
-        if let Err(error) = self.peer.api.check_role(&self.peer.connection, &hello, name, role) {
+        if let Err(error) = self.peer.api.check_role(&hello, self.peer.connection.token(), name, role) {
             tokio::time::timeout(MAX_FRAME, self.frames.skip(payload)).await??;
             if end {
                 self.peer.answer(call, Err(error)).await;

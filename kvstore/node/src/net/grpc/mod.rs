@@ -1,10 +1,20 @@
-//! The gRPC services. [`crate::api`] serves each request; this module finds the connection of a call and encodes errors.
+//! The gRPC services. [`crate::api`] serves each request; this module finds the client of a call and encodes errors.
+//!
+//! A call passes the [`gate`], where its `headers` decide its `rights`. This file then checks its role and its common `fields`.
+//! `put`, `streams` and `events` have the calls with several messages.
 
 mod events;
+mod fields;
+pub mod gate;
+mod headers;
+mod put;
+mod rights;
 mod streams;
 
 use std::sync::Arc;
+use std::time::Duration;
 
+use kvkeep_core::catalogue::WeightsAge;
 use kvkeep_core::{Result, Role, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_store::reservations::ReservationId;
@@ -15,11 +25,20 @@ use tonic::{Extensions, Request, Response, Status, Streaming};
 use crate::api::call_meter::CallMeter;
 use crate::api::put::write_reply;
 use crate::api::roles::ClientRequest;
-use crate::api::{Api, ApiCall, within};
+use crate::api::{Api, ApiCall, save, within};
 use crate::clients::audit::AuditedCall;
 use crate::clients::connection::Connection;
 use crate::clients::unsent_replies;
+use fields::CommonFields;
+use headers::CallHeaders;
+use put::{StreamedPut, next_message};
+use rights::{ArrivedCall, CallRights, hello_required, refusal};
 
+/// Largest data in a reply to a get that names no size. Stock clients refuse messages above 4 MiB.
+const DEFAULT_CHUNK_BYTES: u32 = 1 << 20;
+
+/// A call, its message without the context, and an entry for the audit log if it has this request.
+type OpenedCall<T> = Result<(ApiCall, T, Option<AuditedCall>), Status>;
 type GrpcResult<T> = Result<Response<T>, Status>;
 
 /// The implementation of all gRPC services.
@@ -27,30 +46,46 @@ type GrpcResult<T> = Result<Response<T>, Status>;
 pub struct GrpcApi(pub Arc<Api>);
 
 impl GrpcApi {
-    /// Checks the role of the client and the context of a request. Returns the call, the message without its context, and an
-    /// entry for the audit log if it has this request.
-    fn open<T: ClientRequest + 'static>(
-        &self,
-        request: Request<T>,
-        ctx: impl FnOnce(&mut T) -> Option<v1::CallContext>,
-    ) -> Result<(ApiCall, T, Option<AuditedCall>), Status> {
-        let (metadata, extensions, mut message) = request.into_parts();
-        let connection = connection(&extensions)?;
-        let Some(hello) = connection.hello() else {
-            self.0.telemetry.counters.denied_calls.one();
-            return Err(convert::status_from_detail(&convert::hello_required()));
+    /// Checks a request about blocks or sessions, and waits until this node knows its namespaces.
+    async fn open<T: ClientRequest + CommonFields + 'static>(&self, mut request: Request<T>) -> OpenedCall<T> {
+        crate::clients::old_clients::check_request(request.get_ref(), request.metadata()).map_err(refusal)?;
+        let mut context = request.get_mut().take_context().unwrap_or_default();
+        if context.deadline_ms == 0 {
+            context.deadline_ms =
+                CallHeaders(request.metadata().as_ref()).timeout().map_or(0, convert::millis_to_proto);
+        }
+        let catalogue = &self.0.catalogue;
+        let is_ahead = |handle| {
+            convert::handle_from_proto(Some(handle)).is_ok_and(|h| catalogue.weights_age(h) == WeightsAge::Ahead)
         };
-        crate::clients::old_clients::check_request(&message, &metadata).map_err(|e| status_from_error(&e))?;
-        let checked = self.0.check_role(&connection, hello, T::NAME, T::ROLE);
-        let mut context = ctx(&mut message);
+        let is_unknown = request.get_ref().handles().into_iter().any(is_ahead);
+        let opened = self.check(request, Some(context))?;
+        catalogue.catch_up_if(is_unknown).await.map_err(refusal)?;
+        Ok(opened)
+    }
+
+    /// Checks the role of the client and the context of a request. Those of the service `Admin` have none.
+    fn check<T: ClientRequest>(&self, request: Request<T>, mut context: Option<v1::CallContext>) -> OpenedCall<T> {
+        let (metadata, extensions, message) = request.into_parts();
+        let CallRights { client, token } = extension(&extensions)?;
+        // A released SDK notices a new connection only by this error, and would go on as another instance or tenant. Its contexts
+        // always have `info`.
+        if client.is_untied
+            && CallHeaders(metadata.as_ref()).fit_released_sdk()
+            && context.as_ref().is_none_or(|context| context.info.is_some())
+        {
+            let advice = "this client looks like an SDK up to 0.4: call Hello, or send the metadata `kvkeep-instance`";
+            return Err(hello_required(&self.0, advice));
+        }
+        self.0.check_role(&client, token.as_ref(), T::NAME, T::ROLE).map_err(refusal)?;
         if let Some(traceparent) = metadata.get("traceparent").and_then(|value| value.to_str().ok()) {
             context.get_or_insert_default().traceparent = traceparent.to_owned();
         }
-        let call = checked.and_then(|()| self.0.call(hello, context)).map_err(|e| status_from_error(&e))?;
+        let call = self.0.call(&client, context).map_err(refusal)?;
         let audited = message.audited(&self.0).map(|object| AuditedCall {
-            tenant: self.0.catalogue.tenant_name(hello.tenant),
-            token: connection.token().map(|token| token.hash),
-            via: connection.via,
+            tenant: self.0.catalogue.tenant_name(client.tenant),
+            token: token.map(|token| token.hash),
+            via: client.via,
             call: T::NAME,
             object,
             result: None,
@@ -64,8 +99,9 @@ impl<T: ClientRequest> ClientRequest for Streaming<T> {
     const ROLE: Role = T::ROLE;
 }
 
-fn connection(extensions: &Extensions) -> Result<Arc<Connection>, Status> {
-    extensions.get::<Arc<Connection>>().cloned().ok_or_else(|| Status::internal("the request has no connection"))
+/// Returns what the listener or the gate has attached to a request.
+fn extension<T: Clone + Send + Sync + 'static>(extensions: &Extensions) -> Result<T, Status> {
+    extensions.get().cloned().ok_or_else(|| Status::internal("the client of the request is unknown"))
 }
 
 fn reply<T>(reply: Result<T>) -> GrpcResult<T> {
@@ -112,7 +148,7 @@ macro_rules! service {
 }
 
 service! {
-    v1::blocks_server::Blocks, |api, request| api.open(request, |m| m.ctx.take());
+    v1::blocks_server::Blocks, |api, request| api.open(request).await;
     register_namespace(RegisterNamespaceRequest) -> RegisterNamespaceReply = register_namespace in catalogue_api;
     update_weights(UpdateWeightsRequest) -> UpdateWeightsReply = update_weights in catalogue_api;
     remove_namespace(RemoveNamespaceRequest) -> RemoveNamespaceReply = remove_namespace in catalogue_api;
@@ -126,42 +162,50 @@ service! {
     explain(ExplainRequest) -> ExplainReply = explain in inspect_api;
     {
         async fn hello(&self, request: Request<v1::HelloRequest>) -> GrpcResult<v1::HelloReply> {
-            let connection = connection(request.extensions())?;
-            let header = request.metadata().get("authorization").and_then(|v| v.to_str().ok());
-            let bearer = header.and_then(|v| v.strip_prefix("Bearer ")).map(str::to_owned);
-            reply(self.0.hello(&connection, request.into_inner(), bearer).await)
+            let (metadata, extensions, request) = request.into_parts();
+            let connection: Arc<Connection> = extension(&extensions)?;
+            let call = ArrivedCall::new(&self.0, &connection, CallHeaders(metadata.as_ref()), "Hello");
+            call.hello(request).await.map(Response::new).map_err(refusal)
         }
 
         async fn lookup(&self, request: Request<v1::LookupRequest>) -> GrpcResult<v1::LookupReply> {
-            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            let (call, request, _) = self.open(request).await?;
             self.charged(call.caller.tenant, self.0.lookup(call, request.queries, false).await)
         }
 
         async fn reserve(&self, request: Request<v1::ReserveRequest>) -> GrpcResult<v1::ReserveReply> {
-            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            let (call, request, _) = self.open(request).await?;
             self.charged(call.caller.tenant, self.0.reserve(&call, request).await)
         }
 
         async fn commit(&self, request: Request<v1::CommitRequest>) -> GrpcResult<v1::CommitReply> {
-            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            let (call, request, _) = self.open(request).await?;
             self.charged(call.caller.tenant, self.0.commit(&call, request).await)
         }
 
         type GetStream = streams::GetReplies;
 
         async fn get(&self, request: Request<v1::GetRequest>) -> GrpcResult<Self::GetStream> {
-            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            let (call, mut request, _) = self.open(request).await?;
+            if request.chunk_bytes == 0 {
+                request.chunk_bytes = DEFAULT_CHUNK_BYTES;
+            }
             reply(self.0.get(call, request).map(|get| streams::start(get, Arc::clone(&self.0))))
         }
 
+        async fn put(&self, request: Request<Streaming<v1::PutRequest>>) -> GrpcResult<v1::PutReply> {
+            let (metadata, extensions, mut messages) = request.into_parts();
+            let wait = Duration::from_millis(self.0.config.limits.default_deadline_ms.into());
+            let first = next_message(&mut messages, tokio::time::Instant::now() + wait).await?.unwrap_or_default();
+            let (call, first, _) = self.open(Request::from_parts(metadata, extensions, first)).await?;
+            StreamedPut::new(&self.0, &call, first, messages).map_err(refusal)?.run().await.map(Response::new)
+        }
+
         async fn write(&self, request: Request<Streaming<v1::WriteRequest>>) -> GrpcResult<v1::WriteReply> {
-            let (call, mut chunks, _) = self.open(request, |_| None)?;
+            let (call, mut chunks, _) = self.open(request).await?;
             let api = &self.0;
             let mut writer = api.blocks.writer(call.caller);
-            loop {
-                let next = tokio::time::timeout_at(call.deadline, chunks.message()).await;
-                let late = |_| Status::deadline_exceeded("the write did not end before its deadline");
-                let Some(chunk) = next.map_err(late)?? else { break };
+            while let Some(chunk) = next_message(&mut chunks, call.deadline).await? {
                 within("limits.max_chunk_bytes", chunk.data.len(), api.config.limits.max_chunk_bytes)
                     .and_then(|()| writer.chunk(ReservationId(chunk.reservation_id), chunk.offset, &chunk.data))
                     .map_err(|e| status_from_error(&e))?;
@@ -172,14 +216,14 @@ service! {
         type WatchEventsStream = events::EventBatches;
 
         async fn watch_events(&self, request: Request<v1::WatchEventsRequest>) -> GrpcResult<Self::WatchEventsStream> {
-            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            let (call, request, _) = self.open(request).await?;
             reply(events::watch(&self.0, &call, &request))
         }
     }
 }
 
 service! {
-    v1::sessions_server::Sessions, |api, request| api.open(request, |m| m.ctx.take());
+    v1::sessions_server::Sessions, |api, request| api.open(request).await;
     open(OpenSessionRequest) -> OpenSessionReply = open_session in session_api;
     append(AppendSessionRequest) -> AppendSessionReply = append_session in session_api;
     get(GetSessionRequest) -> GetSessionReply = get_session in session_api;
@@ -195,17 +239,23 @@ service! {
     delete(DeleteSessionRequest) -> DeleteSessionReply = delete_session in session_api;
     note(NoteRequest) -> NoteReply = note in catalogue_api;
     {
+        async fn save(&self, request: Request<v1::SaveSessionRequest>) -> GrpcResult<v1::SaveSessionReply> {
+            let (call, request, _) = self.open(request).await?;
+            let _meter = CallMeter::start(&self.0.telemetry, &call, "save_session");
+            self.charged(call.caller.tenant, save::save_session(&self.0, &call, request).await)
+        }
+
         type RestoreStream = streams::RestoreReplies;
 
         async fn restore(&self, request: Request<v1::RestoreSessionRequest>) -> GrpcResult<Self::RestoreStream> {
-            let (call, request, _) = self.open(request, |m| m.ctx.take())?;
+            let (call, request, _) = self.open(request).await?;
             Ok(Response::new(streams::restore(self.0.clone(), call, request)))
         }
     }
 }
 
 service! {
-    v1::admin_server::Admin, |api, request| api.open(request, |_| None);
+    v1::admin_server::Admin, |api, request| api.check(request, None);
     status(StatusRequest) -> StatusReply = status in inspect_api;
     list_namespaces(ListNamespacesRequest) -> ListNamespacesReply = list_namespaces in inspect_api;
     list_leases(ListLeasesRequest) -> ListLeasesReply = list_leases in inspect_api;

@@ -1,12 +1,11 @@
 //! The former branches of a session: which of them are duplicates, and which one is dropped if there are too many.
 
-use kvkeep_core::ErrorKind as CoreKind;
-use kvkeep_proto::v1;
-use kvkeep_wire::branch_ids;
+use kvkeep_core::ErrorKind;
 
-use crate::call::Call;
-use crate::error::{ErrorKind, Result};
-use crate::sessions::{ListSessions, ManifestBlock, SessionInfo, SessionState, Sessions};
+use super::info::{ManifestBlock, SessionInfo};
+use super::port::SavePort;
+use crate::branch_ids;
+use crate::convert::SessionState;
 
 /// Maximum number of former branches of a session, without pinned ones.
 pub const MAX_BRANCHES: usize = 8;
@@ -53,8 +52,8 @@ pub(super) struct BranchList {
 }
 
 impl BranchList {
-    pub(super) async fn read(sessions: &Sessions, session: &SessionInfo, call: &Call) -> Result<Self> {
-        let all = sessions.branches(&session.id, call).await?;
+    pub(super) async fn read<P: SavePort>(sessions: &P, session: &SessionInfo) -> Result<Self, P::Error> {
+        let all = sessions.branches(&session.id).await?;
         let now_ms = all.first().map_or(0, |newest| newest.created_unix_ms).max(session.changed_unix_ms);
         Ok(Self { all, now_ms })
     }
@@ -81,16 +80,15 @@ impl BranchList {
 
     /// Deletes the branches that the session or another branch continues, and then those beyond [`MAX_BRANCHES`]. Returns both.
     /// The session must have had the state `current`, with these blocks, when the list was read.
-    pub(super) async fn prune(
+    pub(super) async fn prune<P: SavePort>(
         &self,
-        sessions: &Sessions,
+        sessions: &P,
         (current, current_blocks): (&Transcript, &[ManifestBlock]),
-        call: &Call,
-    ) -> Result<(Vec<SessionInfo>, Vec<SessionInfo>)> {
+    ) -> Result<(Vec<SessionInfo>, Vec<SessionInfo>), P::Error> {
         let mut kept = Vec::new();
         for info in &self.all {
-            let tokens = if_exists(sessions.tokens_all(&info.id, call).await)?;
-            kept.extend(tokens.map(|tokens| Transcript { info: info.clone(), ids: tokens.ids }));
+            let tokens = if_exists::<P, _>(sessions.token_ids(&info.id).await)?;
+            kept.extend(tokens.map(|ids| Transcript { info: info.clone(), ids }));
         }
         let may_delete = |branch: &Transcript| branch.info.pinned.is_none() && !self.is_pending(&branch.info);
         let (mut duplicates, mut dropped) = (Vec::new(), Vec::new());
@@ -105,9 +103,9 @@ impl BranchList {
                 && let Some(other) = longer.find(|other| branch.is_beginning_of(other))
             {
                 let known = (other.info.id == current.info.id).then_some(current_blocks);
-                is_duplicate = if_exists(has_blocks_of(sessions, other, known, branch, call).await)? == Some(true);
+                is_duplicate = if_exists::<P, _>(has_blocks_of(sessions, other, known, branch).await)? == Some(true);
             }
-            if is_duplicate && try_to_delete(sessions, &branch.info, true, call).await? {
+            if is_duplicate && try_to_delete(sessions, &branch.info, true).await? {
                 duplicates.push(kept.remove(at).info);
             }
         }
@@ -115,7 +113,7 @@ impl BranchList {
         while kept.len() > MAX_BRANCHES {
             let ids: Vec<_> = kept.iter().map(|branch| &branch.ids[..]).collect();
             let branch = kept.remove(least_valuable(&current.ids, &ids)).info;
-            if try_to_delete(sessions, &branch, false, call).await? {
+            if try_to_delete(sessions, &branch, false).await? {
                 dropped.push(branch);
             }
         }
@@ -124,33 +122,30 @@ impl BranchList {
 }
 
 /// Deletes a branch. `false`: the server keeps it, because the archive has or may have a better copy.
-async fn try_to_delete(sessions: &Sessions, branch: &SessionInfo, superseded: bool, call: &Call) -> Result<bool> {
-    match sessions.delete_as(&branch.id, v1::DeleteSessionRequest { superseded, ..Default::default() }, call).await {
-        Err(error) if matches!(error.kind(), ErrorKind::Refused(CoreKind::Conflict | CoreKind::Unavailable)) => {
-            Ok(false)
-        }
+async fn try_to_delete<P: SavePort>(sessions: &P, branch: &SessionInfo, superseded: bool) -> Result<bool, P::Error> {
+    match sessions.delete(&branch.id, superseded).await {
+        Err(error) if matches!(P::refusal(&error), Some(ErrorKind::Conflict | ErrorKind::Unavailable)) => Ok(false),
         result => result.map(|_| true),
     }
 }
 
 /// Whether `other` begins with the blocks of `branch`, unless the first one that differs is lost. Equal token ids can have other blocks,
 /// for example with another image.
-async fn has_blocks_of(
-    sessions: &Sessions,
+async fn has_blocks_of<P: SavePort>(
+    sessions: &P,
     other: &Transcript,
     known: Option<&[ManifestBlock]>,
     branch: &Transcript,
-    call: &Call,
-) -> Result<bool> {
+) -> Result<bool, P::Error> {
     if branch.usable_blocks() == 0 {
         return Ok(true);
     }
     let digests = |blocks: &[ManifestBlock]| blocks.iter().map(|block| block.digest).collect::<Vec<_>>();
     let theirs = match known {
         Some(blocks) => digests(blocks),
-        None => digests(&sessions.manifest_all(&other.info.id, call).await?),
+        None => digests(&sessions.manifest(&other.info.id).await?),
     };
-    let ours = sessions.manifest_all(&branch.info.id, call).await?;
+    let ours = sessions.manifest(&branch.info.id).await?;
     let differing = ours.get(common_length(&theirs, &digests(&ours)));
     Ok(differing.is_none_or(|block| branch.info.is_damaged() && !block.is_here()))
 }
@@ -176,23 +171,20 @@ pub(super) fn common_length<T: PartialEq>(a: &[T], b: &[T]) -> usize {
 }
 
 /// `None`: another client has deleted the session.
-pub(super) fn if_exists<T>(result: Result<T>) -> Result<Option<T>> {
+pub(super) fn if_exists<P: SavePort, T>(result: Result<T, P::Error>) -> Result<Option<T>, P::Error> {
     match result {
-        Err(error) if error.kind() == ErrorKind::Refused(CoreKind::UnknownSession) => Ok(None),
+        Err(error) if P::refusal(&error) == Some(ErrorKind::UnknownSession) => Ok(None),
         result => result.map(Some),
     }
 }
 
-impl Sessions {
-    /// Returns the former branches that [`Self::save`] has kept of a session, the newest one first.
-    pub async fn branches(&self, id: &str, call: &Call) -> Result<Vec<SessionInfo>> {
-        let which = ListSessions { id_prefix: branch_ids::prefix(id), ..ListSessions::default() };
-        let (mut all, _) = self.list(&which, usize::MAX, call).await?;
-        // The server empties a duplicate, and deletes it when the archive has what superseded it.
-        let is_emptied =
-            |branch: &SessionInfo| branch.state == SessionState::Closed && (branch.blocks, branch.tokens) == (0, 0);
-        all.retain(|session| branch_ids::is_branch_of(&session.id, id) && !is_emptied(session));
-        all.sort_by(|a, b| (b.created_unix_ms, &b.id).cmp(&(a.created_unix_ms, &a.id)));
-        Ok(all)
-    }
+/// Returns the branches of the session `id` in a list of sessions, the newest one first.
+pub fn branches_among(mut all: Vec<SessionInfo>, id: &str) -> Vec<SessionInfo> {
+    // The server empties a duplicate, and deletes it when the archive has what superseded it.
+    let is_emptied =
+        |branch: &SessionInfo| branch.state == SessionState::Closed && (branch.blocks, branch.tokens) == (0, 0);
+    all.retain(|session| branch_ids::is_branch_of(&session.id, id) && !is_emptied(session));
+    all.sort_by(|a, b| (b.created_unix_ms, &b.id).cmp(&(a.created_unix_ms, &a.id)));
+    all.dedup_by(|a, b| a.id == b.id);
+    all
 }

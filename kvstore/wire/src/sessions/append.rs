@@ -3,9 +3,8 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-
-use crate::error::{Error, Result};
-use crate::sessions::ContentPart;
+use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_proto::v1::{self, ContentPart};
 
 /// Maximum number of token ids per call.
 const TOKENS_PER_CALL: usize = 64 << 10;
@@ -42,18 +41,40 @@ pub struct Appended {
     pub wanted_copies: u32,
 }
 
+/// Makes an append in calls of at most `max_keys` keys. `send` adds the context and the name to each request.
+pub async fn append_in_steps<E: From<Error>, F: Future<Output = Result<v1::AppendSessionReply, E>>>(
+    append: &Append,
+    max_keys: usize,
+    send: impl Fn(v1::AppendSessionRequest) -> F,
+) -> Result<Appended, E> {
+    let mut all = Appended { repeated: true, ..Appended::default() };
+    for step in append.steps(max_keys)? {
+        let request = v1::AppendSessionRequest {
+            from_block: append.from_block + step.keys.start as u64,
+            keys: append.keys[step.keys].to_vec(),
+            from_token: append.from_token + step.tokens.start as u64,
+            token_ids: append.token_ids[step.tokens].to_vec(),
+            content: append.content[step.content].to_vec(),
+            ..Default::default()
+        };
+        let v1::AppendSessionReply { blocks, tokens, repeated, copies, wanted_copies } = send(request).await?;
+        all = Appended { blocks, tokens, repeated: all.repeated && repeated, copies, wanted_copies };
+    }
+    Ok(all)
+}
+
 /// The data of one call.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Step {
-    pub(super) keys: Range<usize>,
-    pub(super) tokens: Range<usize>,
-    pub(super) content: Range<usize>,
+struct Step {
+    keys: Range<usize>,
+    tokens: Range<usize>,
+    content: Range<usize>,
 }
 
 impl Append {
     /// Splits the append into calls with at most `max_keys` keys. Token ids come first, so there are never fewer tokens
     /// than blocks need. Content parts are not split. Returns at least one step.
-    pub(super) fn steps(&self, max_keys: usize) -> Result<Vec<Step>> {
+    fn steps(&self, max_keys: usize) -> Result<Vec<Step>> {
         let mut steps = Vec::new();
         let (mut token, mut content) = (0, 0);
         while token < self.token_ids.len() {
@@ -62,7 +83,7 @@ impl Append {
             steps.push(Step { keys: 0..0, tokens, content: parts });
         }
         if content < self.content.len() {
-            return Err(Error::invalid("the content is outside of the appended tokens"));
+            return Err(Error::new(ErrorKind::InvalidArgument, "the content is outside of the appended tokens"));
         }
         let mut key = 0;
         while key < self.keys.len() || steps.is_empty() {
@@ -82,7 +103,8 @@ impl Append {
 
     /// Returns the tokens of one call from `first` on, and the content parts from `part` on that start within them.
     fn cut(&self, first: usize, part: usize) -> Result<(Range<usize>, Range<usize>)> {
-        let outside = || Error::invalid("the content is outside of the appended tokens, or out of order");
+        let outside =
+            || Error::new(ErrorKind::InvalidArgument, "the content is outside of the appended tokens, or out of order");
         let last = self.token_ids.len();
         let mut end = last.min(first + TOKENS_PER_CALL);
         let mut parts = part..part;

@@ -8,6 +8,7 @@ use kvkeep_core::access::TokenHash;
 use kvkeep_proto::v1::admin_client::AdminClient;
 use kvkeep_proto::v1::blocks_client::BlocksClient;
 use kvkeep_proto::{INSTANCE_KEY, TENANT_KEY, v1};
+use kvkeep_tests::node::address_to_keep;
 use kvkeep_tests::{Node, Options, layouts, payload, raw};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request};
@@ -91,7 +92,7 @@ async fn a_call_without_a_token_inherits_only_until_another_caller_or_a_proxy_sh
 
 #[tokio::test]
 async fn the_setting_forbids_inheriting_and_the_sdk_keeps_its_tenant_across_a_restart() {
-    let mut node = Node::start(strict());
+    let mut node = Node::start(Options { listen: address_to_keep(), ..strict() });
     let channel = greeted(raw::channel(&node).await, ROOT).await;
     assert_eq!(status(&channel, "", &[]).await, Code::Unauthenticated);
     let handle = convert::handle_from_proto(stored(&node).await.handle).unwrap();
@@ -133,7 +134,7 @@ async fn a_released_sdk_is_asked_for_the_hello_that_names_its_tenant() {
 
 #[tokio::test]
 async fn a_lease_belongs_to_its_tenant_or_instance_and_outlives_its_connection() {
-    let node = Node::start(Options { limits: "[limits]\ninstance_grace_ms = 1\n".into(), ..options() });
+    let node = Node::start(Options { limits: "instance_grace_ms = 1\n".into(), ..options() });
     let take = stored(&node).await;
     let lease = async |token: &str, metadata: Metadata<'_>, lease_id| {
         let message = request(token, metadata, v1::LeaseRequest { lease_id, ..take.clone() });

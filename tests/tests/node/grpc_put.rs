@@ -42,7 +42,7 @@ async fn put(grpc: &Raw, messages: Vec<v1::PutRequest>) -> Result<(u32, u32), St
 }
 
 async fn start() -> (Node, Raw, Handle) {
-    let limits = "[limits]\nmax_chunk_bytes = 4194304\n".into();
+    let limits = "max_chunk_bytes = 4194304\n".into();
     let node = Node::start(Options { dram_bytes: 64 << 20, limits, ..Options::default() });
     let mut grpc = Raw::without_hello(&node).await;
     let handle = grpc.namespace("test", &layouts::plain(BYTES as u64)).await;

@@ -35,7 +35,7 @@ async fn a_save_over_grpc_leaves_what_a_save_of_the_sdk_leaves() {
     for (topic, tokens, replace) in turns {
         let keys = payload::prefix(topic.into(), (tokens / layout.tokens_per_block).min(1100) as _);
         let stored = if topic == 0 { &keys } else { &keys[..keys.len().min(8)] };
-        super::store(&ns, stored, 4096, Durability::Cached).await;
+        ns.put(&super::put_of(stored, 4096, Durability::Cached), &Call::default()).await.unwrap();
         let token_ids: Vec<u32> = (topic..topic + tokens).collect();
         let mut options = SaveOptions::default();
         options.open.durability = Some(Durability::Durable);

@@ -9,7 +9,7 @@ import pytest
 
 from .build import ROOT
 
-SLOW_SECONDS = {"clients": 1200, "engines": 3600, "llama": 1200, "network": 1200, "plan": 1200}
+SLOW_SECONDS = {"clients": 1200, "cpp": 1200, "engines": 3600, "llama": 1200, "network": 1200, "plan": 1200}
 """The time limit of a test with each marker, which includes installations. A folder of that name gives its tests the marker."""
 MAX_WORKERS = 8
 OWN_VARIABLES = re.compile(r"KVKEEP_(PROGRAMS|NATIVE|PACKAGE|SEED|ROUNDS|TEST_\w+)")

@@ -1,0 +1,1 @@
+../../../python/kvkeep/keys.py

@@ -2,6 +2,7 @@
 services:
   kvkeepd:
     image: kvkeep:0.5.0
+    # If you add --tokens-file, also add --require-call-tokens (docs/security.md).
     command: [--dram-bytes, 16GiB, --nvme-bytes, 200GiB]
     shm_size: 17gb              # must be larger than --dram-bytes
     ulimits:

@@ -69,6 +69,11 @@ class Chart(unittest.TestCase):
                 render(values | {"cluster": {"secret": "cluster", "join": ["storage-0:7073"]}})
                 render(values | {"allowSharedArchive": True})
 
+    def test_tokens_in_every_call_are_required_only_on_request(self):
+        setting = {"name": "KVKEEP_REQUIRE_CALL_TOKENS", "value": "true"}
+        self.assertIn(setting, pod({"tokens": "tokens", "requireCallTokens": True})["containers"][0]["env"])
+        self.assertNotIn(setting, pod({"tokens": "tokens"})["containers"][0]["env"])
+
     def test_one_cluster_gets_only_one_archive_path(self):
         self.assertIn("need the same archive", helm(STORAGE | archive("s3://bucket/$(KVKEEP_NODE_NAME)")).stderr)
 

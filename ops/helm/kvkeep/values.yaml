@@ -65,6 +65,9 @@ tls: ""
 # Name of a Secret with the key `tokens`: a tokens file. With it, clients on other hosts can use the ports 7070 and 7071,
 # and the pods serve metrics on 7072, with annotations for Prometheus.
 tokens: ""
+# Refuse gRPC calls that carry no token of their own. Set it with `tokens` in every new installation, and always behind an ingress or
+# in a service mesh. It is off by default, so that an upgrade does not lock out clients that send their token only in Hello.
+requireCallTokens: false
 # Allow connections between hosts without TLS, and clients and metrics without tokens. Only for networks that you trust.
 insecure: false
 

@@ -77,6 +77,10 @@ spec:
         - name: KVKEEP_TOKENS_FILE
           value: /etc/kvkeep/tokens/tokens
         {{- end }}
+        {{- if .Values.requireCallTokens }}
+        - name: KVKEEP_REQUIRE_CALL_TOKENS
+          value: "true"
+        {{- end }}
         {{- if .Values.insecure }}
         - name: KVKEEP_INSECURE_OFF_LOOPBACK
           value: "true"

@@ -189,6 +189,7 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
         Pytest("network", 3, "tests/run", no_root or no_minio, tests=take("tests/network/*")),
         Pytest("procedures", 2, "tests/run", tests=take("tests/procedures/*")),
         Group("procedures-s3", 1, operator, no_minio),
+        Pytest("stock", 2, "KVKEEP_ROUNDS=25 tests/run", tests=take("tests/stock/*")),
         Pytest("python", 1, "tests/run", tests=take("*")),
         # libFuzzer chooses its own seed. It keeps a failing input, which the next run tries first.
         Group("fuzz", 5, "tests/fuzz 20", no_fuzzer),

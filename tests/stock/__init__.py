@@ -1,0 +1,1 @@
+"""Tests with stock gRPC clients and proxies, which know nothing of KVKeep but its .proto files."""

@@ -54,7 +54,9 @@ async fn stored(node: &Node) -> v1::LeaseRequest {
 #[tokio::test]
 async fn a_call_runs_under_its_own_token_with_or_without_a_hello() {
     let node = Node::start(options());
-    for channel in [greeted(raw::channel(&node).await, ROOT).await, raw::channel(&node).await].iter().rev() {
+    for says_hello in [false, true] {
+        let channel = raw::channel(&node).await;
+        let channel = &if says_hello { greeted(channel, ROOT).await } else { channel };
         assert_eq!(status(channel, ROOT, &[]).await, Code::Ok);
         assert_eq!(status(channel, WRITER, &[]).await, Code::PermissionDenied);
         assert_eq!(status(channel, SCRAPER, &[]).await, Code::PermissionDenied);
@@ -174,6 +176,15 @@ async fn a_revocation_ends_the_streams_of_its_token_and_no_others_on_their_conne
     assert_eq!([upload.unwrap_err().code(), watch.unwrap_err().code()], [Code::Unauthenticated; 2]);
     let key = stored(&node).await.keys.remove(0);
     assert_eq!(kept.message().await.unwrap().unwrap().events[0].key, key);
+}
+
+#[tokio::test]
+async fn a_watch_ends_as_unavailable_when_its_server_stops() {
+    let mut node = Node::start(options());
+    let mut blocks = BlocksClient::new(raw::channel(&node).await);
+    let mut events = blocks.watch_events(request(READER, &[], Default::default())).await.unwrap().into_inner();
+    node.terminate().await;
+    assert_eq!(events.message().await.unwrap_err().code(), Code::Unavailable);
 }
 
 #[tokio::test]

@@ -53,7 +53,11 @@ pub fn watch(api: &Api, call: &ApiCall, request: &v1::WatchEventsRequest) -> Res
         watcher.run(snapshot, after).await;
         drop(slot);
     });
-    Ok(ReceiverStream::new(receiver).boxed())
+    // The events have no end, so a stock client must not take that of the stream for a success. Released clients, which have said
+    // hello, expect no error.
+    let message = "the server is stopping, or the watcher has read nothing for too long: watch again with a snapshot";
+    let end = call.is_untied.then(|| Err(convert::status_from_error(&Error::new(ErrorKind::Unavailable, message))));
+    Ok(ReceiverStream::new(receiver).chain(futures_util::stream::iter(end)).boxed())
 }
 
 struct Watcher {

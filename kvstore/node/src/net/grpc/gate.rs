@@ -9,6 +9,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt as _, Limited};
 use hyper::body::Frame;
+use kvkeep_core::{Error, ErrorKind};
 use kvkeep_proto::SERVER_EPOCH_KEY;
 use tonic::Status;
 use tonic::body::Body;
@@ -48,7 +49,7 @@ impl Gate {
             let result = tokio::select! {
                 biased;
                 result = self.admit(request) => result,
-                () = if_any(deadline) => Err(Status::deadline_exceeded("late: the deadline has passed; a change may still be made")),
+                () = if_any(deadline) => Err(failure(ErrorKind::Late, "the deadline has passed; a change may still be made")),
             };
             result.unwrap_or_else(Status::into_http)
         })
@@ -65,7 +66,10 @@ impl Gate {
         let limited = |body| Limited::new(body, MAX_UNAUTHENTICATED_BYTES);
         if path == HELLO {
             let Ok(Ok(message)) = tokio::time::timeout(HELLO_TIMEOUT, limited(body).collect()).await else {
-                return Err(Status::invalid_argument("a hello must arrive within 2 s, and have at most 256 KiB"));
+                return Err(failure(
+                    ErrorKind::InvalidArgument,
+                    "a hello must arrive within 2 s, and have at most 256 KiB",
+                ));
             };
             return self.run(Request::from_parts(head, Body::new(message)), std::future::pending().boxed()).await;
         }
@@ -77,7 +81,7 @@ impl Gate {
                 stopping
                     .run_until_cancelled(revoked)
                     .await
-                    .unwrap_or_else(|| Status::unavailable("this server is stopping"))
+                    .unwrap_or_else(|| failure(ErrorKind::Unavailable, "this server is stopping"))
             };
             return self.run(Request::from_parts(head, Body::new(limited(body))), end.boxed()).await;
         }
@@ -104,6 +108,10 @@ impl Gate {
             }
         }
     }
+}
+
+fn failure(kind: ErrorKind, message: &'static str) -> Status {
+    refusal(Error::new(kind, message))
 }
 
 async fn if_any(event: Option<impl Future<Output = ()>>) {

@@ -13,10 +13,11 @@ use kvkeep_proto::v1;
 use kvkeep_proto::v1::part_answer::Answer;
 use kvkeep_store::BlockStore;
 use kvkeep_store::reservations::ReservationId;
-use kvkeep_wire::convert::{status_from_detail, status_from_error};
+use kvkeep_wire::convert::status_from_detail;
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
 
+use super::rights::refusal;
 use crate::api::{Api, ApiCall, within};
 use crate::telemetry::traces::CallSpan;
 
@@ -29,13 +30,9 @@ fn invalid(message: &'static str) -> Error {
     Error::new(ErrorKind::InvalidArgument, message)
 }
 
-fn failed(error: Error) -> Status {
-    status_from_error(&error)
-}
-
 /// Returns the next message of a client's stream, or `None` at its end.
 pub async fn next_message<T>(messages: &mut Streaming<T>, deadline: Instant) -> Result<Option<T>, Status> {
-    let late = |_| failed(Error::new(ErrorKind::Late, "the write did not end before its deadline"));
+    let late = |_| refusal(Error::new(ErrorKind::Late, "the write did not end before its deadline"));
     tokio::time::timeout_at(deadline, messages.message()).await.map_err(late)?
 }
 
@@ -143,7 +140,7 @@ impl<'a> StreamedPut<'a> {
         call.caller.instance = InstanceId(rand::random());
         call.span = call.span.map(CallSpan::sibling);
         let step = PutStep { blocks: Arc::clone(&self.api.blocks), call };
-        let reply = self.api.reserve(&step.call, request).await.map_err(failed)?;
+        let reply = self.api.reserve(&step.call, request).await.map_err(refusal)?;
         Ok((step, reply))
     }
 
@@ -173,7 +170,7 @@ impl<'a> StreamedPut<'a> {
             self.reply.present_parts += u32::from(slot.is_none());
         }
         if end == self.blocks.len() && self.next_data().await?.is_some() {
-            return Err(failed(Error::new(ErrorKind::WrongSize, "the put has more bytes than its parts")));
+            return Err(refusal(Error::new(ErrorKind::WrongSize, "the put has more bytes than its parts")));
         }
         self.commit(step, commits).await?;
         Ok(end)
@@ -189,11 +186,11 @@ impl<'a> StreamedPut<'a> {
                 let message =
                     "the bytes of a part must add up to its length, and the next part must begin in a new message";
                 let error = Error::new(ErrorKind::WrongSize, message);
-                return Err(failed(error.with("block", index).with("length", length).with("received", end)));
+                return Err(refusal(error.with("block", index).with("length", length).with("received", end)));
             }
             if let Some(id) = slot {
                 // If the reservation has expired, the commit says so.
-                self.api.blocks.writer(self.call.caller).chunk(id, offset, &data).map_err(failed)?;
+                self.api.blocks.writer(self.call.caller).chunk(id, offset, &data).map_err(refusal)?;
             }
             offset = end;
         }
@@ -206,7 +203,7 @@ impl<'a> StreamedPut<'a> {
         while data.is_empty() {
             let Some(message) = next_message(&mut self.messages, self.call.deadline).await? else { return Ok(None) };
             if message.reserve.is_some() || !message.crc32.is_empty() {
-                return Err(failed(invalid(
+                return Err(refusal(invalid(
                     "only the first message of a put can have the fields `reserve` and `crc32`",
                 )));
             }
@@ -219,13 +216,13 @@ impl<'a> StreamedPut<'a> {
         if parts.is_empty() {
             return Ok(());
         }
-        let committed = self.api.commit(&step.call, v1::CommitRequest { ctx: None, parts }).await.map_err(failed)?;
+        let committed = self.api.commit(&step.call, v1::CommitRequest { ctx: None, parts }).await.map_err(refusal)?;
         match committed.results.into_iter().find_map(|result| result.error) {
             None => Ok(()),
             // The client knows nothing of reservations.
             Some(error) if error.kind == ErrorKind::Expired.word() => {
                 let message = "a part has arrived too slowly, or was evicted during the put: repeat the put";
-                Err(failed(Error::new(ErrorKind::Unavailable, message).with("cause", error.message)))
+                Err(refusal(Error::new(ErrorKind::Unavailable, message).with("cause", error.message)))
             }
             Some(error) => Err(status_from_detail(&error)),
         }
@@ -245,7 +242,7 @@ impl<'a> StreamedPut<'a> {
                 }
                 _ => {
                     let message = "another client began to put the same block, and has not stored it: repeat the put";
-                    return Err(failed(Error::new(ErrorKind::Unavailable, message).with("block", index)));
+                    return Err(refusal(Error::new(ErrorKind::Unavailable, message).with("block", index)));
                 }
             }
         }

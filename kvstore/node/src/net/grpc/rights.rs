@@ -33,7 +33,7 @@ pub struct ArrivedCall<'a> {
     name: &'a str,
 }
 
-/// Returns the status of a call that was refused before it began.
+/// Returns the status of a call that has failed.
 pub fn refusal(error: Error) -> Status {
     let status = convert::status_from_error(&error);
     match is_unauthenticated(&error) {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
-use kvkeep_core::Error;
+use kvkeep_core::{Error, ErrorKind};
 use kvkeep_proto::v1;
 use kvkeep_tiers::dram::Pinned;
 use kvkeep_wire::convert;
@@ -80,7 +80,8 @@ async fn next(requests: Option<BatchRequests>) -> Option<(Vec<Reply>, Option<Bat
     match batch.await {
         Ok(ReplyBatch { replies, end }) => Some((replies, (!end).then_some(requests))),
         Err(_) => {
-            Some((vec![Err(Status::deadline_exceeded("the client did not read the reply before the deadline"))], None))
+            let late = Error::new(ErrorKind::Late, "the client did not read the reply before the deadline");
+            Some((vec![Err(convert::status_from_error(&late))], None))
         }
     }
 }

@@ -128,7 +128,8 @@ impl Commit<'_> {
         // reservation could have changed it.
         meta.sums = std::mem::take(&mut reservation.sums).finish();
         if !client_sums.is_empty() && client_sums != meta.sums.as_slice() {
-            let what = "the checksums of the client do not match the received bytes; put again";
+            let what =
+                "the checksums of the client do not match the received bytes; put again, with the CRC-32 of zlib";
             return Err(Error::new(ErrorKind::Checksum, what));
         }
         let namespace = store.views.get(self.caller.tenant, meta.handle.namespace).ok();

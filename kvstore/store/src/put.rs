@@ -251,8 +251,9 @@ impl BlockStore {
             return Ok(PartAnswer::Refused(e));
         }
         if u64::from(part.len) > self.config.limits.max_part_bytes.0 {
+            let message = "the part is larger than the limit of this server, which is at most 1/8 of dram.bytes";
             return Ok(PartAnswer::Refused(
-                Error::new(ErrorKind::TooLarge, "the part is larger than the limit of this server")
+                Error::new(ErrorKind::TooLarge, message)
                     .with("bytes", part.len)
                     .with("limits.max_part_bytes", self.config.limits.max_part_bytes),
             ));

@@ -84,7 +84,15 @@ async fn a_wrong_or_cancelled_put_stores_and_holds_nothing() {
     let keys = payload::prefix(1, 1);
     let good = messages(handle, &keys, Durability::Cached);
     type Mistake = fn(&mut Vec<v1::PutRequest>);
-    let mistakes: [(Mistake, &str); 9] = [
+    let mistakes: [(Mistake, &str); 11] = [
+        (
+            |all| {
+                all[0].crc32.clear();
+                all[0].reserve.as_mut().unwrap().blocks.extend_from_within(..);
+            },
+            "invalid_argument",
+        ),
+        (|all| all[1].data = vec![0; 21 << 20].into(), "too_large"),
         (|all| all.clear(), "invalid_argument"),
         (|all| all[1].reserve = all[0].reserve.clone(), "invalid_argument"),
         (|all| all[0].crc32.push(0), "invalid_argument"),

@@ -55,3 +55,16 @@ async fn a_save_over_grpc_leaves_what_a_save_of_the_sdk_leaves() {
     }
     assert_eq!(totals, (4, 11, 2));
 }
+
+#[tokio::test]
+async fn a_save_with_only_the_keys_of_the_last_turn_is_refused() {
+    let node = Node::start(Options::default());
+    let ns = super::namespace(&node.client().await, &layouts::plain(4096)).await;
+    let keys = payload::prefix(1, 4);
+    super::store(&ns, &keys, 4096, Durability::Cached).await;
+    let name = Some(v1::SessionName { handle: Some(convert::handle_to_proto(ns.handle)), session_id: "chat".into() });
+    let request =
+        v1::SaveSessionRequest { name, token_ids: vec![1; 64], keys: keys[2..].to_vec(), ..Default::default() };
+    let refused = Raw::without_hello(&node).await.sessions.save(request).await.unwrap_err();
+    assert_eq!(kvkeep_tests::raw::detail(&refused).fields["first_block"], "2");
+}

@@ -1,7 +1,8 @@
 //! Saves a conversation for a client without the SDK. The steps are those of the SDK (`kvkeep_wire::sessions`), so both kinds of client
 //! can save to one session, and a cancelled call is as harmless as an SDK that crashes.
 
-use kvkeep_core::{Error, ErrorKind, Result};
+use bytes::Bytes;
+use kvkeep_core::{Error, ErrorKind, Handle, Result};
 use kvkeep_proto::v1;
 use kvkeep_wire::branch_ids;
 use kvkeep_wire::sessions::{
@@ -23,6 +24,7 @@ pub async fn save_session(api: &Api, call: &ApiCall, request: v1::SaveSessionReq
     let (handle, _) = named(name.clone())?;
     check_keys(&keys)?;
     let namespace = api.namespaces.current_namespace(call.caller, handle)?;
+    check_beginning(api, call, handle, &keys)?;
     let _running = api.clients.saves.take(call.caller.tenant, 1, MAX_SAVES).ok_or_else(|| {
         Error::new(ErrorKind::Throttled, "too many conversations are being saved; try again").with("max", MAX_SAVES)
     })?;
@@ -42,6 +44,18 @@ pub async fn save_session(api: &Api, call: &ApiCall, request: v1::SaveSessionReq
         branch_id: saved.branch.unwrap_or_default(),
         dropped_branch_ids: saved.dropped.into_iter().map(|branch| branch.id).collect(),
     })
+}
+
+/// Refuses the likely mistake of sending only the keys of the last turn, if this node has the first of their blocks.
+fn check_beginning(api: &Api, call: &ApiCall, handle: Handle, keys: &[Bytes]) -> Result<()> {
+    let digests = api.blocks.digests(call.caller, handle, keys.first().map(|key| &key[..]));
+    match digests.first().and_then(|digest| api.blocks.inventory.view(digest)) {
+        Some(block) if block.parent.is_some() && block.index > 0 => {
+            let message = "the keys of a save must begin with the first block of the conversation";
+            Err(Error::new(ErrorKind::InvalidArgument, message).with("first_block", block.index))
+        }
+        _ => Ok(()),
+    }
 }
 
 fn session_of(info: Option<v1::SessionInfo>) -> Result<SessionInfo> {

@@ -3,6 +3,7 @@
 //! It never waits for another writer while bytes are still arriving, because unread bytes fill the flow-control window of a connection
 //! that this writer may share. Instead it skips such parts, and waits for them at the end.
 
+use std::collections::HashSet;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +16,7 @@ use kvkeep_store::BlockStore;
 use kvkeep_store::reservations::ReservationId;
 use kvkeep_wire::convert::status_from_detail;
 use tokio::time::Instant;
-use tonic::{Status, Streaming};
+use tonic::{Code, Status, Streaming};
 
 use super::rights::refusal;
 use crate::api::{Api, ApiCall, within};
@@ -33,7 +34,13 @@ fn invalid(message: &'static str) -> Error {
 /// Returns the next message of a client's stream, or `None` at its end.
 pub async fn next_message<T>(messages: &mut Streaming<T>, deadline: Instant) -> Result<Option<T>, Status> {
     let late = |_| refusal(Error::new(ErrorKind::Late, "the write did not end before its deadline"));
-    tokio::time::timeout_at(deadline, messages.message()).await.map_err(late)?
+    let explained = |status: Status| match status.code() {
+        Code::OutOfRange => {
+            refusal(Error::new(ErrorKind::TooLarge, "a message is too large: send a part in chunks of 1 MiB"))
+        }
+        _ => status,
+    };
+    tokio::time::timeout_at(deadline, messages.message()).await.map_err(late)?.map_err(explained)
 }
 
 fn sum_count(part: &v1::PutPart) -> usize {
@@ -86,6 +93,14 @@ impl<'a> StreamedPut<'a> {
         }
         let parts = || blocks.iter().flat_map(|block| &block.parts);
         within("limits.max_batch_keys", parts().count(), api.config.limits.max_batch_keys)?;
+        let mut listed = HashSet::new();
+        for (index, block) in blocks.iter().enumerate() {
+            if !block.parts.iter().all(|part| listed.insert((&block.key[..], part.group, part.rank))) {
+                return Err(
+                    invalid("the put lists a part twice: each needs its own key, group or rank").with("block", index)
+                );
+            }
+        }
         let expected = parts().map(sum_count).fold(0, usize::saturating_add);
         if !first.crc32.is_empty() && first.crc32.len() != expected {
             let error = invalid("a put must have one checksum for each 64 KiB of each part, or none at all");

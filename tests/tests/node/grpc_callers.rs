@@ -157,6 +157,17 @@ async fn a_lease_belongs_to_its_tenant_or_instance_and_outlives_its_connection()
 }
 
 #[tokio::test]
+async fn the_hello_of_a_released_client_takes_no_lease_from_a_neighbour_with_its_token() {
+    let node = Node::start(options());
+    let take = stored(&node).await;
+    let mut blocks = BlocksClient::new(raw::channel(&node).await);
+    let lease = blocks.lease(request(WRITER, &[], take)).await.unwrap().into_inner().lease.unwrap();
+    blocks.hello(hello(WRITER)).await.unwrap();
+    let release = v1::ReleaseRequest { lease_ids: vec![lease.lease_id], ..Default::default() };
+    assert_eq!(blocks.release(request(WRITER, &[], release)).await.unwrap().into_inner().released, 1);
+}
+
+#[tokio::test]
 async fn a_revocation_ends_the_streams_of_its_token_and_no_others_on_their_connection() {
     let node = Node::start(options());
     let new = v1::WatchEventsRequest::default();
@@ -182,6 +193,7 @@ async fn a_revocation_ends_the_streams_of_its_token_and_no_others_on_their_conne
 async fn a_watch_ends_as_unavailable_when_its_server_stops() {
     let mut node = Node::start(options());
     let mut blocks = BlocksClient::new(raw::channel(&node).await);
+    blocks.hello(request(READER, &[], hello(""))).await.unwrap();
     let mut events = blocks.watch_events(request(READER, &[], Default::default())).await.unwrap().into_inner();
     node.terminate().await;
     assert_eq!(events.message().await.unwrap_err().code(), Code::Unavailable);

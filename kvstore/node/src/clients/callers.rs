@@ -26,6 +26,8 @@ pub struct SeenCallers {
     pub has_proxy: bool,
     /// A hello came from a client that names its instance in each call, and so needs to inherit nothing.
     pub has_named_hello: bool,
+    /// The hello had its token only in its message, so calls with that token in their metadata come from another client.
+    pub has_inheriting_hello: bool,
 }
 
 impl SeenCallers {
@@ -60,14 +62,9 @@ impl Callers {
         }
     }
 
-    /// Sets [`SeenCallers::has_proxy`].
-    pub fn note_proxy(&self) {
-        self.seen.lock().has_proxy = true;
-    }
-
-    /// Sets [`SeenCallers::has_named_hello`].
-    pub fn note_named_hello(&self) {
-        self.seen.lock().has_named_hello = true;
+    /// Notes anything else.
+    pub fn note(&self, change: impl FnOnce(&mut SeenCallers)) {
+        change(&mut self.seen.lock());
     }
 
     /// Notes that a caller has authenticated.

@@ -37,7 +37,7 @@ const WATCH_AGAIN: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// `Throttled` if there are `limits.max_watchers` already.
-pub fn watch(api: &Api, call: &ApiCall, request: &v1::WatchEventsRequest) -> Result<EventBatches> {
+pub fn watch(api: &Api, call: &ApiCall, request: &v1::WatchEventsRequest, is_sdk: bool) -> Result<EventBatches> {
     let namespace = call.namespace_filter(&api.blocks, request.handle)?;
     let max = api.config.limits.max_watchers;
     let slot = api.clients.watchers.take(call.caller.tenant, 1, max.into()).ok_or_else(|| {
@@ -53,10 +53,10 @@ pub fn watch(api: &Api, call: &ApiCall, request: &v1::WatchEventsRequest) -> Res
         watcher.run(snapshot, after).await;
         drop(slot);
     });
-    // The events have no end, so a stock client must not take that of the stream for a success. Released clients, which have said
-    // hello, expect no error.
+    // The events have no end, so a stock client must not take that of the stream for a success. Programs that use the SDK
+    // expect no error.
     let message = "the server is stopping, or the watcher has read nothing for too long: watch again with a snapshot";
-    let end = call.is_untied.then(|| Err(convert::status_from_error(&Error::new(ErrorKind::Unavailable, message))));
+    let end = (!is_sdk).then(|| Err(convert::status_from_error(&Error::new(ErrorKind::Unavailable, message))));
     Ok(ReceiverStream::new(receiver).chain(futures_util::stream::iter(end)).boxed())
 }
 

@@ -52,11 +52,14 @@ impl<'a> CallHeaders<'a> {
         names.any(|name| PROXY_HEADERS.contains(&name) || PROXY_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
     }
 
-    /// Whether they could come from the SDK of a release up to 0.4, which names its instance and its tenant only in a hello. Its user
-    /// agent is any name, followed by its version of tonic.
+    /// Whether they could come from an SDK, whose user agent is any name followed by its version of tonic.
+    pub fn fit_sdk(self) -> bool {
+        self.0.get(USER_AGENT).is_some_and(|agent| String::from_utf8_lossy(agent.as_bytes()).contains(" tonic/0.14."))
+    }
+
+    /// The same for the SDK of a release up to 0.4, which names its instance and its tenant only in a hello.
     pub fn fit_released_sdk(self) -> bool {
-        let agent = self.0.get(USER_AGENT).map(|agent| String::from_utf8_lossy(agent.as_bytes()));
-        agent.is_some_and(|agent| agent.contains(" tonic/0.14.")) && !self.0.contains_key(INSTANCE_KEY)
+        self.fit_sdk() && !self.0.contains_key(INSTANCE_KEY)
     }
 
     /// The time until the deadline that the client has given to its gRPC library.

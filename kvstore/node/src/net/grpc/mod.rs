@@ -216,8 +216,9 @@ service! {
         type WatchEventsStream = events::EventBatches;
 
         async fn watch_events(&self, request: Request<v1::WatchEventsRequest>) -> GrpcResult<Self::WatchEventsStream> {
+            let fits_sdk = CallHeaders(request.metadata().as_ref()).fit_sdk();
             let (call, request, _) = self.open(request).await?;
-            reply(events::watch(&self.0, &call, &request))
+            reply(events::watch(&self.0, &call, &request, fits_sdk && !call.is_untied))
         }
     }
 }

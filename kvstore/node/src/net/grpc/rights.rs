@@ -53,7 +53,7 @@ impl<'a> ArrivedCall<'a> {
     pub fn new(api: &'a Api, connection: &'a Connection, headers: CallHeaders<'a>, name: &'a str) -> Self {
         connection.callers.note_token(headers.token());
         if headers.show_proxy() {
-            connection.callers.note_proxy();
+            connection.callers.note(|seen| seen.has_proxy = true);
         }
         Self { api, connection, headers, name }
     }
@@ -130,10 +130,12 @@ impl<'a> ArrivedCall<'a> {
             (Some(said), Some(own)) => said.hash == own.hash && !said.revoked.is_cancelled(),
             (said, own) => said.is_none() && own.is_none(),
         });
+        let seen = connection.callers.seen();
+        let is_other_client = seen.has_named_hello || seen.has_inheriting_hello && !self.headers.token().is_empty();
         if let Some(hello) = own_hello
             && named_instance.is_none()
             && named_tenant.is_empty()
-            && !connection.callers.seen().has_named_hello
+            && !is_other_client
             && self.follows_hello(identity.token.is_some())
         {
             return Ok(*hello);
@@ -187,8 +189,11 @@ impl<'a> ArrivedCall<'a> {
             _ => self.follows_hello(has_token),
         };
         if ties {
-            if is_named {
-                connection.callers.note_named_hello();
+            if connection.hello().is_none() {
+                connection.callers.note(|seen| {
+                    seen.has_named_hello |= is_named;
+                    seen.has_inheriting_hello |= needs_inheriting && request.tenant.is_empty();
+                });
             }
             return api.hello(connection, &request).await;
         }

@@ -90,6 +90,7 @@ class Caller:
         self, name: str, *requests: Fields, owner: str | None = None, disturb: Disturbance | None = None
     ) -> Call | None:
         """Returns the call if it is served, and None if it is rightly refused. `disturb` runs during the first attempt."""
+        closures = self.connection.possible_closures
         call = self._repeat(name, list(requests), disturb)
         if needs_hello(call) and self.token_only_in_hello:
             if not self.greet():
@@ -97,6 +98,9 @@ class Caller:
             call = self._repeat(name, list(requests))
         if self.sent_token:
             self.connection.answered(self.sent_token, call.code in SERVED_CODES)
+            # A server that was restarted during the call may have answered on the old connection.
+            if self.connection.possible_closures != closures:
+                self.connection.may_have_closed()
         elif self._is_rightly_denied_inheritance(call):
             return None
         self._judge(name, call, self.refusal(name, owner))

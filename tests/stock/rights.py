@@ -51,6 +51,7 @@ class Connection:
     greeted: set[Token] = field(default_factory=set)
     inherited: Token | None = None
     """A call without a token runs under this one, or is refused."""
+    possible_closures: int = 0
 
     def answered(self, token: Token, is_served: bool) -> None:
         # The server soon closes a connection on which it has served nothing.
@@ -66,6 +67,7 @@ class Connection:
 
     def may_have_closed(self) -> None:
         self.certainly_seen.clear()
+        self.possible_closures += 1
 
     def must_inherit(self, token: Token | None) -> bool:
         return self.allows_inheriting and self.possibly_seen == {token}

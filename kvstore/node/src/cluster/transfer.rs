@@ -10,18 +10,19 @@
 //! Lower bound for a part of 1 MiB: the copy of the kernel from the socket into that memory, and one pass for the checksums while the
 //! bytes are in the cache.
 
+mod session_copies;
+
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
-use futures_util::future::join_all;
 use kvkeep_cluster::{Patience, PrefixHash, SILENT_AFTER};
 use kvkeep_codec::{FRAME_BYTES, Frames, Isa};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{
-    ChunkSums, Digest, Durability, Error, ErrorKind, Handle, Key, LeaseId, Lifetime, MemberId, MissReason, PartId,
-    PartMeta, PartStatus, Result, RetainedBy, TenantId, Tier,
+    ChunkSums, Digest, Durability, Handle, Key, LeaseId, Lifetime, MemberId, MissReason, PartId, PartMeta, PartStatus,
+    Result, RetainedBy, TenantId, Tier,
 };
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -54,11 +55,6 @@ const MAX_SOURCES: usize = 4;
 
 /// Number of attempts to read a part for a session. A lost packet can make a node stall for a moment.
 const REPLICA_ATTEMPTS: usize = 4;
-/// After a miss for one of these reasons, the other node may still have the part.
-const INCONCLUSIVE: [MissReason; 6] = {
-    use MissReason::{Cancelled, Io, Late, Pending, Unreachable, Weights};
-    [Cancelled, Io, Late, Pending, Unreachable, Weights]
-};
 /// Time to live of a copy of a block that only sessions keep. When they end, the copy is useless.
 const SESSION_COPY_MS: u64 = 3_600_000;
 
@@ -287,116 +283,6 @@ impl RemoteBlocks {
         if let Some(connection) = connection {
             node.calls.give_back(tenant, connection);
         }
-    }
-
-    /// Copies a part to this node from the first of `members` that has it. `None`: any other node may have it, also one that has not
-    /// advertised it yet. It waits for nodes that stall only if no other one has the part. Returns `None` if this node already has
-    /// the part, or if the others do not.
-    pub(crate) async fn copy_part(
-        self: &Arc<Self>,
-        caller: Caller,
-        handle: Handle,
-        id: PartId,
-        members: Option<&[MemberId]>,
-    ) -> Option<Fetched> {
-        if self.blocks.inventory.has_part(&id) {
-            return None;
-        }
-        let mut silent = Vec::new();
-        for member in members.map_or_else(|| self.candidates(&id.digest), <[_]>::to_vec) {
-            let Some(node) = self.cluster.node(member) else { continue };
-            match self.read_whole(node, caller.tenant, handle, id).await {
-                hit @ Fetched::Hit { .. } => return Some(hit),
-                Fetched::No(_, MissReason::Unreachable) => silent.push(member),
-                _ => {}
-            }
-        }
-        for member in silent {
-            if let Some(hit) = self.copy_for_replica(caller.tenant, handle, id, member).await {
-                return Some(hit);
-            }
-        }
-        None
-    }
-
-    /// Brings the blocks of an append to this node, if pooling or the client may have left them on others. It stops at the first one that
-    /// nobody has.
-    pub(crate) async fn gather(
-        self: &Arc<Self>,
-        caller: Caller,
-        handle: Handle,
-        first_block: u64,
-        digests: &[Digest],
-        may_be_elsewhere: bool,
-    ) {
-        let is_needed = self.pooling.end_for_sessions(handle.namespace) || may_be_elsewhere;
-        let Some(namespace) = self.blocks.views.any(handle.namespace).filter(|_| is_needed) else { return };
-        let is_whole = |(_, digest): &(u32, Digest)| self.blocks.inventory.is_whole(digest);
-        let indexes = first_block.try_into().unwrap_or(u32::MAX)..u32::MAX;
-        let missing: Vec<_> = indexes.zip(digests.iter().copied()).filter(|block| !is_whole(block)).collect();
-        let parts = |&(index, digest): &(u32, Digest)| {
-            namespace.layout.parts_at(index).map(move |(group, rank)| PartId { digest, group, rank })
-        };
-        let most_parts = missing.iter().map(|block| parts(block).count()).max().unwrap_or(0).max(1);
-        for blocks in missing.chunks((MAX_PARTS * max_connections()).div_ceil(most_parts)) {
-            let ids: Vec<_> = blocks.iter().flat_map(parts).collect();
-            join_all(ids.into_iter().map(|id| self.copy_part(caller, handle, id, None))).await;
-            if !blocks.iter().all(is_whole) {
-                return;
-            }
-        }
-        // A block is whole without its windows and states, which the end of a session needs.
-        let at_end = namespace.layout.parts_at_end(first_block.saturating_add(digests.len() as u64));
-        let with_id = |(index, group, rank): (u64, _, _)| {
-            Some(PartId { digest: *digests.get(index.checked_sub(first_block)? as usize)?, group, rank })
-        };
-        for ids in Vec::from_iter(at_end.filter_map(with_id)).chunks(MAX_PARTS * max_connections()) {
-            join_all(ids.iter().map(|id| self.copy_part(caller, handle, *id, None))).await;
-        }
-    }
-
-    /// As [`Self::copy_part`], for a durable copy. No engine can compute the part instead, so this tries again while the node
-    /// `source` answers.
-    pub(crate) async fn copy_for_replica(
-        self: &Arc<Self>,
-        tenant: TenantId,
-        handle: Handle,
-        id: PartId,
-        source: MemberId,
-    ) -> Option<Fetched> {
-        if self.blocks.inventory.has_part(&id) {
-            return None;
-        }
-        let fetched = self.read_patiently(source, tenant, handle, id).await;
-        matches!(fetched, Fetched::Hit { .. }).then_some(fetched)
-    }
-
-    /// Returns whether a part is lost: this node lacks it, and each of `members` has answered that it does, too.
-    ///
-    /// # Errors
-    /// `Unavailable` if a read has failed for any other reason.
-    pub(crate) async fn is_part_lost(
-        self: &Arc<Self>,
-        tenant: TenantId,
-        handle: Handle,
-        id: PartId,
-        members: &[MemberId],
-    ) -> kvkeep_core::Result<bool> {
-        if self.blocks.inventory.has_part(&id) {
-            return Ok(false);
-        }
-        let mut result = Ok(true);
-        for member in members.iter().filter(|member| **member != self.cluster.member()) {
-            match self.read_patiently(*member, tenant, handle, id).await {
-                Fetched::Hit { .. } => return Ok(false),
-                Fetched::No(PartStatus::Miss, reason) if !INCONCLUSIVE.contains(&reason) => {}
-                _ => {
-                    let message = "a node that may have the end of a damaged session does not answer: try again, or start or remove that node";
-                    result = Err(Error::new(ErrorKind::Unavailable, message).with("node", member));
-                }
-            }
-        }
-        result
     }
 }
 

@@ -99,9 +99,9 @@ pub async fn save<P: SavePort>(
             .into());
     }
     let mut info = sessions.open(id).await?;
-    let (appended, branch) = (None, None);
     let continues_from = Some(info.tokens).filter(|tokens| *tokens < ids.len() as u64);
-    let mut saving = Saving { sessions, id, ids, keys, tokens_per_block, replace, appended, branch, continues_from };
+    let mut saving =
+        Saving { sessions, id, ids, keys, tokens_per_block, replace, appended: None, branch: None, continues_from };
     for _ in 0..MAX_READS {
         let dropped = saving.advance(info).await?;
         info = sessions.get(id).await?;
@@ -139,7 +139,8 @@ impl<P: SavePort> Saving<'_, P> {
     fn next_change(&self, session: &Transcript, blocks: &[ManifestBlock]) -> NextChange {
         let SessionInfo { blocks: from_block, tokens: from_token, weights_current, .. } = session.info;
         let same_tokens = common_length(&session.ids, self.ids);
-        let (continues, is_within) = (same_tokens as u64 == from_token, same_tokens == self.ids.len() && !self.replace);
+        let continues = same_tokens as u64 == from_token;
+        let is_within = same_tokens == self.ids.len() && !self.replace;
         if !weights_current {
             return NextChange::Truncate { blocks: 0, keep_tokens: continues || is_within };
         }

@@ -44,13 +44,15 @@ class Deployment:
         self.tokens = {(tenant, role): Token(tenant, role) for tenant in TENANTS for role in ROLES}
         self.addresses = [f"{own_host()}:{free_port()}" for _ in range(setup.nodes)]
         self.routes = {DIRECT: self.addresses}
+        self.proxies: dict[str, Nginx] = {}
         self.down: int | None = None
         with ExitStack() as stack:
             self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvk-")))
             self._write_tokens()
             if setup.has_proxies:
                 for route, keepalive in PROXIES.items():
-                    self.routes[route] = [stack.enter_context(Nginx(self.addresses, keepalive)).start().address]
+                    self.proxies[route] = stack.enter_context(Nginx(self.addresses, keepalive)).start()
+                    self.routes[route] = [self.proxies[route].address]
             self.servers = [stack.enter_context(server).start() for server in self._make_servers()]
             self._wait_for_cluster()
             self.close = stack.pop_all().close

@@ -44,6 +44,8 @@ class Runner:
         lines = [*map(str, journal.violations), *journal.history()]
         for node, server in enumerate(self._deployment.servers):
             lines += [f"node {node}: {line}" for line in server.log().splitlines()[-SHOWN_LOG_LINES:]]
+        for route, proxy in self._deployment.proxies.items():
+            lines += [f"{route}: {line}" for line in proxy.log().splitlines()[-SHOWN_LOG_LINES:]]
         flags = f"--setups {self._setup} --seed {seed} --sequences 1{' --old-server' * self._is_old}"
         return "\n".join([*lines, f"repeat: tests/run --script tests/stock/main.py {flags}"])
 

@@ -4,6 +4,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tonic::transport::server::Connected;
@@ -12,6 +13,8 @@ use crate::clients::connection::Connection;
 
 /// Maximum number of bytes that are read from a client until it has authenticated. Later, the server has buffers for whole messages.
 pub const MAX_UNAUTHENTICATED_BYTES: usize = 256 << 10;
+/// After a revocation, a connection stays open for this time, so that its running calls receive the reason for their end.
+const LAST_REPLIES: Duration = Duration::from_millis(50);
 
 /// A stream and its connection.
 pub struct Accepted<S> {
@@ -27,7 +30,14 @@ impl<S> Accepted<S> {
     /// Wraps a stream that was just accepted.
     pub fn new(stream: S, connection: Arc<Connection>) -> Self {
         let watched = Arc::clone(&connection);
-        Self { stream, received: 0, connection, expired: Box::pin(async move { watched.expired().await }) }
+        let expired = Box::pin(async move {
+            let reason = watched.expired().await;
+            if watched.callers.has_accepted() {
+                tokio::time::sleep(LAST_REPLIES).await;
+            }
+            reason
+        });
+        Self { stream, received: 0, connection, expired }
     }
 
     /// Fails if the client has not authenticated in time, or its token is no longer valid. The gRPC server then closes the

@@ -1,5 +1,5 @@
 //! [`RaftGroup`]: one raft group on this node, without threads and clocks. `log` is the log that raft reads, `state` the
-//! stored state of the state machine, and `waiting` the requests that must be answered.
+//! stored state of the state machine, `waiting` the requests that must be answered, and `learners` the messages that can wait.
 //!
 //! The correctness depends on the order of a turn:
 //!
@@ -17,6 +17,7 @@
 //! A snapshot takes longer ([`crate::snapshot`]). When the batch is persisted, the state machine reads the snapshot on
 //! another thread. Until this has ended, raft gets no report of persisted entries, and so has nothing to apply.
 
+mod learners;
 pub(crate) mod log;
 pub(crate) mod state;
 #[cfg(test)]
@@ -32,6 +33,7 @@ use prost_for_raft::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType, Message, MessageType, Snapshot};
 use raft::{Changer, Progress, ProgressState, RawNode, SnapshotStatus, StateRole};
 
+use self::learners::LearnerBatches;
 use self::log::GroupLog;
 use self::state::{IncomingSnapshot, ReceivedState, clear_unused, load, refused};
 use self::waiting::{PendingRequests, Permit, ProposalResult, Responder};
@@ -121,6 +123,7 @@ pub struct RaftGroup {
     /// Proposals of this turn that were not passed to raft yet.
     proposals: Vec<(Entry, Responder<ProposalResult>)>,
     waiting: PendingRequests,
+    learners: LearnerBatches,
     /// Number of requests for reads.
     read_requests: u64,
     installing: Option<Installing>,
@@ -153,6 +156,7 @@ impl RaftGroup {
             proposals: Vec::new(),
             // The numbers of requests to the leader follow from the time, so that a restart does not use one again.
             waiting: PendingRequests::new(settings.proposal_ticks(), (settings.clock)() << FORWARDED_BITS),
+            learners: LearnerBatches::default(),
             read_requests: 0,
             installing: None,
             status,
@@ -308,7 +312,8 @@ impl RaftGroup {
     fn members(&self) -> Vec<Member> {
         let members = &self.node.store().applied().members;
         let matched = |node| self.node.raft.prs().get(node).filter(|_| self.leads()).map_or(0, |p| p.matched);
-        let voters = members.voters.iter().map(|node| (node, true));
+        let outgoing = members.voters_outgoing.iter().filter(|node| !members.voters.contains(node));
+        let voters = members.voters.iter().chain(outgoing).map(|node| (node, true));
         let all = voters.chain(members.learners.iter().map(|node| (node, false)));
         all.filter_map(|(&node, votes)| Some(Member { node: NodeId::new(node).ok()?, votes, matched: matched(node) }))
             .collect()
@@ -341,6 +346,7 @@ impl RaftGroup {
             if message.entries.is_empty() {
                 return Ok(());
             }
+            self.learners.awaits(message.from, self.node.raft.raft_log.last_index() + message.entries.len() as u64);
         }
         // See `tick`.
         if message.get_msg_type() == MessageType::MsgTimeoutNow && self.is_installing() {
@@ -377,6 +383,7 @@ impl RaftGroup {
         if !self.is_installing() {
             self.node.tick();
         }
+        self.learners.tick(self.node.raft.raft_log.last_index());
         self.ask_for_reads();
     }
 
@@ -417,9 +424,16 @@ impl RaftGroup {
             }
             staged.after.extend(rd.take_persisted_messages());
             let committed = rd.take_committed_entries();
+            // After a power cut, this node must not wait for the vote of a member that was removed and has stopped.
+            staged.sync |= committed.iter().any(|e| e.get_entry_type() != EntryType::EntryNormal);
             self.node.advance_append_async(rd);
             self.apply(committed, &mut staged.changes)?;
         }
+        let leads = self.leads();
+        let progress = self.node.raft.prs();
+        let follows = |member| progress.get(member).is_some_and(|p| p.state == ProgressState::Replicate);
+        let can_wait = |member| leads && !progress.conf().voters().contains(member) && follows(member);
+        staged.now = self.learners.filter(std::mem::take(&mut staged.now), can_wait);
         if self.installing.is_none() {
             self.waiting.answer_reads(self.node.store().applied().index);
         }
@@ -439,6 +453,7 @@ impl RaftGroup {
     fn apply(&mut self, entries: Vec<Entry>, changes: &mut Vec<WriteOp>) -> Result<()> {
         let Some(last) = entries.last().map(|e| e.index) else { return Ok(()) };
         let area = self.node.store().applied().area;
+        let begins_term = entries.iter().any(|e| e.data.is_empty());
         for e in entries {
             let mut clock_ms = self.node.store().applied().clock_ms;
             let mut reply: ApplyOutput = Box::new(());
@@ -485,7 +500,9 @@ impl RaftGroup {
         self.node.advance_apply_to(last);
         self.status.applied.store(last, Ordering::Release);
         // Raft drops reads while nothing is committed in its term. It may accept them now.
-        self.ask_for_reads();
+        if begins_term {
+            self.ask_for_reads();
+        }
         Ok(())
     }
 

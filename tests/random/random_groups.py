@@ -173,6 +173,7 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
         Simulation("sim-cluster", 0.3, simulate),
         Simulation("sim-archive", 1.3, f"{simulate} --archive"),
         Simulation("sim-disasters", 0.5, f"{simulate} --disasters"),
+        Simulation("sim-admin", 0.3, f"{simulate} --admin"),
         Nextest(
             "rust-s3", 2, "tests/with-s3 tests/rust --run-ignored all", no_minio, tests=take("*.rs", mark="ignore")
         ),

@@ -35,7 +35,9 @@ fn no_acknowledged_session_is_lost_in_a_simulated_cluster() {
 
 #[test]
 fn the_first_seeds_of_each_scenario_keep_all_promises() {
-    for (scenario, seeds) in [(Scenario::Replicas, 20), (Scenario::Archive, 4), (Scenario::Disasters, 10)] {
+    for (scenario, seeds) in
+        [(Scenario::Replicas, 20), (Scenario::Archive, 4), (Scenario::Disasters, 10), (Scenario::Admin, 20)]
+    {
         assert_eq!(first_broken(seeds, scenario, None), None, "{scenario:?}");
     }
 }
@@ -129,6 +131,20 @@ fn the_simulation_notices_each_missing_precaution() {
     use Bug::*;
     let bugs = [OneObservation, OneClock, SharedArchive, ImpatientCalls, ShorteningReads, ForgetfulPrune, BlindFsck];
     assert_noticed(Scenario::Disasters, &bugs, 200);
+}
+
+#[test]
+fn no_mistake_of_an_admin_costs_a_session_or_the_majority() {
+    if let Some(SeedReport { seed, broken, .. }) = first_broken(kvkeep_tests::rounds(200), Scenario::Admin, None) {
+        panic!("{broken:?}; repeat it with: kvkeep-sim --admin --first-seed {seed} --seeds 1 --verbose");
+    }
+    assert_eq!(run(7, Scenario::Admin, None, false), run(7, Scenario::Admin, None, false));
+}
+
+#[test]
+fn the_simulation_notices_each_broken_rule_for_members() {
+    assert_noticed(Scenario::Admin, &[Bug::CountDead, Bug::HastyVotes], 200);
+    assert_noticed(Scenario::Admin, &[Bug::RacingRemovals], 1000);
 }
 
 #[test]

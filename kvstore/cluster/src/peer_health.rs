@@ -78,6 +78,8 @@ pub struct NodeStatus {
     pub eviction_cost: Option<EvictionCost>,
     /// It is about to stop.
     pub stopping: bool,
+    /// Time since its start. `None`: its release does not report that.
+    pub uptime: Option<Duration>,
 }
 
 /// The signs of life of one node.

@@ -5,10 +5,11 @@
 //! group 0. It reads no clock and draws no random number; the caller passes the secret. Its users
 //! store it: [`Catalogue::parts`] returns all of its data, and [`Catalogue::from_parts`] builds it again.
 
+mod members;
 mod quotas;
 
 use std::cmp::Ordering;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +17,8 @@ use crate::directory::TenantQuota;
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{DigestKey, Handle, KeyDomain, MemberId, NamespaceId, TenantId, WeightsVersion};
 use crate::layout::{Fingerprint, KvLayout, MAX_TEXT_BYTES};
+
+pub use members::{MemberRecord, removed_member};
 
 /// Most tenants of one store.
 pub const MAX_TENANTS: usize = 1024;
@@ -81,23 +84,6 @@ impl NamespaceRecord {
         let tenant_name = Some(self.tenant_name.as_bytes()).filter(|name| !name.is_empty());
         secret.domain(fields.into_iter().chain(tenant_name))
     }
-}
-
-/// A node of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberRecord {
-    /// Its number, which is never reused.
-    pub id: MemberId,
-    /// The random number with which the node joined. 0 for the first node.
-    pub join_number: u64,
-    /// The setting `node_name`.
-    pub name: String,
-    /// Host and port at which the other nodes reach it.
-    pub address: String,
-    /// The node was removed. Its number is refused for ever.
-    pub removed: bool,
-    /// Other nodes take over the durable blocks of its sessions, so that it can be removed.
-    pub draining: bool,
 }
 
 /// A weights version compared with that of a copy of the catalogue.
@@ -174,6 +160,29 @@ pub enum CatalogueCommand {
         /// The node.
         member: MemberId,
     },
+    /// Removes a node, unless one that must make up for it was removed first.
+    RemoveSpareMember {
+        /// The node.
+        member: MemberId,
+        /// The nodes on whose votes and copies the decision relies.
+        needed: Vec<MemberId>,
+    },
+    /// Undoes the removal of a node, and ends its drain.
+    RestoreMember {
+        /// The node.
+        member: MemberId,
+    },
+    /// As [`Self::AddMember`], in the place of a node that is forgotten.
+    ReplaceMember {
+        /// The node that is gone.
+        old: MemberId,
+        /// A random number of the node that joins, not 0.
+        join_number: u64,
+        /// 1 to 256 bytes.
+        name: String,
+        /// Host and port for the other nodes, 1 to 256 bytes.
+        address: String,
+    },
     /// Begins or ends the drain of a node.
     DrainMember {
         /// The node.
@@ -188,9 +197,9 @@ pub enum CatalogueCommand {
 impl CatalogueCommand {
     /// Version of the list of commands that this program can apply. 1: with `SetQuota`. 2: with short digests and
     /// `near_row_values`. 3: with `SessionCommand::Replace`. 4: with idle sessions. 5: with an owner of the archive, its marks and
-    /// its objects of version 2. A node that receives an unknown command stops to apply commands.
-    /// So a new command is refused until all nodes have its version.
-    pub const VERSION: u32 = 5;
+    /// its objects of version 2. 6: with `RemoveSpareMember`, `RestoreMember` and `ReplaceMember`. A node that receives an unknown
+    /// command stops to apply commands. So a new command is refused until all nodes have its version.
+    pub const VERSION: u32 = 6;
 }
 
 /// Result of a command.
@@ -250,6 +259,7 @@ pub struct Catalogue {
     secret: DigestKey,
     /// Index = tenant id.
     tenants: Vec<String>,
+    tenant_ids: BTreeMap<String, TenantId>,
     namespaces: BTreeMap<NamespaceId, NamespaceRecord>,
     by_name: BTreeMap<(TenantId, String), NamespaceId>,
     next_namespace: u32,
@@ -267,6 +277,7 @@ impl Catalogue {
         Self {
             secret,
             tenants: vec![DEFAULT_TENANT.to_string()],
+            tenant_ids: [(DEFAULT_TENANT.to_string(), TenantId(0))].into(),
             namespaces: BTreeMap::new(),
             by_name: BTreeMap::new(),
             next_namespace: first_namespace(secret),
@@ -282,10 +293,11 @@ impl Catalogue {
         if tenants.first().map(String::as_str) != Some(DEFAULT_TENANT) {
             return Err(corrupt("the default tenant is missing"));
         }
-        if tenants.iter().collect::<BTreeSet<_>>().len() != tenants.len() {
+        let tenant_ids: BTreeMap<_, _> = tenants.iter().cloned().zip((0..).map(TenantId)).collect();
+        if tenant_ids.len() != tenants.len() {
             return Err(corrupt("two tenants have the same name"));
         }
-        let mut catalogue = Self { tenants, next_namespace, recovery, ..Self::new(secret) };
+        let mut catalogue = Self { tenants, tenant_ids, next_namespace, recovery, ..Self::new(secret) };
         for n in namespaces {
             let fits = n.id.0 < catalogue.next_namespace
                 && catalogue.tenant_name(n.tenant).is_some()
@@ -333,7 +345,7 @@ impl Catalogue {
 
     /// The id of the tenant with this name.
     pub fn tenant(&self, name: &str) -> Option<TenantId> {
-        self.tenants.iter().position(|t| t == name).map(|i| TenantId(i as u32))
+        self.tenant_ids.get(name).copied()
     }
 
     /// The names of all tenants, by id.
@@ -413,17 +425,17 @@ impl Catalogue {
                 self.find_weights(*tenant, *from, weights_id)
             }
             CatalogueCommand::RemoveNamespace { tenant, namespace } => self.owned(*tenant, *namespace).map(|_| None),
-            CatalogueCommand::AddMember { join_number, name, address } => self.find_joined(*join_number, name, address),
+            CatalogueCommand::AddMember { join_number, name, address } => {
+                self.find_joined(*join_number, name, address, None)
+            }
             CatalogueCommand::UpdateMember { member, name, address } => self.find_member(*member, name, address),
-            CatalogueCommand::RemoveMember { member } => match self.members.get(member) {
-                Some(known) => Ok(known.removed.then_some(CatalogueOutcome::Member(*member))),
-                None => Err(unknown_member(*member)),
-            },
-            CatalogueCommand::DrainMember { member, draining } => match self.members.get(member) {
-                Some(known) if known.removed => Err(removed_member(*member)),
-                Some(known) => Ok((known.draining == *draining).then_some(CatalogueOutcome::Member(*member))),
-                None => Err(unknown_member(*member)),
-            },
+            CatalogueCommand::RemoveMember { member } => self.find_removed(*member, &[]),
+            CatalogueCommand::RemoveSpareMember { member, needed } => self.find_removed(*member, needed),
+            CatalogueCommand::RestoreMember { member } => self.find_restored(*member),
+            CatalogueCommand::ReplaceMember { old, join_number, name, address } => {
+                self.find_joined(*join_number, name, address, Some(*old))
+            }
+            CatalogueCommand::DrainMember { member, draining } => self.find_drained(*member, *draining),
             CatalogueCommand::SetQuota(quota) => self.find_quota(quota),
         }
     }
@@ -435,6 +447,7 @@ impl Catalogue {
         }
         Ok(match command {
             CatalogueCommand::EnsureTenant { name } => {
+                self.tenant_ids.insert(name.clone(), TenantId(self.tenants.len() as u32));
                 self.tenants.push(name);
                 CatalogueOutcome::Tenant(TenantId(self.tenants.len() as u32 - 1))
             }
@@ -478,13 +491,11 @@ impl Catalogue {
                 }
                 CatalogueOutcome::Removed(namespace)
             }
-            CatalogueCommand::AddMember { join_number, name, address } => {
-                // The first node has number 1, even if it has no record yet.
-                let last = self.members.last_key_value().map_or(MemberId::FIRST, |(id, _)| *id);
-                let id = MemberId(last.0 + 1);
-                self.members
-                    .insert(id, MemberRecord { id, join_number, name, address, removed: false, draining: false });
-                CatalogueOutcome::Member(id)
+            CatalogueCommand::AddMember { join_number, name, address } => self.add_member(join_number, name, address),
+            CatalogueCommand::ReplaceMember { old, join_number, name, address } => {
+                let added = self.add_member(join_number, name, address);
+                self.forget_member(old);
+                added
             }
             CatalogueCommand::UpdateMember { member: id, name, address } => {
                 let known = self.members.get(&id);
@@ -492,54 +503,21 @@ impl Catalogue {
                 self.members.insert(id, MemberRecord { id, join_number, name, address, removed: false, draining });
                 CatalogueOutcome::Member(id)
             }
-            CatalogueCommand::RemoveMember { member } => {
-                if let Some(known) = self.members.get_mut(&member) {
-                    known.removed = true;
-                }
-                CatalogueOutcome::Member(member)
+            CatalogueCommand::RemoveMember { member } | CatalogueCommand::RemoveSpareMember { member, .. } => {
+                self.change_member(member, |known| known.removed = true)
             }
+            CatalogueCommand::RestoreMember { member } => self.change_member(member, |known| {
+                known.removed = false;
+                known.draining = false;
+            }),
             CatalogueCommand::DrainMember { member, draining } => {
-                if let Some(known) = self.members.get_mut(&member) {
-                    known.draining = draining;
-                }
-                CatalogueOutcome::Member(member)
+                self.change_member(member, |known| known.draining = draining)
             }
             CatalogueCommand::SetQuota(quota) => {
                 self.set_quota(quota);
                 CatalogueOutcome::Quota(quota.tenant)
             }
         })
-    }
-
-    fn find_joined(&self, join_number: u64, name: &str, address: &str) -> Result<Option<CatalogueOutcome>> {
-        check_text("node_name", name)?;
-        check_text("address", address)?;
-        if join_number == 0 {
-            return Err(Error::new(ErrorKind::InvalidArgument, "a node joins with a random number other than 0"));
-        }
-        if let Some(known) = self.members.values().find(|m| m.join_number == join_number) {
-            return if known.removed {
-                Err(removed_member(known.id))
-            } else {
-                Ok(Some(CatalogueOutcome::Member(known.id)))
-            };
-        }
-        if self.members.values().filter(|m| !m.removed).count() >= MAX_MEMBERS {
-            return Err(Error::new(ErrorKind::TooLarge, "the cluster has the maximum number of nodes")
-                .with("max_members", MAX_MEMBERS));
-        }
-        Ok(None)
-    }
-
-    fn find_member(&self, id: MemberId, name: &str, address: &str) -> Result<Option<CatalogueOutcome>> {
-        check_text("node_name", name)?;
-        check_text("address", address)?;
-        match self.members.get(&id) {
-            Some(known) if known.removed => Err(removed_member(id)),
-            Some(known) if known.name == name && known.address == address => Ok(Some(CatalogueOutcome::Member(id))),
-            None if id != MemberId::FIRST => Err(unknown_member(id)),
-            _ => Ok(None),
-        }
     }
 
     fn find_tenant(&self, name: &str) -> Result<Option<CatalogueOutcome>> {
@@ -611,15 +589,6 @@ pub fn cluster_id(secret: DigestKey, recovery: u64) -> u64 {
         0 => secret.domain([&b"cluster id"[..]]).0,
         _ => secret.domain([&b"cluster id"[..], &recovery.to_le_bytes()]).0,
     }
-}
-
-fn unknown_member(id: MemberId) -> Error {
-    Error::new(ErrorKind::InvalidArgument, "the cluster has no node with this number").with("node", id)
-}
-
-fn removed_member(id: MemberId) -> Error {
-    let message = "the node was removed from the cluster: start it with an empty data folder to join as a new node";
-    Error::new(ErrorKind::Denied, message).with("node", id)
 }
 
 /// A number from 1 to 2^31. 0 means "all namespaces of the tenant" for watchers, and at least 2^31 numbers remain for later

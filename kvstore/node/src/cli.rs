@@ -174,6 +174,7 @@ fn look(flags: Flags, what: ConfigCommand) -> anyhow::Result<()> {
             certificate_of(&config)?;
             kvkeep_crypto::MasterKeys::open(&config.encryption)?;
             config.cluster.secret_file.as_deref().map(ClusterSecret::read).transpose()?;
+            ClusterSecret::read_other(&config.cluster)?;
             PlanCheck::open(&config.plan)?;
             for (setting, path) in
                 [("cluster.ca_file", &config.cluster.ca_file), ("traces.ca_file", &config.traces.ca_file)]

@@ -16,6 +16,7 @@ use kvkeep_store::recovery::{self, Background};
 use tokio::sync::Semaphore;
 
 use crate::api::idle_sessions::IdleSessions;
+use crate::api::members::MembersApi;
 use crate::api::{Api, ArchiveApi, CatalogueApi, InspectApi, MAX_LISTS, NodesApi, SessionApi};
 use crate::archive::{ArchiveTier, Removals};
 use crate::catalogue::consensus::{Consensus, Peers};
@@ -130,8 +131,9 @@ impl Node {
             Telemetry::new(&config, sinks, &blocks, catalogue.digest_key(), move |id| names.tenant_name(id));
         let (counters, masters) = (&telemetry.counters, keys.as_ref().map(|keys| Arc::clone(&keys.masters)));
         let namespaces = Namespaces::new(&catalogue, &blocks, keys, peers);
-        let cluster = cluster
-            .map(|cluster| ClusterMember::new(&config, cluster, &blocks, &catalogue, group.consensus(), counters));
+        let cluster = cluster.map(|cluster| {
+            ClusterMember::new(&config, cluster, &blocks, &catalogue, group.consensus(), group.table(), counters)
+        });
         let remote = cluster.as_ref().map(|cluster| &cluster.remote);
         let sessions = Sessions::new(&config, group, &blocks, &catalogue, &namespaces, remote, counters);
         let archive = bucket.map(|bucket| {
@@ -158,6 +160,8 @@ impl Node {
             epoch: rand::random(),
             fsck_runs: Default::default(),
         });
+        let membership = cluster.as_ref().map(|cluster| Arc::clone(&cluster.membership));
+        let members_api = Arc::new(MembersApi { membership, sessions: Arc::clone(&sessions) });
         let api = Arc::new(Api {
             session_api: SessionApi {
                 config: Arc::clone(&config),
@@ -191,7 +195,9 @@ impl Node {
                 cluster: cluster.clone(),
                 sessions: Arc::clone(&sessions),
                 inspect_api: Arc::clone(&inspect_api),
+                members_api: Arc::clone(&members_api),
             },
+            members_api,
             inspect_api,
             reads,
             config: Arc::clone(&config),

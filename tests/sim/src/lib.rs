@@ -6,6 +6,7 @@
 //! world     time, tasks and random numbers
 //! network   messages between nodes: late, lost, or in another order
 //! disk      blocks and raft log, which stay when a node crashes
+//! consensus the raft groups of a node
 //! node      one node: connects the code of the product with the modules above
 //! peers     heartbeats and lookups, from which a node concludes whether the others answer
 //! store     object storage, which is slow, fails and gives wrong answers
@@ -14,8 +15,11 @@
 //! promises  after each step: every acknowledged block is on enough disks
 //! history   at the end: the results of all calls are linearizable
 //! disasters another scenario: backups, rebuilds, wrong clocks and a second cluster
+//! admin     another scenario: an admin who makes mistakes, and nodes that join and vanish
 //! ```
 
+mod admin;
+mod consensus;
 mod disasters;
 mod disk;
 pub mod history;
@@ -26,6 +30,8 @@ mod node;
 mod peers;
 mod ports;
 mod promises;
+#[path = "../../../kvstore/node/src/cluster/raft_members.rs"]
+mod raft_members;
 mod store;
 mod workload;
 mod world;
@@ -42,6 +48,7 @@ use kvkeep_raft::Journal;
 use parking_lot::Mutex;
 use serde::Serialize;
 
+use crate::admin::Admin;
 use crate::disasters::Disasters;
 use crate::disk::Disk;
 use crate::history::Call;
@@ -103,6 +110,12 @@ pub enum Bug {
     ForgetfulPrune,
     /// Nothing compares the archive with the sessions that have left for it.
     BlindFsck,
+    /// A removal counts the copies on dead nodes, and nothing checks the votes.
+    CountDead,
+    /// A node gets a vote as soon as it has the log, and before a lost voter gives up its own.
+    HastyVotes,
+    /// Two removals can each rely on the node that the other one removes.
+    RacingRemovals,
 }
 
 impl Bug {
@@ -130,6 +143,8 @@ pub enum Scenario {
     Archive,
     /// One node and an archive, which outlives it.
     Disasters,
+    /// Nodes that come and go, and an admin.
+    Admin,
 }
 
 /// The result of one seed.
@@ -159,7 +174,8 @@ pub struct SeedReport {
 pub fn run(seed: u64, scenario: Scenario, bug: Option<Bug>, is_verbose: bool) -> SeedReport {
     let world = World::new(seed, is_verbose);
     let texts = Arc::default();
-    let archive = (scenario != Scenario::Replicas).then(|| SimArchive::new(&world, &texts, bug.and_then(Bug::omits)));
+    let archive = matches!(scenario, Scenario::Archive | Scenario::Disasters)
+        .then(|| SimArchive::new(&world, &texts, bug.and_then(Bug::omits)));
     archive.iter().for_each(|archive| archive.storage.bucket.lock().hides_failures = bug == Some(Bug::UnreadIsMissing));
     let report = |nodes, calls, (steps, broken)| {
         let (departures, returns) = archive.as_ref().map_or((0, 0), |archive| *archive.moves.lock());
@@ -172,7 +188,9 @@ pub fn run(seed: u64, scenario: Scenario, bug: Option<Bug>, is_verbose: bool) ->
         let result = execute(&world, async move { disasters.play().await.err() }, || None);
         return report(1, *calls.lock(), result);
     }
-    let members: Vec<MemberId> = (1..=VOTERS + world.random(3)).map(MemberId).collect();
+    let has_admin = scenario == Scenario::Admin;
+    let count = if has_admin { admin::MAX_NODES } else { VOTERS + world.random(3) };
+    let members: Vec<MemberId> = (1..=count).map(MemberId).collect();
     let cluster = Arc::new(Cluster {
         world: Arc::clone(&world),
         bug,
@@ -183,20 +201,26 @@ pub fn run(seed: u64, scenario: Scenario, bug: Option<Bug>, is_verbose: bool) ->
         links: Mutex::new(Links::default()),
         nodes: Mutex::default(),
         leaving: Mutex::default(),
+        roster: has_admin.then(Mutex::default),
         promises: Mutex::new(Promises::default()),
     });
-    create_group(&cluster.disks);
-    members.iter().for_each(|node| SimNode::start(&cluster, *node));
     let clients = Clients::new(Arc::clone(&cluster));
     let check = || {
         let mut promises = cluster.promises.lock();
         promises.check(&cluster.disks);
         promises.broken.take()
     };
-    let result = execute(&world, play(Arc::clone(&cluster), Arc::clone(&clients)), check);
+    let result = if has_admin {
+        execute(&world, Admin::new(&cluster, &clients).play(), check)
+    } else {
+        create_group(&cluster.disks);
+        members.iter().for_each(|node| SimNode::start(&cluster, *node));
+        execute(&world, play(Arc::clone(&cluster), Arc::clone(&clients)), check)
+    };
     // Nodes and cluster refer to each other.
     cluster.nodes.lock().clear();
-    report(members.len(), clients.history.lock().answered(), result)
+    let nodes = cluster.roster.as_ref().map_or(members.len(), |roster| roster.lock().joined());
+    report(nodes, clients.history.lock().answered(), result)
 }
 
 /// Runs a script, and a check after each step. Returns the number of steps, and the first broken promise.
@@ -246,7 +270,7 @@ async fn play(cluster: Arc<Cluster>, clients: Arc<Clients>) -> Option<String> {
     for _ in 0..4 {
         world.spawn(None, Arc::clone(&clients).run());
     }
-    fail_until(Arc::clone(&cluster), world.now() + FAILURES).await;
+    fail_until(Arc::clone(&cluster), cluster.disks.keys().copied().collect(), world.now() + FAILURES).await;
     // The clients notice how the cluster works again.
     world.sleep(Duration::from_secs(3)).await;
     clients.stop.store(true, std::sync::atomic::Ordering::Relaxed);

@@ -30,6 +30,9 @@ struct Args {
     /// Simulate single servers with such an archive through backups, rebuilds, wrong clocks and a second cluster
     #[arg(long, conflicts_with = "archive")]
     disasters: bool,
+    /// Add an admin who drains, removes and restores any node, and nodes that join and vanish
+    #[arg(long, conflicts_with_all = ["archive", "disasters"])]
+    admin: bool,
     /// Write the results of all seeds to this file
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
@@ -50,6 +53,7 @@ impl Args {
         match self {
             Self { archive: true, .. } => (Scenario::Archive, " --archive"),
             Self { disasters: true, .. } => (Scenario::Disasters, " --disasters"),
+            Self { admin: true, .. } => (Scenario::Admin, " --admin"),
             _ => (Scenario::Replicas, ""),
         }
     }

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::Bug;
+use crate::admin::Roster;
 use crate::disk::Disk;
 use crate::node::SimNode;
 use crate::ports::{SimArchive, Texts};
@@ -73,6 +74,8 @@ pub struct Cluster {
     pub nodes: Mutex<BTreeMap<MemberId, Arc<SimNode>>>,
     /// Members that are to be removed.
     pub leaving: Mutex<BTreeSet<MemberId>>,
+    /// The truth about the members, if an admin changes them.
+    pub roster: Option<Mutex<Roster>>,
     /// Compares the acknowledged appends with the disks.
     pub promises: Mutex<Promises>,
 }
@@ -87,7 +90,7 @@ impl Cluster {
     ) {
         let links = self.links.lock().clone();
         let world = Arc::clone(&self.world);
-        if links.cut.contains(&(from, to)) || world.chance(links.loss_percent) {
+        if links.cut.contains(&(from, to)) || self.is_refused(from, to) || world.chance(links.loss_percent) {
             // The sender notices it at once, or much later.
             if world.chance(50) {
                 let silence = world.random_ms(0, 40_000);
@@ -127,6 +130,27 @@ impl Cluster {
             cluster.send(to, from, move |_| async move { drop(answer.send(result)) });
         });
         self.world.timeout(timeout, reply).await?.ok()
+    }
+
+    /// Ends a node, which loses what it has not synced. Returns whether it ran.
+    pub fn cut_power(&self, node: MemberId) -> bool {
+        if self.nodes.lock().remove(&node).is_none() {
+            return false;
+        }
+        self.world.crash(node);
+        let log = &self.disks[&node].log;
+        log.cut(self.world.random(log.unsynced() as u64 + 1) as usize);
+        if let Some(roster) = &self.roster {
+            roster.lock().stopped(node, self.world.now());
+        }
+        true
+    }
+
+    /// Whether one of two nodes has no connection to the other, because that one has left the cluster.
+    pub fn is_refused(&self, one: MemberId, other: MemberId) -> bool {
+        let nodes = self.nodes.lock();
+        let membership = |node| nodes.get(&node)?.membership.as_ref();
+        membership(one).zip(membership(other)).is_some_and(|(one, other)| one.refuses(other) || other.refuses(one))
     }
 
     /// Reads the newest state that a node has applied.

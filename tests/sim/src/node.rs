@@ -1,10 +1,8 @@
 //! One node: the product's raft engine, state machine, directory and steps, over a simulated network and disk.
 
-use std::future::poll_fn;
 use std::ops::Bound;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock, Weak};
-use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use kvkeep_cluster::Patience;
@@ -22,13 +20,12 @@ use kvkeep_core::session::{Session, SessionCommand, SessionName, SessionOutcome,
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Result, TenantId};
 use kvkeep_lifecycle::Lifecycle;
 use kvkeep_raft::settings::ELECTION_TICKS;
-use kvkeep_raft::{
-    ApplyOutput, CommittedEntry, GroupHandle, Journal, Message, MessageType, MultiRaft, NodeId, Proposed, RaftGroupId,
-    RaftSettings, RaftTransport, SnapshotReceiver, SnapshotSink, StateMachine, StateMachineError, StateWrites,
-};
+use kvkeep_raft::{GroupHandle, Journal, MultiRaft, NodeId, RaftGroupId, RaftSettings};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use crate::Bug;
+use crate::admin::SimMembership;
+use crate::consensus::{Machine, Signal, SimGroup, Transport};
 use crate::disk::{Blocks, HANDLE, part};
 use crate::machine::SessionMachine;
 use crate::network::Cluster;
@@ -41,10 +38,6 @@ pub const GROUP: RaftGroupId = RaftGroupId::ZERO;
 const TICK_MS: u64 = 100;
 /// As in `kvstore/node/src/cluster/replicas.rs`.
 const REPLICATE_TIMEOUT: Duration = Duration::from_secs(30);
-/// As in `kvstore/node/src/catalogue/consensus.rs`.
-const RETRY_FOR: Duration = Duration::from_secs(5);
-const RETRY_EVERY: Duration = Duration::from_millis(25);
-const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// The product waits for 10 minutes.
 const REPLACE_AFTER: Duration = Duration::from_secs(6);
 /// So few entries that nodes often need a snapshot.
@@ -65,42 +58,18 @@ pub struct SimNode {
     pub blocks: Blocks,
     /// What it knows about the other nodes.
     pub peers: Arc<Peers>,
-    group: GroupHandle,
+    /// Its catalogue, if the cluster has an admin.
+    pub membership: Option<Arc<SimMembership>>,
+    group: SimGroup,
     sessions: Arc<RwLock<SessionTable>>,
     gc: GcState,
     namespace: Arc<NamespaceRecord>,
     /// Its scheduler keeps it until the node crashes.
     lifecycle: OnceLock<Weak<Lifecycle>>,
-    raft_events: Signal,
+    raft_events: Arc<Signal>,
     /// Only for the bugs `unprotected-acks`, `unprotected-checks` and `old-list`.
     repairs: Mutex<u32>,
     old_list: Mutex<Option<NamedSessions>>,
-}
-
-/// Wakes the task that runs the raft engine.
-#[derive(Default)]
-struct Signal(Mutex<(bool, Option<Waker>)>);
-
-impl Signal {
-    fn set(&self) {
-        let mut state = self.0.lock();
-        state.0 = true;
-        if let Some(waker) = state.1.take() {
-            waker.wake();
-        }
-    }
-
-    async fn wait(&self) {
-        let wait = poll_fn(|context| {
-            let mut state = self.0.lock();
-            if std::mem::take(&mut state.0) {
-                return Poll::Ready(());
-            }
-            state.1 = Some(context.waker().clone());
-            Poll::Pending
-        });
-        wait.await;
-    }
 }
 
 impl SimNode {
@@ -126,7 +95,12 @@ impl SimNode {
             cluster: Arc::clone(cluster),
             member,
         };
-        let group = engine.open(GROUP, Box::new(machine)).expect("the group can be opened");
+        let handle = engine.open(GROUP, Box::new(machine)).expect("the group can be opened");
+        let raft_events = Arc::<Signal>::default();
+        let group = SimGroup { handle, events: Arc::clone(&raft_events), world: Arc::clone(&world) };
+        let peers = Peers::start(cluster, member);
+        let membership =
+            cluster.roster.is_some().then(|| SimMembership::start(cluster, &mut engine, &group, &sessions, &peers));
         let node = Arc::new(Self {
             member,
             cluster: Arc::clone(cluster),
@@ -136,8 +110,9 @@ impl SimNode {
             gc: GcState::default(),
             namespace: namespace(HANDLE.namespace),
             lifecycle: OnceLock::new(),
-            peers: Peers::start(cluster, member),
-            raft_events: Signal::default(),
+            peers,
+            membership,
+            raft_events,
             repairs: Mutex::default(),
             old_list: Mutex::default(),
         });
@@ -149,7 +124,7 @@ impl SimNode {
         world.spawn(Some(member), async move {
             // A new member waits for its first state.
             let world = &node.cluster.world;
-            while node.group.applied() == 0 {
+            while node.raft().applied() == 0 || node.membership.as_ref().is_some_and(|m| !m.is_open()) {
                 world.sleep(Duration::from_millis(10)).await;
             }
             world.spawn(Some(member), complete_replicas(Arc::clone(&node)));
@@ -165,7 +140,7 @@ impl SimNode {
 
     /// The raft group.
     pub fn raft(&self) -> &GroupHandle {
-        &self.group
+        &self.group.handle
     }
 
     /// Runs the raft engine. Several turns can wait for the disk.
@@ -196,22 +171,22 @@ impl SimNode {
                 engine.snapshot_done(snapshot.run());
                 self.raft_events.set();
             }
-            if let Some(error) = self.group.failure() {
+            if let Some(error) = self.raft().failure().or_else(|| self.membership.as_ref()?.groups[0].handle.failure())
+            {
                 self.cluster.promises.lock().fail(|| format!("raft has failed on node {}: {error}", self.member));
             }
         }
     }
 
-    /// Takes a message of another member.
-    pub fn receive(&self, message: Message) {
-        self.group.receive(message);
-        self.raft_events.set();
+    /// One of its raft groups.
+    pub fn group(&self, id: RaftGroupId) -> &SimGroup {
+        self.membership.as_ref().filter(|_| id != GROUP).map_or(&self.group, |membership| &membership.groups[0])
     }
 
     /// Makes `node` a learner. This node must lead the group.
     pub fn add_learner(&self, node: MemberId) {
         let change = vec![kvkeep_raft::MemberChange::AddLearner(raft_node(node))];
-        drop(self.group.change_members(change));
+        drop(self.raft().change_members(change));
         self.raft_events.set();
     }
 
@@ -239,31 +214,13 @@ impl SimNode {
 
     /// Waits until this node has applied all acknowledged changes.
     pub async fn barrier(&self) -> Result<()> {
-        let unavailable = || Error::new(ErrorKind::Unavailable, "no majority answers");
-        let asked = self.group.read_barrier().map_err(|e| raft_error(&e))?.queued().ok_or_else(unavailable)?;
-        self.raft_events.set();
-        let read = self.cluster.world.timeout(READ_TIMEOUT, asked).await.ok_or_else(unavailable)?;
-        read.map(drop).map_err(|e| raft_error(&e))
+        self.group.barrier().await
     }
 
     /// Reads the state of this node.
     pub fn read<T>(&self, read: impl FnOnce(&SessionTable) -> T) -> T {
         read(&self.sessions.read())
     }
-
-    async fn propose(&self, command: &SessionCommand) -> kvkeep_raft::error::Result<Result<SessionOutcome>> {
-        let proposed = self.group.propose(command.encode())?;
-        self.raft_events.set();
-        match proposed {
-            Proposed::Queued(pending) => pending.await?.take(),
-            Proposed::Overloaded { .. } => Ok(Err(Error::new(ErrorKind::Throttled, "too many changes are waiting"))),
-        }
-    }
-}
-
-fn raft_error(e: &kvkeep_raft::Error) -> Error {
-    let kind = if e.kind() == kvkeep_raft::ErrorKind::Unknown { ErrorKind::Late } else { ErrorKind::Unavailable };
-    Error::new(kind, "the change was not made, or its result is unknown").with("cause", e)
 }
 
 fn clock_error_ms(member: MemberId) -> i64 {
@@ -285,7 +242,7 @@ impl SimMachine for SimNode {
     }
 
     fn leads(&self) -> bool {
-        self.group.leads()
+        self.raft().leads()
     }
 
     fn answers(&self, member: MemberId) -> bool {
@@ -355,15 +312,7 @@ impl SessionLog for SimNode {
 
     async fn change(&self, command: &SessionCommand) -> Result<SessionOutcome> {
         self.cluster.promises.lock().removal_proposed(command, |node| !self.peers.is_verified(node));
-        let until = self.peers.now() + RETRY_FOR;
-        loop {
-            match self.propose(command).await {
-                Err(error) if error.is_retryable() && self.peers.now() < until => {
-                    self.cluster.world.sleep(RETRY_EVERY).await;
-                }
-                answer => return answer.map_err(|e| raft_error(&e))?,
-            }
-        }
+        self.group.change(command.encode()).await
     }
 
     async fn next_gc_epoch(&self) -> Result<u64> {
@@ -411,7 +360,7 @@ impl SessionLog for SimNode {
     }
 
     fn led_page(&self, from: &mut Bound<SessionName>) -> Option<NamedSessions> {
-        if !self.group.leads() {
+        if !self.raft().leads() {
             return None;
         }
         let mut page: NamedSessions =
@@ -544,7 +493,7 @@ impl OtherNodes for SimNode {
     }
 
     fn members(&self) -> Members {
-        self.peers.members()
+        self.membership.as_ref().map_or_else(|| self.peers.members(), |membership| membership.members())
     }
 
     fn set_verified(&self) {
@@ -586,116 +535,5 @@ impl OtherNodes for SimNode {
     async fn pause(&self, time: Duration) -> bool {
         self.cluster.world.sleep(time).await;
         true
-    }
-}
-
-/// The state machine of the product. Some planted bugs change its commands.
-struct Machine {
-    inner: SessionMachine,
-    sessions: Arc<RwLock<SessionTable>>,
-    cluster: Arc<Cluster>,
-    member: MemberId,
-}
-
-impl Machine {
-    fn plant(&self, bytes: &[u8]) -> Option<Vec<u8>> {
-        let mut command = SessionCommand::decode(bytes).ok()?;
-        let sessions = self.sessions.read();
-        match (&mut command, self.cluster.bug?) {
-            (SessionCommand::Append { acks, .. }, Bug::StaleAcks) => {
-                acks.iter_mut().for_each(|ack| ack.gc_epoch = sessions.gc_epoch(ack.node));
-            }
-            (SessionCommand::Report { node, complete, .. }, Bug::LateReport) => {
-                for (name, _, checked) in complete {
-                    let replicas = sessions.get(name).map(|session| &session.replicas);
-                    let replica = replicas.into_iter().flatten().find(|replica| replica.node == *node);
-                    *checked = replica.map_or(*checked, |replica| replica.incomplete_since);
-                }
-            }
-            (SessionCommand::RemoveReplica { complete, .. }, Bug::EarlyRemoval) => complete.clear(),
-            (SessionCommand::Enter { since, .. }, Bug::OldLookup) => *since = u64::MAX,
-            (SessionCommand::Leave(leaving), Bug::LeaveChanged) => {
-                for one in leaving {
-                    let now = sessions.get(&one.name)?;
-                    (one.revision, one.properties) = (now.revision(), Session::clone(now));
-                }
-            }
-            _ => return None,
-        }
-        Some(command.encode())
-    }
-}
-
-impl StateMachine for Machine {
-    fn clear(&mut self) {
-        self.inner.clear();
-    }
-
-    fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), StateMachineError> {
-        self.inner.load(key, value)
-    }
-
-    fn loaded(&mut self) -> Result<(), StateMachineError> {
-        self.inner.loaded()
-    }
-
-    fn apply(
-        &mut self,
-        entry: CommittedEntry<'_>,
-        writes: &mut StateWrites<'_>,
-    ) -> Result<ApplyOutput, StateMachineError> {
-        let planted = self.plant(entry.command);
-        let command = planted.as_deref().unwrap_or(entry.command);
-        let disks = &self.cluster.disks;
-        self.cluster.promises.lock().applied(self.member, entry.index, entry.clock_ms, command, disks);
-        self.inner.apply(CommittedEntry { command, ..entry }, writes)
-    }
-}
-
-/// Sends raft's messages through the simulated network.
-struct Transport {
-    cluster: Arc<Cluster>,
-    member: MemberId,
-}
-
-impl RaftTransport for Transport {
-    fn send(&self, _: RaftGroupId, messages: Vec<Message>) {
-        for message in messages {
-            let to = MemberId(message.to);
-            if message.get_msg_type() != MessageType::MsgPropose && self.cluster.world.chance(1) {
-                let again = message.clone();
-                self.cluster.send(self.member, to, move |node| async move { node.receive(again) });
-            }
-            self.cluster.send(self.member, to, move |node| async move { node.receive(message) });
-        }
-    }
-
-    fn open_snapshot(&self, _: RaftGroupId, to: NodeId) -> kvkeep_raft::error::Result<Box<dyn SnapshotSink>> {
-        let to = MemberId(to.number());
-        let is_cut = self.cluster.links.lock().cut.contains(&(self.member, to)) || self.cluster.world.chance(20);
-        let node = self.cluster.nodes.lock().get(&to).cloned().filter(|_| !is_cut);
-        let Some(node) = node else {
-            return Err(kvkeep_raft::Error::new(kvkeep_raft::ErrorKind::Io, "the member cannot be reached"));
-        };
-        let receiver = node.group.receive_snapshot()?;
-        Ok(Box::new(Snapshot { node, receiver }))
-    }
-}
-
-/// A snapshot on its way to another node.
-struct Snapshot {
-    node: Arc<SimNode>,
-    receiver: SnapshotReceiver,
-}
-
-impl SnapshotSink for Snapshot {
-    fn write(&mut self, piece: &[u8]) -> kvkeep_raft::error::Result<()> {
-        self.receiver.write(piece)
-    }
-
-    fn finish(self: Box<Self>) -> kvkeep_raft::error::Result<()> {
-        Box::new(self.receiver).finish()?;
-        self.node.raft_events.set();
-        Ok(())
     }
 }

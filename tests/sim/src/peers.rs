@@ -43,7 +43,8 @@ impl Peers {
     }
 
     fn others(&self) -> impl Iterator<Item = MemberId> + '_ {
-        self.cluster.disks.keys().copied().filter(|node| *node != self.own)
+        let joined = self.cluster.roster.as_ref().map_or(usize::MAX, |roster| roster.lock().joined());
+        self.cluster.disks.keys().take(joined).copied().filter(|node| *node != self.own)
     }
 
     fn status(&self) -> NodeStatus {
@@ -52,6 +53,7 @@ impl Peers {
             free_bytes: if is_full { 0 } else { 1 + self.cluster.world.random(100) },
             location: self.cluster.sites[&self.own].location,
             checked: self.is_verified.load(Ordering::Relaxed),
+            uptime: Some(self.now()),
             ..NodeStatus::default()
         }
     }
@@ -63,6 +65,9 @@ impl Peers {
                 let is_cut_off =
                     self.cluster.links.lock().cut.contains(&(from, to)) || !self.cluster.nodes.lock().contains_key(&to);
                 self.health.lock().entry(to).or_default().set_cut_off(is_cut_off);
+                if self.cluster.roster.as_ref().is_some_and(|roster| roster.lock().is_gone(to)) {
+                    continue;
+                }
                 self.cluster.send(from, to, move |node| async move {
                     let now = node.peers.now();
                     node.peers.health.lock().entry(from).or_default().heartbeat(now, status);
@@ -93,6 +98,14 @@ impl Peers {
         ReplicaNode::other(node, false, &self.of(node), self.now()).is_verified()
     }
 
+    /// What this node knows of a member, which can be itself.
+    pub fn observe(&self, node: MemberId, leaves: bool) -> ReplicaNode {
+        match node == self.own {
+            true => ReplicaNode::own(node, leaves, self.status()),
+            false => ReplicaNode::other(node, leaves, &self.of(node), self.now()),
+        }
+    }
+
     /// All members, in random order.
     pub fn members(&self) -> Members {
         let (leaving, now) = (self.cluster.leaving.lock().clone(), self.now());
@@ -106,9 +119,7 @@ impl Peers {
         };
         let own = ReplicaNode::own(self.own, leaving.contains(&self.own), self.status());
         let mut members: Vec<_> = self.others().map(other).chain([own]).collect();
-        for at in 1..members.len() {
-            members.swap(at, self.cluster.world.random(at as u64 + 1) as usize);
-        }
+        self.cluster.world.shuffle(&mut members);
         if self.cluster.bug == Some(Bug::CountSilent) {
             members.iter_mut().for_each(|member| (member.answers, member.status.checked) = (true, true));
         }

@@ -30,6 +30,8 @@ pub struct Promises {
     log: BTreeMap<u64, Vec<u8>>,
     /// Number of copies that each block of a session must have.
     copies: BTreeMap<(u64, Digest), usize>,
+    /// The blocks whose append has returned.
+    acknowledged: BTreeSet<(u64, Digest)>,
     /// Nodes whose disk was lost, and that have not reported the lost blocks yet.
     pub lost_disks: BTreeSet<MemberId>,
     /// Removals of replicas that were proposed when no disk was known to be lost.
@@ -66,17 +68,25 @@ impl Promises {
     }
 
     /// An append that began at a moment has returned. With it, the session had this many blocks and blocks of token ids.
-    pub fn acknowledged(&mut self, name: &SessionName, uid: u64, (blocks, texts): (usize, usize), began: u64) {
+    pub fn acknowledged(
+        &mut self,
+        name: &SessionName,
+        uid: u64,
+        (blocks, texts): (usize, usize),
+        began: u64,
+        copies: usize,
+    ) {
         let Some(session) = self.sessions.get(name).filter(|session| session.uid == uid) else { return };
         // After a truncation, the session can have the blocks of another append in the same place.
         if self.truncated.get(&uid).is_some_and(|at| *at > began) {
             return;
         }
-        let promised = COPIES.saturating_sub(self.losses.iter().filter(|at| **at > began).count());
+        let promised = copies.saturating_sub(self.losses.iter().filter(|at| **at > began).count());
         let blocks = session.manifest.iter().take(if session.durability == Durability::Durable { blocks } else { 0 });
         for digest in blocks.chain(session.token_blocks.iter().take(texts).map(|text| text.digest)) {
             let copies = self.copies.entry((uid, digest)).or_default();
             *copies = promised.max(*copies);
+            self.acknowledged.insert((uid, digest));
         }
         self.is_changed = true;
     }
@@ -168,6 +178,7 @@ impl Promises {
         let stored = valid.iter().filter(is_stored).count().min(COPIES);
         for digest in blocks.iter().copied().chain(text) {
             self.copies.insert((session.uid, digest), stored);
+            self.acknowledged.remove(&(session.uid, digest));
         }
     }
 
@@ -226,10 +237,23 @@ impl Promises {
         self.lost_disks.is_empty() && self.sessions.iter().all(|(_, session)| is_safe(session))
     }
 
+    /// Describes an acknowledged block for which `is_lost` holds, although fewer disks were lost than it had copies.
+    pub fn find_lost(&self, is_lost: impl Fn(&Digest) -> bool) -> Option<String> {
+        self.sessions.iter().find_map(|(name, session)| {
+            let is_promised = |key| self.acknowledged.contains(&key) && self.copies[&key] > 0;
+            let lost = needed(session).find(|digest| is_promised((session.uid, *digest)) && is_lost(digest))?;
+            Some(format!("block {} of session {} with the replicas {:?}", number(&lost), name.id, session.replicas))
+        })
+    }
+
     /// A node has lost all of its blocks.
     pub fn lose_disk(&mut self, node: MemberId, disk: &Disk) {
         for (_, session) in self.sessions.of_replica(node) {
-            let others = session.complete_replicas().filter(|other| *other != node).count().min(COPIES);
+            let others = session
+                .complete_replicas()
+                .filter(|other| *other != node && !self.lost_disks.contains(other))
+                .count()
+                .min(COPIES);
             for digest in needed(&session).filter(|digest| disk.has_durable(digest)) {
                 let copies = self.copies.entry((session.uid, digest)).or_default();
                 *copies = copies.saturating_sub(1).max(others);

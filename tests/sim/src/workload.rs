@@ -17,6 +17,7 @@ use crate::history::{Answer, Call, History};
 use crate::network::{Cluster, Links};
 use crate::node::SimNode;
 use crate::ports::{SimMachine as _, unknown};
+use crate::promises::COPIES;
 use crate::store::StoreFaults;
 
 /// Number of different blocks. Sessions share them.
@@ -120,13 +121,15 @@ impl Clients {
         }
     }
 
-    fn any_node(&self) -> Option<Arc<SimNode>> {
-        let nodes: Vec<_> = self.cluster.nodes.lock().values().cloned().collect();
+    /// A node to which a client can send a call.
+    pub fn any_node(&self) -> Option<Arc<SimNode>> {
+        let mut nodes: Vec<_> = self.cluster.nodes.lock().values().cloned().collect();
+        nodes.retain(|node| node.membership.as_ref().is_none_or(|membership| membership.takes_clients()));
         self.cluster.world.pick(&nodes)
     }
 
     /// Runs a call on a node. `None`: the node has crashed, or has not answered in time.
-    async fn on<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+    pub async fn on<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
         &self,
         node: &Arc<SimNode>,
         run: impl FnOnce(Arc<SimNode>) -> F,
@@ -240,12 +243,17 @@ async fn perform(node: &Arc<SimNode>, name: &SessionName, call: Call, uid: u64, 
                     content: Vec::new(),
                 })
             });
+            // The only member of a cluster promises one copy.
+            let possible =
+                || node.membership.as_ref().map_or(COPIES, |membership| membership.members().0.len().min(COPIES));
+            let possible_before = possible();
             let outcome = Arc::clone(node).append(name, &session, from_block, &digests, text).await?;
             // A session that is not durable keeps only token ids.
             if session.durability == Durability::Durable || text.is_some() {
                 let blocks = from_block as usize + digests.len();
                 let texts = session.token_blocks.len() + usize::from(text.is_some());
-                node.cluster.promises.lock().acknowledged(name, session.uid, (blocks, texts), began);
+                let copies = possible().min(possible_before);
+                node.cluster.promises.lock().acknowledged(name, session.uid, (blocks, texts), began, copies);
             }
             outcome
         }
@@ -259,10 +267,9 @@ async fn perform(node: &Arc<SimNode>, name: &SessionName, call: Call, uid: u64, 
     })
 }
 
-/// Lets nodes, links and disks fail until this time.
-pub async fn fail_until(cluster: Arc<Cluster>, end: Duration) {
+/// Lets these nodes, their links and their disks fail until a time.
+pub async fn fail_until(cluster: Arc<Cluster>, members: Vec<MemberId>, end: Duration) {
     let world = &cluster.world;
-    let members: Vec<MemberId> = cluster.disks.keys().copied().collect();
     while world.now() < end {
         world.sleep(world.random_ms(50, 2500)).await;
         let node = world.pick(&members).expect("a cluster has members");
@@ -331,12 +338,10 @@ fn cut_links(cluster: &Arc<Cluster>, node: MemberId, members: &[MemberId]) {
 /// Crashes a node, sometimes with the loss of its blocks, and starts it again later.
 fn crash(cluster: &Arc<Cluster>, node: MemberId) {
     let world = &cluster.world;
-    if cluster.nodes.lock().remove(&node).is_none() {
+    if !cluster.cut_power(node) {
         return;
     }
-    world.crash(node);
     let disk = &cluster.disks[&node];
-    disk.log.cut(world.random(disk.log.unsynced() as u64 + 1) as usize);
     let mut promises = cluster.promises.lock();
     let is_lost = world.chance(40) && promises.is_redundant();
     if is_lost {

@@ -71,6 +71,13 @@ impl World {
         from.get(self.random(from.len() as u64) as usize).cloned()
     }
 
+    /// Puts elements into a random order.
+    pub fn shuffle<T>(&self, all: &mut [T]) {
+        for at in 1..all.len() {
+            all.swap(at, self.random(at as u64 + 1) as usize);
+        }
+    }
+
     /// Waits.
     pub async fn sleep(&self, time: Duration) {
         let mut until = None;

@@ -9,6 +9,7 @@
 //! - `copies` tests that an acknowledged append has all its copies.
 //! - `spill` tests that a full node finds what it has evicted on a node with free space.
 //! - `life` tests joins, restarts and removals.
+//! - `mistakes` tests that wrong removals and nodes in a crash loop cost nothing.
 //! - `recovery` tests that a cluster continues after most of its voting nodes were lost.
 //! - `strangers` tests nodes with the wrong data folder, and clients that behave like nodes.
 //! - `restarts` tests that no call fails while nodes restart one by one.
@@ -19,6 +20,7 @@ mod copies;
 mod durable;
 mod failover;
 mod life;
+mod mistakes;
 mod pooled;
 mod recovery;
 mod restarts;

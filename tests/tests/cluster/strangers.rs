@@ -23,7 +23,7 @@ pub(super) fn copy(from: &Path, to: &Path) {
 }
 
 /// Waits until a node warns of this.
-async fn wait_for_warning(node: &Node, text: &str) {
+pub(super) async fn wait_for_warning(node: &Node, text: &str) {
     let (client, began) = (node.client().await, Instant::now());
     loop {
         let warnings = client.admin().status(&Call::default()).await.unwrap().warnings;
@@ -192,7 +192,7 @@ async fn a_node_with_an_older_catalogue_keeps_newer_blocks() {
     }
 }
 
-async fn connect(address: &str) -> CallConnection {
+pub(super) async fn connect(address: &str) -> CallConnection {
     let (read, write) = stream::tcp(tokio::net::TcpStream::connect(address).await.unwrap());
     CallConnection::new(FrameReader::new(read), write, Duration::from_secs(5))
 }
@@ -238,7 +238,7 @@ async fn a_client_cannot_send_messages_of_nodes() {
     for message in [
         Message::RemoveCopies(v1::RemoveCopiesRequest::default()),
         Message::Replicate(v1::ReplicateRequest::default()),
-        Message::Status(v1::StatusRequest {}),
+        Message::Status(v1::StatusRequest::default()),
         Message::Raft(v1::RaftMessages::default()),
         Message::NodeHeartbeat(v1::NodeHeartbeat { stopping: true, ..Default::default() }),
         secret("the secret of this test cluster"),

@@ -86,6 +86,7 @@ const ROLES: [(Role, &[&str]); 3] = [
             "Admin/ListNodes",
             "Admin/RemoveNode",
             "Admin/DrainNode",
+            "Admin/RestoreNode",
             "Admin/ShowNode",
             "Admin/ClusterStatus",
             "Admin/ListTenants",

@@ -162,7 +162,8 @@ async fn place_once<N: SessionNode>(node: &N, present: &[MemberId]) -> Result<()
     while let Some(page) = node.led_page(&mut from) {
         let mut members = node.members();
         for (name, session) in page {
-            let copies = node.wanted_copies().min(members.with_disks().count().max(1));
+            // Even a node that leaves keeps its replica until another one can take it, because the admin may have erred.
+            let copies = node.wanted_copies();
             let command = match next_change(&session.replicas, copies, &members, |member| !present.contains(&member)) {
                 None => continue,
                 Some(ReplicaChange::Add(node)) => SessionCommand::AddReplica { name, uid: session.uid, node },

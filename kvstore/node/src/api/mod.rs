@@ -26,6 +26,7 @@ mod inspect;
 mod keys;
 mod load_meter;
 pub mod lookup;
+pub mod members;
 pub mod namespaces;
 mod nodes;
 pub mod put;
@@ -132,6 +133,7 @@ pub(crate) struct Api {
     pub catalogue_api: CatalogueApi,
     pub archive_api: ArchiveApi,
     pub nodes_api: NodesApi,
+    pub members_api: Arc<members::MembersApi>,
     pub inspect_api: Arc<InspectApi>,
 }
 

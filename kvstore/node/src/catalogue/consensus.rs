@@ -18,8 +18,8 @@ use std::time::Duration;
 use kvkeep_core::versions::NEWER_RELEASE;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_raft::{
-    GroupHandle, Journal, Keyspace, LogStore, Member, MemberChange, NoTransport, NodeId, Proposed, RaftGroupId,
-    RaftHost, RaftSettings, RaftTransport, RocksLog, StampClock, StateMachine,
+    GroupHandle, Journal, Keyspace, LogStore, Member, NoTransport, NodeId, Proposed, RaftGroupId, RaftHost,
+    RaftSettings, RaftTransport, RocksLog, StampClock, StateMachine,
 };
 use kvkeep_tiers::nvme::make_dir;
 use tokio::runtime::Handle;
@@ -263,13 +263,9 @@ impl ConsensusGroup {
         asked.await.map_err(|e| raft_error(&e))
     }
 
-    /// Changes the members of the group. This node must be the leader.
-    ///
-    /// # Errors
-    /// As [`Self::propose`].
-    pub async fn change_members(&self, change: MemberChange) -> Result<()> {
-        let asked = self.handle.change_members(vec![change]).map_err(|e| raft_error(&e))?.queued().ok_or_else(busy)?;
-        asked.await.map(|_| ()).map_err(|e| raft_error(&e))
+    /// Returns the group's handle, for changes of its members.
+    pub(crate) fn handle(&self) -> &GroupHandle {
+        &self.handle
     }
 
     /// Transfers the leadership from this node to another one.
@@ -325,7 +321,6 @@ impl ConsensusGroup {
     }
 
     /// Returns the index of the last applied entry.
-    #[cfg(test)]
     pub fn applied(&self) -> u64 {
         self.handle.applied()
     }

@@ -195,11 +195,15 @@ impl CatalogueMachine {
                 writes.delete(&namespace_key(*id));
                 self.shared.views.remove(*id);
             }
-            CatalogueOutcome::Member(id) => {
-                if let Some(member) = catalogue.member(*id) {
-                    writes.put(&member_key(*id), &to_json(VALUE_VERSION, member));
+            // A new node can replace another one, so several records can change.
+            CatalogueOutcome::Member(_) => {
+                let before = self.shared.members.send_replace(catalogue.members().cloned().collect());
+                for changed in catalogue.members().filter(|member| !before.contains(member)) {
+                    writes.put(&member_key(changed.id), &to_json(VALUE_VERSION, changed));
                 }
-                self.shared.members.send_replace(catalogue.members().cloned().collect());
+                for forgotten in before.iter().filter(|member| catalogue.member(member.id).is_none()) {
+                    writes.delete(&member_key(forgotten.id));
+                }
             }
             CatalogueOutcome::Quota(tenant) => {
                 match catalogue.quota(*tenant) {

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use kvkeep_cluster::pool::EvictionCost;
 use kvkeep_cluster::{AcceptedPrefixes, Location, NodeStatus, PrefixHash, SILENT_AFTER};
+use kvkeep_core::catalogue::removed_member;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
@@ -52,13 +53,13 @@ impl Cluster {
             }
             Some(Purpose::Join(join)) => {
                 let membership = membership.ok_or_else(starting)?;
-                self.check_sender(MemberId(join.node), Some(membership))?;
+                self.check_sender(MemberId(join.node), 0, Some(membership)).await?;
                 membership.readmit(join, &hello.address).await
             }
             Some(Purpose::Calls(_)) if membership.is_none() => Err(starting()),
             _ if is_unidentified => Err(starting()),
             _ => {
-                self.check_sender(sender, membership)?;
+                self.check_sender(sender, hello.catalogue_index, membership).await?;
                 self.check_start(sender, hello.start)?;
                 Ok(reply)
             }
@@ -71,6 +72,7 @@ impl Cluster {
         self.set_address(sender, &hello.address);
         if let Some(node) = self.node(sender) {
             node.catalogue_version.store(hello.catalogue_version, Ordering::Relaxed);
+            node.catalogue_index.store(hello.catalogue_index, Ordering::Relaxed);
             if node.health.lock().is_cut_off() {
                 // It may accept this node now.
                 self.addresses.notify_waiters();
@@ -91,18 +93,16 @@ impl Cluster {
     }
 
     /// Fails if the sender was removed from the cluster.
-    fn check_sender(&self, sender: MemberId, membership: Option<&Membership>) -> Result<()> {
+    async fn check_sender(&self, sender: MemberId, its_index: u64, membership: Option<&Membership>) -> Result<()> {
         if sender == self.member() {
             return Err(Error::new(ErrorKind::Conflict, TWO_NODES).with("node", sender));
         }
-        match membership.and_then(|membership| membership.record(sender)) {
-            Some(record) if record.removed => Err(Error::new(
-                ErrorKind::Denied,
-                "the node was removed from the cluster: start it with an empty data folder to join as a new node",
-            )
-            .with("node", sender)),
-            _ => Ok(()),
+        if let Some(membership) = membership
+            && membership.refuses(sender, its_index).await
+        {
+            return Err(removed_member(sender));
         }
+        Ok(())
     }
 
     /// Reads the messages of another node until the connection ends.
@@ -127,7 +127,7 @@ impl Cluster {
                 Some(Message::NodeHeartbeat(heartbeat)) => self.receive_heartbeat(&node, &mut list, &heartbeat)?,
                 _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "this message needs another connection")),
             }
-            if self.node(sender).is_none() {
+            if node.forgotten.is_cancelled() {
                 // The sender was removed from the cluster. Its next connection is refused with this reason.
                 return Ok(());
             }
@@ -173,6 +173,7 @@ impl Cluster {
             pools,
             eviction_cost,
             stopping,
+            uptime: heartbeat.uptime_ms.map(Duration::from_millis),
         };
         node.health.lock().heartbeat(self.now(), status);
         *node.location.lock() = (zone.clone(), host.clone());

@@ -24,7 +24,9 @@ const MAX_IDLE: usize = 16;
 const READY_CONNECTIONS: usize = 2;
 /// Round trips until a new connection is ready: TCP, TLS and the hello.
 const DIAL_ROUND_TRIPS: u32 = 3;
-/// Time between two pings.
+/// Number of other nodes that are pinged within [`PING_EVERY`].
+const PINGS_PER_ROUND: usize = 8;
+/// Time between two pings in a small cluster.
 const PING_EVERY: Duration = Duration::from_millis(500);
 /// The same while the node stalls, and the time between two checks whether it still does.
 const STALL_POLL: Duration = Duration::from_millis(20);
@@ -204,14 +206,15 @@ impl RemoteNode {
     /// Pings the node while it sends heartbeats, until it is removed or this one stops.
     pub(super) async fn keep_pinging(self: Arc<Self>, cluster: Arc<Cluster>) {
         let pinging = async {
-            while cluster.node(self.id).is_some() {
+            while !self.forgotten.is_cancelled() {
                 if cluster.answers(self.id)
                     && let Err(error) = self.ping(&cluster).await
                 {
                     tracing::debug!(node = %self.id, %error, "another node did not answer a ping");
                 }
                 let stalls = self.health.lock().stalls();
-                let pause = if stalls && cluster.answers(self.id) { STALL_POLL } else { PING_EVERY };
+                let rounds = cluster.nodes.read().len().div_ceil(PINGS_PER_ROUND) as u32;
+                let pause = if stalls && cluster.answers(self.id) { STALL_POLL } else { PING_EVERY * rounds };
                 let _ = tokio::time::timeout(pause, self.ping_now.notified()).await;
             }
         };

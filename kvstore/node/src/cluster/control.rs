@@ -22,8 +22,10 @@ use crate::catalogue::consensus::Peers;
 
 /// Time between two heartbeats if nothing has changed.
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(500);
-/// Longest time until a change of the advertisements is sent. Several changes share a heartbeat.
+/// Longest time until a change of the advertisements is sent, for every [`PEERS_PER_DELAY`] other nodes. Several changes share a
+/// heartbeat, so a busy node sends about as many of them in a large cluster as in a small one.
 const ADVERTISE_AFTER: Duration = Duration::from_millis(50);
+const PEERS_PER_DELAY: usize = 4;
 /// Maximum number of advertisements in one heartbeat: half a MiB.
 const MAX_HEARTBEAT_PREFIXES: usize = 65_536;
 /// Maximum number of raft messages that wait for one node. Raft repeats those that are dropped.
@@ -90,7 +92,7 @@ impl Cluster {
     /// Keeps a control connection to a node until this node has stopped or the other one is removed.
     pub(super) async fn control(self: Arc<Self>, node: Arc<RemoteNode>, mut queue: mpsc::Receiver<QueuedMessage>) {
         let mut pause = FIRST_PAUSE;
-        while !self.closed.is_cancelled() && self.node(node.id).is_some() {
+        while !self.closed.is_cancelled() && !node.forgotten.is_cancelled() {
             let address = node.address.read().clone();
             let dialing = self.identity.dial(&address, node.id, Purpose::Control(Control {}), DIAL_TIMEOUT);
             let dialed = dialing.await;
@@ -146,6 +148,7 @@ impl Cluster {
         let mut seen = None;
         let mut next = tokio::time::Instant::now();
         let mut is_stopping = false;
+        let mut has_news = false;
         loop {
             tokio::select! {
                 // Raft messages come first. A long list of advertisements is sent in pieces between them.
@@ -160,10 +163,15 @@ impl Cluster {
                         next = tokio::time::Instant::now();
                     }
                     advertised.mark_unchanged();
+                    has_news = false;
                 }
-                Ok(()) = advertised.changed() => next = next.min(tokio::time::Instant::now() + ADVERTISE_AFTER),
+                Ok(()) = advertised.changed(), if !has_news => {
+                    has_news = true;
+                    let delay = ADVERTISE_AFTER * self.nodes.read().len().div_ceil(PEERS_PER_DELAY) as u32;
+                    next = next.min(tokio::time::Instant::now() + delay);
+                }
             }
-            if self.node(node.id).is_none() {
+            if node.forgotten.is_cancelled() {
                 return Err(io::Error::other("the node was removed").into());
             }
         }
@@ -189,6 +197,7 @@ impl Cluster {
             zone: self.identity.zone.clone(),
             host: self.identity.host.clone(),
             stopping: self.stop.is_cancelled(),
+            uptime_ms: Some(self.now().as_millis() as u64),
             accepted_bytes: accepted.free_bytes,
             accepted_idle_ms: accepted.max_idle.as_millis() as u64,
             ..Default::default()

@@ -17,6 +17,7 @@ use kvkeep_wire::stream;
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, rustls};
 
+use crate::catalogue::consensus::Consensus;
 use crate::config::Config;
 use crate::config::cluster_secret::ClusterSecret;
 
@@ -34,6 +35,8 @@ const RECOVERED_FILE: &str = "recovered-cluster";
 /// The identity of this node.
 pub(super) struct Identity {
     secret: ClusterSecret,
+    /// A second secret that is accepted while the cluster changes to a new one.
+    other_secret: Option<ClusterSecret>,
     pub(super) name: String,
     /// Host and port at which other nodes reach this one.
     pub(super) address: String,
@@ -47,6 +50,10 @@ pub(super) struct Identity {
     pub(super) member: AtomicU64,
     /// 0 until it is known.
     pub(super) cluster: AtomicU64,
+    /// A recent change of the catalogue that this node has applied.
+    pub(super) catalogue_index: AtomicU64,
+    /// This node had a raft log at its start.
+    pub(super) has_restarted: bool,
 }
 
 impl Identity {
@@ -66,6 +73,7 @@ impl Identity {
         };
         Ok(Some(Self {
             secret: ClusterSecret::read(secret)?,
+            other_secret: ClusterSecret::read_other(&config.cluster)?,
             name: config.node_name.clone(),
             address: config.cluster.address.clone().unwrap_or_else(|| listen.to_string()),
             zone: config.cluster.zone.clone().unwrap_or_default(),
@@ -74,6 +82,8 @@ impl Identity {
             start: rand::random(),
             member: AtomicU64::new(0),
             cluster: AtomicU64::new(0),
+            catalogue_index: AtomicU64::new(0),
+            has_restarted: Consensus::folder(&config.data_dir).exists(),
         }))
     }
 
@@ -91,7 +101,7 @@ impl Identity {
     /// `Denied` if the sender is not a node of this cluster; `InvalidArgument` for another version of the protocol.
     pub(super) fn check(&self, hello: &v1::NodeHello) -> Result<()> {
         let denied = |message| Err(Error::new(ErrorKind::Denied, message));
-        if !self.secret.matches(&hello.secret) {
+        if !self.has_secret(hello) {
             return denied("the secret is wrong: all nodes of a cluster need the same cluster.secret_file");
         }
         if hello.major != PROTOCOL_MAJOR {
@@ -115,10 +125,13 @@ impl Identity {
         Ok(())
     }
 
+    fn has_secret(&self, hello: &v1::NodeHello) -> bool {
+        self.other_secret.iter().chain([&self.secret]).any(|secret| secret.matches(&hello.secret))
+    }
+
     /// Whether the sender has the secret, and has connected to a member of its cluster, which is another one.
     pub(super) fn is_mistaken_by(&self, hello: &v1::NodeHello) -> bool {
-        let has_secret = self.secret.matches(&hello.secret);
-        has_secret && hello.to != 0 && ![0, self.cluster_id()].contains(&hello.cluster_id)
+        self.has_secret(hello) && hello.to != 0 && ![0, self.cluster_id()].contains(&hello.cluster_id)
     }
 
     /// Connects to another node. `to` is 0 if its number is unknown.
@@ -143,6 +156,7 @@ impl Identity {
                 address: self.address.clone(),
                 start: self.start,
                 catalogue_version: CatalogueCommand::VERSION,
+                catalogue_index: self.catalogue_index.load(Ordering::Relaxed),
                 purpose: Some(purpose),
             };
             match connection.call(Message::NodeHello(hello)).await.map_err(|e| failed(address, e))? {

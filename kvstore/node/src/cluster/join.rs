@@ -4,7 +4,7 @@
 //! new node                                    a node of the cluster                     leader of each raft group
 //! draws a number, stores it ── join ────────> adds the node to the catalogue ─────────> adds it as a learner
 //! creates an empty raft log <── its id ──────                                           sends it the state
-//! opens when it has the state                                                           makes it a voter, if fewer than 3 vote
+//! opens when it has the state                                                           can make it a voter after its probation
 //! ```
 //! After a crash at any point, the same command continues: the same number always gets the same id. Each leader compares the
 //! catalogue with the members of its group, and makes one change at a time.

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvkeep_core::session::SessionTable;
 use kvkeep_store::BlockStore;
+use parking_lot::RwLock;
 
 use super::Cluster;
 use super::advertise::Advertiser;
@@ -34,9 +36,16 @@ impl ClusterMember {
         blocks: &Arc<BlockStore>,
         catalogue: &Arc<Registry>,
         sessions: &ConsensusGroup,
+        session_table: Arc<RwLock<SessionTable>>,
         counters: &Arc<NodeCounters>,
     ) -> Arc<Self> {
-        let membership = Membership::new(&connections, catalogue, sessions);
+        let membership = Arc::new(Membership {
+            cluster: Arc::clone(&connections),
+            catalogue: Arc::clone(catalogue),
+            groups: [catalogue.group().clone(), sessions.clone()],
+            sessions: session_table,
+            gone_after: Duration::from_millis(config.cluster.replace_after_ms),
+        });
         let (pooling, config) = (Pooling::new(config, blocks), &config.cluster);
         let remote =
             RemoteBlocks::new(&connections, &pooling, blocks, Duration::from_millis(config.lookup_timeout_ms.into()));

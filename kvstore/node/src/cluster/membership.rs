@@ -1,43 +1,45 @@
 //! The members of the cluster and of its raft groups. [`super::join`] shows how a node becomes one.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use kvkeep_cluster::sessions::ReplicaNode;
+use kvkeep_cluster::membership::voters::next_change;
+use kvkeep_cluster::membership::{self, GroupMember, MemberLog, has_left, is_removed};
+use kvkeep_cluster::sessions::{NamedSessions, ReplicaNode};
 use kvkeep_core::catalogue::{CatalogueCommand, CatalogueOutcome, MemberRecord};
+use kvkeep_core::session::SessionTable;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::node_hello::Join;
-use kvkeep_raft::NodeId;
+use parking_lot::RwLock;
 use tokio_util::sync::CancellationToken;
 
-use super::Cluster;
-use super::voters::{Candidate, next_change};
+use super::{Cluster, raft_members};
 use crate::catalogue::Registry;
-use crate::catalogue::consensus::ConsensusGroup;
-
-/// A voter that sends no heartbeats for this time gives its vote to another node.
-const LOST_AFTER: Duration = Duration::from_secs(10);
+use crate::catalogue::consensus::{ConsensusGroup, raft_error};
 
 /// Time between two comparisons of the members.
 const COMPARE_EVERY: Duration = Duration::from_millis(500);
 
-/// Admits nodes, and keeps the raft groups as in the catalogue.
+/// Admits nodes, and keeps the raft groups as in the catalogue. [`kvkeep_cluster::membership`] decides.
 pub(crate) struct Membership {
-    cluster: Arc<Cluster>,
-    catalogue: Arc<Registry>,
-    groups: [ConsensusGroup; 2],
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) catalogue: Arc<Registry>,
+    /// Those of the catalogue and of the sessions.
+    pub(super) groups: [ConsensusGroup; 2],
+    pub(super) sessions: Arc<RwLock<SessionTable>>,
+    /// `cluster.replace_after_ms`.
+    pub(super) gone_after: Duration,
 }
 
 impl Membership {
-    pub(super) fn new(cluster: &Arc<Cluster>, catalogue: &Arc<Registry>, sessions: &ConsensusGroup) -> Arc<Self> {
-        let groups = [catalogue.group().clone(), sessions.clone()];
-        Arc::new(Self { cluster: Arc::clone(cluster), catalogue: Arc::clone(catalogue), groups })
-    }
-
-    /// Returns a node of the cluster, also a removed one.
-    pub(super) fn record(&self, node: MemberId) -> Option<MemberRecord> {
-        self.catalogue.member(node)
+    /// Whether the connections of a node are refused. `its_index`: the last change of the catalogue that it has applied. If this
+    /// node lacks that change, the other one may have been restored, and may even be the leader from which this one would learn so.
+    pub(super) async fn refuses(&self, node: MemberId, its_index: u64) -> bool {
+        let may_refuse =
+            its_index <= self.catalogue.group().applied() && is_removed(node, &self.catalogue.members().borrow());
+        may_refuse && self.groups().await.is_ok_and(|groups| has_left(node, &self.records(), &groups))
     }
 
     /// Whether this node is about to leave the cluster.
@@ -54,10 +56,7 @@ impl Membership {
 
     /// Adds another node to the catalogue.
     pub(super) async fn admit(&self, join_number: u64, name: &str, address: &str) -> Result<v1::NodeHelloReply> {
-        let command = CatalogueCommand::AddMember { join_number, name: name.to_owned(), address: address.to_owned() };
-        let CatalogueOutcome::Member(new) = self.catalogue.apply(command).await? else {
-            return Err(Error::new(ErrorKind::Conflict, "the catalogue returned an unexpected outcome"));
-        };
+        let new = membership::admit(self, join_number, name, address, self.gone_after).await?;
         tracing::info!(node = %new, name, address, "a node joins the cluster");
         Ok(self.welcome(new))
     }
@@ -92,47 +91,49 @@ impl Membership {
     /// Keeps the connections to other nodes and the members of the raft groups as in the catalogue, until this node stops.
     pub(crate) async fn maintain_members(self: Arc<Self>, stopping: CancellationToken) {
         let mut members = self.catalogue.members();
-        let (cluster, own) = (&self.cluster, self.cluster.member());
-        loop {
+        while !stopping.is_cancelled() {
             let records = members.borrow_and_update().clone();
-            for record in records.iter().filter(|record| !record.removed) {
-                cluster.set_address(record.id, &record.address);
-            }
+            self.update_connections(&records).await;
             if let Err(error) = self.update_own_record(&records).await {
                 tracing::debug!(%error, "cannot store the address of this node yet");
             }
-            let is_current =
-                |node: &ReplicaNode| records.iter().any(|record| record.id == node.node && !record.removed);
-            let current: Vec<_> =
-                cluster.members(&records).0.into_iter().filter(is_current).filter_map(candidate).collect();
-            for group in &self.groups {
-                if let Err(error) = adjust(group, own, &current).await {
-                    tracing::debug!(%error, "cannot change the members of a raft group yet");
+            let mut has_changed = false;
+            for group in self.groups.iter().filter(|group| group.leads()) {
+                match self.adjust(group).await {
+                    Ok(changed) => has_changed |= changed,
+                    Err(error) => tracing::debug!(%error, "cannot change the members of a raft group yet"),
                 }
             }
-            for record in records.iter().filter(|record| record.removed) {
-                // A raft group may need the vote of a node for its own removal.
-                if self.is_in_no_group(record.id).await {
-                    cluster.forget(record.id);
-                }
-            }
-            tokio::select! {
-                () = stopping.cancelled() => return,
-                _ = members.changed() => {}
-                () = tokio::time::sleep(COMPARE_EVERY) => {}
+            if !has_changed {
+                stopping.run_until_cancelled(tokio::time::timeout(COMPARE_EVERY, members.changed())).await;
             }
         }
     }
 
-    /// Whether a node is not a member of any raft group, in the state of this node.
-    pub(crate) async fn is_in_no_group(&self, node: MemberId) -> bool {
-        for group in &self.groups {
-            let members = group.members().await;
-            if members.map_or(true, |members| members.iter().any(|member| member.node.number() == node.0)) {
-                return false;
+    async fn update_connections(&self, records: &[MemberRecord]) {
+        let cluster = &self.cluster;
+        cluster.identity.catalogue_index.store(self.catalogue.group().applied(), Ordering::Relaxed);
+        // A removed node can still vote.
+        let has_removed = records.iter().any(|record| record.removed);
+        let groups = if has_removed { self.groups().await.unwrap_or_default() } else { Vec::new() };
+        for record in records.iter().filter(|record| !record.removed || !has_left(record.id, records, &groups)) {
+            cluster.set_address(record.id, &record.address);
+        }
+        let removed: Vec<_> =
+            cluster.nodes.read().values().filter(|node| is_removed(node.id, records)).cloned().collect();
+        for node in removed {
+            if self.refuses(node.id, node.catalogue_index.load(Ordering::Relaxed)).await {
+                cluster.forget(node.id);
             }
         }
-        true
+    }
+
+    /// Makes the next change of a group that this node leads. Returns whether its members have changed.
+    async fn adjust(&self, group: &ConsensusGroup) -> Result<bool> {
+        let members = raft_members::from_raft(group.members().await?);
+        let Some(change) = next_change(self, &members, self.cluster.identity.has_restarted) else { return Ok(false) };
+        tracing::info!(?change, "changing the members of a raft group");
+        raft_members::change(group.handle(), change).await.map_err(|error| raft_error(&error))
     }
 
     /// Stores name and address of this node in the catalogue, if they have changed.
@@ -147,25 +148,55 @@ impl Membership {
     }
 }
 
-fn candidate(node: ReplicaNode) -> Option<Candidate> {
-    let (is_lost, can_begin) = (node.silent_for >= LOST_AFTER, node.answers && !node.leaves);
-    Some(Candidate { node: node_id(node.node)?, is_lost, can_begin, location: node.status.location })
-}
-
-fn node_id(member: MemberId) -> Option<NodeId> {
-    NodeId::new(member.0).ok()
-}
-
-/// Makes the next change of the members of a group, if this node leads it.
-async fn adjust(group: &ConsensusGroup, own: MemberId, nodes: &[Candidate]) -> Result<()> {
-    let Some(own) = node_id(own).filter(|_| group.leads() && !nodes.is_empty()) else { return Ok(()) };
-    let members = group.members().await?;
-    if nodes.iter().all(|candidate| candidate.node != own) {
-        // The leader was removed. It cannot remove itself.
-        let successor = members.iter().find(|member| member.votes && member.node != own);
-        return successor.map_or(Ok(()), |successor| group.transfer_leader(successor.node));
+impl MemberLog for Membership {
+    fn own(&self) -> MemberId {
+        self.cluster.member()
     }
-    let Some(change) = next_change(&members, own, nodes) else { return Ok(()) };
-    tracing::info!(?change, "changing the members of a raft group");
-    group.change_members(change).await
+
+    fn records(&self) -> Vec<MemberRecord> {
+        self.catalogue.members().borrow().clone()
+    }
+
+    fn observe(&self, record: &MemberRecord) -> ReplicaNode {
+        let now = self.cluster.now();
+        if record.id == self.own() {
+            let mut status = *self.cluster.status.lock();
+            status.uptime = Some(now);
+            return ReplicaNode::own(record.id, record.draining, status);
+        }
+        let node = self.cluster.node(record.id);
+        let health = node.as_ref().map(|node| *node.health.lock()).unwrap_or_default();
+        let mut seen = ReplicaNode::other(record.id, record.draining, &health, now);
+        // A node that has just joined has not been silent since the start of this one.
+        seen.silent_for = seen.silent_for.min(node.map_or(Duration::ZERO, |node| node.known_since.elapsed()));
+        seen
+    }
+
+    async fn groups(&self) -> Result<Vec<Vec<GroupMember>>> {
+        let members = futures_util::future::try_join_all(self.groups.each_ref().map(ConsensusGroup::members)).await?;
+        Ok(members.into_iter().map(raft_members::from_raft).collect())
+    }
+
+    fn sessions_on(&self, node: MemberId) -> NamedSessions {
+        self.sessions.read().of_replica(node)
+    }
+
+    fn is_older(&self, node: MemberId, version: u32) -> bool {
+        let heard = self.cluster.node(node).filter(|_| self.cluster.silent_for(node).is_some());
+        heard.is_some_and(|node| node.catalogue_version.load(Ordering::Relaxed) < version)
+    }
+
+    async fn catch_up(&self) -> Result<()> {
+        let [catalogue, sessions] = &self.groups;
+        catalogue.barrier().await?;
+        sessions.barrier().await
+    }
+
+    async fn change(&self, command: CatalogueCommand) -> Result<CatalogueOutcome> {
+        self.catalogue.apply(command).await
+    }
+
+    async fn pause(&self, time: Duration) {
+        tokio::time::sleep(time).await;
+    }
 }

@@ -13,7 +13,7 @@
 //! Each arrow is a separate connection, so that a large transfer does not delay heartbeats. [`Cluster`] has these connections,
 //! and exists before the node is open: `identity` (who this node is, and the first message of a connection) -> `accept` -> `control` ->
 //! `calls` -> `snapshot` -> `join` -> `replicas` -> `overview`. [`ClusterMember`] adds the parts that need the blocks and the catalogue:
-//! `membership` (the members of the raft groups, with `voters`), `advertise`, `remote` (with `leases`, `search` and `transfer`),
+//! `membership` (the members of the raft groups, with `raft_members`), `advertise`, `remote` (with `leases`, `search` and `transfer`),
 //! `moves` (which node keeps a prefix that two have), `spill` (with `cold_prefixes`), and `pooling` (with `placer`, `shared_policy` and
 //! `landing`).
 //!
@@ -34,6 +34,7 @@ mod moves;
 mod overview;
 mod placer;
 mod pooling;
+mod raft_members;
 mod remote;
 mod replicas;
 mod search;
@@ -41,11 +42,10 @@ mod shared_policy;
 mod snapshot;
 mod spill;
 mod transfer;
-mod voters;
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use kvkeep_cluster::{Advertisements, Location, NodeStatus, PeerHealth, PrefixHash, PrefixIndex};
@@ -65,6 +65,7 @@ pub(crate) use control::ClusterTransport;
 pub(crate) use identity::{close_when_silent, joined, recovered_cluster, store_recovered_cluster};
 pub(crate) use landing::ClientMemory;
 pub(crate) use member::ClusterMember;
+pub(crate) use membership::Membership;
 pub(crate) use remote::RemoteBlocks;
 pub(crate) use replicas::{parts_from_proto, session_from_proto};
 pub(crate) use search::PrefixSearch;
@@ -133,6 +134,11 @@ struct RemoteNode {
     refusal: Mutex<Option<String>>,
     /// It can apply the commands of the catalogue up to this version. 0 until it has connected.
     catalogue_version: AtomicU32,
+    /// The last change of the catalogue that it had applied when it connected.
+    catalogue_index: AtomicU64,
+    known_since: Instant,
+    /// Cancelled when it is removed. If it is restored, it gets new connections and tasks.
+    forgotten: CancellationToken,
 }
 
 /// What the eviction policies of two nodes tell each other with their heartbeats.
@@ -253,6 +259,9 @@ impl Cluster {
             starts: Mutex::default(),
             refusal: Mutex::default(),
             catalogue_version: AtomicU32::new(0),
+            catalogue_index: AtomicU64::new(0),
+            known_since: Instant::now(),
+            forgotten: CancellationToken::new(),
         });
         let mut nodes = self.nodes.write();
         if nodes.contains_key(&id) {
@@ -266,7 +275,8 @@ impl Cluster {
 
     /// Forgets a node that was removed from the cluster. Its connection ends.
     fn forget(&self, id: MemberId) {
-        if self.nodes.write().remove(&id).is_some() {
+        if let Some(node) = self.nodes.write().remove(&id) {
+            node.forgotten.cancel();
             tracing::info!(node = %id, "another node was removed from the cluster");
             self.addresses.notify_waiters();
         }
@@ -278,10 +288,12 @@ impl Cluster {
         if tenants.contains(&tenant) {
             return;
         }
-        if tenants.len() >= EXPECTED_TENANTS {
-            tenants.pop_front();
-        }
         tenants.push_back(tenant);
+        if tenants.len() > EXPECTED_TENANTS {
+            // Many tenants take turns, so the connections wait for the next ping instead of being made for every call.
+            tenants.pop_front();
+            return;
+        }
         drop(tenants);
         self.nodes.read().values().for_each(|node| node.ping_now.notify_one());
     }

@@ -20,19 +20,31 @@ pub(crate) struct ClusterSecret {
 }
 
 impl ClusterSecret {
-    /// Reads the file, and warns of lines that become a part of the secret although they do not look like one.
     pub(crate) fn read(path: &Path) -> Result<Self> {
-        secrets::read(path, "cluster.secret_file", |bytes| {
+        Self::read_setting(path, "cluster.secret_file")
+    }
+
+    pub(crate) fn read_other(config: &super::ClusterSection) -> Result<Option<Self>> {
+        config
+            .other_secret_file
+            .as_deref()
+            .map(|path| Self::read_setting(path, "cluster.other_secret_file"))
+            .transpose()
+    }
+
+    /// Reads the file, and warns of lines that become a part of the secret although they do not look like one.
+    fn read_setting(path: &Path, setting: &'static str) -> Result<Self> {
+        secrets::read(path, setting, |bytes| {
             let text = str::from_utf8(bytes).map(str::to_owned).or_else(|_| secrets::decode(bytes))?;
             let secret = Self::new(&text)?;
             let (path, has_comment) = (path.display(), secret.compared.lines().any(|line| line.starts_with("# ")));
             if has_comment {
-                tracing::warn!(%path, "cluster.secret_file has under 16 bytes besides its comments, so these count as the secret");
+                tracing::warn!(%path, "{setting} has under 16 bytes besides its comments, so these count as the secret");
             }
             let counted = (1usize..).zip(text.lines().map(secrets::trim)).filter(|(_, line)| !line.starts_with('#'));
             let mut wrong = counted.filter_map(|(line, text)| Some((line, secrets::check_visible(text).err()?)));
             if let Some((line, error)) = wrong.next() {
-                tracing::warn!(%path, line, %error, "cluster.secret_file works only if all nodes have the same invisible characters");
+                tracing::warn!(%path, line, %error, "{setting} works only if all nodes have the same invisible characters");
             }
             Ok(secret)
         })

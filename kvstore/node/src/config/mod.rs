@@ -157,6 +157,8 @@ pub struct ClusterSection {
     /// File with the secret that all nodes of the cluster share, at least 16 bytes, mode 0600. `openssl rand -hex 32` makes
     /// one.
     pub secret_file: Option<PathBuf>,
+    /// File with a second secret, which this node accepts but never sends. It lets the secret change node by node.
+    pub other_secret_file: Option<PathBuf>,
     /// Host and port at which the other nodes reach this one. Not set: the address of `listen.nodes`.
     pub address: Option<String>,
     /// File with the certificate authority (PEM) that has signed the certificates of the nodes. Needed with `listen.tls_cert`.
@@ -170,7 +172,7 @@ pub struct ClusterSection {
     /// Maximum number of blocks that this node advertises to the others. Each takes 12 bytes on every other node. A node with more
     /// blocks advertises a part of them.
     pub max_advertisements: u32,
-    /// Number of nodes that store the durable blocks of a session, 1 to 3. All nodes need the same value.
+    /// Number of nodes that store the durable blocks of a session, 1 to 3. Give all nodes the same value, one after the other.
     pub copies: u32,
     /// Acknowledge an append with a single copy if no further node stores one. Such a session is lost with one disk until the cluster
     /// has made the other copies.
@@ -180,7 +182,8 @@ pub struct ClusterSection {
     /// The machine of this node. The copies of a session go to different machines. Not set: the boot id of the kernel, which all
     /// containers of a machine share. Set it if virtual machines share a physical one.
     pub host: Option<String>,
-    /// Time in milliseconds without any sign of a node after which its durable blocks are copied to another node.
+    /// Time in milliseconds without any sign of a node after which its durable blocks are copied to another node. In a full
+    /// cluster, a new node can then take its place.
     pub replace_after_ms: u64,
     /// Maximum speed at which this node copies durable blocks that it has missed, in bytes per second.
     pub repair_bytes_per_s: ByteSize,
@@ -251,6 +254,7 @@ impl Default for ClusterSection {
     fn default() -> Self {
         Self {
             secret_file: None,
+            other_secret_file: None,
             address: None,
             ca_file: None,
             lookup_timeout_ms: 10,

@@ -180,6 +180,11 @@ impl SessionGroup {
         self.state.read()
     }
 
+    /// Shares the state with a component that only reads it.
+    pub(crate) fn table(&self) -> Arc<RwLock<SessionTable>> {
+        Arc::clone(&self.state)
+    }
+
     /// Returns the state if this node leads the group. Some background work is done only by the leader.
     pub(crate) fn led(&self) -> Option<RwLockReadGuard<'_, SessionTable>> {
         self.group.leads().then(|| self.state.read())

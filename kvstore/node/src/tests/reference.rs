@@ -29,6 +29,7 @@ const EXAMPLES: [(&str, &str); 18] = [
     ("file", "/etc/kvkeep/plan.json"),
     ("nodes", "127.0.0.1:7073"),
     ("secret_file", "/etc/kvkeep/secret"),
+    ("other_secret_file", "/etc/kvkeep/other-secret"),
     ("address", "10.0.0.5:7073"),
     ("ca_file", "/etc/kvkeep/ca.pem"),
     ("zone", "rack-2"),
@@ -254,6 +255,7 @@ fn the_sample_configuration_has_all_settings_with_their_defaults() {
     assert!(config.listen.tls_cert.take().is_some() && config.listen.tls_key.take().is_some());
     assert!(config.listen.nodes.take().is_some() && config.cluster.address.take().is_some());
     assert!(config.cluster.secret_file.take().is_some() && config.cluster.ca_file.take().is_some());
+    assert!(config.cluster.other_secret_file.take().is_some());
     assert!(config.cluster.zone.take().is_some() && config.cluster.host.take().is_some());
     assert!(config.traces.otlp_endpoint.take().is_some() && config.traces.ca_file.take().is_some());
     assert!(config.archive.url.take().is_some() && std::mem::take(&mut config.encryption).key_command.is_some());

@@ -57,7 +57,7 @@ class Nodes:
 
         def is_healthy(host):
             status = self.status(host)
-            return status.get("state") == "ok" and status["nodes_that_can_fail"] == spare
+            return status.get("state") == "ok" and status["spare_voters"] == spare
 
         wait_until(lambda: all(map(is_healthy, self.processes)), "the cluster is OK")
 

@@ -29,7 +29,7 @@ impl Client {
 impl Admin {
     /// Returns the status of the node.
     pub async fn status(&self, call: &Call) -> Result<v1::StatusReply> {
-        self.client.shared.unary(call, |_| v1::StatusRequest {}).await
+        self.client.shared.unary(call, |_| v1::StatusRequest::default()).await
     }
 
     /// Returns all namespaces of the node.
@@ -80,8 +80,13 @@ impl Admin {
 
     /// Returns the nodes of the cluster. Empty if the server has no cluster.
     pub async fn nodes(&self, call: &Call) -> Result<Vec<v1::NodeInfo>> {
-        let reply = self.client.shared.unary(call, |_| v1::ListNodesRequest {}).await?;
+        let reply = self.client.shared.unary(call, |_| v1::ListNodesRequest::default()).await?;
         Ok(reply.nodes)
+    }
+
+    /// As [`Self::nodes`], with the release, space, hits and traffic of each node that answers.
+    pub async fn nodes_with_usage(&self, call: &Call) -> Result<Vec<v1::NodeInfo>> {
+        Ok(self.client.shared.unary(call, |_| v1::ListNodesRequest { with_usage: true }).await?.nodes)
     }
 
     /// Returns the state of one node of the cluster, from itself.
@@ -206,10 +211,19 @@ impl Admin {
         Ok(self.client.shared.unary(call, request).await?.namespaces)
     }
 
-    /// Removes a node from the cluster.
+    /// Removes a node from the cluster. Fails with `Conflict` if that would cost the majority or the last copy of a session.
     pub async fn remove_node(&self, node: u64, call: &Call) -> Result<()> {
-        self.client.shared.unary(call, |_| v1::RemoveNodeRequest { node }).await?;
-        Ok(())
+        self.client.shared.unary(call, |_| v1::RemoveNodeRequest { node, force: false }).await.map(drop)
+    }
+
+    /// Removes a node from the cluster, whatever that costs. [`Self::node`] returns the cost.
+    pub async fn force_remove_node(&self, node: u64, call: &Call) -> Result<()> {
+        self.client.shared.unary(call, |_| v1::RemoveNodeRequest { node, force: true }).await.map(drop)
+    }
+
+    /// Lets a removed node return with its data folder.
+    pub async fn restore_node(&self, node: u64, call: &Call) -> Result<()> {
+        self.client.shared.unary(call, |_| v1::RestoreNodeRequest { node }).await.map(drop)
     }
 
     /// Lets other nodes take over the durable sessions of a node. Returns how many it still stores. `cancel` ends this.

@@ -74,6 +74,8 @@ const UNIX_KEEPALIVE_EVERY: Duration = Duration::from_secs(60);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of accepted connections that wait for the gRPC server.
 const GRPC_BACKLOG: usize = 64;
+/// Time between two checks whether the node was removed from its cluster, or restored.
+const READINESS_POLL: Duration = Duration::from_millis(500);
 
 /// The TCP ports of a node that is not open yet. All calls fail with `unavailable`.
 pub struct Starting {
@@ -162,7 +164,8 @@ impl Starting {
         // The path is absolute or empty, because the configuration is resolved.
         let unix_socket = path.to_string_lossy().into_owned();
         let (health, health_service) = tonic_health::server::health_reporter();
-        report_health(&health, ServingStatus::Serving).await;
+        let reported = readiness(&node);
+        report_health(&health, reported).await;
         let routes = routes(&node)?.add_service(health_service).prepare();
         // A node is opened only once, so no value is set twice. gRPC is last, because `Hello` returns the other endpoints.
         let _ = node.api.endpoints.set(Endpoints { block_port: self.block_port, unix_socket });
@@ -178,7 +181,15 @@ impl Starting {
             Some(address) => address.to_string(),
             None => format!("unix:{}", path.display()),
         };
-        Ok(Bound { node, ready, health, acceptor: self.acceptor, servers: self.servers, _socket_file: socket_file })
+        Ok(Bound {
+            node,
+            ready,
+            health,
+            reported,
+            acceptor: self.acceptor,
+            servers: self.servers,
+            _socket_file: socket_file,
+        })
     }
 }
 
@@ -211,6 +222,22 @@ fn routes(node: &Arc<Node>) -> anyhow::Result<Routes> {
         .add_service(reflection().build_v1().context("reflection")?)
         // Python's client for reflection knows only this version.
         .add_service(reflection().build_v1alpha().context("reflection")?))
+}
+
+fn readiness(node: &Node) -> ServingStatus {
+    if node.api.inspect_api.is_removed() { ServingStatus::NotServing } else { ServingStatus::Serving }
+}
+
+/// Keeps the health checks up to date. It reports only changes, because each report reaches all who watch.
+async fn follow_readiness(node: &Node, health: &HealthReporter, mut reported: ServingStatus) -> Infallible {
+    loop {
+        tokio::time::sleep(READINESS_POLL).await;
+        let current = readiness(node);
+        if current != reported {
+            report_health(health, current).await;
+            reported = current;
+        }
+    }
 }
 
 async fn report_health(health: &HealthReporter, status: ServingStatus) {
@@ -275,6 +302,8 @@ pub struct Bound {
     pub ready: String,
     node: Arc<Node>,
     health: HealthReporter,
+    /// The first status of `health`.
+    reported: ServingStatus,
     acceptor: Acceptor,
     servers: Servers,
     /// Dropping this removes the file of the socket.
@@ -296,6 +325,7 @@ impl Bound {
             biased;
             () = stop.cancelled() => {}
             result = ended => return result,
+            never = follow_readiness(&self.node, &self.health, self.reported) => match never {},
         }
         let limit = self.node.begin_stop() + self.node.config.shutdown.calls();
         report_health(&self.health, ServingStatus::NotServing).await;

@@ -1,26 +1,47 @@
-//! `cluster status`, `node list`, `node show`, `node drain` and `node remove`.
+//! `cluster status`, `node list` and `node show`.
 
-use std::time::Duration;
+mod tolerance;
+pub mod usage;
 
 use kvkeep_client::proto;
 use serde_json::{Value, json};
 
-use crate::confirm::confirm;
 use crate::failure::{Failure, Outcome};
 use crate::output::{self, fields, millis};
 use crate::server::Server;
 use crate::show;
 use crate::units::counted;
-
-/// Time between two looks at a drain.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+use tolerance::FaultTolerance;
+use usage::UsageColumns;
 
 /// The reason with which nodes refuse one that was removed.
 const REMOVED: &str = "was removed from the cluster";
-const JOIN_AGAIN: &str =
-    "use another node. To use this host again, start its server with an empty data folder and --join";
+/// Number of removed nodes in the text of `node list`.
+const MAX_LISTED_REMOVED: usize = 5;
+/// More silent nodes than this share one problem.
+const MAX_SILENT_PROBLEMS: usize = 3;
 
 const NO_CLUSTER: &str = "this server has no cluster. docs/cluster.md shows how to start one";
+
+/// Whether a node was not removed, or is still needed for its vote.
+pub fn is_member(node: &proto::NodeInfo) -> bool {
+    node.state != "removed" || node.votes && !node.is_this
+}
+
+/// Whether a node was not removed, and answers.
+fn is_present(node: &proto::NodeInfo) -> bool {
+    node.state != "removed" && node.state != "unreachable"
+}
+
+/// Returns the problem of a removed server, and the next step. `nodes`: those that it lists.
+pub fn removal(nodes: &[proto::NodeInfo]) -> (String, String) {
+    let node = nodes.iter().find(|node| node.is_this).map_or("NODE".to_owned(), |node| node.node.to_string());
+    let next_step = format!(
+        "use another node. If the removal was a mistake, run `kvkeep node restore {node}` there. Otherwise stop this server once \
+         `kvkeep cluster status` succeeds there. Its host can join again with an empty data folder and --join"
+    );
+    (format!("this node {REMOVED}"), next_step)
+}
 
 fn node_fields(n: &proto::NodeInfo) -> Value {
     let session_log = match (n.leads, n.votes) {
@@ -31,7 +52,7 @@ fn node_fields(n: &proto::NodeInfo) -> Value {
     let was_never_heard = n.state == "unreachable" && n.silent_ms == 0;
     fields!(n =>
         node, name, state, address,
-        session_log: (n.state != "removed").then_some(session_log),
+        session_log: is_member(n).then_some(session_log),
         silent_ms: (!n.is_this && n.state != "removed" && !was_never_heard).then_some(n.silent_ms),
         this_server: n.is_this,
     )
@@ -39,12 +60,34 @@ fn node_fields(n: &proto::NodeInfo) -> Value {
 
 /// `node list`
 pub async fn list(server: &Server) -> Outcome {
-    let nodes = server.client.admin().nodes(&server.call).await?;
-    server.out.print("nodes", json!({ "nodes": show::list(&nodes, node_fields) }))?;
-    match nodes.is_empty() {
-        true => server.out.line(NO_CLUSTER),
-        false => Ok(()),
+    let nodes = server.client.admin().nodes_with_usage(&server.call).await?;
+    server.out.print_as("nodes", listing(&nodes), listing_text)
+}
+
+fn listing(nodes: &[proto::NodeInfo]) -> Value {
+    json!({ "nodes": show::list(nodes, |node| usage::describe(node, None)), "total": usage::total(nodes, None) })
+}
+
+fn listing_text(listing: &Value) -> String {
+    let Some(nodes) = listing["nodes"].as_array().filter(|nodes| !nodes.is_empty()) else {
+        return NO_CLUSTER.to_owned();
+    };
+    let is_listed = |node: &&Value| node["session_log"].is_string() || node["this_server"] == true;
+    let (members, removed): (Vec<_>, Vec<_>) = nodes.iter().partition(is_listed);
+    let hidden = removed.len().saturating_sub(MAX_LISTED_REMOVED);
+    let mut text = UsageColumns::SinceStart.table(members.iter().chain(&removed[hidden..]).copied(), &listing["total"]);
+    if let Some(this) = members.iter().find(|node| node["this_server"] == true) {
+        text += &format!("\nThis server is node {}. `kvkeep cluster status` shows addresses and votes.", this["node"]);
+        if this["state"] == "removed" {
+            text += "\nIt was removed, so this list may be out of date: ask another node.";
+        } else if this["release"].is_null() {
+            text += "\nIts release does not collect the figures: use `kvkeep node show NODE`.";
+        }
     }
+    if hidden > 0 {
+        text += &format!("\n--json also lists {}.", counted(hidden, "more removed node", "more removed nodes"));
+    }
+    text
 }
 
 /// `node show`
@@ -86,22 +129,23 @@ pub async fn show(server: &Server, node: u64) -> Outcome {
 pub async fn status(server: &Server) -> Outcome {
     let s = server.client.admin().cluster(&server.call).await?;
     let Some(status) = verdict(&s) else { return Err(Failure::failed(NO_CLUSTER)) };
-    let (problem, nodes) = (status["problems"][0].clone(), status["nodes"].as_array().map_or(0, Vec::len));
+    let problem = status["problems"][0].clone();
     server.out.print_as("cluster_status", status, text)?;
     match (problem["problem"].as_str(), problem["next_step"].as_str()) {
         (Some(problem), next_step) => {
             Err(Failure::failed(format!("DEGRADED: {problem}")).advise(next_step.unwrap_or_default()))
         }
-        (None, _) if nodes > 1 && spare_voters(&s.nodes) == 0 => server.out.line(
-            "\nOK: the cluster keeps all its promises. Sessions stop if one more voting node fails: run three nodes or more",
-        ),
-        (None, _) => server.out.line("\nOK: the cluster keeps all its promises"),
+        (None, _) => {
+            let advice = FaultTolerance::of(&s).advice(&s.nodes).map(|advice| format!(". {advice}"));
+            server.out.line(&format!("\nOK: the cluster keeps all its promises{}", advice.unwrap_or_default()))
+        }
     }
 }
 
 /// Returns the state of the cluster with its nodes and problems. `None`: the server has no cluster.
 pub fn verdict(s: &proto::ClusterStatusReply) -> Option<Value> {
-    let members: Vec<_> = s.nodes.iter().filter(|node| node.state != "removed").cloned().collect();
+    let members: Vec<_> = s.nodes.iter().filter(|node| is_member(node)).cloned().collect();
+    let tolerance = FaultTolerance::of(s);
     let problems = problems(s);
     let problem = |(problem, next_step): &(String, String)| json!({ "problem": problem, "next_step": next_step });
     (!s.nodes.is_empty()).then(|| {
@@ -111,7 +155,9 @@ pub fn verdict(s: &proto::ClusterStatusReply) -> Option<Value> {
                 (true, false) => "degraded",
                 (false, _) => "no majority",
             },
-            nodes_that_can_fail: spare_voters(&s.nodes),
+            nodes_that_can_fail: tolerance.nodes_that_can_fail(),
+            spare_voters: tolerance.spare_voters,
+            spare_copies: tolerance.spare_copies,
             durable_sessions: s.sessions,
             copies_of_each: s.copies,
             sessions_with_too_few_copies: s.short_sessions,
@@ -121,6 +167,7 @@ pub fn verdict(s: &proto::ClusterStatusReply) -> Option<Value> {
             repair_ends_in_ms: repair_ms(s),
             nodes: show::list(&members, node_fields),
             problems: show::list(&problems, problem),
+            warnings: show::list(&s.warnings, |w| fields!(w => warning: w.problem, next_step)),
         )
     })
 }
@@ -128,18 +175,14 @@ pub fn verdict(s: &proto::ClusterStatusReply) -> Option<Value> {
 /// The problems have long texts, so they are no table.
 pub fn text(status: &Value) -> String {
     let mut above = status.clone();
-    let problems = above.as_object_mut().and_then(|fields| fields.remove("problems")).unwrap_or_default();
+    let mut lines = Vec::new();
     let line = |name: &str, value: &Value| vec![name.to_owned(), output::cell(name, value)];
-    let lines = problems.as_array().into_iter().flatten();
-    let lines = lines.flat_map(|p| [line("problem", &p["problem"]), line("next step", &p["next_step"])]);
-    format!("{}\n{}", output::text(&above), output::rows(lines.collect()))
-}
-
-/// Returns how many of the voting nodes that answer can fail before sessions stop.
-fn spare_voters(nodes: &[proto::NodeInfo]) -> usize {
-    let voters = nodes.iter().filter(|node| node.votes).count();
-    let answer = nodes.iter().filter(|node| node.votes && node.state != "unreachable").count();
-    answer.saturating_sub(voters / 2 + 1)
+    for (list, kind) in [("problems", "problem"), ("warnings", "warning")] {
+        let found = above.as_object_mut().and_then(|fields| fields.shift_remove(list)).unwrap_or_default();
+        let found = found.as_array().into_iter().flatten();
+        lines.extend(found.flat_map(|p| [line(kind, &p[kind]), line("next step", &p["next_step"])]));
+    }
+    format!("{}\n{}", output::text(&above), output::rows(lines))
 }
 
 /// Returns the remaining time of the repair. `None`: nothing is copied at the moment.
@@ -151,17 +194,17 @@ fn repair_ms(s: &proto::ClusterStatusReply) -> Option<u64> {
 fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
     let mut problems = Vec::new();
     if s.nodes.iter().any(|node| node.is_this && node.state == "removed") {
-        return vec![("this node was removed from the cluster".to_owned(), JOIN_AGAIN.to_owned())];
+        return vec![removal(&s.nodes)];
     }
     let members: Vec<_> = s.nodes.iter().filter(|node| node.state != "removed").collect();
     if !s.has_majority && s.refusals.iter().any(|refusal| refusal.reason.contains(REMOVED)) {
         // This node does not have the newest list of nodes, because the others refuse it.
-        return vec![("this node was removed from the cluster".to_owned(), JOIN_AGAIN.to_owned())];
+        return vec![removal(&s.nodes)];
     }
     let refusal = |node: &proto::NodeInfo| s.refusals.iter().find(|refusal| refusal.node == node.node);
     if !s.has_majority {
-        let is_silent = |node: &&&proto::NodeInfo| node.votes && node.state == "unreachable" && refusal(node).is_none();
-        let silent: Vec<_> = members.iter().filter(is_silent).map(|node| node.node.to_string()).collect();
+        let is_silent = |node: &&proto::NodeInfo| node.votes && !is_present(node) && refusal(node).is_none();
+        let silent: Vec<_> = s.nodes.iter().filter(is_silent).map(|node| node.node.to_string()).collect();
         let next_step = match (silent.is_empty(), s.refusals.first()) {
             (true, Some(refusal)) => after_refusal(&refusal.reason).to_owned(),
             (true, None) => "wait: the nodes elect a leader".to_owned(),
@@ -176,6 +219,7 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
         ));
     }
     problems.extend(s.problems.iter().map(|found| (found.problem.clone(), found.next_step.clone())));
+    let mut silent = Vec::new();
     for node in members.iter().filter(|node| node.state == "unreachable" || refusal(node).is_some()) {
         let replaced = |other: &&&proto::NodeInfo| {
             other.node != node.node && other.address == node.address && other.state != "unreachable"
@@ -191,16 +235,9 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
             problems.push((problem, after_refusal(&refusal.reason).to_owned()));
             continue;
         }
-        let silent = match node.silent_ms / 1000 {
-            0 => String::new(),
-            seconds => format!(" for {}", millis(seconds * 1000)),
-        };
-        let next_step = match s.has_majority {
-            true => format!("start it again. If it is lost for good: `kvkeep node remove {}`", node.node),
-            false => "start it again".to_owned(),
-        };
-        problems.push((format!("node {} ({}) has not answered{silent}", node.node, node.name), next_step));
+        silent.push(*node);
     }
+    problems.extend(silent_nodes(&silent, s.has_majority));
     // The server describes the sessions without any copy itself, unless it has release 0.2.
     let short = s.short_sessions - if s.problems.is_empty() { 0 } else { s.unreadable_sessions };
     if short > 0 {
@@ -218,6 +255,28 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
         problems.push((format!("{short} fewer than {} copies", s.copies), next_step));
     }
     problems
+}
+
+/// Returns a problem for each node that does not answer, or a single one if a whole rack or zone has failed.
+fn silent_nodes(nodes: &[&proto::NodeInfo], has_majority: bool) -> Vec<(String, String)> {
+    if nodes.len() > MAX_SILENT_PROBLEMS {
+        let numbers: Vec<_> = nodes.iter().map(|node| node.node.to_string()).collect();
+        let removal = if has_majority { ". If one is lost for good: `kvkeep node remove NODE`" } else { "" };
+        let problem = format!("{} nodes have not answered: {}", nodes.len(), numbers.join(", "));
+        return vec![(problem, format!("start them again{removal}"))];
+    }
+    let problem = |node: &&proto::NodeInfo| {
+        let silent = match node.silent_ms / 1000 {
+            0 => String::new(),
+            seconds => format!(" for {}", millis(seconds * 1000)),
+        };
+        let next_step = match has_majority {
+            true => format!("start it again. If it is lost for good: `kvkeep node remove {}`", node.node),
+            false => "start it again".to_owned(),
+        };
+        (format!("node {} ({}) has not answered{silent}", node.node, node.name), next_step)
+    };
+    nodes.iter().map(problem).collect()
 }
 
 /// Returns the next step if this node and another one refuse each other.
@@ -238,52 +297,6 @@ fn after_refusal(reason: &str) -> &'static str {
     }
 }
 
-/// `node drain`
-pub async fn drain(server: &Server, node: u64, cancel: bool) -> Outcome {
-    let mut shown = None;
-    loop {
-        let sessions = server.client.admin().drain_node(node, cancel, &server.call).await?;
-        if sessions == 0 || cancel {
-            return server.out.print("node_drain", json!({ "node": node, "draining": !cancel, "sessions": sessions }));
-        }
-        if shown != Some(sessions) {
-            let left = counted(sessions, "session is", "sessions are");
-            eprintln!("{left} still on node {node}. Ctrl-C ends only this display");
-            shown = Some(sessions);
-        }
-        tokio::time::sleep(LOOK_EVERY).await;
-    }
-}
-
-/// `node remove`
-pub async fn remove(server: &Server, node: u64, yes: bool, force: bool) -> Outcome {
-    let nodes = server.client.admin().nodes(&server.call).await?;
-    let Some(known) = nodes.iter().find(|n| n.node == node) else {
-        return Err(Failure::failed(format!("the cluster has no node {node}: `kvkeep node list` shows all of them")));
-    };
-    let only_copies = if force { 0 } else { server.client.admin().node(node, &server.call).await?.only_copies };
-    if only_copies > 0 {
-        let sessions = counted(only_copies, "session", "sessions");
-        let problem = format!("node {node} has the only complete copy of {sessions}, so it was not removed");
-        return Err(Failure::failed(problem).advise(format!(
-            "start it if it is away, and run `kvkeep node drain {node}` first. If its disk is lost for good, add --force: this \
-             gives these sessions up, unless the archive has them"
-        )));
-    }
-    if !yes {
-        let loss = match server.client.admin().node(node, &server.call).await.map(|reply| reply.only_copies) {
-            Ok(0) => String::new(),
-            Ok(count) => {
-                format!(", with the cluster's only complete copy of {}", counted(count, "session", "sessions"))
-            }
-            Err(_) => ", although the sessions that only it has cannot be counted".to_owned(),
-        };
-        confirm(&format!("remove node {node} ({}, {}) from the cluster for ever{loss}?", known.name, known.state))?;
-    }
-    server.client.admin().remove_node(node, &server.call).await?;
-    server.out.print("node_remove", fields!(known => node, name, removed: true))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -301,9 +314,9 @@ mod tests {
     #[test]
     fn a_healthy_cluster_has_no_problems_and_can_lose_one_of_three_nodes() {
         let healthy = status(["serving"; 3]);
-        assert_eq!((problems(&healthy), spare_voters(&healthy.nodes)), (Vec::new(), 1));
+        assert_eq!((problems(&healthy), FaultTolerance::of(&healthy).spare_voters), (Vec::new(), 1));
         let two = status(["serving", "serving", "removed"]);
-        assert_eq!((problems(&two), spare_voters(&two.nodes)), (Vec::new(), 0));
+        assert_eq!((problems(&two), FaultTolerance::of(&two).spare_voters), (Vec::new(), 0));
     }
 
     #[test]
@@ -313,7 +326,7 @@ mod tests {
         let found = problems(&broken);
         assert!(found[0].0.contains("node 2 (host-2)") && found[0].1.contains("node remove 2"), "{found:?}");
         assert!(found[1].0.contains("4 durable sessions") && found[1].1.contains("about 5s"), "{found:?}");
-        assert_eq!(spare_voters(&broken.nodes), 0);
+        assert_eq!(FaultTolerance::of(&broken).spare_voters, 0);
         // The host of node 2 has joined again with an empty data folder.
         broken.nodes[2].address = broken.nodes[1].address.clone();
         let found = problems(&broken);
@@ -331,6 +344,20 @@ mod tests {
             "{found:?}"
         );
         broken.refusals = refuse("the node was removed from the cluster: start it with an empty data folder");
-        assert_eq!(problems(&broken), [("this node was removed from the cluster".to_owned(), JOIN_AGAIN.to_owned())]);
+        assert_eq!(problems(&broken), [removal(&broken.nodes)]);
+    }
+
+    #[test]
+    fn a_large_cluster_with_many_removed_and_silent_nodes_stays_readable() {
+        let mut nodes = usage::tests::fleet(1000);
+        nodes.extend((65..65 + 1024).map(|number| node(number, "removed", false)));
+        let text = listing_text(&listing(&nodes));
+        assert!(text.lines().all(|line| line.len() <= 80), "{text}");
+        assert_eq!(text.matches(" serving ").count(), 63);
+        assert!(text.lines().count() < 80 && text.ends_with("1019 more removed nodes."), "{text}");
+
+        nodes[..20].iter_mut().for_each(|node| node.state = "unreachable".into());
+        let found = problems(&proto::ClusterStatusReply { nodes, has_majority: true, ..Default::default() });
+        assert!(found.len() == 1 && found[0].0.starts_with("20 nodes have not answered: 1, 2,"), "{found:?}");
     }
 }

@@ -7,11 +7,11 @@ use kvkeep_client::proto;
 use kvkeep_input::printable;
 use serde_json::{Value, json};
 
-use crate::failure::Outcome;
+use crate::failure::{Failure, Outcome};
 use crate::output::{cell, fields, millis, rows, table};
 use crate::server::Server;
-use crate::show;
 use crate::units::{counted, percent};
+use crate::{cluster, show};
 
 /// How each connector learns the time per token, by the beginning of the memory layout that it registers. The first match counts.
 const TIMING_ADVICE: [(&str, &str); 5] = [
@@ -39,7 +39,7 @@ pub async fn run(server: &Server) -> Outcome {
     let mut status = fields!(s =>
         endpoint: server.client.config().endpoint,
         benefit: benefit,
-        next_step: next_step(&benefit, &namespaces, &server.client.config().endpoint),
+        next_step: next_step(&benefit, &namespaces, &server.client.config().endpoint).filter(|_| s.state != "removed"),
         state,
         warnings,
         tiers: show::list(&stats.tiers, show::tier_stats),
@@ -63,7 +63,13 @@ pub async fn run(server: &Server) -> Outcome {
     if server.out.json {
         status["counters"] = json!(stats.counters);
     }
-    server.out.print_as("status", status, text)
+    server.out.print_as("status", status, text)?;
+    if s.state == "removed" {
+        let (problem, next_step) =
+            cluster::removal(&server.client.admin().nodes(&server.call).await.unwrap_or_default());
+        return Err(Failure::failed(format!("NOT READY: {problem}")).advise(next_step));
+    }
+    Ok(())
 }
 
 /// Returns the tokens that were looked up, found and loaded since the start of the server, and the time that this saved.
@@ -234,7 +240,12 @@ fn parts(tokens: &Value, word: &str) -> String {
 fn server_line(status: &Value) -> String {
     let uptime = cell("uptime_ms", &status["uptime_ms"]);
     let warnings = if status["warnings"].as_array().is_some_and(|all| !all.is_empty()) { "" } else { ", no warnings" };
-    format!("{} for {uptime}{warnings}", cell("state", &status["state"]))
+    format!("{} for {uptime}{warnings}", activity(&status["state"]))
+}
+
+/// Formats the state of a server so that its uptime can follow.
+pub fn activity(state: &Value) -> String {
+    if state == "removed" { "removed, running".to_owned() } else { cell("state", state) }
 }
 
 /// Says how much sooner first tokens came, and from which numbers this is computed.

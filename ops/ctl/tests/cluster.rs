@@ -1,10 +1,13 @@
-//! Tests of `kvkeepctl cluster status` and `node show` with real servers.
+//! Tests of `kvkeepctl cluster status`, `node list` and `node show` with real servers.
 
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
 
+use kvkeep_client::{Call, LookupQuery};
+use kvkeep_core::Durability;
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::node::{Node, Options};
+use kvkeep_tests::{blocks, layouts, payload};
 use serde_json::Value;
 
 fn ctl(node: &Node, args: &[&str]) -> Output {
@@ -47,6 +50,43 @@ async fn the_status_of_a_cluster_is_a_verdict_with_the_next_step() {
     assert!(text.contains("node 2 (node-2) has not answered") && text.contains("node remove 2"), "{text}");
     assert_eq!(ctl(&cluster.nodes[0], &["node", "show", "2"]).status.code(), Some(3));
     assert_eq!(ctl(&cluster.nodes[0], &["node", "show", "9"]).status.code(), Some(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_list_counts_a_remote_hit_once_and_outlasts_a_node_that_hangs() {
+    const BYTES: usize = 4096;
+    let cluster = Cluster::start(3, Options { cluster: "lookup_timeout_ms = 1000".into(), ..Options::default() });
+    cluster.wait_until_serving(3).await;
+    let layout = layouts::plain(BYTES as u64);
+    let keys = payload::prefix(1, 4);
+    let writer = blocks::namespace(&cluster.nodes[0].client().await, &layout).await;
+    blocks::store(&writer, &keys[..3], BYTES, Durability::Cached).await;
+    let client = cluster.nodes[1].client().await;
+    let reader = blocks::namespace(&client, &layout).await;
+    let query = LookupQuery { keys: keys.clone(), ..LookupQuery::default() };
+    let mut lookups = 1;
+    while reader.lookup(&query, &Call::default()).await.expect("a lookup").prefix_blocks == 0 {
+        assert!(lookups < 300, "the blocks are not advertised");
+        lookups += 1;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(blocks::found(&reader, &keys[..3], BYTES).await, 3);
+
+    cluster.nodes[2].pause();
+    let list = json(&ctl(&cluster.nodes[0], &["node", "list", "--json"]));
+    let column = |name: &str| {
+        [&list["nodes"][0], &list["nodes"][1], &list["nodes"][2], &list["total"]].map(|row| row[name].as_u64())
+    };
+    let bytes = Some(3 * BYTES as u64);
+    assert_eq!(column("lookup_tokens"), [Some(0), Some(64 * lookups), None, Some(64 * lookups)], "{list}");
+    assert_eq!(column("found_tokens"), [Some(0), Some(48), None, Some(48)], "{list}");
+    assert_eq!(column("loaded_bytes"), [Some(0), bytes, None, bytes], "{list}");
+    assert_eq!(column("stored_bytes"), [bytes, Some(0), None, bytes], "{list}");
+    assert_eq!(list["total"]["nvme_capacity_bytes"], 2 * Options::default().nvme_bytes);
+    assert_eq!(list["total"]["release"], env!("CARGO_PKG_VERSION"));
+    assert_eq!(list["nodes"][2]["state"], "unreachable");
+    let plain = client.admin().nodes(&Call::default()).await.expect("a list");
+    assert!(plain.iter().all(|node| node.usage.is_none()), "a plain list asks no node");
 }
 
 #[tokio::test(flavor = "multi_thread")]

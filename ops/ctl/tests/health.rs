@@ -138,7 +138,56 @@ async fn too_few_copies_and_different_settings_are_reported() {
     second.options_mut().cluster = "copies = 1".into();
     second.restart();
     cluster.nodes.push(second);
-    assert_eq!(wait_for(&cluster.nodes[0], "cluster status", "cluster.copies is 1 on node 2, but 2 on this one"), 1);
+    let differs = "cluster.copies is 1 on node 2, but 2 on this one";
+    wait_for(&cluster.nodes[0], "cluster status", differs);
+    assert_says(&cluster.nodes[0], "status", 0, differs);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_restart_changes_the_copies_from_two_to_three_and_back() {
+    let mut cluster = Cluster::start(3, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    store_session(&cluster.nodes[0]).await;
+    let settings = cluster.nodes[0].options().cluster.clone();
+    for copies in [3, 2] {
+        for changed in 0..3 {
+            let node = &mut cluster.nodes[changed];
+            node.terminate().await;
+            node.options_mut().cluster = format!("{settings}\ncopies = {copies}");
+            node.restart();
+            cluster.wait_until_serving(3).await;
+            for node in &cluster.nodes {
+                assert_eq!(wait_for(node, "cluster status", "OK: "), 0);
+                assert_eq!(ctl(node, "cluster status").1.contains("cluster.copies is"), changed < 2);
+            }
+        }
+        assert_says(&cluster.nodes[0], "--json cluster status", 0, &format!("\"spare_copies\":{}", copies - 1));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_more_nodes_can_fail_than_a_session_has_spare_copies() {
+    let mut cluster = Cluster::start(5, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3, 4, 5]).await;
+    store_session(&cluster.nodes[4]).await;
+    let status = "--json cluster status";
+    wait_for(&cluster.nodes[0], status, r#""nodes_that_can_fail":1,"spare_voters":2,"spare_copies":1"#);
+    cluster.nodes[4].kill();
+    assert_says(&cluster.nodes[0], status, 1, r#""nodes_that_can_fail":0,"spare_voters":1,"spare_copies":0"#);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_removed_node_whose_vote_is_needed_is_a_problem_until_it_is_restored() {
+    let mut cluster = Cluster::start(3, Options::default());
+    wait_for(&cluster.nodes[0], "--json cluster status", r#""spare_voters":1"#);
+    cluster.nodes[2].kill();
+    let first = &cluster.nodes[0];
+    wait_for(first, "cluster status", "node 3 (node-3) has not answered");
+    ctl(first, "node remove 2 --yes --force --timeout-ms 4s");
+    let problem = "node 2 (node-2) was removed, but keeps its vote";
+    assert_eq!(wait_for(first, "cluster status", problem), 1);
+    assert_says(first, "node restore 2", 0, "");
+    assert!(!ctl(first, "cluster status").1.contains(problem));
 }
 
 #[tokio::test(flavor = "multi_thread")]

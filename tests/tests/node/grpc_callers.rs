@@ -30,7 +30,7 @@ fn request<T>(token: &str, metadata: Metadata<'_>, message: T) -> Request<T> {
 
 /// Makes a call that only administrators may make.
 async fn status(channel: &Channel, token: &str, metadata: Metadata<'_>) -> Code {
-    let reply = AdminClient::new(channel.clone()).status(request(token, metadata, v1::StatusRequest {})).await;
+    let reply = AdminClient::new(channel.clone()).status(request(token, metadata, v1::StatusRequest::default())).await;
     reply.map_or_else(|status| status.code(), |_| Code::Ok)
 }
 
@@ -187,6 +187,18 @@ async fn a_revocation_ends_the_streams_of_its_token_and_no_others_on_their_conne
     assert_eq!([upload.unwrap_err().code(), watch.unwrap_err().code()], [Code::Unauthenticated; 2]);
     let key = stored(&node).await.keys.remove(0);
     assert_eq!(kept.message().await.unwrap().unwrap().events[0].key, key);
+}
+
+#[tokio::test]
+async fn a_stream_learns_of_a_revocation_that_also_closes_its_connection() {
+    let node = Node::start(options());
+    let mut blocks = BlocksClient::new(raw::channel(&node).await);
+    blocks.hello(request("", &[], hello(READER))).await.unwrap();
+    let mut events = blocks.watch_events(request(READER, &[], Default::default())).await.unwrap().into_inner();
+    token(&node, &["hash"]);
+    token(&node, &["remove", &TokenHash::of(READER.as_bytes()).id()]);
+    let end = tokio::time::timeout(MAX_RELOAD, events.message()).await.unwrap();
+    assert_eq!(end.unwrap_err().code(), Code::Unauthenticated);
 }
 
 #[tokio::test]

@@ -53,11 +53,11 @@ async fn the_unix_socket_identifies_its_peer() {
     let _node = Node::start(Options { tokens, environment, ..Options::default() });
     let channel = Endpoint::from_shared(format!("unix://{}", socket.display())).unwrap().connect().await.unwrap();
     let mut admin = AdminClient::new(channel.clone());
-    let before = admin.status(v1::StatusRequest {}).await.unwrap_err();
+    let before = admin.status(v1::StatusRequest::default()).await.unwrap_err();
     assert_eq!(raw::detail(&before).kind, "hello_required");
     let hello = BlocksClient::new(channel).hello(raw::hello(InstanceId([3; 16]))).await.unwrap().into_inner();
     assert_eq!(hello.tenant, "default");
-    assert_eq!(admin.status(v1::StatusRequest {}).await.unwrap().into_inner().state, "serving");
+    assert_eq!(admin.status(v1::StatusRequest::default()).await.unwrap().into_inner().state, "serving");
 }
 
 /// Makes 1,500 small gets on one connection, one after the other. HTTP/2 closes a connection after about 1,000 reset

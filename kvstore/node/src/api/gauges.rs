@@ -107,6 +107,8 @@ impl InspectApi {
             "kvkeep_repair_bytes_per_s" => repair_rate,
             /// 1 if sessions can be read and changed on this node, 0 while there is no majority of the voting nodes.
             "kvkeep_has_leader" => u64::from(has_leader),
+            /// 1 if this node was removed from its cluster, so that it is not ready for clients.
+            "kvkeep_node_removed" => u64::from(self.is_removed()),
             /// Other nodes of the cluster that answer.
             "kvkeep_nodes_reachable" => reachable as u64,
             /// Prefixes that this node advertises to the other nodes.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvkeep_cluster::membership::is_removed;
 use kvkeep_codec::{Codec, Isa};
 use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::directory::{BlockView, Usage};
@@ -19,6 +20,7 @@ use tokio::sync::Semaphore;
 
 use super::fsck_runs::FsckRuns;
 use super::idle_sessions::IdleSessions;
+use super::nodes::usage::usage_of;
 use super::{ApiCall, page_size, unknown_page};
 use crate::archive::ArchiveTier;
 use crate::catalogue::Registry;
@@ -132,14 +134,56 @@ impl InspectApi {
         Ok(v1::LatestEventReply { sequence, weights_current })
     }
 
+    /// Whether this node was removed from its cluster, so that it is not ready for clients.
+    pub fn is_removed(&self) -> bool {
+        let Some(cluster) = &self.cluster else { return false };
+        let is_recorded = is_removed(cluster.connections.member(), &self.catalogue.members().borrow());
+        is_recorded || cluster.connections.is_refused_as_removed(self.catalogue.group().leader())
+    }
+
+    /// Returns the part of the status that needs no checks.
+    pub(super) async fn figures(&self, call: &ApiCall) -> Result<v1::StatusReply> {
+        let state = match self.blocks.stopping().is_cancelled() {
+            _ if self.is_removed() => "removed",
+            true => "draining",
+            false => "serving",
+        };
+        Ok(v1::StatusReply {
+            version: env!("CARGO_PKG_VERSION").into(),
+            state: state.into(),
+            uptime_ms: convert::long_millis_to_proto(self.blocks.clock.uptime()),
+            server_epoch: self.epoch,
+            stats: Some(self.stats(call, v1::StatsRequest::default()).await?),
+            traffic: self.telemetry.models().into_iter().map(traffic_to_proto).collect(),
+            ..Default::default()
+        })
+    }
+
+    /// Returns what another node needs for the status of the cluster.
+    async fn brief_status(&self, call: &ApiCall) -> Result<v1::StatusReply> {
+        let session_problems = self.sessions.checks.check_own(self.archive_problems()).await;
+        let figures = self.figures(call).await?;
+        Ok(v1::StatusReply {
+            usage: Some(usage_of(&figures)),
+            state: figures.state,
+            session_problems,
+            ..Default::default()
+        })
+    }
+
     /// Returns the state of the node, with warnings.
-    pub async fn status(&self, call: &ApiCall, _: v1::StatusRequest) -> Result<v1::StatusReply> {
+    pub async fn status(&self, call: &ApiCall, request: v1::StatusRequest) -> Result<v1::StatusReply> {
+        if request.brief {
+            return self.brief_status(call).await;
+        }
         let report = &self.blocks.report;
         let mut warnings = report.warnings.clone();
         warnings.extend(machine::memory_shortage(self.config.dram.bytes));
         warnings.extend(self.clients.certificate.get().and_then(|certificate| certificate.warning()));
         let health = self.session_health(true).await;
-        warnings.extend(health.problems().iter().map(|p| format!("{}; {}", p.problem, p.next_step)));
+        warnings.extend(
+            health.problems().iter().chain(&health.warnings).map(|p| format!("{}; {}", p.problem, p.next_step)),
+        );
         let usage = self.blocks.usage();
         if usage.tiers().any(|tier| tier.read_only) {
             warnings.push("nvme: a flush failed, so the device takes no more writes; check it, then restart".into());
@@ -154,17 +198,14 @@ impl InspectApi {
             self.archive.iter().flat_map(|tier| tier.lifecycle.problems()).map(|problem| format!("archive: {problem}")),
         );
         warnings.extend(self.idle.forgotten_archive().map(str::to_owned));
-        let refusals = self.cluster.as_ref().map(|cluster| cluster.connections.refusals()).unwrap_or_default();
+        let figures = self.figures(call).await?;
+        let member = self.cluster.as_ref().filter(|_| figures.state != "removed");
+        let refusals = member.map(|cluster| cluster.connections.refusals()).unwrap_or_default();
         let refused = refusals.iter().map(|r| format!("cluster: no connection to node {}: {}", r.node, r.reason));
         warnings.extend(refused);
         Ok(v1::StatusReply {
             node: self.config.node_name.clone(),
-            version: env!("CARGO_PKG_VERSION").into(),
-            state: if self.blocks.stopping().is_cancelled() { "draining" } else { "serving" }.into(),
-            uptime_ms: convert::long_millis_to_proto(self.blocks.clock.uptime()),
             data_dir: self.config.data_dir.display().to_string(),
-            server_epoch: self.epoch,
-            stats: Some(self.stats(call, v1::StatsRequest::default()).await?),
             warnings,
             start_to_first_hit_ms: self.blocks.first_hit_ms(),
             arena_page_bytes: report.arena_page_bytes,
@@ -179,18 +220,24 @@ impl InspectApi {
                 .into_iter()
                 .map(|top| self.label_to_proto(top))
                 .collect(),
-            traffic: self.telemetry.models().into_iter().map(traffic_to_proto).collect(),
             plan: self.telemetry.plan_comparison(),
             compression: self.compression(),
             session_problems: health.own,
             durations: self.telemetry.durations.to_proto(),
+            ..figures
         })
     }
 
     /// Returns the problems of the sessions. `may_reuse`: the count of a large store may be some seconds old.
     pub(super) async fn session_health(&self, may_reuse: bool) -> SessionHealth {
-        let of_archive = self.archive.as_ref().map(|tier| tier.session_problems()).unwrap_or_default();
-        self.sessions.checks.health(may_reuse, of_archive).await
+        match self.cluster.as_ref().filter(|_| self.is_removed()) {
+            Some(cluster) => SessionHealth::of_removed(cluster.connections.member()),
+            None => self.sessions.checks.health(may_reuse, self.archive_problems()).await,
+        }
+    }
+
+    fn archive_problems(&self) -> Vec<v1::Problem> {
+        self.archive.as_ref().map(|tier| tier.session_problems()).unwrap_or_default()
     }
 
     fn compression(&self) -> Option<v1::CompressionStatus> {

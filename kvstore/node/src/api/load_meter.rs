@@ -35,6 +35,8 @@ pub struct LoadMeter {
     /// The tokens from each tier.
     tokens: ByTier,
     bytes: u64,
+    /// The bytes of the requested ranges, whereas `bytes` counts whole parts.
+    range_bytes: u64,
     /// The bytes of whole parts, by tier.
     tier_bytes: ByTier,
     /// The last reply of the last part was counted.
@@ -77,6 +79,7 @@ impl LoadMeter {
             miss: None,
             tokens: ByTier::default(),
             bytes: 0,
+            range_bytes: 0,
             tier_bytes: ByTier::default(),
             is_complete: false,
             began: Instant::now(),
@@ -109,6 +112,8 @@ impl LoadMeter {
             });
             self.miss = self.miss.take().or_else(|| Some((read.key.clone()?, reason)));
         }
+        let rest = reply.part_bytes.saturating_sub(read.offset);
+        self.range_bytes += if read.length == 0 { rest } else { rest.min(read.length) };
         if reply.part_bytes == 0 || reply.offset != 0 {
             return;
         }
@@ -161,6 +166,7 @@ impl Drop for LoadMeter {
             // The node of the client counts the load.
             return;
         }
+        telemetry.counters.loaded_bytes.add(self.range_bytes);
         telemetry.request_log.log(LoggedCall {
             tenant: self.call.caller.tenant,
             request: context.request_id.clone(),

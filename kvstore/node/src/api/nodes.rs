@@ -1,9 +1,11 @@
-//! The nodes of the cluster: the requests of operators, and the offers of other nodes.
+//! The nodes of the cluster: the questions of operators, and the offers of other nodes.
+
+pub(super) mod usage;
+mod votes;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use kvkeep_core::catalogue::{CatalogueCommand, MemberRecord};
+use kvkeep_core::catalogue::MemberRecord;
 use kvkeep_core::{Error, ErrorKind, MemberId, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_wire::convert;
@@ -11,13 +13,16 @@ use tokio::time::Instant;
 
 use super::ApiCall;
 use super::inspect::InspectApi;
+use super::members::MembersApi;
 use crate::catalogue::Registry;
 use crate::cluster::ClusterMember;
 use crate::sessions::Sessions;
 use crate::sessions::health::{SessionHealth, problem};
 
-/// Time between two checks whether a removed node still votes.
-const REMOVAL_POLL: Duration = Duration::from_millis(50);
+/// Whether a node is a member and answers.
+fn is_present(node: &v1::NodeInfo) -> bool {
+    node.state != "removed" && node.state != "unreachable"
+}
 
 /// Serves the requests about the nodes of the cluster.
 pub(crate) struct NodesApi {
@@ -25,18 +30,29 @@ pub(crate) struct NodesApi {
     pub cluster: Option<Arc<ClusterMember>>,
     pub sessions: Arc<Sessions>,
     pub inspect_api: Arc<InspectApi>,
+    pub members_api: Arc<MembersApi>,
 }
 
 impl NodesApi {
+    /// Returns the nodes of the cluster, and asks them for their figures only on request.
+    pub async fn list_nodes(&self, call: &ApiCall, request: v1::ListNodesRequest) -> Result<v1::ListNodesReply> {
+        let mut nodes = self.known_nodes().await?;
+        if request.with_usage {
+            self.ask_nodes(call, &mut nodes).await;
+        }
+        Ok(v1::ListNodesReply { nodes })
+    }
+
     /// Returns the nodes of the cluster, as this one sees them.
-    pub async fn list_nodes(&self, _: &ApiCall, _: v1::ListNodesRequest) -> Result<v1::ListNodesReply> {
-        let Some(cluster) = &self.cluster else { return Ok(v1::ListNodesReply::default()) };
+    async fn known_nodes(&self) -> Result<Vec<v1::NodeInfo>> {
+        let Some(cluster) = &self.cluster else { return Ok(Vec::new()) };
+        let is_removed = self.inspect_api.is_removed();
         let group = self.sessions.group.consensus();
         let (members, leader) = (group.members().await?, group.leader());
         let info = |record: &MemberRecord| {
             let is_this = record.id == cluster.connections.member();
             let state = match record {
-                _ if record.removed => "removed",
+                _ if record.removed || is_this && is_removed => "removed",
                 _ if !is_this && !cluster.connections.answers(record.id) => "unreachable",
                 _ if record.draining => "draining",
                 _ => "serving",
@@ -49,63 +65,87 @@ impl NodesApi {
                 state: state.into(),
                 silent_ms: cluster.connections.silent_for(record.id).map_or(0, convert::long_millis_to_proto),
                 is_this,
-                votes: members.iter().any(|member| member.votes && member.node.number() == record.id.0),
+                votes: votes::votes(&members, record.id.0),
                 leads: leader == Some(record.id),
                 zone,
                 host,
+                usage: None,
             }
         };
-        Ok(v1::ListNodesReply { nodes: self.catalogue.members().borrow().iter().map(info).collect() })
+        Ok(self.catalogue.members().borrow().iter().map(info).collect())
+    }
+
+    /// Asks all present nodes at once, and fills in their usage or marks them as unreachable. Returns the problems that only one of
+    /// the other nodes knows of.
+    async fn ask_nodes(&self, call: &ApiCall, nodes: &mut [v1::NodeInfo]) -> Vec<v1::Problem> {
+        let Some(cluster) = &self.cluster else { return Vec::new() };
+        // A node that hangs must not use up the time for the reply.
+        let limit = call.deadline.saturating_duration_since(Instant::now()) / 3;
+        let asking = nodes.iter().map(async |node| match node {
+            _ if !is_present(node) => None,
+            _ if node.is_this => self.inspect_api.figures(call).await.ok(),
+            _ => cluster.connections.brief_status_of(MemberId(node.node), limit).await,
+        });
+        let statuses = futures_util::future::join_all(asking).await;
+        let mut problems = Vec::new();
+        for (node, status) in nodes.iter_mut().zip(statuses).filter(|(node, _)| is_present(node)) {
+            // A node that was restored does not serve until it has heard of that.
+            let Some(status) = status.filter(|status| status.state != "removed") else {
+                node.state = "unreachable".into();
+                continue;
+            };
+            node.usage = Some(usage::usage_of(&status));
+            let of_node =
+                |found: v1::Problem| problem(format!("node {}: {}", node.node, found.problem), found.next_step);
+            problems.extend(status.session_problems.into_iter().map(of_node));
+        }
+        problems
     }
 
     /// Returns the state of one node, which is asked for it.
     pub async fn show_node(&self, call: &ApiCall, request: v1::ShowNodeRequest) -> Result<v1::ShowNodeReply> {
         let (member, group) = (MemberId(request.node), &self.sessions.group);
-        let mut nodes = self.list_nodes(call, v1::ListNodesRequest {}).await?.nodes;
+        let mut nodes = self.known_nodes().await?;
         nodes.retain(|node| node.node == member.0);
         let (Some(info), Some(cluster)) = (nodes.pop(), &self.cluster) else {
             let message = "the cluster has no node with this number: `kvkeep node list` shows all of them";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("node", member));
         };
         let status = match info.is_this {
-            true => Some(self.inspect_api.status(call, v1::StatusRequest {}).await?),
+            true => Some(self.inspect_api.status(call, v1::StatusRequest::default()).await?),
             false => cluster.connections.status_of(member).await,
         };
         let (sessions, incomplete_sessions) = group.replica_counts(member);
         let only_copies = self.sessions.checks.only_copies(member);
-        Ok(v1::ShowNodeReply { info: Some(info), status, sessions, incomplete_sessions, only_copies })
+        let removal = self.members_api.removal_cost(member).await?;
+        Ok(v1::ShowNodeReply { info: Some(info), status, sessions, incomplete_sessions, only_copies, removal })
     }
 
     /// Returns whether the cluster keeps its promises.
     pub async fn cluster_status(&self, call: &ApiCall, _: v1::ClusterStatusRequest) -> Result<v1::ClusterStatusReply> {
-        let mut nodes = self.list_nodes(call, v1::ListNodesRequest {}).await?.nodes;
+        let mut nodes = self.known_nodes().await?;
         let is_removed = nodes.iter().any(|n| n.is_this && n.state == "removed");
         // A removed node cannot read the state of the sessions.
         let Some(cluster) = self.cluster.as_ref().filter(|_| !is_removed) else {
             return Ok(v1::ClusterStatusReply { nodes, ..Default::default() });
         };
         // The order matters: each node reports its lost blocks before it answers, and the barrier waits for these reports.
-        let others = nodes.iter().filter(|n| !n.is_this && n.state != "removed" && n.state != "unreachable");
-        let asking = others.map(async |other| (other.node, cluster.connections.status_of(MemberId(other.node)).await));
-        let others = futures_util::future::join_all(asking).await;
+        let of_others = self.ask_nodes(call, &mut nodes).await;
         let has_majority =
             self.catalogue.group().barrier().await.is_ok() && self.sessions.group.consensus().barrier().await.is_ok();
-        let SessionHealth { copies, shared: mut problems, own, .. } = self.inspect_api.session_health(false).await;
-        problems.extend(own);
-        let [mut repair_bytes_per_s, _] = self.sessions.checks.repair();
-        for (number, status) in others {
-            let Some(status) = status else {
-                nodes.iter_mut().filter(|info| info.node == number).for_each(|info| info.state = "unreachable".into());
-                continue;
-            };
-            let rate = status.stats.and_then(|stats| stats.counters.get("kvkeep_repair_bytes_per_s").copied());
-            repair_bytes_per_s += rate.unwrap_or_default();
-            let of_node = |found: v1::Problem| problem(format!("node {number}: {}", found.problem), found.next_step);
-            problems.extend(status.session_problems.into_iter().map(of_node));
-        }
+        let SessionHealth { copies, shared, own, warnings, .. } = self.inspect_api.session_health(false).await;
+        let groups = [self.catalogue.group().members().await?, self.sessions.group.consensus().members().await?];
+        let problems = [shared, votes::removed_voters(&groups, &nodes), own, of_others].concat();
+        // The count relies on heartbeats, so it includes the copies on a node that has only just failed.
+        let has_just_failed =
+            |node: &&v1::NodeInfo| node.state == "unreachable" && cluster.connections.answers(MemberId(node.node));
+        let doubtful_copies = nodes.iter().filter(has_just_failed).count();
+        let repair_bytes_per_s = nodes.iter().flat_map(|node| &node.usage).map(|usage| usage.repair_bytes_per_s).sum();
         Ok(v1::ClusterStatusReply {
             has_majority,
-            copies: self.sessions.replicas.copies() as u32,
+            spare_voters: groups.iter().map(|members| votes::spare_voters(members, &nodes)).min(),
+            fewest_copies: copies.fewest.map(|fewest| fewest.saturating_sub(doubtful_copies) as u32),
+            copies: copies.wanted as u32,
             sessions: copies.sessions,
             short_sessions: copies.short,
             unreadable_sessions: copies.unreadable,
@@ -114,35 +154,8 @@ impl NodesApi {
             refusals: cluster.connections.refusals(),
             nodes,
             problems,
+            warnings,
         })
-    }
-
-    /// Removes a node from the cluster. Returns when the cluster does not need the vote of the node any more, so that it can stop.
-    pub async fn remove_node(&self, call: &ApiCall, request: v1::RemoveNodeRequest) -> Result<v1::RemoveNodeReply> {
-        let member = MemberId(request.node);
-        let Some(cluster) = self.cluster.as_ref().filter(|cluster| cluster.connections.member() != member) else {
-            let message = "a server cannot remove itself: stop it, and call another node of the cluster";
-            return Err(Error::new(ErrorKind::InvalidArgument, message).with("node", member));
-        };
-        self.catalogue.apply(CatalogueCommand::RemoveMember { member }).await?;
-        tracing::info!(node = %member, "removed a node from the cluster");
-        while !cluster.membership.is_in_no_group(member).await {
-            if Instant::now() >= call.deadline {
-                let message = "the node is removed, but still votes: do not stop it yet, and repeat the command";
-                return Err(Error::new(ErrorKind::Late, message).with("node", member));
-            }
-            tokio::time::sleep(REMOVAL_POLL).await;
-        }
-        Ok(v1::RemoveNodeReply {})
-    }
-
-    /// Lets other nodes take over the durable sessions of a node.
-    pub async fn drain_node(&self, _: &ApiCall, request: v1::DrainNodeRequest) -> Result<v1::DrainNodeReply> {
-        let member = MemberId(request.node);
-        let drain = CatalogueCommand::DrainMember { member, draining: !request.cancel };
-        self.catalogue.apply(drain).await?;
-        let sessions = self.sessions.group.of_replica(member).await?.len() as u64;
-        Ok(v1::DrainNodeReply { sessions })
     }
 
     /// Copies a prefix that another node will evict, if this node accepts it.

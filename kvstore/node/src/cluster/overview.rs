@@ -14,13 +14,42 @@ use super::{Cluster, RemoteNode};
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that this one has refused tries again within this time.
 const REFUSED_RETRY: Duration = Duration::from_secs(15);
+/// Part of the reason with which nodes of all releases refuse a removed one.
+const REMOVED: &str = "was removed from the cluster";
 
 impl Cluster {
+    /// Whether other nodes refuse this one because it was removed. Nothing else tells a node that was away at that time. `leader` is
+    /// that of the catalogue.
+    pub(crate) fn is_refused_as_removed(&self, leader: Option<MemberId>) -> bool {
+        let is_accepted = leader.is_some_and(|leader| leader == self.member() || self.answers(leader));
+        self.nodes.read().values().any(|node| {
+            let mut refusal = node.refusal.lock();
+            // The leader knows better than a node that has missed the restoration, or has stopped before it. Such a refusal is
+            // dropped, because it would count again during each election.
+            refusal.take_if(|reason| is_accepted && reason.contains(REMOVED));
+            refusal.as_ref().is_some_and(|reason| reason.contains(REMOVED))
+        })
+    }
+
     /// Asks another node for its status. `None`: it does not answer.
     pub(crate) async fn status_of(&self, member: MemberId) -> Option<v1::StatusReply> {
+        self.ask_status(member, v1::StatusRequest::default(), STATUS_TIMEOUT).await
+    }
+
+    /// Asks another node for its brief status, and waits for at most `limit`.
+    pub(crate) async fn brief_status_of(&self, member: MemberId, limit: Duration) -> Option<v1::StatusReply> {
+        self.ask_status(member, v1::StatusRequest { brief: true }, limit.min(STATUS_TIMEOUT)).await
+    }
+
+    async fn ask_status(
+        &self,
+        member: MemberId,
+        request: v1::StatusRequest,
+        limit: Duration,
+    ) -> Option<v1::StatusReply> {
         let node = self.node(member)?;
-        let asking = node.call(self, kvkeep_core::TenantId(0), Message::Status(v1::StatusRequest {}), Patience::Full);
-        match tokio::time::timeout(STATUS_TIMEOUT, asking).await {
+        let asking = node.call(self, kvkeep_core::TenantId(0), Message::Status(request), Patience::Full);
+        match tokio::time::timeout(limit, asking).await {
             Ok(Ok(Message::StatusReply(status))) => Some(status),
             _ => None,
         }

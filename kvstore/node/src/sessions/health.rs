@@ -40,6 +40,11 @@ pub(crate) fn problem(problem: impl Into<String>, next_step: impl Into<String>) 
 /// How many sessions have enough copies on nodes that answer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SessionCopies {
+    /// The lowest `cluster.copies` of all members. While they differ, the cluster can promise no more: each node applies its own
+    /// value to appends, and any of them can become the leader, which removes further copies.
+    pub(crate) wanted: usize,
+    /// The fewest complete copies that a session has, or that a new one gets. `None`: there are neither sessions nor disks.
+    pub(crate) fewest: Option<usize>,
     /// Sessions with durable blocks or token ids.
     pub(crate) sessions: u64,
     /// Of these, those with fewer complete copies than wanted.
@@ -57,9 +62,20 @@ pub(crate) struct SessionCopies {
 }
 
 impl SessionCopies {
-    fn add(&mut self, session: &Session, members: &Members, wanted: usize, bytes: impl FnOnce() -> u64) {
+    /// Begins a count. `setting` is `cluster.copies` of this node.
+    fn new(members: &Members, setting: usize) -> Self {
+        let settings = members.0.iter().map(|member| member.status.copies as usize);
+        let wanted = settings.filter(|copies| *copies != 0).fold(setting, usize::min);
+        let disks = || members.0.iter().filter(|member| !member.status.no_disk);
+        let fewest = disks().next().map(|_| wanted.min(disks().filter(|member| member.answers).count()));
+        Self { wanted, fewest, ..Self::default() }
+    }
+
+    fn add(&mut self, session: &Session, members: &Members, bytes: impl FnOnce() -> u64) {
+        let wanted = self.wanted;
         let complete = session.complete_replicas().filter(|node| members.is_verified(*node)).count();
         self.sessions += 1;
+        self.fewest = Some(complete.min(self.fewest.unwrap_or(wanted)));
         self.short += u64::from(complete < wanted);
         self.unreadable += u64::from(complete == 0);
         if is_lost(session, members) {
@@ -85,6 +101,7 @@ pub(super) fn is_lost(session: &Session, members: &Members) -> bool {
 }
 
 /// The state of the sessions at one moment.
+#[derive(Default)]
 pub(crate) struct SessionHealth {
     /// The copies in the whole cluster.
     pub(crate) copies: SessionCopies,
@@ -92,20 +109,26 @@ pub(crate) struct SessionHealth {
     pub(crate) shared: Vec<v1::Problem>,
     /// Problems that only this node knows of.
     pub(crate) own: Vec<v1::Problem>,
-    wanted_copies: usize,
-    has_leader: bool,
+    /// What an operator should know, although it breaks no promise.
+    pub(crate) warnings: Vec<v1::Problem>,
+    lacks_leader: bool,
 }
 
 impl SessionHealth {
+    /// A removed node reports nothing else, because what it knows of the sessions and the other nodes is out of date.
+    pub(crate) fn of_removed(node: MemberId) -> Self {
+        let next_step = format!("if that was a mistake, run `kvkeep node restore {node}` on another node");
+        Self { own: vec![problem("this node was removed from the cluster", next_step)], ..Self::default() }
+    }
+
     /// All problems, the worst first.
     pub(crate) fn problems(&self) -> Vec<v1::Problem> {
         let more = "`kvkeep cluster status` shows the cause and the next step";
         let short = self.copies.short - self.copies.unreadable;
         let have = if short == 1 { "session has" } else { "sessions have" };
         let short = (short > 0)
-            .then(|| problem(format!("{short} durable {have} fewer than {} copies", self.wanted_copies), more));
-        let stopped =
-            (!self.has_leader).then(|| problem("sessions cannot be changed: the cluster has no leader", more));
+            .then(|| problem(format!("{short} durable {have} fewer than {} copies", self.copies.wanted), more));
+        let stopped = self.lacks_leader.then(|| problem("sessions cannot be changed: the cluster has no leader", more));
         self.shared.iter().cloned().chain(stopped).chain(self.own.iter().cloned()).chain(short).collect()
     }
 }
@@ -183,13 +206,15 @@ impl SessionChecks {
 
     /// Counts the copies of all sessions, in the state of this self.
     async fn count(&self) -> SessionCopies {
-        let (mut copies, mut from, members) = (SessionCopies::default(), Bound::Unbounded, self.replicas.members());
+        let members = self.replicas.members();
+        let mut copies = SessionCopies::new(&members, self.replicas.copies());
+        let mut from = Bound::Unbounded;
         while let Some(page) = self.group.stored_page(&mut from) {
             for (name, session) in &page {
                 let is_long = session.blocks() >= MAX_BLOCKS || session.token_blocks.len() >= MAX_TEXTS;
                 copies.at_limit += u64::from(session.open && is_long);
                 if self.has_promise(name, session) {
-                    copies.add(session, &members, self.replicas.copies(), || self.durable_bytes(name, session));
+                    copies.add(session, &members, || self.durable_bytes(name, session));
                 }
             }
             tokio::task::yield_now().await;
@@ -197,9 +222,9 @@ impl SessionChecks {
         copies
     }
 
-    /// Looks at all sessions. `may_reuse`: the count of a large store may be some seconds old. `of_archive`: the
-    /// problems that the archive has found with sessions.
-    pub(crate) async fn health(&self, may_reuse: bool, of_archive: Vec<v1::Problem>) -> SessionHealth {
+    /// Reports lost blocks to the cluster, and returns the problems that only this node knows of. `of_archive`: the problems that the
+    /// archive has found with sessions.
+    pub(crate) async fn check_own(&self, of_archive: Vec<v1::Problem>) -> Vec<v1::Problem> {
         let has_leader = self.group.consensus().leader().is_some();
         let reporting = tokio::time::timeout(REPORT_TIMEOUT, report_losses(&self.replicas));
         let mut own = self.own_problems();
@@ -207,6 +232,13 @@ impl SessionChecks {
         if has_leader && !matches!(reporting.await, Ok(Ok(()))) {
             own.push(problem("the sessions were not compared with the stored blocks yet", "wait, and ask again"));
         }
+        own
+    }
+
+    /// Looks at all sessions, after [`Self::check_own`]. `may_reuse`: the count of a large store may be some seconds old.
+    pub(crate) async fn health(&self, may_reuse: bool, of_archive: Vec<v1::Problem>) -> SessionHealth {
+        let lacks_leader = self.group.consensus().leader().is_none();
+        let own = self.check_own(of_archive).await;
         let mut slow = self.slow_count.lock().await;
         let began = Instant::now();
         let copies = match &*slow {
@@ -222,13 +254,13 @@ impl SessionChecks {
             shared: self.shared_problems(&copies),
             copies,
             own,
-            wanted_copies: self.replicas.copies(),
-            has_leader,
+            warnings: Vec::from_iter(self.differing_setting()),
+            lacks_leader,
         }
     }
 
     /// Whether a session of a client has blocks or token ids that must be on disks.
-    pub(super) fn has_promise(&self, name: &SessionName, session: &Session) -> bool {
+    pub(crate) fn has_promise(&self, name: &SessionName, session: &Session) -> bool {
         let is_listed = name.id.as_internal().is_none() && self.blocks.views.any(name.namespace).is_some();
         is_listed && (session.tokens > 0 || session.blocks() > 0 && self.replicas.needs_blocks(name, session))
     }
@@ -255,12 +287,16 @@ impl SessionChecks {
                 true => "`kvkeep archive restore --all` repairs them from the archive, and ",
                 false => "",
             };
+            let from_node = match self.catalogue.members().borrow().iter().any(|record| record.removed) {
+                true => "If a removed node still has them, `kvkeep node restore NODE` brings them back. ",
+                false => "",
+            };
             let have = if copies.lost == 1 { "session has" } else { "sessions have" };
             problems.push(problem(
                 format!("{} {have} lost blocks or token ids", copies.lost),
                 format!(
-                    "`kvkeep fsck` lists them. {from_archive}`kvkeep session import FILE` repairs one from its backup. If there \
-                     is no copy, delete them"
+                    "`kvkeep fsck` lists them. {from_node}{from_archive}`kvkeep session import FILE` repairs one from its backup. If \
+                     there is no copy, delete them"
                 ),
             ));
         }
@@ -305,19 +341,18 @@ impl SessionChecks {
                 "continue them under new ids, and close or delete them",
             ));
         }
-        let differs = |copies: u32| copies != 0 && copies as usize != self.replicas.copies();
-        problems.extend(members.0.iter().filter(|member| differs(member.status.copies)).take(1).map(|other| {
-            problem(
-                format!(
-                    "cluster.copies is {} on node {}, but {} on this one",
-                    other.status.copies,
-                    other.node,
-                    self.replicas.copies()
-                ),
-                "set the same value on all nodes, and restart those that you have changed",
-            )
-        }));
         problems
+    }
+
+    /// Names the first node with another `cluster.copies`, which is normal while a rolling restart changes it.
+    fn differing_setting(&self) -> Option<v1::Problem> {
+        let own = self.replicas.copies();
+        let settings = self.replicas.members().0.into_iter().map(|member| (member.node, member.status.copies as usize));
+        let (node, copies) = settings.filter(|(_, copies)| ![0, own].contains(copies)).min()?;
+        Some(problem(
+            format!("cluster.copies is {copies} on node {node}, but {own} on this one"),
+            "set the same value on all nodes, and restart them one by one. Until then, only the lowest value is promised",
+        ))
     }
 
     fn own_problems(&self) -> Vec<v1::Problem> {

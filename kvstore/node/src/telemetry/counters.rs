@@ -24,6 +24,8 @@ kvkeep_store::counters! {
     sessions_expired => "kvkeep_sessions_expired_total",
     /// Durable blocks that the garbage collection released because no session refers to them.
     gc_collected_blocks => "kvkeep_gc_collected_blocks_total",
+    /// Bytes that this node's own clients got. Unlike kvkeep_get_bytes_total, it excludes the gets of other nodes.
+    loaded_bytes => "kvkeep_loaded_bytes_total",
     /// Tokens whose KV cache clients loaded from DRAM.
     loaded_dram_tokens => "kvkeep_loaded_dram_tokens_total",
     /// Tokens whose KV cache clients loaded from NVMe.

@@ -11,9 +11,10 @@ use ratatui::style::{Color, Style, Stylize as _};
 use ratatui::text::Line;
 use serde_json::Value;
 
-use super::LiveState;
 use super::pane::{Pane, cut};
+use super::{LiveState, nodes};
 use crate::output::{cell, millis};
+use crate::status::activity;
 
 /// Least width of a terminal for two columns, and the space between them.
 const TWO_COLUMNS: u16 = 100;
@@ -54,7 +55,8 @@ impl Dashboard {
         (self.first_line, self.visible_lines) = (self.first_line.min(hidden), body.height);
         page.show(self.first_line, body, frame.buffer_mut());
 
-        let [node, endpoint, serving] = ["node", "endpoint", "state"].map(|name| cell(name, &state.shown[name]));
+        let serving = activity(&state.shown["state"]);
+        let [node, endpoint] = ["node", "endpoint"].map(|name| cell(name, &state.shown[name]));
         let (title, style) = match state.failure {
             Some(_) => (format!("NO CONNECTION to {node} at {endpoint}"), BAD),
             None => (format!("{node}: {serving} for {} at {endpoint}", seconds(&state.shown["uptime_ms"])), PLAIN),
@@ -76,6 +78,7 @@ fn page(state: &LiveState, width: u16, bar_lines: u16) -> Pane {
     let shown = &state.shown;
     let mut page = Pane::new(width);
     problems(&mut page, state);
+    nodes::summary(&mut page, shown);
     let overview = |pane: &mut Pane| {
         benefit(pane, shown);
         tiers(pane, shown);
@@ -95,6 +98,7 @@ fn page(state: &LiveState, width: u16, bar_lines: u16) -> Pane {
         details(&mut right);
         page.columns(&left, &right);
     }
+    nodes::details(&mut page, shown);
     page
 }
 
@@ -182,11 +186,6 @@ fn latencies(pane: &mut Pane, history: &Value) {
 }
 
 fn tables(pane: &mut Pane, shown: &Value) {
-    let nodes = list(&shown["nodes"])
-        .iter()
-        .map(|node| vec![format!("{} {}", node["node"], text(&node["name"])), cell("", &node["state"])]);
-    section(pane, "Cluster", &["node", "state"], nodes);
-
     let results = [("found", "found in "), ("missed", "missed: ")].into_iter().flat_map(|(field, words)| {
         list(&shown[field]).iter().map(move |result| {
             let name = format!("{words}{}", text(&result["name"]).replace('_', " "));

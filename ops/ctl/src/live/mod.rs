@@ -2,12 +2,13 @@
 //! again in the background.
 //!
 //! `state` describes one reading, `timeline` keeps the last ones, `latency` computes percentiles, and `stored` lists sessions. The
-//! console draws `charts`, and `top` lays out its `dashboard` in `pane`s on the `terminal`.
+//! console draws `charts`, and `top` lays out its `dashboard` in `pane`s on the `terminal`. `nodes` adds the rest of the cluster.
 
 mod charts;
 pub mod console;
 mod dashboard;
 mod latency;
+mod nodes;
 mod pane;
 mod state;
 mod stored;
@@ -18,7 +19,6 @@ pub mod top;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use kvkeep_client::proto::ClusterStatusReply;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
@@ -111,11 +111,16 @@ async fn watch_sessions(server: Server, states: watch::Sender<LiveState>) {
 }
 
 /// The last answer about the cluster, or why there is none.
-type LastCluster = Mutex<Option<Result<ClusterStatusReply, Failure>>>;
+type LastCluster = Mutex<Option<Outcome<Value>>>;
 
 async fn watch_cluster(server: Server, last: Arc<LastCluster>) {
+    let mut earlier = Vec::new();
     loop {
-        let reply = server.client.admin().cluster(&server.call).await.map_err(Failure::from);
+        let reply = server.client.admin().cluster(&server.call).await.map_err(Failure::from).map(|status| {
+            let shown = nodes::describe(&status, &earlier);
+            earlier = status.nodes;
+            shown
+        });
         *last.lock().unwrap_or_else(PoisonError::into_inner) = Some(reply);
         tokio::time::sleep(CLUSTER_EVERY).await;
     }
@@ -142,7 +147,7 @@ async fn read(server: &Server, cluster: &LastCluster, before: Option<&Reading>) 
     shown["totals"]["loaded_tokens"] = benefit["loaded_tokens"].clone();
     shown["time_saved"] = json!(status::time_saved(&benefit));
     // Only advice needs the namespaces, of which there can be thousands.
-    if benefit["found_tokens"] == 0 || benefit["timing_advice"].is_string() {
+    if reply.state != "removed" && (benefit["found_tokens"] == 0 || benefit["timing_advice"].is_string()) {
         let namespaces = server.client.admin().namespaces(&call).await?;
         let timing_advice = status::benefit(&counters, &reply.traffic, &[], &namespaces)["timing_advice"].take();
         let next_step = status::next_step(&benefit, &namespaces, endpoint);

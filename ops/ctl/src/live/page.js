@@ -113,14 +113,34 @@ function showTiers({ tiers: all, missed, totals }) {
     : totals.lookup_tokens ? 'Nothing was evicted too early. A full cache is normal.' : '');
 }
 
-function showProblems({ problems, nodes }) {
+function showProblems({ problems }) {
   const verdict = ['No problems', '1 problem'][problems.length] ?? `${problems.length} problems`;
   write('verdict', verdict);
   at('verdict').className = problems.length ? 'bad' : 'good';
   const item = ({ problem, next_step: next }) => make('li', {}, problem, ...(next ? [make('span', {}, next)] : []));
   at('problems').replaceChildren(...problems.map(item));
-  const rows = (nodes ?? []).map((node) => [`${node.node} ${node.name}`, node.this_server ? `${node.state} (this one)` : node.state]);
-  table('nodes', ['node', 'state'], rows, 'This server runs alone, without a cluster.');
+}
+
+function showNodes({ nodes, cluster, state: own }) {
+  at('cluster').hidden = !cluster || own === 'removed';
+  if (at('cluster').hidden) return write('tolerance', own === 'removed' ? '' : 'This server runs alone, without a cluster.');
+  const answering = `${cluster.answering_nodes} of ${cluster.nodes}`;
+  write('tolerance', `${answering} nodes answer, and ${cluster.nodes_that_can_fail || 'none'} of them can fail.`);
+  const space = (used, capacity) => (capacity ? `${bytes(used)} of ${bytes(capacity)}` : capacity === 0 ? 'off' : '-');
+  const rate = (n) => (n === null ? '-' : `${bytes(n)}/s`);
+  const figures = (of) => [
+    of.release ?? '-', space(of.dram_used_bytes, of.dram_capacity_bytes), space(of.nvme_used_bytes, of.nvme_capacity_bytes),
+    count(of.lookup_tokens), percent(of.hit_percent), rate(of.loaded_bytes_per_s), rate(of.stored_bytes_per_s),
+  ];
+  // Nodes that need attention come first, because a long table scrolls.
+  const serves = (node) => node.state === 'serving';
+  const rows = [...nodes].sort((a, b) => serves(a) - serves(b)).map((node) => {
+    const roles = [node.this_server && 'this one', node.session_log !== 'learner' && node.session_log].filter(Boolean);
+    const name = make('span', {}, `${node.node} ${node.name}`, make('small', {}, roles.join(', ')));
+    return [name, make('span', serves(node) ? {} : { class: 'away' }, node.state), ...figures(node)];
+  });
+  const head = ['node', 'state', 'release', 'DRAM', 'NVMe', 'tokens looked up', 'hits', 'loaded', 'stored'];
+  table('nodes', head, [...rows, ['total', answering, ...figures(cluster)]], '');
 }
 
 function showResults({ found, missed, totals }) {
@@ -144,12 +164,14 @@ function showResults({ found, missed, totals }) {
 function show(state) {
   write('node', state.node);
   document.title = `${state.problems.length ? '(!) ' : ''}KVKeep ${state.node}`;
-  write('about', state.endpoint + (state.failure ? '' : `, ${state.state} for ${duration(state.uptime_ms)}`));
+  const activity = state.state === 'removed' ? 'removed, running' : state.state;
+  write('about', state.endpoint + (state.failure ? '' : `, ${activity} for ${duration(state.uptime_ms)}`));
   showHelp(state);
   showTiers(state);
   showLatencies(state);
   showStoredSessions(state);
   showProblems(state);
+  showNodes(state);
   showResults(state);
   const sessions = state.sessions.map((s) => [
     make('span', {}, s.session, make('small', {}, s.tenant)), count(s.tokens_per_s), count(s.tokens), bytes(s.bytes),

@@ -93,9 +93,11 @@ impl Pane {
             row[0] = cut(&row[0], names);
         }
         rows[0][0] = format!("{:names$}", rows[0][0]);
-        for (number, line) in aligned(rows, &Vec::from_iter(1..head.len())).lines().enumerate() {
-            let line = Line::from(cut(line, self.width().into()));
-            self.add(1, if number == 0 { line.dim() } else { line });
+        let table = aligned(rows, &Vec::from_iter(1..head.len()));
+        for row in table.lines() {
+            let line = Line::from(cut(row, self.width().into()));
+            // A long table can repeat its head.
+            self.add(1, if table.lines().next() == Some(row) { line.dim() } else { line });
         }
     }
 

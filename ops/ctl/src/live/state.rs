@@ -4,12 +4,11 @@ use std::cmp::Reverse;
 use std::fmt::Display;
 use std::time::Instant;
 
-use kvkeep_client::proto::{ClusterStatusReply, LabelLoads, ModelTraffic, StatusReply};
+use kvkeep_client::proto::{LabelLoads, ModelTraffic, StatusReply};
 use kvkeep_core::{MissReason, Tier};
 use serde_json::{Value, json};
 
-use crate::cluster;
-use crate::failure::Failure;
+use crate::failure::Outcome;
 use crate::output::fields;
 use crate::show;
 use crate::units::percent;
@@ -36,21 +35,17 @@ impl Change<'_> {
     }
 }
 
-fn counter(reply: &StatusReply, name: &str) -> u64 {
+fn counter(reply: &StatusReply, name: &str) -> Option<u64> {
     let counters = reply.stats.as_ref().map(|stats| &stats.counters);
-    counters.and_then(|all| all.get(&format!("kvkeep_{name}_total"))).copied().unwrap_or_default()
+    counters.and_then(|all| all.get(&format!("kvkeep_{name}_total"))).copied()
 }
 
 /// Describes a server. `cluster`: the last answer about its cluster, if any.
-pub fn describe(
-    now: &Reading,
-    before: Option<&Reading>,
-    cluster: Option<&Result<ClusterStatusReply, Failure>>,
-) -> Value {
+pub fn describe(now: &Reading, before: Option<&Reading>, cluster: Option<&Outcome<Value>>) -> Value {
     let before = before.filter(|before| before.reply.server_epoch == now.reply.server_epoch);
     let change = &Change { now, before };
     let reply = &now.reply;
-    let verdict = cluster.and_then(|reply| reply.as_ref().ok()).and_then(cluster::verdict).unwrap_or_default();
+    let verdict = cluster.and_then(|reply| reply.as_ref().ok()).unwrap_or(&Value::Null);
     let problem = |problem: &str, next_step: Option<&str>| json!({ "problem": problem, "next_step": next_step });
     let of_cluster = verdict["problems"].as_array().map_or(&[][..], Vec::as_slice);
     // The server warns of some problems of its cluster too, but without their next step.
@@ -72,6 +67,7 @@ pub fn describe(
         sessions: show::list(&reply.top_labels, |session| describe_session(change, session)),
         models: show::list(&reply.traffic, |model| describe_model(change, model)),
         nodes: verdict["nodes"],
+        cluster: verdict["total"],
     )
 }
 
@@ -87,7 +83,10 @@ fn found_tokens(model: &ModelTraffic) -> u64 {
 
 /// Returns the traffic of the whole server. `value` returns a total, or its change per second.
 fn traffic(unix_ms: u64, value: impl Fn(&dyn Fn(&StatusReply) -> u64) -> Option<u64>) -> Value {
-    let count = |name: &str| value(&|reply| counter(reply, name));
+    let count = |name: &str| value(&|reply| counter(reply, name).unwrap_or_default());
+    // Servers up to release 0.4 have only the counter that includes the gets of other nodes.
+    let loaded =
+        value(&|reply| counter(reply, "loaded_bytes").or_else(|| counter(reply, "get_bytes")).unwrap_or_default());
     let (looked_up, found) = (value(&|reply| lookup_tokens(reply).0), value(&|reply| lookup_tokens(reply).1));
     // Without tokens whose computing time is known, nothing is known about the saved time.
     let timed = count("timed_tokens").filter(|tokens| *tokens > 0);
@@ -98,7 +97,7 @@ fn traffic(unix_ms: u64, value: impl Fn(&dyn Fn(&StatusReply) -> u64) -> Option<
         "found_tokens": found,
         "hit_percent": looked_up.zip(found).and_then(|(all, found)| percent(found, all)),
         "saved_ms": saved_us.map(|us| us / 1000),
-        "loaded_bytes": count("get_bytes"),
+        "loaded_bytes": loaded,
         "stored_bytes": count("put_bytes"),
         "nvme_read_bytes": count("nvme_read_bytes"),
         "nvme_written_bytes": count("nvme_written_bytes"),
@@ -153,7 +152,7 @@ fn describe_model(change: &Change<'_>, model: &ModelTraffic) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use kvkeep_client::proto::NodeInfo;
+    use kvkeep_client::proto::{ClusterStatusReply, NodeInfo};
 
     use super::*;
 
@@ -164,6 +163,7 @@ mod tests {
             ClusterStatusReply { nodes, has_majority: true, short_sessions: 1, copies: 2, ..Default::default() };
         let warnings = ["the disk is full", "1 durable session has fewer than 2 copies; see the cluster"];
         let reply = StatusReply { warnings: warnings.map(String::from).into(), ..Default::default() };
+        let cluster = crate::live::nodes::describe(&cluster, &[]);
         let state = describe(&Reading { at: Instant::now(), unix_ms: 0, reply }, None, Some(&Ok(cluster)));
         let problems = state["problems"].to_string();
         assert_eq!(["disk is full", "fewer than 2"].map(|text| problems.matches(text).count()), [1, 1], "{problems}");

@@ -9,9 +9,11 @@ use serde_json::Value;
 use super::LiveState;
 use super::dashboard::{Dashboard, list};
 use super::terminal::{FullScreen, TerminalEvent};
+use crate::cluster::usage::UsageColumns;
 use crate::failure::Outcome;
 use crate::output::{aligned, cell, millis, rows, table};
 use crate::server::Server;
+use crate::status::activity;
 
 /// Width of the text if standard output is no terminal.
 const PIPE_COLUMNS: usize = 120;
@@ -53,22 +55,23 @@ fn text(state: &LiveState, columns: usize) -> String {
     let tiers = table(&["tier", "state", "used_bytes", "capacity_bytes", "used_percent"], list(&shown["tiers"]));
     let nodes = match list(&shown["nodes"]) {
         [] => String::new(),
-        nodes => table(&["node", "name", "state", "silent_ms"], nodes),
+        nodes => UsageColumns::PerSecond.table(nodes.iter(), &shown["cluster"]),
     };
     let sections = [
         title(shown),
         problems(state),
         beside(&traffic(shown), &tiers, columns),
         beside(&outcomes(shown), &sessions(shown), columns),
-        beside(&models(shown), &nodes, columns),
+        models(shown),
         quotas(shown),
+        nodes,
     ];
     sections.into_iter().filter(|section| !section.is_empty()).collect::<Vec<_>>().join("\n")
 }
 
 fn title(shown: &Value) -> String {
-    let [node, endpoint, state, uptime] =
-        ["node", "endpoint", "state", "uptime_ms"].map(|name| cell(name, &shown[name]));
+    let [node, endpoint, uptime] = ["node", "endpoint", "uptime_ms"].map(|name| cell(name, &shown[name]));
+    let state = activity(&shown["state"]);
     let time = UNIX_EPOCH + Duration::from_millis(shown["unix_ms"].as_u64().unwrap_or_default());
     format!("{node} at {endpoint}: {state} for {uptime}  ({})\n", humantime::format_rfc3339_seconds(time))
 }

@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use kvkeep_client::sessions::OpenSession;
 use kvkeep_client::{Call, GetItem, LookupQuery, Namespace};
 use kvkeep_core::Durability;
+use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::node::{Node, Options, address_to_keep};
 use kvkeep_tests::{blocks, http, layouts, payload};
 
@@ -139,6 +140,27 @@ async fn the_page_shows_what_the_cache_does_and_when_the_server_stops() {
     drop(console);
     browser.wait_for("connection", "kvkeep console has not replied since");
     assert_eq!(browser.run("return document.title"), "KVKeep: no connection");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "it needs Chromium: make test-monitoring"]
+async fn the_page_shows_every_node_and_their_total() {
+    if let Err(why) = http::program("chromedriver", &["chromium", "chromium-driver"]) {
+        return kvkeep_tests::skipped(&why);
+    }
+    let mut cluster = Cluster::start(3, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    let namespace = blocks::namespace(&cluster.nodes[1].client().await, &layouts::plain(BLOCK_BYTES as u64)).await;
+    blocks::store(&namespace, &payload::prefix(1, 3), BLOCK_BYTES, Durability::Cached).await;
+    use_cache(&namespace, "chat").await;
+    let console = Console::start(&cluster.nodes[0]);
+    let browser = Browser::start();
+    browser.open(&console.url);
+    browser.wait_for("tolerance", "3 of 3 nodes answer, and 1 of them can fail");
+    cluster.nodes[2].kill();
+    browser.wait_for("nodes", concat!("total\t2 of 3\t", env!("CARGO_PKG_VERSION")));
+    browser.wait_for("nodes", "\t64\t75 %\t0 B/s");
+    browser.wait_for("nodes", "unreachable\t-\t-");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -137,17 +137,18 @@ spec:
       {{- end }}
       # The server reads its index before it answers. An hour is enough for 100 million blocks.
       startupProbe:
-        exec: {command: [kvkeepctl, status]}
+        exec: {command: [kvkeepctl, tier, list]}
         periodSeconds: 5
         timeoutSeconds: 10
         failureThreshold: 720
+      # Only this probe fails on a removed node, which must keep running while the cluster needs its vote.
       readinessProbe:
         exec: {command: [kvkeepctl, status]}
         periodSeconds: 10
         timeoutSeconds: 10
       # Engines work without a server that hangs, so there is no hurry.
       livenessProbe:
-        exec: {command: [kvkeepctl, status]}
+        exec: {command: [kvkeepctl, tier, list]}
         periodSeconds: 30
         timeoutSeconds: 30
         failureThreshold: 10

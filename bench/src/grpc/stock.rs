@@ -53,6 +53,7 @@ impl Stock {
             name: name.into(),
             layout: Some(layout_to_proto(layout)),
             weights_id: "generated".into(),
+            ..Default::default()
         };
         let reply = self.client.register_namespace(register).await.context("register_namespace")?;
         self.handle = reply.into_inner().handle;

@@ -1,5 +1,6 @@
 //! A namespace and the simple calls on its blocks.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -89,8 +90,16 @@ impl Namespace {
             handle: self.wire_handle(),
             name: name.to_owned(),
             value: value.map(str::to_owned),
+            list: false,
         };
         Ok(self.client.shared.unary(call, request).await?.value)
+    }
+
+    /// Returns all notes of the namespace. Fails unless the server has the feature `backup`.
+    pub async fn notes(&self, call: &Call) -> Result<BTreeMap<String, String>> {
+        let request =
+            |ctx| v1::NoteRequest { ctx: Some(ctx), handle: self.wire_handle(), list: true, ..Default::default() };
+        Ok(self.client.shared.unary(call, request).await?.notes.into_iter().collect())
     }
 
     /// Leases blocks, or extends the lease of the same request id. Without `ttl`, the server's default applies. Returns
@@ -266,11 +275,27 @@ impl Client {
     /// Registers a namespace, and creates it if it is new. Fails with `layout_mismatch` if the name exists with another
     /// layout. Check [`Namespace::weights_current`] before reading or writing.
     pub async fn register_namespace(&self, name: &str, layout: &KvLayout, weights_id: &str) -> Result<Namespace> {
+        self.register_as(name, layout, weights_id, false).await
+    }
+
+    /// As [`Self::register_namespace`], for a namespace from a backup. An administrator can also create that of a private session.
+    pub async fn restore_namespace(&self, name: &str, layout: &KvLayout, weights_id: &str) -> Result<Namespace> {
+        self.register_as(name, layout, weights_id, true).await
+    }
+
+    async fn register_as(
+        &self,
+        name: &str,
+        layout: &KvLayout,
+        weights_id: &str,
+        from_backup: bool,
+    ) -> Result<Namespace> {
         let wire_format = convert::layout_to_proto(layout);
         let request = |ctx| v1::RegisterNamespaceRequest {
             ctx: Some(ctx),
             name: name.to_owned(),
             layout: Some(wire_format.clone()),
+            from_backup,
             weights_id: weights_id.to_owned(),
         };
         let reply = self.shared.unary(&Call::default(), request).await?;

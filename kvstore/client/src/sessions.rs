@@ -202,7 +202,18 @@ impl Sessions {
     /// Returns at most `count` blocks of a session from `first` on. With `count` 0, the server chooses the number.
     /// [`Self::walk_manifest`] returns all.
     pub async fn manifest(&self, id: &str, first: u64, count: u32, call: &Call) -> Result<ManifestPage> {
-        let request = |ctx| v1::ManifestRequest { ctx: Some(ctx), name: self.name(id), first_block: first, count };
+        self.manifest_page(id, first, count, false, call).await
+    }
+
+    /// As [`Self::manifest`], after the server has copied these blocks from other nodes, so that it knows their keys. A server without the
+    /// feature `backup` copies nothing.
+    pub async fn fetch_manifest(&self, id: &str, first: u64, count: u32, call: &Call) -> Result<ManifestPage> {
+        self.manifest_page(id, first, count, true, call).await
+    }
+
+    async fn manifest_page(&self, id: &str, first: u64, count: u32, fetch: bool, call: &Call) -> Result<ManifestPage> {
+        let request =
+            |ctx| v1::ManifestRequest { ctx: Some(ctx), name: self.name(id), first_block: first, count, fetch };
         let reply = self.ask(call, request).await?;
         let blocks = reply.blocks.into_iter().map(block_from_proto).collect::<Result<_, _>>()?;
         Ok(ManifestPage { blocks, total: reply.total })

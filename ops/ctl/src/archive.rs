@@ -11,7 +11,7 @@ use kvkeep_help::examples;
 use serde_json::{Value, json};
 
 use crate::archive_pages::{ArchivePass, BATCH_SESSIONS, label};
-use crate::confirm::confirm;
+use crate::confirm::{Consent, report_dry_run};
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::Server;
@@ -82,9 +82,8 @@ pub enum ArchiveCommand {
         /// Also delete idle sessions, which have left this cluster and whose only copy is in the archive
         #[arg(long)]
         idle: bool,
-        /// Delete sessions without asking
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
         #[command(flatten)]
         resume: Resume,
     },
@@ -97,15 +96,13 @@ pub enum ArchiveCommand {
         /// Accept all reported losses
         #[arg(long)]
         all: bool,
-        /// Do not ask
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Take the archive from another cluster, which can only read it afterwards
     TakeOver {
-        /// Do not ask
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
     /// Look for damaged, missing and orphaned objects
     Fsck {
@@ -153,12 +150,14 @@ pub async fn run(server: &Server, command: &ArchiveCommand) -> Outcome {
             let pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), Some(&resume.token));
             restore(server, pass, new_id.as_deref(), copy.as_deref()).await
         }
-        ArchiveCommand::Prune { id, older_than, filter, idle, yes, resume } => {
+        ArchiveCommand::Prune { id, older_than, filter, idle, consent, resume } => {
             let pass = ArchivePass::new(server, id.as_deref(), filter.namespace.as_deref(), Some(&resume.token));
-            prune(server, pass, *older_than, *idle, *yes).await
+            prune(server, pass, *older_than, *idle, *consent).await
         }
-        ArchiveCommand::AcceptLoss { id, yes, .. } => archive_decisions::accept_loss(server, id.as_deref(), *yes).await,
-        ArchiveCommand::TakeOver { yes } => archive_decisions::take_over(server, *yes).await,
+        ArchiveCommand::AcceptLoss { id, consent, .. } => {
+            archive_decisions::accept_loss(server, id.as_deref(), *consent).await
+        }
+        ArchiveCommand::TakeOver { consent } => archive_decisions::take_over(server, *consent).await,
         ArchiveCommand::Fsck { verify, resume } => {
             fsck(server, ArchivePass::new(server, None, None, Some(&resume.token)), *verify).await
         }
@@ -374,8 +373,9 @@ async fn prune(
     mut pass: ArchivePass<'_>,
     older_than: Option<Duration>,
     delete_idle: bool,
-    mut yes: bool,
+    consent: Consent,
 ) -> Outcome {
+    let mut yes = consent.is_given();
     let (admin, id, mut sessions, mut objects, mut bytes) = (server.client.admin(), pass.id, 0, 0, 0);
     let before =
         SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().saturating_sub(older_than.unwrap_or_default());
@@ -409,7 +409,10 @@ async fn prune(
                 true => ("", ""),
             };
             pass.hide_progress();
-            confirm(&format!("delete {at_least}{sessions} only in the archive ({idle} idle, {bytes}){further}?"))?;
+            let action = format!("delete {at_least}{sessions} only in the archive ({idle} idle, {bytes}){further}");
+            if !consent.allows(server.out, async { Ok(action) }).await? {
+                return Ok(());
+            }
         }
         let ids: Vec<_> = found.into_iter().map(|session| session.copy_id).collect();
         for ids in ids.chunks(PRUNED_PER_CALL) {
@@ -418,6 +421,10 @@ async fn prune(
                 (sessions + ids.len() as u64 - reply.kept_sessions, objects + reply.objects, bytes + reply.bytes);
             pass.set_done(format!("{} deleted", counted(sessions, "session", "sessions")));
         }
+    }
+    if consent.dry_run {
+        drop(pass);
+        return report_dry_run(server.out, "delete no session, and only objects that no session needs");
     }
     // An id must not make a pass over a large archive necessary.
     if id.is_none() || !admin.archive(&server.call).await?.scanned {

@@ -2,20 +2,23 @@
 
 use serde_json::json;
 
-use crate::confirm::confirm;
+use crate::confirm::{Consent, report_dry_run};
 use crate::failure::{Failure, Outcome};
 use crate::server::Server;
 use crate::units::counted;
 
-pub async fn accept_loss(server: &Server, id: Option<&str>, yes: bool) -> Outcome {
+pub async fn accept_loss(server: &Server, id: Option<&str>, consent: Consent) -> Outcome {
     let (admin, mut continued, mut deleted) = (server.client.admin(), 0, 0);
     if id == Some("") {
         return Err(Failure::usage("the id is empty: name a session, or pass --all"));
     }
-    if !yes {
+    let action = async {
         let lost = counted(admin.archive(&server.call).await?.lost_sessions, "archived session", "archived sessions");
         let all = format!("{lost}, and of the damaged ones that `kvkeep fsck` lists");
-        confirm(&format!("give up the lost data of {}?", id.map_or(all, |id| format!("the session {id:?}"))))?;
+        Ok(format!("give up the lost data of {}", id.map_or(all, |id| format!("the session {id:?}"))))
+    };
+    if !consent.allows(server.out, action).await? {
+        return Ok(());
     }
     loop {
         let reply = admin.accept_loss(id, &server.long_call()).await?;
@@ -31,14 +34,18 @@ pub async fn accept_loss(server: &Server, id: Option<&str>, yes: bool) -> Outcom
     }
 }
 
-pub async fn take_over(server: &Server, yes: bool) -> Outcome {
+pub async fn take_over(server: &Server, consent: Consent) -> Outcome {
     let admin = server.client.admin();
     let status = admin.archive(&server.call).await?;
-    if !yes && status.ownership != "owner" {
+    let action = async {
         let sessions = counted(status.sessions, "session", "sessions");
-        confirm(&format!(
-            "take the archive with {sessions} from its owner, whose pending changes are then never uploaded?"
-        ))?;
+        Ok(format!("take the archive with {sessions} from its owner, whose pending changes are then never uploaded"))
+    };
+    if status.ownership != "owner" && !consent.allows(server.out, action).await? {
+        return Ok(());
+    }
+    if consent.dry_run {
+        return report_dry_run(server.out, "lose nothing, because this cluster owns the archive already");
     }
     admin.take_over_archive(&server.long_call()).await?;
     server.out.print("archive_take_over", json!({ "ownership": admin.archive(&server.call).await?.ownership }))

@@ -10,10 +10,13 @@ use kvkeep_core::Tier;
 use kvkeep_help::{HelpCommand, WIDTH, examples};
 
 use crate::archive::ArchiveCommand;
+use crate::backup::BackupCommand;
 use crate::common_args::{Connection, NamespaceArg, one_of, tier};
+use crate::confirm::Consent;
 use crate::encryption::EncryptionCommand;
 use crate::failure::{Failure, Outcome};
 use crate::key::KeyArg;
+use crate::members::NodeCommand;
 use crate::sessions::args::SessionSubcommand;
 use crate::tokens::TokenCommand;
 use crate::units::{DAY, FOREVER, HOUR, MILLISECOND, SECOND, duration, quota};
@@ -121,6 +124,13 @@ pub enum Command {
         "kvkeepctl archive restore --all",
     ]))]
     Archive(ArchiveCommand),
+    /// Back up the sessions, namespaces and quotas of all tenants, or restore them
+    #[command(subcommand)]
+    #[command(after_help = examples(&[
+        "kvkeepctl backup create /backups/monday",
+        "kvkeepctl backup restore /backups/monday --key-file master-keys",
+    ]))]
+    Backup(BackupCommand),
     /// Show or rotate the master keys, or destroy the data keys of a tenant
     #[command(subcommand)]
     #[command(after_help = examples(&[
@@ -224,9 +234,8 @@ pub enum NamespaceCommand {
     Remove {
         /// Namespace: its name, TENANT/NAME, or its id
         name: String,
-        /// Remove the namespace without asking
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
         /// Remove the namespace even if it has durable blocks or sessions
         #[arg(long)]
         force: bool,
@@ -244,9 +253,8 @@ pub enum NamespaceCommand {
         /// Drop the blocks of all namespaces. For an administrator, these are those of all tenants, unless --tenant names one
         #[arg(long)]
         all: bool,
-        /// Drop the blocks without asking
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
@@ -347,40 +355,6 @@ pub enum ClusterCommand {
     /// Show whether all nodes answer, sessions can be changed, and durable sessions have enough copies. If not, say what to do,
     /// and exit with 1
     Status,
-}
-
-#[derive(Debug, Subcommand)]
-pub enum NodeCommand {
-    /// List the nodes of the cluster with their state
-    List,
-    /// Show version, free space, sessions and repair of one node
-    Show {
-        /// Number of the node
-        node: u64,
-    },
-    /// Let other nodes take over the durable sessions of a node, and wait until it can be removed
-    #[command(after_help = examples(&[
-        "kvkeepctl node drain 3",
-        "kvkeepctl node drain 3 --cancel",
-    ]))]
-    Drain {
-        /// Number of the node
-        node: u64,
-        /// End a drain: the node stores durable sessions again
-        #[arg(long)]
-        cancel: bool,
-    },
-    /// Remove a node that will not come back. To use its host again, start a node with an empty data folder there
-    Remove {
-        /// Number of the node
-        node: u64,
-        /// Remove the node without asking
-        #[arg(long)]
-        yes: bool,
-        /// Remove the node even if it has the only complete copy of sessions, which are lost then
-        #[arg(long)]
-        force: bool,
-    },
 }
 
 #[derive(Debug, ClapArgs)]

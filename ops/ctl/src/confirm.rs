@@ -1,13 +1,52 @@
-//! The question before a deletion.
+//! The question before a deletion, and `--dry-run`, which prints it as a statement instead.
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
+use clap::Args;
 use kvkeep_input::printable;
+use serde_json::json;
 
 use crate::failure::{Failure, Outcome};
+use crate::output::Output;
+
+/// The flags of a command that destroys data
+#[derive(Clone, Copy, Debug, Args)]
+pub struct Consent {
+    /// Do not ask
+    #[arg(long, short)]
+    yes: bool,
+    /// Show what would be lost, and change nothing, even with --yes
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+impl Consent {
+    /// Whether the command may proceed without describing what it destroys.
+    pub fn is_given(self) -> bool {
+        self.yes && !self.dry_run
+    }
+
+    /// Returns whether the command may proceed. `action` has the form "delete 3 sessions", and is awaited only if it is shown.
+    pub async fn allows(self, out: Output, action: impl Future<Output = Outcome<String>>) -> Outcome<bool> {
+        if self.dry_run {
+            report_dry_run(out, &action.await?)?;
+        } else if !self.yes {
+            check_terminal()?;
+            confirm(&format!("{}?", action.await?))?;
+        }
+        Ok(!self.dry_run)
+    }
+}
+
+/// Prints the result of a dry run.
+pub fn report_dry_run(out: Output, action: &str) -> Outcome {
+    out.print_as("dry_run", json!({ "would": action }), |_| {
+        format!("this would {}\nnothing was changed", printable(action))
+    })
+}
 
 /// Fails if there is no terminal for a question.
-pub fn check_terminal() -> Outcome {
+fn check_terminal() -> Outcome {
     if !std::io::stdin().is_terminal() || !std::io::stderr().is_terminal() {
         return Err(Failure::usage(
             "this command asks before it deletes data, and there is no terminal for the question",

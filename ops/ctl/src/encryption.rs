@@ -9,7 +9,7 @@ use kvkeep_core::ErrorKind as CoreKind;
 use kvkeep_crypto::{EncryptionSection, MasterKeys};
 use serde_json::json;
 
-use crate::confirm::confirm;
+use crate::confirm::Consent;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::{LONG_CALL, Server};
@@ -26,7 +26,7 @@ pub enum EncryptionCommand {
     Rotate,
     /// Wrap the data key of a session file with the first master key. It needs no server
     RotateFile {
-        /// File that `session export` has written
+        /// File that `session export` or `backup create` has written
         file: PathBuf,
         #[command(flatten)]
         keys: MasterKeyArgs,
@@ -35,23 +35,22 @@ pub enum EncryptionCommand {
     DeleteKeys {
         /// Name of the tenant
         name: String,
-        /// Destroy the keys without asking
-        #[arg(long)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
     },
 }
 
-/// The master keys of a session file
+/// The master keys of a session file or a backup
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 pub struct MasterKeyArgs {
-    /// Read the master keys of the session file from this file, mode 0600. `openssl rand -hex 32` makes one
+    /// Read the master keys from this file, mode 0600. `openssl rand -hex 32` makes one
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Read the master keys of the session file from this environment variable
+    /// Read the master keys from this environment variable
     #[arg(long, value_name = "NAME")]
     key_env: Option<String>,
-    /// Run this shell command, which prints the master keys of the session file
+    /// Run this shell command, which prints the master keys
     #[arg(long, value_name = "COMMAND")]
     key_command: Option<String>,
 }
@@ -66,10 +65,13 @@ impl MasterKeyArgs {
 
 /// `encryption`, except `rotate-file`
 pub async fn run(server: &Server, command: &EncryptionCommand) -> Outcome {
-    if let EncryptionCommand::DeleteKeys { name, yes } = command {
-        if !yes {
+    if let EncryptionCommand::DeleteKeys { name, consent } = command {
+        let action = async {
             let sessions = session_count::of_tenant(server, name, None).await?;
-            confirm(&format!("destroy all blocks of the tenant {name} and {sessions}, also in the archive?"))?;
+            Ok(format!("destroy all blocks of the tenant {name} and {sessions}, also in the archive"))
+        };
+        if !consent.allows(server.out, action).await? {
+            return Ok(());
         }
         let namespaces = server.client.admin().delete_keys(name, &server.long_call()).await?;
         server.out.print("encryption_delete_keys", json!({ "tenant": name, "namespaces": namespaces }))?;

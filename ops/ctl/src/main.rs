@@ -3,7 +3,7 @@
 //!
 //! `args` and `common_args` define the command line, and `units` reads its sizes and durations.
 //! `server` connects to the server, and `discovery` finds it if the command line names none.
-//! The commands are in `status`, `node`, `cluster`, `namespaces`, `tenants`, `codecs`, `archive`,
+//! The commands are in `status`, `node`, `cluster`, `members`, `namespaces`, `tenants`, `codecs`, `archive`, `backup`,
 //! `encryption`, `blocks` and `sessions`; `demo`, `doctor` (with
 //! `checks`) and `tokens` need no running server. `live` has the live views `top` and `console`. `show` converts messages of the server to
 //! JSON, and `output` prints it. `confirm` asks before a deletion, for which `session_count` counts. `failure` has the exit codes,
@@ -13,6 +13,7 @@ mod archive;
 mod archive_decisions;
 mod archive_pages;
 mod args;
+mod backup;
 mod blocks;
 mod checks;
 mod cluster;
@@ -28,6 +29,7 @@ mod failure;
 mod key;
 mod kvkeepd;
 mod live;
+mod members;
 mod namespaces;
 mod node;
 mod output;
@@ -45,8 +47,8 @@ mod units;
 use std::process::ExitCode;
 
 use crate::args::{
-    Args, BlockCommand, ClusterCommand, CodecCommand, Command, LeaseCommand, NamespaceCommand, NodeCommand,
-    TenantCommand, TierCommand,
+    Args, BlockCommand, ClusterCommand, CodecCommand, Command, LeaseCommand, NamespaceCommand, TenantCommand,
+    TierCommand,
 };
 use crate::encryption::EncryptionCommand;
 use crate::failure::{Failure, Outcome};
@@ -90,11 +92,11 @@ async fn run(args: &Args, out: Output) -> Outcome {
         Command::Console { listen } => live::console::run(server, *listen).await,
         Command::Namespace(NamespaceCommand::List) => namespaces::list(server).await,
         Command::Namespace(NamespaceCommand::Show { name }) => namespaces::show(server, name).await,
-        Command::Namespace(NamespaceCommand::Remove { name, yes, force }) => {
-            namespaces::remove(server, name, *yes, *force).await
+        Command::Namespace(NamespaceCommand::Remove { name, consent, force }) => {
+            namespaces::remove(server, name, *consent, *force).await
         }
-        Command::Namespace(NamespaceCommand::DropBlocks { name, yes, .. }) => {
-            namespaces::drop_blocks(server, name.as_deref(), *yes).await
+        Command::Namespace(NamespaceCommand::DropBlocks { name, consent, .. }) => {
+            namespaces::drop_blocks(server, name.as_deref(), *consent).await
         }
         Command::Block(BlockCommand::List { namespace, prefix, limit }) => {
             blocks::list(server, namespace.name(), prefix.as_ref(), *limit).await
@@ -108,6 +110,7 @@ async fn run(args: &Args, out: Output) -> Outcome {
             codecs::probe_block(server, namespace.name(), input, *near_row_values).await
         }
         Command::Archive(command) => archive::run(server, command).await,
+        Command::Backup(command) => backup::run(server, command).await,
         Command::Encryption(command) => encryption::run(server, command).await,
         Command::Tenant(TenantCommand::List) => tenants::list(server).await,
         Command::Tenant(TenantCommand::Show { name }) => tenants::show(server, name).await,
@@ -116,10 +119,7 @@ async fn run(args: &Args, out: Output) -> Outcome {
         }
         Command::Lease(LeaseCommand::List { limit }) => node::leases(server, *limit).await,
         Command::Cluster(ClusterCommand::Status) => cluster::status(server).await,
-        Command::Node(NodeCommand::List) => cluster::list(server).await,
-        Command::Node(NodeCommand::Show { node }) => cluster::show(server, *node).await,
-        Command::Node(NodeCommand::Drain { node, cancel }) => cluster::drain(server, *node, *cancel).await,
-        Command::Node(NodeCommand::Remove { node, yes, force }) => cluster::remove(server, *node, *yes, *force).await,
+        Command::Node(command) => members::run(server, command).await,
         Command::Explain { request: Some(id), .. } => blocks::explain_request(server, id).await,
         Command::Explain { namespace, key: Some(key), .. } => blocks::explain(server, namespace.name(), key).await,
         Command::Explain { .. } => Err(Failure::usage("nothing to explain: name the key of a block, or --request ID")),

@@ -8,7 +8,7 @@ use kvkeep_core::{ErrorKind as CoreKind, Handle, NamespaceId, WeightsVersion};
 use kvkeep_crypto::hash_of_names;
 use serde_json::json;
 
-use crate::confirm::confirm;
+use crate::confirm::Consent;
 use crate::failure::{Failure, Outcome};
 use crate::output::fields;
 use crate::server::{Server, label, pick};
@@ -32,14 +32,17 @@ pub async fn show(server: &Server, name: &str) -> Outcome {
 }
 
 /// `namespace remove`
-pub async fn remove(server: &Server, name: &str, yes: bool, force: bool) -> Outcome {
+pub async fn remove(server: &Server, name: &str, consent: Consent, force: bool) -> Outcome {
     let n = find(server, name).await?;
-    if !yes {
+    let action = async {
         let (dram, nvme) = (BinaryBytes(n.dram_bytes), BinaryBytes(n.nvme_bytes));
         let label = format!("{} ({})", label(&n), n.namespace_id);
         let blocks = counted(n.blocks, "block", "blocks");
         let sessions = session_count::of_tenant(server, &n.tenant, Some(&n)).await?;
-        confirm(&format!("remove namespace {label} with {blocks} ({dram} in dram, {nvme} on nvme) and {sessions}?"))?;
+        Ok(format!("remove namespace {label} with {blocks} ({dram} in dram, {nvme} on nvme) and {sessions}"))
+    };
+    if !consent.allows(server.out, action).await? {
+        return if force { Ok(()) } else { server.out.line("durable blocks and stored token ids also need --force") };
     }
     server.client.remove_namespace(NamespaceId(n.namespace_id), force, &server.call).await.map_err(|e| {
         let is_conflict = e.kind() == ErrorKind::Refused(CoreKind::Conflict);
@@ -51,7 +54,7 @@ pub async fn remove(server: &Server, name: &str, yes: bool, force: bool) -> Outc
 }
 
 /// `namespace drop-blocks`. Without a name, for all namespaces.
-pub async fn drop_blocks(server: &Server, name: Option<&str>, yes: bool) -> Outcome {
+pub async fn drop_blocks(server: &Server, name: Option<&str>, consent: Consent) -> Outcome {
     let (mut all, own_tenant) = (server.namespaces().await?, server.client.hello().tenant.clone());
     let what = if name.is_some() {
         let named = pick(all.clone(), name, &own_tenant)?;
@@ -63,12 +66,15 @@ pub async fn drop_blocks(server: &Server, name: Option<&str>, yes: bool) -> Outc
         all.retain(|n| !n.name.starts_with(SYSTEM_PREFIX) && only.as_ref().is_none_or(|only| *only == n.tenant));
         counted(all.len(), "namespace", "namespaces")
     };
-    if !yes {
+    let action = async {
         let sum = |field: fn(&NamespaceInfo) -> u64| all.iter().map(field).sum::<u64>();
         let (blocks, dram, nvme) =
             (sum(|n| n.blocks), BinaryBytes(sum(|n| n.dram_bytes)), BinaryBytes(sum(|n| n.nvme_bytes)));
         let blocks = counted(blocks, "block", "blocks");
-        confirm(&format!("drop {blocks} ({dram} in dram, {nvme} on nvme) of {what}, and keep all sessions?"))?;
+        Ok(format!("drop {blocks} ({dram} in dram, {nvme} on nvme) of {what}, and keep all sessions"))
+    };
+    if !consent.allows(server.out, action).await? {
+        return Ok(());
     }
     // Private sessions come last, because opening one gives it the weights of its namespace.
     all.sort_by_key(|n| (n.tenant.clone(), is_private(&n.name)));

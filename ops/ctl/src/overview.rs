@@ -15,7 +15,7 @@ use crate::failure::{Failure, Outcome};
 const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["serve", "chat", "demo", "doctor"]),
     ("Watch", &["status", "top", "console", "explain", "events"]),
-    ("Stored data", &["session", "namespace", "block", "lease", "tier", "codec", "archive", "scrub", "fsck"]),
+    ("Stored data", &["session", "namespace", "block", "lease", "tier", "codec", "archive", "backup", "scrub", "fsck"]),
     ("Services", &["server", "gateway", "agent"]),
     ("Cluster and access", &["cluster", "node", "tenant", "token", "encryption"]),
     ("Plan and measure", &["plan", "plan-archive", "plan-conversations", "characterise", "bench"]),

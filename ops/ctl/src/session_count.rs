@@ -13,7 +13,6 @@ use kvkeep_crypto::hash_of_names;
 use tokio::time::timeout;
 
 use crate::archive_pages::BATCH_SESSIONS;
-use crate::confirm::check_terminal;
 use crate::failure::Outcome;
 use crate::server::Server;
 use crate::units::counted;
@@ -28,7 +27,6 @@ pub fn time_limit(server: &Server) -> Duration {
 
 /// Returns words such as "at least 3 sessions" for a tenant, or for `only` one of its namespaces.
 pub async fn of_tenant(server: &Server, tenant: &str, only: Option<&NamespaceInfo>) -> Outcome<String> {
-    check_terminal()?;
     let namespaces = match only {
         Some(namespace) => vec![namespace.clone()],
         None => server.namespaces().await?,
@@ -46,7 +44,6 @@ pub async fn of_branches(
     id: &str,
     holder: Option<&Sessions>,
 ) -> Outcome<String> {
-    check_terminal()?;
     let (tenant, only) = (&namespace.tenant, Some(namespace));
     let mut count = SessionCount { server, tenant, only, folders: HashMap::new(), seen: HashSet::new() };
     let adding = async {

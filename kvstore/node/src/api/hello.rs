@@ -79,6 +79,7 @@ impl Api {
                 ("locate", true),
                 ("grpc_put", true),
                 ("save", true),
+                ("backup", true),
                 ("loans", true),
                 ("loans_in_any_file", true),
                 (kvkeep_wire::session_kind::PERSISTENT_FEATURE, true),

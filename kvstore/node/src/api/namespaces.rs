@@ -50,7 +50,8 @@ impl CatalogueApi {
             let message = "the namespace does not exist, and creating it needs a token with the role write";
             return Err(Error::new(ErrorKind::Denied, message).with("name", request.name).with("role", call.role));
         }
-        if is_private(&request.name) && !self.blocks.views.all().iter().any(is_known) {
+        let may_be_private = request.from_backup && call.role == Role::Admin && self.namespaces.keys.is_some();
+        if is_private(&request.name) && !may_be_private && !self.blocks.views.all().iter().any(is_known) {
             let message = "names of this form belong to private sessions: choose another name";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("name", request.name));
         }
@@ -85,7 +86,11 @@ impl CatalogueApi {
         check_printable([&*request.name])?;
         let value = request.value.as_deref().filter(|_| call.role.includes(Role::Write));
         let notes = Notes { sessions: &self.sessions.group, catalogue: &self.catalogue };
-        Ok(v1::NoteReply { value: notes.get_or_set(call.caller.tenant, handle, &request.name, value).await? })
+        if request.list {
+            return Ok(v1::NoteReply { value: None, notes: notes.list(handle).await?.into_iter().collect() });
+        }
+        let value = notes.get_or_set(call.caller.tenant, handle, &request.name, value).await?;
+        Ok(v1::NoteReply { value, ..Default::default() })
     }
 
     /// Removes a namespace of the caller. With the role `admin`, it can belong to any tenant.

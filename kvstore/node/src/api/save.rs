@@ -118,7 +118,7 @@ impl SavePort for ServerSave<'_> {
         let mut blocks = Vec::new();
         loop {
             let request =
-                v1::ManifestRequest { ctx: None, name: self.name(id), first_block: blocks.len() as u64, count: 0 };
+                v1::ManifestRequest { name: self.name(id), first_block: blocks.len() as u64, ..Default::default() };
             let page = self.api.session_manifest(self.call, request).await?;
             blocks.extend(page.blocks);
             if blocks.len() as u64 >= page.total {

@@ -272,9 +272,15 @@ impl SessionApi {
         if let Some(tier) = &self.archive {
             tier.find_blocks(&name, &session).await;
         }
+        let count = page_size(request.count, DEFAULT_MANIFEST, MAX_MANIFEST);
+        if request.fetch {
+            let fetching = self.sessions.fetch_blocks(call.caller, &namespace, &session, request.first_block, count);
+            let message = "the blocks did not arrive from the other nodes before the deadline: try again";
+            let late = |_| Error::new(ErrorKind::Unavailable, message);
+            tokio::time::timeout_at(call.deadline, fetching).await.map_err(late)?;
+        }
         let _turn = self.list_turns.acquire().await;
         let handle = session.handle(namespace.id);
-        let count = page_size(request.count, DEFAULT_MANIFEST, MAX_MANIFEST);
         let digests = session.manifest.from(request.first_block).take(count);
         let digests: Vec<_> = digests.map(|digest| (digest, handle)).collect();
         let mut blocks = Vec::with_capacity(digests.len());

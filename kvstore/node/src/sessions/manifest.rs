@@ -3,16 +3,52 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
 use kvkeep_cluster::sessions::LocalBlocks as _;
+use kvkeep_core::catalogue::NamespaceRecord;
 use kvkeep_core::session::{Session, SessionName};
-use kvkeep_core::{Digest, Key, MissReason, PartStatus, Tier};
+use kvkeep_core::{Digest, Durability, Key, MissReason, PartId, PartStatus, Tier};
 use kvkeep_proto::v1;
-use kvkeep_store::BlockStore;
+use kvkeep_store::{BlockStore, Caller};
 use kvkeep_wire::convert;
 
 use super::Sessions;
 
+/// Number of blocks that a manifest fetches together, and of parts that it copies at the same time.
+const FETCH_BATCH: usize = 32;
+
 impl Sessions {
+    /// Copies blocks of a session from other nodes. Unlike a restore, this needs no space for the whole session.
+    pub(crate) async fn fetch_blocks(
+        &self,
+        caller: Caller,
+        namespace: &NamespaceRecord,
+        session: &Session,
+        first_block: u64,
+        count: usize,
+    ) {
+        let handle = session.handle(namespace.id);
+        let Some(remote) = self.replicas.remote.as_ref().filter(|_| handle == namespace.handle()) else { return };
+        let replicas = self.replicas.sources(session);
+        // The replicas of other sessions hold only their token ids, and any node can have their blocks.
+        let sources = (session.durability == Durability::Durable && !replicas.is_empty()).then_some(&replicas[..]);
+        let indexes = u32::try_from(first_block).unwrap_or(u32::MAX)..u32::MAX;
+        let blocks: Vec<_> = indexes.zip(session.manifest.from(first_block).take(count)).collect();
+        for batch in blocks.chunks(FETCH_BATCH) {
+            let mut parts = Vec::new();
+            for &(index, digest) in batch {
+                parts.extend(namespace.layout.parts_at(index).map(|(group, rank)| PartId { digest, group, rank }));
+            }
+            let copies = stream::iter(parts).for_each_concurrent(FETCH_BATCH, |id| async move {
+                remote.copy_part(caller, handle, id, sources).await;
+            });
+            copies.await;
+            if !batch.iter().all(|(_, digest)| self.blocks.inventory.is_whole(digest)) {
+                break;
+            }
+        }
+    }
+
     /// Describes a block of a session. `is_current`: the session has the current weights version of its namespace.
     pub(crate) fn manifest_block(
         &self,

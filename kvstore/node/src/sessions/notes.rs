@@ -65,6 +65,13 @@ impl Notes<'_> {
         Err(Error::new(ErrorKind::TooLarge, message).with("note", name).with("max_notes", MAX_NOTES))
     }
 
+    /// Returns the name and the value of each note. The caller has checked that the tenant owns the namespace.
+    pub(crate) async fn list(&self, handle: Handle) -> Result<Vec<(String, String)>> {
+        let all = self.read(handle).await?;
+        let current = all.iter().filter(|(_, note)| note.weights_version == handle.weights_version);
+        Ok(current.flat_map(|(_, note)| note.attributes.clone()).collect())
+    }
+
     /// Returns the notes of the current weights, and those of older weights that were not deleted yet.
     async fn read(&self, handle: Handle) -> Result<Vec<(SessionName, Arc<Session>)>> {
         self.sessions.consensus().barrier().await?;

@@ -11,6 +11,7 @@ use kvkeep_core::Tier;
 use kvkeep_help::examples;
 
 use crate::common_args::{NamespaceArg, one_of, tier};
+use crate::confirm::Consent;
 use crate::encryption::MasterKeyArgs;
 use crate::units::{DAY, FOREVER, SECOND, duration};
 
@@ -89,9 +90,8 @@ pub enum SessionSubcommand {
     Delete {
         #[command(flatten)]
         session: SessionArg,
-        /// Delete the session without asking
-        #[arg(long, short)]
-        yes: bool,
+        #[command(flatten)]
+        consent: Consent,
         /// Succeed if the session does not exist
         #[arg(long)]
         ignore_not_found: bool,

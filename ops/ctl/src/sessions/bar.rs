@@ -15,6 +15,10 @@ impl Bar {
         Self(ProgressBar::with_draw_target(None, target).with_style(style))
     }
 
+    pub fn hidden() -> Self {
+        Self(ProgressBar::hidden())
+    }
+
     /// Shows the progress: `blocks` of `total` are done, with this number of bytes.
     pub fn at(&self, what: &'static str, blocks: u64, total: u64, bytes: u64) {
         self.0.set_prefix(what);

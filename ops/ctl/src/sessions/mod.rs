@@ -4,8 +4,8 @@
 //! `private` finds private sessions, and `bar` shows the progress. The other commands are in this file.
 
 pub mod args;
-mod bar;
-mod file;
+pub mod bar;
+pub mod file;
 mod private;
 mod restore;
 mod token_ids;
@@ -19,7 +19,7 @@ use kvkeep_core::{ErrorKind as CoreKind, Handle, MissReason, Tier};
 use serde_json::{Value, json};
 
 use crate::archive::restore_with_namespace;
-use crate::confirm::confirm;
+use crate::confirm::report_dry_run;
 use crate::failure::Outcome;
 use crate::output::fields;
 use crate::server::{Server, label};
@@ -76,7 +76,7 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
             let blocks = sessions.hint(id, &args.hints(), call).await?;
             return out.print("session_hint", json!({ "session_id": id, "blocks": blocks }));
         }
-        Sub::Delete { yes, ignore_not_found, .. } => {
+        Sub::Delete { consent, ignore_not_found, .. } => {
             let (size, unknown) = match sessions.get(id, call).await {
                 Ok(info) => {
                     let (blocks, tokens) =
@@ -90,14 +90,20 @@ pub async fn run(server: &Server, command: &Sub) -> Outcome {
                 Err(e) => return Err(e.into()),
             };
             let may_exist = unknown.is_none() || server.has("archive");
-            if may_exist && !yes {
-                let holder = unknown.is_none().then_some(&sessions);
+            let holder = unknown.is_none().then_some(&sessions);
+            let action = async {
                 let branches = session_count::of_branches(server, &namespace, id, holder).await?;
-                confirm(&format!("delete session {id} of {} ({size}){branches}?", label(&namespace)))?;
+                Ok(format!("delete session {id} of {} ({size}){branches}", label(&namespace)))
+            };
+            if may_exist && !consent.allows(out, action).await? {
+                return Ok(());
             }
             let deleted = may_exist && sessions.delete(id, call).await?;
             if let Some(unknown) = unknown.filter(|_| !deleted && !ignore_not_found) {
                 return Err(unknown.into());
+            }
+            if consent.dry_run {
+                return report_dry_run(out, &format!("delete nothing, because there is no session {id}"));
             }
             let fields = json!({ "session_id": id, "namespace_id": namespace.namespace_id, "deleted": deleted });
             return out.print("session_delete", fields);

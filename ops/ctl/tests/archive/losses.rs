@@ -112,6 +112,7 @@ async fn a_backup_from_before_an_accepted_loss_does_not_undo_a_deletion() {
     files_of(&vault, "v1", "a").into_iter().try_for_each(fs::remove_file).unwrap();
     node.restart();
     reported(&node, "1 sessions have lost their newest state").await;
+    assert!(ask(&node, "archive accept-loss --all --dry-run")["would"].to_string().contains("1 archived session,"));
     assert_eq!(ask(&node, "archive accept-loss a --yes")["continued_sessions"], 1);
     archived(&node).await;
     put_back(&mut node).await;

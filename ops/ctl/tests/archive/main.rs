@@ -1,11 +1,13 @@
-//! Tests of the archive and of encryption, with real servers and `kvkeepctl`. Those in `s3` need MinIO: `make test-archive`.
+//! Tests of the archive, backups and encryption, with real servers and `kvkeepctl`. Those in `s3` need MinIO: `make test-archive`.
 
 #![expect(clippy::unwrap_used, reason = "a failed step fails its test")]
 
+mod backup_commands;
 mod backups;
 mod bad_storage;
 mod deleted;
 mod dropped_blocks;
+mod dry_runs;
 mod encryption;
 mod hostile_names;
 mod idle;

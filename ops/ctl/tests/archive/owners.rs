@@ -41,6 +41,8 @@ async fn a_second_cluster_only_reads_until_an_operator_takes_over() {
     assert_eq!(other.sessions().tokens_all("a", &call).await.unwrap().ids, token_ids(1, 0..3));
     assert_eq!(copies(&first).len(), 1, "the reader uploads nothing");
 
+    assert!(ask(&second, "archive take-over --dry-run")["would"].to_string().contains("from its owner"));
+    assert_ne!(role(&second), "owner");
     assert_eq!(ask(&second, "archive take-over --yes")["ownership"], "owner");
     reported(&first, "another cluster owns the archive").await;
     assert!(is_refused(&extend(&ns, "a", 9, 3..4).await, Refusal::Unavailable));

@@ -264,8 +264,9 @@ service! {
     set_tenant_quota(SetTenantQuotaRequest) -> SetTenantQuotaReply = set_tenant_quota in catalogue_api;
     fsck(FsckRequest) -> FsckReply = fsck in inspect_api;
     list_nodes(ListNodesRequest) -> ListNodesReply = list_nodes in nodes_api;
-    remove_node(RemoveNodeRequest) -> RemoveNodeReply = remove_node in nodes_api;
-    drain_node(DrainNodeRequest) -> DrainNodeReply = drain_node in nodes_api;
+    remove_node(RemoveNodeRequest) -> RemoveNodeReply = remove_node in members_api;
+    restore_node(RestoreNodeRequest) -> RestoreNodeReply = restore_node in members_api;
+    drain_node(DrainNodeRequest) -> DrainNodeReply = drain_node in members_api;
     show_node(ShowNodeRequest) -> ShowNodeReply = show_node in nodes_api;
     cluster_status(ClusterStatusRequest) -> ClusterStatusReply = cluster_status in nodes_api;
     scrub(ScrubRequest) -> ScrubReply = scrub in inspect_api;

@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use kvkeep_client::convert::layout_from_proto;
-use kvkeep_client::sessions::{ContentPart, ManifestBlock, Restore};
+use kvkeep_client::sessions::{ContentPart, ManifestBlock, Restore, Tokens};
 use kvkeep_client::{Call, GetItem, GetResult, Namespace, SessionInfo, SessionState, Sessions, proto};
 use kvkeep_core::{Durability, Error, ErrorKind, MissReason, PartStatus};
 use kvkeep_crypto::MasterKeys;
@@ -49,11 +49,7 @@ pub async fn export(
         );
         return Err(lost.with("from_token", manifest.tokens).into());
     }
-    manifest.tokens_crc32 = writer.tokens(&tokens.ids)?;
-    let end = |part: &ContentPart| part.first_token.saturating_add(part.tokens.into());
-    let whole = tokens.content.into_iter().filter(|part| end(part) <= manifest.tokens);
-    let content = |c: ContentPart| Content { first_token: c.first_token, tokens: c.tokens, id: KeyArg(c.content_id) };
-    manifest.content = whole.map(content).collect();
+    write_tokens(tokens, &mut manifest, &mut writer)?;
 
     let mut blocks = sessions.manifest_all(id, call).await?;
     // Without token ids, an idle session needs no replica.
@@ -77,6 +73,17 @@ pub async fn export(
     }
     let bytes = writer.finish(&manifest)?;
     Ok((manifest, bytes))
+}
+
+/// Adds token ids to a file, with the content that lies within them.
+pub fn write_tokens(tokens: Tokens, manifest: &mut Manifest, writer: &mut Writer) -> Outcome {
+    manifest.tokens = tokens.ids.len() as u64;
+    manifest.tokens_crc32 = writer.tokens(&tokens.ids)?;
+    let end = |part: &ContentPart| part.first_token.saturating_add(part.tokens.into());
+    let whole = tokens.content.into_iter().filter(|part| end(part) <= manifest.tokens);
+    let content = |c: ContentPart| Content { first_token: c.first_token, tokens: c.tokens, id: KeyArg(c.content_id) };
+    manifest.content = whole.map(content).collect();
+    Ok(())
 }
 
 async fn export_blocks(
@@ -124,7 +131,7 @@ async fn export_blocks(
 }
 
 /// Reads parts. Repeats this for parts that are not available yet.
-async fn read(ns: &Namespace, items: &[GetItem], call: &Call) -> Outcome<Vec<GetResult>> {
+pub async fn read(ns: &Namespace, items: &[GetItem], call: &Call) -> Outcome<Vec<GetResult>> {
     let mut got = ns.get(items, None, call).await?;
     for _ in 1..MAX_TRIES {
         let again: Vec<usize> = (0..got.len()).filter(|i| may_come(&got[*i])).collect();
@@ -171,7 +178,8 @@ async fn begins_with(sessions: &Sessions, id: &str, before: &[ManifestBlock], ca
     Ok(now.len() >= before.len() && now.iter().zip(before).all(|(now, before)| now.digest == before.digest))
 }
 
-fn describe(session: &SessionInfo) -> Session {
+/// Returns what a file records of a session.
+pub fn describe(session: &SessionInfo) -> Session {
     Session {
         id: session.id.clone(),
         durability: session.durability,

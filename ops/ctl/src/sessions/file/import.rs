@@ -6,16 +6,19 @@
 //! As with an engine, only the appends make blocks durable, so they are released with the session. An interrupted import leaves
 //! the beginning of the session, from which the next one continues.
 
+use std::cell::RefCell;
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use kvkeep_client::put::PartOutcome;
-use kvkeep_client::sessions::{Append, ContentPart, Tokens};
+use kvkeep_client::sessions::{Append, ContentPart, ForkOrigin, Tokens};
 use kvkeep_client::{
     Call, ErrorKind as ClientErrorKind, Namespace, OpenSession, Put, PutBlock, PutPart, Retention, SessionHint,
     SessionInfo, SessionState, Sessions,
 };
 use kvkeep_core::ids::{GroupId, RankId};
+use kvkeep_core::reserved_names::is_private;
 use kvkeep_core::{Error, ErrorKind, KvLayout};
 
 use super::tar_file::{Part, Reader};
@@ -80,7 +83,7 @@ pub async fn import(
 ) -> Outcome<Imported> {
     let content = verified_content(file, tokens_only, bar)?;
     let (sessions, before, created) = find_or_create(to, id, file, call).await?;
-    let import = Import { sessions: &sessions, id, file, content: &content, call, bar };
+    let import = Import::new(&sessions, id, file, &content, call, bar);
     let failure = match import.complete(&before, created).await {
         Ok(session) => return Ok(Imported { session, created, blocks: content.keys.len() }),
         Err(failure) => failure,
@@ -94,9 +97,8 @@ pub async fn import(
 }
 
 /// Verifies all entries of the file, and returns what the session is to contain.
-fn verified_content(file: &Reader, tokens_only: bool, bar: &Bar) -> Outcome<Append> {
+pub fn verified_content(file: &Reader, tokens_only: bool, bar: &Bar) -> Outcome<Append> {
     let manifest = &file.manifest;
-    let token_ids = file.tokens()?;
     let (mut bytes, total) = (0, manifest.blocks.len() as u64);
     for (index, block) in (0..).zip(&manifest.blocks) {
         for part in &block.parts {
@@ -104,6 +106,13 @@ fn verified_content(file: &Reader, tokens_only: bool, bar: &Bar) -> Outcome<Appe
         }
         bar.at("check", u64::from(index) + 1, total, bytes);
     }
+    content_of(file, tokens_only)
+}
+
+/// Returns what the session is to contain, without reading the blocks.
+pub fn content_of(file: &Reader, tokens_only: bool) -> Outcome<Append> {
+    let manifest = &file.manifest;
+    let token_ids = file.tokens()?;
     let usable = if tokens_only { 0 } else { manifest.usable() };
     let keys = manifest.blocks[..usable].iter().filter_map(|block| block.key.clone()).map(|key| key.0).collect();
     let content = manifest.content.iter();
@@ -139,7 +148,7 @@ async fn find_or_create(
 }
 
 /// The import of a verified file into a session that exists.
-struct Import<'a> {
+pub struct Import<'a> {
     sessions: &'a Sessions,
     id: &'a str,
     file: &'a Reader,
@@ -147,11 +156,29 @@ struct Import<'a> {
     content: &'a Append,
     call: &'a Call,
     bar: &'a Bar,
+    /// The indexes of the blocks of which the server had a part already.
+    present: RefCell<HashSet<u32>>,
 }
 
-impl Import<'_> {
-    /// Gives the session everything of the file that it lacks, if it is the same session.
-    async fn complete(&self, before: &SessionInfo, created: bool) -> Outcome<SessionInfo> {
+impl<'a> Import<'a> {
+    pub fn new(
+        sessions: &'a Sessions,
+        id: &'a str,
+        file: &'a Reader,
+        content: &'a Append,
+        call: &'a Call,
+        bar: &'a Bar,
+    ) -> Self {
+        Self { sessions, id, file, content, call, bar, present: RefCell::default() }
+    }
+
+    /// Whether the server kept bytes of its own for a block. Those can come from another computation of the same key.
+    pub fn was_present(&self, block: u32) -> bool {
+        self.present.borrow().contains(&block)
+    }
+
+    /// Gives the session everything of the file that it lacks, if it is the same session. `created`: it also lacks the properties.
+    pub async fn complete(&self, before: &SessionInfo, created: bool) -> Outcome<SessionInfo> {
         let Self { sessions, id, content, call, .. } = *self;
         let tokens = sessions.tokens_all(id, call).await?;
         let lacks_blocks = self.compare(before, &tokens).await?;
@@ -181,11 +208,13 @@ impl Import<'_> {
         }
         let kept = if tokens.damaged { self.clear(before).await? } else { before.clone() };
         let is_unfinished = created || before.blocks < blocks || before.tokens < all_tokens;
+        // The branch of a private session can only be opened as a fork.
+        let parent = before.parent.clone().filter(|_| is_private(&self.file.manifest.namespace));
         // An import declares the properties before its first append. After that, they may have been changed on purpose.
         if is_unfinished && (before.blocks, before.tokens) == (0, 0) {
-            self.declare().await?;
+            self.declare(parent).await?;
         } else if is_unfinished || tokens.damaged {
-            sessions.open(id, &OpenSession::default(), call).await?;
+            sessions.open(id, &OpenSession { parent, ..OpenSession::default() }, call).await?;
         }
         self.append_tokens(kept.tokens).await?;
         self.store_blocks(kept.blocks as usize, content.keys.len()).await?;
@@ -213,7 +242,7 @@ impl Import<'_> {
 
     /// Fails unless the session is that of the file, a later state of it, or what an interrupted import leaves. Returns whether it
     /// lacks blocks that the file has.
-    async fn compare(&self, there: &SessionInfo, tokens: &Tokens) -> Outcome<bool> {
+    pub async fn compare(&self, there: &SessionInfo, tokens: &Tokens) -> Outcome<bool> {
         let content = self.content;
         let blocks = self.sessions.manifest_all(self.id, self.call).await?;
         let common = tokens.ids.len().min(content.token_ids.len());
@@ -252,10 +281,10 @@ impl Import<'_> {
     }
 
     /// Opens the session with the properties of the file. The pin precedes the blocks, so that it protects them on arrival.
-    async fn declare(&self) -> Outcome {
+    async fn declare(&self, parent: Option<ForkOrigin>) -> Outcome {
         let session = &self.file.manifest.session;
         let open = OpenSession {
-            parent: None,
+            parent,
             durability: Some(session.durability),
             ttl: (session.ttl_ms > 0).then(|| Duration::from_millis(session.ttl_ms)),
             priority: session.priority,
@@ -341,16 +370,21 @@ impl Import<'_> {
                 priority: manifest.session.priority,
                 ..Put::default()
             };
-            put_window(self.sessions.namespace(), &put, self.call).await?;
+            let outcomes = put_window(self.sessions.namespace(), &put, self.call).await?;
+            let present =
+                window.iter().zip(outcomes).filter(|(_, outcome)| !matches!(outcome, PartOutcome::Stored { .. }));
+            self.present.borrow_mut().extend(present.map(|((index, _), _)| *index));
         }
         Ok(())
     }
 }
 
-async fn put_window(ns: &Namespace, put: &Put, call: &Call) -> Outcome {
-    for tries in 1.. {
+async fn put_window(ns: &Namespace, put: &Put, call: &Call) -> Outcome<Vec<PartOutcome>> {
+    let mut tries = 0;
+    loop {
+        tries += 1;
         let outcomes = ns.put(put, call).await.unwrap_or_else(|e| vec![PartOutcome::Refused(e)]);
-        let (failure, pause) = match outcomes.into_iter().find(|outcome| !outcome.is_kept()) {
+        let (failure, pause) = match outcomes.iter().find(|outcome| !outcome.is_kept()).cloned() {
             Some(PartOutcome::InProgressElsewhere { retry_after }) => {
                 let error = Error::new(
                     ErrorKind::Conflict,
@@ -362,7 +396,7 @@ async fn put_window(ns: &Namespace, put: &Put, call: &Call) -> Outcome {
                 let pause = e.is_retryable().then(|| e.retry_after().unwrap_or(PAUSE));
                 (Failure::from(e), pause)
             }
-            None | Some(PartOutcome::Stored { .. } | PartOutcome::AlreadyPresent { .. }) => break,
+            None | Some(PartOutcome::Stored { .. } | PartOutcome::AlreadyPresent { .. }) => return Ok(outcomes),
         };
         match pause.filter(|_| tries < MAX_TRIES) {
             // The next try skips the parts that are stored already.
@@ -370,5 +404,4 @@ async fn put_window(ns: &Namespace, put: &Put, call: &Call) -> Outcome {
             None => return Err(failure),
         }
     }
-    Ok(())
 }

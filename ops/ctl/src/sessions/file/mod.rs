@@ -1,9 +1,9 @@
 //! `session export` and `session import`. `tar_file` has the file format, and `release_0_1` reads that of the first release.
 
-mod export;
-mod import;
+pub mod export;
+pub mod import;
 mod release_0_1;
-mod tar_file;
+pub mod tar_file;
 #[cfg(test)]
 mod tests;
 
@@ -39,7 +39,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// Cuts a list of parts into windows of at most [`WINDOW_BYTES`].
-fn windows<T>(parts: &[T], bytes: impl Fn(&T) -> u64) -> impl Iterator<Item = &[T]> {
+pub fn windows<T>(parts: &[T], bytes: impl Fn(&T) -> u64) -> impl Iterator<Item = &[T]> {
     let bytes = move |part: &T| bytes(part).max(MIN_PART_BYTES);
     let mut sum = parts.first().map_or(0, &bytes);
     parts.chunk_by(move |_, next| {

@@ -6,7 +6,8 @@
 //! manifest.json            the session, its namespace, the key of each block, and a checksum of each entry above
 //! manifest.json.crc32      checksum of the manifest
 //! ```
-//! The order of the entries does not matter. The checksum of an entry is verified each time it is read.
+//! The order of the entries does not matter, except that the last of several with one name counts.
+//! The checksum of an entry is verified each time it is read.
 //!
 //! An encrypted file also has the entry `key`: its data key, wrapped by a master key. Each other entry is then a seal and its encrypted
 //! bytes.
@@ -57,6 +58,9 @@ pub struct Manifest {
     pub weights_id: String,
     /// Settings and attributes of the session.
     pub session: Session,
+    /// In a backup, identifies the state of the session that the file holds.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub revision: String,
     /// Number of token ids in the file. It is smaller than that of the session if some were damaged.
     pub tokens: u64,
     /// Checksum of the token ids.
@@ -143,6 +147,7 @@ impl Manifest {
             layout,
             weights_id,
             session,
+            revision: String::new(),
             tokens: 0,
             tokens_crc32: 0,
             content: Vec::new(),
@@ -245,7 +250,7 @@ impl Writer {
     }
 
     /// Writes the manifest, syncs the file and returns its size.
-    pub fn finish(mut self, manifest: &Manifest) -> io::Result<u64> {
+    pub fn finish(mut self, manifest: &impl Serialize) -> io::Result<u64> {
         let json = serde_json::to_vec(manifest)?;
         if json.len() as u64 > MAX_MANIFEST_BYTES {
             return Err(io::Error::other("the manifest of the session is too large for a session file (limit 1 GiB)"));
@@ -304,15 +309,16 @@ pub fn rewrap(file: File, masters: &MasterKeys) -> Result<()> {
     written.map_err(|e| Error::new(ErrorKind::Io, "the file cannot be written").with("why", e))
 }
 
+/// Returns the verified manifest of a file that describes something other than a session.
+pub fn manifest_json(file: File, masters: Option<&MasterKeys>) -> Result<Vec<u8>> {
+    Entries::open(file, masters)?.manifest()
+}
+
 impl Reader {
     /// Opens a file: finds its entries and reads the manifest, but no payload.
     pub fn open(file: File, masters: Option<&MasterKeys>) -> Result<Self> {
         let entries = Entries::open(file, masters)?;
-        let json = entries.read(MANIFEST, MAX_MANIFEST_BYTES)?;
-        let sum = entries.read(MANIFEST_SUM, 9)?;
-        if sum != format!("{:08x}\n", crc32fast::hash(&json)).as_bytes() {
-            return Err(corrupt("an entry of the file does not match its checksum").with("entry", MANIFEST));
-        }
+        let json = entries.manifest()?;
         let nonsense = |e: serde_json::Error| corrupt("the manifest of the file cannot be parsed").with("why", e);
         let Version { kvkeep_session: version } = serde_json::from_slice(&json).map_err(nonsense)?;
         VERSIONS.check(version).map_err(|e| {
@@ -383,6 +389,15 @@ impl Entries {
             entries.key = Some(masters.ok_or_else(no_key)?.unwrap(&wrapped)?);
         }
         Ok(entries)
+    }
+
+    fn manifest(&self) -> Result<Vec<u8>> {
+        let json = self.read(MANIFEST, MAX_MANIFEST_BYTES)?;
+        let sum = self.read(MANIFEST_SUM, 9)?;
+        if sum != format!("{:08x}\n", crc32fast::hash(&json)).as_bytes() {
+            return Err(corrupt("an entry of the file does not match its checksum").with("entry", MANIFEST));
+        }
+        Ok(json)
     }
 
     /// Reads an entry. Fails if it is larger than `max_bytes`.

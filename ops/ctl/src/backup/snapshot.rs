@@ -1,0 +1,77 @@
+//! Reads one state of a session that clients may be changing: everything except the bytes of its blocks.
+
+use kvkeep_client::sessions::Tokens;
+use kvkeep_client::{Call, SessionInfo, Sessions};
+use kvkeep_core::{Digest, Error, ErrorKind};
+
+use crate::failure::{Failure, Outcome};
+use crate::sessions::file::tar_file::within_limits;
+
+/// How often a step is repeated because clients have changed the session.
+pub const MAX_CHANGES: usize = 32;
+
+pub struct SessionSnapshot {
+    pub info: SessionInfo,
+    /// Fewer than the session has if some cannot be read.
+    pub tokens: Tokens,
+    pub digests: Vec<Digest>,
+    /// The ids of its branches, the oldest one first.
+    pub branches: Vec<String>,
+}
+
+impl SessionSnapshot {
+    /// A reading takes several calls. It is valid if the session did not change meanwhile, or, since appends may never pause for that
+    /// long, if the readings before and after it show that the session only grew.
+    pub async fn take(sessions: &Sessions, id: &str, call: &Call) -> Outcome<Self> {
+        let mut info = sessions.get(id, call).await?;
+        let mut previous: Option<Self> = None;
+        let mut grew_before = false;
+        for _ in 0..MAX_CHANGES {
+            let reading = Self::read(sessions, info, call).await?;
+            info = sessions.get(id, call).await?;
+            if revision(&info) == revision(&reading.info) {
+                return Ok(reading);
+            }
+            match previous.filter(|previous| reading.continues(previous)) {
+                Some(middle) if grew_before => return Ok(middle),
+                continued => grew_before = continued.is_some(),
+            }
+            previous = Some(reading);
+        }
+        Err(keeps_changing())
+    }
+
+    async fn read(sessions: &Sessions, info: SessionInfo, call: &Call) -> Outcome<Self> {
+        within_limits(info.blocks, info.tokens)?;
+        let is_branch = kvkeep_branch_ids::prefix_in(&info.id).is_some();
+        let branches = if is_branch { Vec::new() } else { sessions.branches(&info.id, call).await? };
+        let branches = branches.into_iter().rev().map(|branch| branch.id).collect();
+        let mut tokens = sessions.tokens_all(&info.id, call).await?;
+        tokens.ids.truncate(info.tokens as usize);
+        tokens.content.retain(|part| part.first_token < info.tokens);
+        let blocks = sessions.manifest_all(&info.id, call).await?;
+        let digests = blocks.iter().take(info.blocks as usize).map(|block| block.digest).collect();
+        Ok(Self { info, tokens, digests, branches })
+    }
+
+    fn continues(&self, earlier: &Self) -> bool {
+        self.info.uid == earlier.info.uid
+            && self.info.handle == earlier.info.handle
+            && self.digests.len() as u64 == self.info.blocks
+            && (self.tokens.ids.len() as u64 == self.info.tokens || self.tokens.damaged)
+            && self.branches == earlier.branches
+            && self.digests.starts_with(&earlier.digests)
+            && self.tokens.ids.starts_with(&earlier.tokens.ids)
+            && self.tokens.content.starts_with(&earlier.tokens.content)
+    }
+}
+
+/// Identifies the blocks and token ids of a session, because only an append makes it longer.
+pub fn revision(info: &SessionInfo) -> String {
+    let SessionInfo { uid, handle, appends, blocks, tokens, .. } = info;
+    format!("{uid:016x}-{}-{appends}-{blocks}-{tokens}", handle.weights_version.0)
+}
+
+pub fn keeps_changing() -> Failure {
+    Error::new(ErrorKind::Conflict, "clients rewrite the session faster than it can be read").into()
+}

@@ -63,6 +63,10 @@ class State:
     def contains(self, other):
         return self.keys[: len(other.keys)] == other.keys and self.tokens[: len(other.tokens)] == other.tokens
 
+    def keeps_part_of_last_append(self, other):
+        lengths = [len(state.tokens) for state in other.lineage() if len(state.tokens) < len(other.tokens)]
+        return bool(lengths) and self.contains(other.cut(0, max(lengths) + 1))
+
     def equals(self, other):
         return (self.keys, self.tokens) == (other.keys, other.tokens)
 
@@ -107,6 +111,8 @@ class Model:
         self.private = set()
         self.takeovers = 0  # of the archive, by a backup, a new data folder or a second cluster
         self.backups = []
+        self.same_appends = []  # the backups since which no session was built from the archive, which joins its appends
+        self.proofs = {}  # a state in a backup -> the uploaded states that name its last append
         self.files = []
 
     def whole(self):
@@ -137,7 +143,15 @@ class Model:
     def unprovable(self, backup):
         """The sessions of a backup whose newest copy may just as well come from a cluster that never had their last change."""
         states = {name: backup.sessions[name].state for name in backup.unarchived if backup.takeovers < self.takeovers}
-        return [n for n, s in states.items() for c in self.copies(n)[-1:] if c.follows(s) and not c.contains(s)]
+        return [n for n, s in states.items() for c in self.copies(n)[-1:] if c.follows(s) and not self.proves(c, s)]
+
+    def proves(self, copy, state):
+        """Whether the token ids of an archived copy show that it has had all of a state."""
+        return any(copy.contains(proof) for proof in [state, *self.proofs.get(state, [])])
+
+    def take_over(self):
+        self.takeovers += 1
+        self.same_appends.clear()
 
     def repairable(self):
         """The damaged sessions whose data is all in the archive."""
@@ -169,7 +183,7 @@ class Model:
     def restore(self, backup, has_archive):
         """Returns the names of the sessions that must catch up with the archive."""
         deleted = self.deleted if has_archive else {}
-        self.takeovers += 1
+        self.take_over()
         self.stored = {n: s for n, s in backup.sessions.items() if s.state.origin not in deleted.get(n, ())}
         behind = [name for name in self.stored if self.newer_copies(name)]
         for name in behind:
@@ -185,7 +199,11 @@ class Model:
         others = [copy for copy in self.copies(name) if copy is not state]
         kept = [c for c in others if not state.supersedes(c) or c.size in replaced_sizes]
         self.archived[name] = [*kept, state]
+        for former in (backup.sessions[name] for backup in self.same_appends if name in backup.sessions):
+            if not former.is_damaged and state.keeps_part_of_last_append(former.state):
+                self.proofs.setdefault(former.state, set()).add(state)
 
     def lose_nvme(self):
+        self.same_appends.clear()
         for name, session in self.stored.items():
             self.change(name, is_damaged=bool(session.state.tokens))

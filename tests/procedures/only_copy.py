@@ -51,6 +51,7 @@ def let_sessions_leave(world):
     world.start(uploads_lag=False, sessions_leave=True)
     eventually(attempt, world.wait_s)
     stop(world)
+    model.same_appends.clear()
     for name in names:
         del model.stored[name]
         model.idle.add(name)
@@ -165,7 +166,7 @@ def try_to_destroy(world, second, engine, name):
 
 def take_over_and_back(world, second, engine, name):
     model = world.model
-    model.takeovers += 1
+    model.take_over()
 
     def attempt():
         copies = second.must("archive", "list", name)["archived_sessions"]

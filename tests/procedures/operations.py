@@ -109,6 +109,9 @@ def back_up(world):
     model.backups.append(
         Backup(folder, dict(model.stored), settings.master_keys, settings.nvme_mib, unarchived, model.takeovers)
     )
+    # Large sessions leave and return at any time, and older releases name fewer appends.
+    if not world.is_large and settings.programs == world.programs:
+        model.same_appends.append(model.backups[-1])
     world.start(**lag(world))
     check(world)
 
@@ -149,7 +152,8 @@ def settle_rivalry(world, name):
     if settle_alarm(world, name):
         world.count("a session was continued in two ways, and the operator has accepted that")
     else:
-        require(later.contains(earlier), "a session that was continued in two ways is an error", name)
+        had_all = any(state.contains(earlier) for state in later.lineage())
+        require(had_all, "a session that was continued in two ways is an error", name)
     model.change(name, state=later, pin=ANY_PIN)
 
 
@@ -210,7 +214,7 @@ def lose_data_folder(world):
     for name in world.model.stored:
         world.count(f"a session is {'only in the archive' if name in world.model.archived else 'gone'} after a loss")
     world.model.stored = {}
-    world.model.takeovers += 1
+    world.model.take_over()
     world.start(**lag(world))
     check_first_calls(world, [*world.model.deleted, *(name for name in world.model.archived if world.chance(0.3))])
 

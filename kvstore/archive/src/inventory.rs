@@ -400,7 +400,8 @@ impl Inventory {
         self.states(id).next().map(|(_, session)| session)
     }
 
-    fn copies(&self, id: CopyId) -> impl Iterator<Item = SessionCopy> {
+    /// Returns the states of a session that still have all their objects, the newest one first.
+    pub fn copies(&self, id: CopyId) -> impl Iterator<Item = SessionCopy> {
         self.states(id).filter_map(|(last, session)| {
             Some(SessionCopy {
                 links: self.chain(last)?,

@@ -191,6 +191,9 @@ pub struct TextSpan {
     pub hash: String,
     /// A hash of the session's appends up to `end`, by which the same cluster recognizes them without reading them.
     pub appends: String,
+    /// The same hash up to the last few appends among them that a truncation has shortened, and that others follow.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub truncated_appends: Vec<String>,
 }
 
 /// The contents of the sections of an object.

@@ -29,6 +29,7 @@ use crate::records::{LogTime, LostFolder, SingleRecord as _};
 use crate::remains::Remains;
 use crate::restores::after_all_states;
 use crate::running::{Goal, LostEnd, RestoreState, RunningRestore, RunningRestores};
+use crate::text::had_all_appends;
 use crate::uploads::{UploadOf, Uploads};
 
 /// How often a repair begins if its session keeps changing.
@@ -185,7 +186,9 @@ impl Repair<'_> {
                 }
                 // With a clock that was behind, the longer state can have the earlier time.
                 let has_more = is_later || copy.session.appends > session.appends;
-                if !(has_more && found.is_beginning_of_copy) {
+                let is_behind =
+                    (has_more && found.is_beginning_of_copy) || (is_later && self.was_truncated_in(&copy).await?);
+                if !is_behind {
                     let message = "the session and its archived copy have diverged: `kvkeep archive accept-loss` continues with the \
                                    later one, and keeps the other";
                     match goal {
@@ -210,6 +213,22 @@ impl Repair<'_> {
             .observe(Vec::from_iter(now.map(|now| (place.name.clone(), Observation::Archived(now.revision())))))
             .await
             .map(|()| true)
+    }
+
+    /// Returns whether a later copy has had the whole session, so that it lacks only what a client has discarded.
+    async fn was_truncated_in(self, copy: &SessionCopy) -> Result<bool> {
+        let Self { place, session, folder, .. } = self;
+        let has_ids_of_all_blocks =
+            session.tokens >= session.blocks() * u64::from(place.namespace.layout.tokens_per_block);
+        if has_ids_of_all_blocks && had_all_appends(copy, session) {
+            return Ok(true);
+        }
+        // A return from the archive joins the appends, but the upload from before the truncation can still exist.
+        let earlier =
+            folder.objects.copies(copy.last.name.copy).skip(1).take_while(|earlier| is_ahead(earlier, session)).last();
+        let Some(earlier) = earlier else { return Ok(false) };
+        let found = self.compare(Some(&earlier), false).await?;
+        Ok(found.is_beginning_of_copy && found.token_count() == session.tokens)
     }
 
     /// Deletes exactly this state of the session, although no command does that: it becomes an empty one that has expired.

@@ -19,6 +19,8 @@ const JOINED_OBJECTS: usize = 32;
 const MAX_SPAN_TOKENS: u64 = 1 << 20;
 /// Maximum number of objects whose token ids one call reads at the same time.
 const MAX_READS: usize = 64;
+/// Maximum length of [`TextSpan::truncated_appends`], which every node keeps in memory.
+const MAX_TRUNCATED_APPENDS: usize = 8;
 
 /// Returns the blocks that have token ids in a range.
 fn blocks_in<'a>(session: &'a Session, range: &Range<u64>) -> &'a [TokenBlock] {
@@ -29,6 +31,19 @@ fn blocks_in<'a>(session: &'a Session, range: &Range<u64>) -> &'a [TokenBlock] {
 fn hash_of_appends(session: &Session, end: u64) -> String {
     let entry = |block: &TokenBlock| [&block.digest.as_bytes()[..], &block.first.to_le_bytes()].concat();
     hex::encode(hash_of_names(&[&blocks_in(session, &(0..end)).iter().flat_map(entry).collect::<Vec<_>>()]))
+}
+
+fn truncated_appends(session: &Session, range: &Range<u64>) -> Vec<String> {
+    let truncated = blocks_in(session, range).iter().rev().skip(1).filter(|block| block.count < block.in_block);
+    truncated.take(MAX_TRUNCATED_APPENDS).map(|block| hash_of_appends(session, block.first + 1)).collect()
+}
+
+/// Returns whether a copy has had all token ids of a session. The digest of an append also covers what a truncation has removed from
+/// it, whereas equal token ids at its beginning would prove nothing, because different turns begin with the same template.
+pub(crate) fn had_all_appends(copy: &SessionCopy, session: &Session) -> bool {
+    let all = hash_of_appends(session, session.tokens);
+    let mut spans = copy.text.iter().filter_map(|object| object.description.text.as_ref());
+    spans.any(|span| span.appends == all || span.truncated_appends.contains(&all))
 }
 
 /// Returns how many token ids of a copy come from the first appends of a session, without reading them.
@@ -119,6 +134,7 @@ pub(crate) async fn fill(
         previous: span.previous.take(),
         level: span.level,
         appends: hash_of_appends(session, end_of(&pieces)),
+        truncated_appends: truncated_appends(session, &(span.first..end_of(&pieces))),
         ..span_of(&pieces)
     };
     Ok(pieces)

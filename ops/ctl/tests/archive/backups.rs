@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use kvkeep_client::Call;
-use kvkeep_client::sessions::{OpenSession, Restore};
+use kvkeep_client::sessions::{Append, OpenSession, Restore};
 use kvkeep_tests::cluster::Cluster;
 use kvkeep_tests::s3::{S3Fault, S3Server};
 use kvkeep_tests::{Node, Options};
@@ -84,6 +84,94 @@ async fn a_backup_of_a_state_that_was_never_archived_follows_a_later_edit() {
     put_back(&mut node).await;
     node.restart();
     assert_session(&engine(&node).await, "edited", &[(1, 0..3)]).await;
+}
+
+/// Returns a node that uploads nothing. Its sessions have 5 blocks, also in its backup, while their copies have 2.
+async fn with_unarchived_backup(vault: &Vault, ids: &[&str]) -> Node {
+    let mut node = Node::start(vault.small_options());
+    for (id, prefix) in ids.iter().zip(1..) {
+        session(&engine(&node).await, id, prefix, 2).await;
+    }
+    archived(&node).await;
+    node.kill();
+    node.options_mut().sections = vault.options().sections.replace("delay_ms = 0", "delay_ms = 600000");
+    node.restart();
+    for (id, prefix) in ids.iter().zip(1..) {
+        extend(&engine(&node).await, id, prefix, 2..5).await.unwrap();
+    }
+    back_up(&mut node).await;
+    node.options_mut().sections = vault.options().sections;
+    node
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_follows_a_truncation_of_its_last_append_although_another_cluster_has_had_the_archive() {
+    let vault = Vault::new();
+    let call = patient();
+    let mut node = with_unarchived_backup(&vault, &["shortened", "edited", "continued", "returned"]).await;
+    let ns = engine(&node).await;
+    for id in ["shortened", "edited", "continued"] {
+        ns.sessions().truncate(id, 3, false, &call).await.unwrap();
+    }
+    extend(&ns, "edited", 7, 3..6).await.unwrap();
+    ns.sessions().truncate("edited", 4, false, &call).await.unwrap();
+    extend(&ns, "edited", 8, 4..6).await.unwrap();
+    extend(&ns, "returned", 4, 5..6).await.unwrap();
+    node.kill();
+    node.restart();
+    archived(&node).await;
+    put_back(&mut node).await;
+
+    let mut other = Node::start(vault.small_options());
+    let ns = engine(&other).await;
+    for id in ["continued", "returned"] {
+        ns.sessions().open(id, &durable(), &call).await.unwrap();
+    }
+    extend(&ns, "continued", 9, 3..4).await.unwrap();
+    ns.sessions().truncate("returned", 3, false, &call).await.unwrap();
+    archived(&other).await;
+    other.terminate().await;
+
+    node.restart();
+    let ns = engine(&node).await;
+    assert_session(&ns, "shortened", &[(1, 0..3)]).await;
+    assert_session(&ns, "edited", &[(2, 0..3), (7, 3..4), (8, 4..6)]).await;
+    assert_session(&ns, "continued", &[(3, 0..3), (9, 3..4)]).await;
+    assert_session(&ns, "returned", &[(4, 0..3)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backup_keeps_its_last_append_if_that_of_another_cluster_only_begins_alike() {
+    let vault = Vault::new();
+    let call = patient();
+    let ids = ["shorter", "different", "truncated"];
+    let mut node = with_unarchived_backup(&vault, &ids).await;
+    put_back(&mut node).await;
+
+    let mut other = Node::start(vault.small_options());
+    let ns = engine(&other).await;
+    for (id, prefix) in ids.into_iter().zip(1..) {
+        let before = ns.sessions().open(id, &durable(), &call).await.unwrap().0;
+        let rest = if id == "shorter" { Vec::new() } else { token_ids(9, 3..5) };
+        put(&ns, prefix, 2..3).await.unwrap();
+        let turn = Append {
+            from_block: 2,
+            from_token: before.tokens,
+            keys: keys(prefix, 2..3),
+            token_ids: [token_ids(prefix, 2..3), rest].concat(),
+            content: Vec::new(),
+        };
+        ns.sessions().append(id, &turn, &call).await.unwrap();
+    }
+    ns.sessions().truncate("truncated", 3, false, &call).await.unwrap();
+    archived(&other).await;
+    other.terminate().await;
+
+    node.restart();
+    for id in ids {
+        let result = engine(&node).await.sessions().get(id, &call).await;
+        assert!(is_refused(&result, Refusal::Corrupt), "{id}: {result:?}");
+    }
 }
 
 /// Returns a stopped node whose sessions have 5 blocks, while their copies have 10.

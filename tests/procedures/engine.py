@@ -17,8 +17,8 @@ _VALUES[1::2] = _VALUES[1::2].translate(bytes(0x3C + value % 4 for value in rang
 
 
 class Engine:
-    def __init__(self, endpoint, block_bytes):
-        self.client = kvkeep.Client(endpoint, deadline=TIMEOUT_S, liveness_timeout=10)
+    def __init__(self, endpoint, block_bytes, deadline_s=TIMEOUT_S):
+        self.client = kvkeep.Client(endpoint, deadline=deadline_s, liveness_timeout=10)
         self.layout = kvkeep.KvLayout(
             "model",
             [kvkeep.Group(TOKENS_PER_BLOCK, block_bytes)],
@@ -31,9 +31,19 @@ class Engine:
         self.buffers = []
         self.namespaces = {}
 
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.disconnect()
+
+    def connect(self, name):
+        """Unlike `namespace`, this does not wait for the server."""
+        self.namespaces[name] = self.client.namespace(name, self.layout, "weights")
+
     def namespace(self, name=SHARED):
         if name not in self.namespaces:
-            self.namespaces[name] = self.client.namespace(name, self.layout, "weights")
+            self.connect(name)
             require(self.namespaces[name].ready(TIMEOUT_S), "an engine can connect", name)
         return self.namespaces[name]
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import shutil
 import subprocess
 from dataclasses import dataclass
@@ -97,13 +96,6 @@ class Host:
             with contextlib.suppress(FileNotFoundError):
                 total += segment.stat().st_size
         return total
-
-    def cpu_seconds(self):
-        """The time of the processor that the running server has used."""
-        if not self.process or self.process.returncode is not None:
-            return 0
-        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
     def copy(self, source, target):
         subprocess.run(["cp", "-a", "--sparse=always", source, target], check=True)

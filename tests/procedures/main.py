@@ -12,6 +12,7 @@ from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
 
+import clusters.sequence
 import sequence
 from storage import Storage
 from testbed import program
@@ -35,16 +36,21 @@ def parse_options(arguments=None):
     add("--jobs", type=int, default=os.cpu_count(), help="sequences at a time (default: one for each processor)")
     add("--programs", default=program("kvkeepd").parent, help="programs to test (default: of tests/run)", **programs)
     add("--old-programs", help="programs of an older release, with which a quarter of the sequences begin", **programs)
+    add("--cluster", action="store_true", help="draw the actions of an admin of a cluster without an archive instead")
     add("--s3", action="store_true", help="give every sequence an archive in MinIO, which tests/with-s3 provides")
     add("--without", nargs="+", default=[], metavar="ACTION", help="never draw these actions, named as in the summary")
     add("--wait-s", type=float, default=60, help="longest wait for background work of the server (default: 60)")
     add("--keep", action="store_true", help="keep the folders and the server's log of a sequence that fails")
-    return parser.parse_args(arguments)
+    options = parser.parse_args(arguments)
+    if options.cluster and (options.s3 or options.old_programs):
+        parser.error("--cluster draws neither an archive nor upgrades")
+    return options
 
 
 def command_for(seed, options):
     words = [*COMMAND.split(), "--seed", seed, "--keep", "--programs", options.programs]
     words += ["--old-programs", options.old_programs] if options.old_programs else []
+    words += ["--cluster"] if options.cluster else []
     words += ["--without", *options.without] if options.without else []
     words = ["tests/with-s3", *words, "--s3"] if options.s3 else words
     build = [
@@ -73,11 +79,12 @@ def main():
     options, began = parse_options(), time.monotonic()
     actions, seconds, outcomes, failures = Counter(), Counter(), Counter(), defaultdict(list)
     seeds = range(options.seed, options.seed + options.seeds)
+    run = clusters.sequence.run if options.cluster else sequence.run
     with (
         bucket() if options.s3 else contextlib.nullcontext() as options.bucket,
         ProcessPoolExecutor(min(options.jobs, options.seeds)) as pool,
     ):
-        for done, result in enumerate(pool.map(partial(sequence.run, options=options), seeds), 1):
+        for done, result in enumerate(pool.map(partial(run, options=options), seeds), 1):
             actions.update(result.actions)
             seconds.update(result.seconds)
             outcomes.update(result.outcomes)
@@ -89,7 +96,7 @@ def main():
                 print(f"{done} sequences, {sum(map(len, failures.values()))} failed", flush=True)
 
     print_summary(actions, seconds, outcomes)
-    if not options.old_programs:
+    if not options.old_programs and not options.cluster:
         print("Upgrades were left out: --old-programs names the programs of an older release.")
     for promise, failed in failures.items():
         print(f"BROKEN: {promise}. Seeds: {' '.join(map(str, failed))}")

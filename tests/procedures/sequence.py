@@ -68,7 +68,7 @@ def run(seed, options):
 def cpu_and_wall_seconds(world):
     """The time of the processor includes the children that have ended, and the running server."""
     cpu = sum(sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
-    return {"cpu": cpu + world.host.cpu_seconds(), "wall": time.monotonic()}
+    return {"cpu": cpu + world.host.server.cpu_seconds(), "wall": time.monotonic()}
 
 
 def begin(world):

@@ -55,10 +55,10 @@ class Kvkeepd(Process):
         shutil.rmtree(self.memory)
         self.memory.mkdir(mode=0o700)
 
-    def run_ctl(self, *words: object) -> subprocess.CompletedProcess[str]:
+    def run_ctl(self, *words: object, seconds: float = CTL_SECONDS) -> subprocess.CompletedProcess[str]:
         command = [self._program("kvkeepctl"), "--endpoint", self.endpoint, "--json", *map(str, words)]
         return subprocess.run(
-            command, input="", capture_output=True, text=True, env=clean_environment(), timeout=CTL_SECONDS, check=False
+            command, input="", capture_output=True, text=True, env=clean_environment(), timeout=seconds, check=False
         )
 
     def ctl(self, *words: object, check: bool = True) -> Any:

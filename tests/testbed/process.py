@@ -107,6 +107,13 @@ class Process:
         """Returns both outputs since the last start."""
         return self.output() + self.log_file.read_bytes()[self._log_start :].decode(errors="replace")
 
+    def cpu_seconds(self) -> float:
+        """Returns the processor time that the running program has used."""
+        if not self.process or self.process.returncode is not None:
+            return 0
+        fields = Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
+        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
     def pause(self) -> None:
         """Returns when all threads have stopped."""
         self.process.send_signal(signal.SIGSTOP)

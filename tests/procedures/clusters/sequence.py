@@ -1,0 +1,111 @@
+"""Draws the actions of one seed, and ends with the proof that the disks hold every acknowledged byte.
+
+The seed fixes the draws, but not the timing of the nodes, so a failure may need several runs to repeat.
+"""
+
+import argparse
+import resource
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable
+
+from engine import Engine
+from promises import Broken, eventually, expect
+from sequence import Result
+
+from clusters import backups, members, rotations
+from clusters.health import BLOCK_BYTES, await_health, check_session
+from clusters.site import Site
+
+Action = Callable[[Site], object]
+MAX_NODES = 6
+FIRST_TURNS = 20
+
+
+def weights(site: Site) -> dict[Action, float]:
+    cluster = site.cluster
+    return {
+        members.join: 2 * (len(cluster.nodes) < MAX_NODES),
+        members.join_and_vanish: 1.5 * (site.copies > 1),
+        members.kill: 3,
+        members.lose_disks: 3 * (site.copies > 1),
+        members.drain: 2,
+        members.remove: 3,
+        members.restore: 6 if site.nodes_of(site.removed()) else 0.7,
+        Site.start_stopped: 5 * (len(cluster.running()) < len(cluster.nodes)),
+        rotations.change_copies: 1,
+        rotations.rotate_secret: 0.5,
+        rotations.rotate_authority: 1 * ("cluster.ca_file" in cluster.settings),
+    }
+
+
+def run(seed: int, options: argparse.Namespace) -> Result:
+    site = Site(seed, options)
+    result = Result(seed, Counter(), Counter(), site.outcomes)
+
+    def perform(action: Action) -> None:
+        if action.__name__ not in options.without:
+            site.story.append(action.__name__)
+            began = cpu_and_wall_seconds(site)
+            action(site)
+            result.actions[action.__name__] += 1
+            result.seconds.update({(action.__name__, k): s - began[k] for k, s in cpu_and_wall_seconds(site).items()})
+
+    try:
+        perform(begin)
+        steps = site.random.randint(5, 8)
+        backup_after = site.random.randrange(steps)
+        for step in range(steps):
+            drawn = weights(site)
+            perform(site.random.choices(list(drawn), list(drawn.values()))[0])
+            if step == backup_after:
+                perform(backups.back_up_and_restore)
+        perform(read_everything)
+    except Exception as error:  # noqa: BLE001 - whatever ends a sequence is reported with its seed
+        is_promise = isinstance(error, Broken)
+        action = next(line for line in reversed(site.story) if not line.startswith(" "))
+        result.broken_promise = f"{error.promise if is_promise else type(error).__name__}, in {action}"
+        site.story.append(f"BROKEN: {error if is_promise else traceback.format_exc()}")
+    finally:
+        keep_logs = bool(options.keep and result.broken_promise)
+        site.cluster.close(keep_logs)
+        site.load.close()
+    result.outcomes.update(site.load.outcomes)
+    result.report = "\n".join(site.story + ([f"logs: {site.cluster.folder}"] if keep_logs else []))
+    return result
+
+
+def cpu_and_wall_seconds(site: Site) -> dict[str, float]:
+    ended = sum(sum(resource.getrusage(who)[:2]) for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN))
+    return {"cpu": ended + site.cluster.cpu_seconds(), "wall": time.monotonic()}
+
+
+def begin(site: Site) -> None:
+    cluster = site.cluster
+    size = site.random.choice([3, 3, 3, 4, 5])
+    cluster.settings["cluster.copies"] = site.random.choice([2, 2, 3])
+    cluster.settings["cluster.replace_after_ms"] = site.random.choice([None, None, 3000])
+    if site.chance(0.4):
+        cluster.settings.update(cluster.new_authority())
+    if site.chance(0.4):
+        cluster.settings["encryption.key_file"] = cluster.new_secret()
+    site.tell(f"{size} nodes with {cluster.settings}")
+    cluster.form(size)
+    site.heal()
+    for _ in range(FIRST_TURNS):
+        eventually(lambda: expect(site.load.turn(), "a new cluster takes appends", site.load.outcomes), site.wait_s)
+
+
+def read_everything(site: Site) -> None:
+    site.heal()
+    site.load.close()
+    for node in site.cluster.nodes:
+        node.lose_memory()
+    site.start_stopped()
+    node = site.random.choice(site.cluster.nodes)
+    with Engine(node.endpoint, BLOCK_BYTES) as engine:
+        for name, state in site.load.acknowledged.items():
+            check_session(engine, name, site.load.states_since(name, state), site.wait_s)
+            site.count("a session had every byte in the end")
+    await_health(site.cluster, node, site.wait_s)

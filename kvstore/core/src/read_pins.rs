@@ -93,6 +93,8 @@ pub struct ReadPins<H: ReadPin, P> {
     readers: HashMap<InstanceId, InstancePins<H, P>>,
     /// Pins of instances that have ended, while one of their processes lives.
     orphans: Vec<(InstanceId, InstancePins<H, P>)>,
+    /// Bytes of all pins.
+    bytes: u64,
 }
 
 /// Usage, for metrics.
@@ -108,7 +110,7 @@ pub struct ReadPinsUsage {
 
 impl<H: ReadPin, P> Default for ReadPins<H, P> {
     fn default() -> Self {
-        Self { readers: HashMap::new(), orphans: Vec::new() }
+        Self { readers: HashMap::new(), orphans: Vec::new(), bytes: 0 }
     }
 }
 
@@ -136,6 +138,7 @@ impl<H: ReadPin, P: ReaderProcess> ReadPins<H, P> {
             return outcome;
         }
         let InstancePins { leases, slots, bytes, .. } = self.reader(instance);
+        let before = *bytes;
         let pins = leases.entry(lease).or_default();
         // This set is empty for a new lease, the usual case. Then no slot is hashed.
         let known: HashSet<H::Slot> = pins.iter().map(ReadPin::slot).collect();
@@ -157,21 +160,25 @@ impl<H: ReadPin, P: ReaderProcess> ReadPins<H, P> {
         if pins.is_empty() {
             leases.remove(&lease);
         }
+        let added = *bytes - before;
+        self.bytes += added;
         outcome
     }
 
     /// Bytes that an instance may pin: `max_own`, but not more than the other instances leave of `all_max`.
     pub fn max_bytes(&self, instance: InstanceId, max_own: u64, all_max: u64) -> u64 {
-        let others = self.readers.iter().filter(|(of, _)| **of != instance).map(|(_, reader)| reader.bytes);
-        let orphaned = self.orphans.iter().map(|(_, reader)| reader.bytes);
-        max_own.min(all_max.saturating_sub(others.chain(orphaned).sum()))
+        let own = self.readers.get(&instance).map_or(0, |reader| reader.bytes);
+        max_own.min(all_max.saturating_sub(self.bytes - own))
     }
 
     /// Removes the pins of a lease of this instance. Drop them outside of the lock. The lease must have ended before.
     #[must_use = "dropped outside of the lock"]
     pub fn release(&mut self, instance: InstanceId, lease: LeaseId) -> Vec<H> {
         let orphaned = self.orphans.iter_mut().filter(|(of, _)| *of == instance).map(|(_, reader)| reader);
-        self.readers.get_mut(&instance).into_iter().chain(orphaned).flat_map(|reader| reader.release(lease)).collect()
+        let readers = self.readers.get_mut(&instance).into_iter().chain(orphaned);
+        let released: Vec<H> = readers.flat_map(|reader| reader.release(lease)).collect();
+        self.bytes -= released.iter().map(ReadPin::bytes).sum::<u64>();
+        released
     }
 
     /// The living processes of an instance. Add a process before it receives a file.
@@ -191,12 +198,15 @@ impl<H: ReadPin, P: ReaderProcess> ReadPins<H, P> {
     /// Removes the pins that no living process can read through. Drop them outside of the lock.
     #[must_use = "dropped outside of the lock"]
     pub fn take_ended(&mut self) -> Vec<InstancePins<H, P>> {
-        self.orphans.extract_if(.., |(_, reader)| reader.nobody_reads()).map(|(_, reader)| reader).collect()
+        let ended = self.orphans.extract_if(.., |(_, reader)| reader.nobody_reads());
+        let ended: Vec<_> = ended.map(|(_, reader)| reader).collect();
+        self.bytes -= ended.iter().map(|reader| reader.bytes).sum::<u64>();
+        ended
     }
 
     /// Returns true if no slot is pinned.
     pub fn is_empty(&self) -> bool {
-        self.readers.values().all(|r| r.leases.is_empty() && r.bytes == 0) && self.orphans.is_empty()
+        self.bytes == 0 && self.readers.values().all(|r| r.leases.is_empty() && r.bytes == 0) && self.orphans.is_empty()
     }
 
     /// Current usage.

@@ -110,6 +110,7 @@ impl DramEvictor {
         deadline: tokio::time::Instant,
     ) -> Option<Reserved> {
         let (mut waited, mut evictions, mut evicted) = (false, 0, false);
+        let mut freed_in_vain = 0;
         // Register before checking, so that memory that is freed in between is not missed.
         let mut freed = std::pin::pin!(self.storage.slot_freed.notified());
         loop {
@@ -128,7 +129,7 @@ impl DramEvictor {
                 continue;
             }
             let late = tokio::time::Instant::now() >= deadline;
-            if !(late && evictions >= MAX_LATE_EVICTIONS) && self.make_room(tenant, len, &no_room) {
+            if !(late && evictions >= MAX_LATE_EVICTIONS) && self.make_room(tenant, len, &no_room, &mut freed_in_vain) {
                 (evictions, evicted) = (evictions + 1, true);
                 continue;
             }
@@ -147,8 +148,9 @@ impl DramEvictor {
         }
     }
 
-    /// Evicts to get a free slot. `false`: nothing can be freed now, or nothing needs to be.
-    fn make_room(&self, tenant: TenantId, len: u32, no_room: &NoRoom) -> bool {
+    /// Evicts to get a free slot. `false`: nothing can be freed now, or nothing needs to be. `freed_in_vain` counts the bytes
+    /// that the policy has evicted for this slot.
+    fn make_room(&self, tenant: TenantId, len: u32, no_room: &NoRoom, freed_in_vain: &mut u64) -> bool {
         let is_freed = match no_room.hint {
             // Free memory is being prepared.
             None => return false,
@@ -161,7 +163,16 @@ impl DramEvictor {
             }
             // The coldest parts mostly have the right size. If not, empty the cheapest extent.
             Some(ReclaimHint::SameSize) => {
-                self.evict_dram(u64::from(len), VictimChoice::Any) > 0 || self.reclaim(tenant, len)
+                // If they are in the files of others, a small tenant could evict the whole cache before it reaches a part of its own.
+                if *freed_in_vain >= no_room.short_bytes {
+                    if self.reclaim(tenant, len) {
+                        return true;
+                    }
+                    *freed_in_vain = 0;
+                }
+                let freed = self.evict_dram(u64::from(len), VictimChoice::Any);
+                *freed_in_vain += freed;
+                freed > 0 || self.reclaim(tenant, len)
             }
             Some(ReclaimHint::OtherSizes) => {
                 self.reclaim(tenant, len) || self.evict_dram(u64::from(len), VictimChoice::Any) > 0
@@ -181,6 +192,8 @@ impl DramEvictor {
             let read = self.storage.arena.is_pinned(slot);
             if self.may_drop(&found, true) {
                 freed |= self.drop_dram(&found) && !read;
+            } else if self.write_queue.is_dirty(&found.id, found.version) {
+                self.write_queue.hurry();
             }
         }
         freed
@@ -304,7 +317,7 @@ impl DramEvictor {
                 // Not after each put: while memory is short, blocks of ended sessions are evicted first anyway.
                 () = tokio::time::sleep(WATERMARK_POLL) => self.evict_finished().await,
             }
-            let usage = self.storage.arena.usage();
+            let usage = self.storage.arena.space();
             let share = |percent: u8| usage.capacity_bytes / 100 * u64::from(percent);
             let low = share(self.low_watermark_percent);
             // While memory is not critical, wait for a blocked victim instead of skipping it: skipping evicts something more
@@ -361,7 +374,7 @@ impl DramEvictor {
     /// Returns how many of these blocks fit into DRAM, without the part that is kept free. Drops the DRAM copies of the
     /// others if NVMe has them, to leave their memory to the first ones.
     pub async fn evict_tail(&self, digests: &[Digest]) -> usize {
-        let room = self.storage.arena.usage().capacity_bytes / 100 * u64::from(100 - self.high_watermark_percent);
+        let room = self.storage.arena.space().capacity_bytes / 100 * u64::from(100 - self.high_watermark_percent);
         let (mut fits, mut bytes) = (0, 0);
         for slice in digests.chunks(SLICE_KEYS) {
             for digest in slice {

@@ -130,7 +130,7 @@ impl WarmSet {
         let budget = RateBudget::new(self.bytes_per_s);
         let (start, mut moved, mut parts_back) = (Instant::now(), 0u64, 0u64);
         for (digest, handle) in list {
-            let usage = self.storage.arena.usage();
+            let usage = self.storage.arena.space();
             let reserve = usage.capacity_bytes / 100 * u64::from(self.high_watermark_percent);
             if tasks.stopping().is_cancelled() || usage.free_bytes <= reserve {
                 break;

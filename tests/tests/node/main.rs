@@ -7,6 +7,7 @@
 //! - `access` tests roles, changes of tokens and certificates, and the audit log.
 //! - `transports`, `leases`, `tenants`, `quotas`, `events`, `capacity` and `promises` test transports, access, limits and
 //!   durability.
+//! - `many_tenants` tests how small and large tenants share DRAM.
 //! - `statistics` and `traffic` test the numbers in a status, the metrics and the log, `traces` the spans of calls, and
 //!   `embedded` tests private servers.
 //! - `long_prompts` tests every call with a prompt of a million tokens, and `load_estimates` the verdict "load or recompute".
@@ -48,6 +49,7 @@ mod leases;
 mod load_estimates;
 mod loans;
 mod long_prompts;
+mod many_tenants;
 mod mapped_clients;
 mod namespaces;
 mod notes;

@@ -25,8 +25,8 @@ use super::shared::{ArenaShared, site_of};
 use super::slot::{MappedSite, Pinned, Reserved, SlotEnd};
 use super::slot_ref::{Purpose, SlotAt};
 use super::state::{AllocatorState, FileEntry};
-use super::usage::{self, ArenaUsage};
-use super::{ArenaConfig, NoRoom, pages, reclaim};
+use super::usage::{self, ArenaSpace, ArenaUsage};
+use super::{ArenaConfig, NoRoom, NoRoomReason, pages, reclaim};
 use crate::io::disk::Registrar;
 
 /// How long closing waits for a file that is being created. Creating 1 GiB takes only a fraction of this.
@@ -89,7 +89,8 @@ impl Arena {
             provision::first_file(&shared)?;
         }
         let mut inner = ArenaInner { shared, provisioners: Vec::new(), adoption };
-        for _ in 0..provision::threads() {
+        // One more thread keeps orders from waiting behind spare files.
+        for _ in 0..=provision::threads() {
             inner.provisioners.push(provision::spawn(Arc::clone(&inner.shared))?);
         }
         Ok(Self(Arc::new(inner)))
@@ -109,7 +110,7 @@ impl Arena {
         &self.0.adoption
     }
 
-    /// A slot for `len` bytes of a tenant. Never blocks and never evicts.
+    /// A slot for `len` bytes of a tenant. Never waits and never evicts, but may create a small file.
     ///
     /// # Errors
     /// [`NoRoom`] says why there is no slot and what would help. This is an ordinary result.
@@ -117,10 +118,14 @@ impl Arena {
         let shared = self.shared();
         let now = Instant::now();
         let mut state = shared.state.lock();
-        let spares = (state.spares.len(), state.wanted_spares);
+        let spares = state.spares.len();
         state.growth_paused_until = None;
-        let granted = state.allocate(&shared.config, tenant, len, purpose, now);
-        let grow = (state.spares.len(), state.wanted_spares) != spares || !state.retired.is_empty();
+        let mut granted = state.allocate(&shared.config, tenant, len, purpose, now);
+        let is_growing = granted.as_ref().is_err_and(|no_room| no_room.reason == NoRoomReason::Growing);
+        if is_growing && provision::make_quickly(&mut state, shared, tenant) {
+            granted = state.allocate(&shared.config, tenant, len, purpose, Instant::now());
+        }
+        let grow = is_growing || state.spares.len() != spares || !state.retired.is_empty();
         let file = granted.as_ref().ok().and_then(|g| state.file(g.at.file));
         let file = file.map(|f| (Arc::clone(&f.mapping), f.nonce));
         drop(state);
@@ -244,7 +249,14 @@ impl Arena {
     /// parts: then reserve again. The tenants in `protected` lose nothing to others.
     pub fn reclaim_candidates(&self, tenant: TenantId, len: u32, protected: &[TenantId]) -> Vec<(SlotRef, PartId)> {
         let mut state = self.shared().state.lock();
-        let victims = reclaim::candidates(&mut state, tenant, slot_units(u64::from(len)), protected, Instant::now());
+        let victims = reclaim::candidates(
+            &mut state,
+            self.config(),
+            tenant,
+            slot_units(u64::from(len)),
+            protected,
+            Instant::now(),
+        );
         let grow = !state.retired.is_empty();
         drop(state);
         if grow {
@@ -255,7 +267,7 @@ impl Arena {
 
     /// The nonces of the files of this tenant.
     pub fn files_of(&self, tenant: TenantId) -> Vec<u64> {
-        self.shared().state.lock().all_files().filter(|f| f.tenant == Some(tenant)).map(|f| f.nonce).collect()
+        self.shared().state.lock().files_of(tenant).map(|f| f.nonce).collect()
     }
 
     /// An open file of this tenant, and its length in bytes. It is sent to a process that may map the arena. A
@@ -264,19 +276,26 @@ impl Arena {
     /// # Errors
     /// `InvalidArgument` if the tenant has no such file (any more); `Io` if it cannot be opened.
     pub fn open_file(&self, tenant: TenantId, nonce: u64, is_writable: bool) -> Result<(std::fs::File, u64)> {
-        let found = {
+        let find = || {
             let state = self.shared().state.lock();
-            let mut files = state.all_files();
-            files.find(|f| f.nonce == nonce && f.tenant == Some(tenant)).map(|f| (f.path.clone(), f.bytes()))
+            let found = state.files_of(tenant).find(|f| f.nonce == nonce).map(|f| (f.path.clone(), f.bytes()));
+            found.ok_or_else(|| Error::new(ErrorKind::InvalidArgument, "the arena has no such file of this tenant"))
         };
-        let (path, bytes) =
-            found.ok_or_else(|| Error::new(ErrorKind::InvalidArgument, "the arena has no such file of this tenant"))?;
-        let file = std::fs::File::options()
-            .read(true)
-            .write(is_writable)
-            .open(&path)
-            .map_err(|e| io_error("cannot open an arena file for a client", &path, &e))?;
-        Ok((file, bytes))
+        let (path, bytes) = find()?;
+        let opened = std::fs::File::options().read(true).write(is_writable).open(&path);
+        // If the file was removed meanwhile, its name may already belong to a file of another tenant.
+        find()?;
+        Ok((opened.map_err(|e| io_error("cannot open an arena file for a client", &path, &e))?, bytes))
+    }
+
+    /// The free memory. Unlike [`Self::usage`], this takes no longer with many files and tenants.
+    pub fn space(&self) -> ArenaSpace {
+        let state = self.shared().state.lock();
+        ArenaSpace {
+            capacity_bytes: self.config().capacity_bytes,
+            free_bytes: state.free_bytes(self.config()),
+            reserved_bytes: state.in_flight.iter().sum(),
+        }
     }
 
     /// Current usage.
@@ -296,13 +315,14 @@ impl Arena {
         provision::wait_settled(self.shared(), timeout)
     }
 
-    /// Page size of the arena in bytes, according to `/proc/self/smaps`: the smallest of all files.
+    /// Page size of the arena in bytes, according to `/proc/self/smaps`: the smallest of its large files.
     ///
     /// # Errors
     /// `Io` if smaps cannot be read.
     pub fn page_bytes(&self) -> Result<u64> {
         let state = self.shared().state.lock();
-        let starts = state.all_files().map(|f| f.mapping.as_ptr() as u64).collect();
+        let largest = state.all_files().map(|f| f.bytes()).max().unwrap_or(0);
+        let starts = state.all_files().filter(|f| f.bytes() > largest / 2).map(|f| f.mapping.as_ptr() as u64).collect();
         drop(state);
         pages::page_bytes(&starts)
     }

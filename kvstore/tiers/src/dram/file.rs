@@ -15,6 +15,8 @@ use super::memory::{ArenaMapping, ReadableUnits, Taken, UNIT_BYTES};
 use super::slot::SlotEnd;
 use crate::free_runs::FreeRuns;
 
+/// Smallest target size of an extent, in bytes. The table of a smaller one would not fill its unit.
+pub(super) const MIN_EXTENT_BYTES: u64 = 64 << 10;
 /// Largest target size of an extent, in bytes.
 pub(super) const MAX_EXTENT_BYTES: u64 = 64 << 20;
 /// A file is divided into about this many extents, so that a small arena can have slots of several sizes.
@@ -111,8 +113,10 @@ pub(super) struct ArenaFile {
     pub(super) extents: BTreeMap<u32, SlotExtent>,
     /// Until this time, its holes may be used only for slots with this number of units, because they were emptied for them.
     pub(super) promised: Option<(u32, Instant)>,
-    /// The tenant for which the file is being emptied.
-    pub(super) leaving_for: Option<TenantId>,
+    /// The tenant for which the file is being emptied, and the bytes that it wants.
+    pub(super) leaving_for: Option<(TenantId, u64)>,
+    /// Until this time, the tenant that has ordered the file keeps it even without using it.
+    pub(super) awaited_until: Option<Instant>,
 }
 
 impl ArenaFile {
@@ -130,6 +134,7 @@ impl ArenaFile {
             extents: BTreeMap::new(),
             promised: None,
             leaving_for: None,
+            awaited_until: None,
         })
     }
 
@@ -157,6 +162,15 @@ impl ArenaFile {
         self.extents.values().all(SlotExtent::is_empty)
     }
 
+    pub(super) fn is_awaited(&self, now: Instant) -> bool {
+        self.awaited_until.is_some_and(|until| now < until)
+    }
+
+    /// Whether the file is large enough for a slot of this size.
+    pub(super) fn could_hold(&self, slot_units: u32) -> bool {
+        slots_that_fit(self.units() - 1, slot_units) > 0
+    }
+
     /// Whether the holes are reserved for slots of another size than `slot_units`.
     pub(super) fn is_kept_from(&self, slot_units: u32, now: Instant) -> bool {
         self.leaving_for.is_some() || self.promised.is_some_and(|(units, until)| units != slot_units && now < until)
@@ -167,7 +181,8 @@ impl ArenaFile {
     /// extent. Returns the first unit.
     pub(super) fn carve(&mut self, slot_units: u32, window: u64) -> Option<u32> {
         let record = self.free_record()?;
-        let target = (u64::from(self.units()) * UNIT_BYTES as u64 / EXTENTS_PER_FILE).clamp(1, MAX_EXTENT_BYTES);
+        let target =
+            (u64::from(self.units()) * UNIT_BYTES as u64 / EXTENTS_PER_FILE).clamp(MIN_EXTENT_BYTES, MAX_EXTENT_BYTES);
         let target_units = (target / UNIT_BYTES as u64) as u32;
         let whole = target_units.div_ceil(slot_units).max(1);
         let fits = |(start, hole)| (start, slots_that_fit(hole, slot_units), hole);
@@ -273,4 +288,12 @@ pub(super) fn slots_that_fit(hole: u32, slot_units: u32) -> u32 {
 pub(super) fn file_bytes_for_one(len: u64) -> u64 {
     let units = super::layout::slot_units(len);
     (1 + u64::from(table_units(1, units)) + u64::from(units)) * UNIT_BYTES as u64
+}
+
+/// Size in bytes of a file for the slots that fit into `bytes`, and at least for one. Each extent rounds its table up to a unit.
+pub(super) fn file_bytes_for(bytes: u64, slot_units: u32) -> u64 {
+    let slots = ((bytes / UNIT_BYTES as u64) as u32 / slot_units).max(1);
+    let extents = u64::from(slots).min(bytes.div_ceil(MIN_EXTENT_BYTES)).clamp(1, EXTENTS_PER_FILE);
+    let tables = u64::from(table_units(slots, slot_units)) + extents - 1;
+    (1 + tables + u64::from(slots * slot_units)) * UNIT_BYTES as u64
 }

@@ -3,7 +3,7 @@
 //!
 //! Read in this order: [`ArenaConfig`] and [`NoRoom`] (here) -> `layout` (format of a file) -> `memory` (the mapping, and
 //! all `unsafe` code) -> `slot_ref` (references to slots) -> `file` (holes and extents of one file) -> `state` (the
-//! allocator) -> [`slot`](Reserved) (a slot while it is written or read) -> `shared` -> `folder`, `provision`
+//! allocator) -> `supply` (a tenant's next file) -> [`slot`](Reserved) (a slot while it is written or read) -> `shared` -> `folder`, `provision`
 //! (creation and removal of files) -> `recovery` (files of an earlier run) -> `reclaim` (which parts to evict for a slot) ->
 //! [`arena`](Arena) (the public interface) -> `usage`, `pages` (metrics).
 //!
@@ -19,7 +19,7 @@
 //! **Growth.** Threads create the files on demand, up to the capacity. They keep two spare files ready, and one for each thread
 //! once reservations have had to wait. These are populated, and registered with the engine if their pages are small. So an idle server uses little memory, a reservation never waits
 //! until the kernel has cleared memory, and no copy meets a missing page. If reservations are faster than these threads, they
-//! fail with [`NoRoomReason::Growing`]: retry after some milliseconds.
+//! fail with [`NoRoomReason::Growing`]: retry after some milliseconds. Small tenants get smaller files, which are created when they are needed.
 
 mod abandoned;
 mod arena;
@@ -36,6 +36,7 @@ mod shared;
 mod slot;
 mod slot_ref;
 mod state;
+mod supply;
 mod usage;
 
 use std::fmt;
@@ -49,15 +50,15 @@ pub use memory::UNIT_BYTES;
 pub use recovery::AdoptionReport;
 pub use slot::{MappedSite, Pinned, Reserved};
 pub use slot_ref::Purpose;
-pub use usage::{ArenaUsage, Stranded, TenantUsage};
+pub use usage::{ArenaSpace, ArenaUsage, Stranded, TenantUsage};
 
-/// Smallest file size in bytes, if the arena is large enough for four such files.
+/// Smallest size of a full file in bytes, if the arena is large enough for four such files.
 pub const MIN_FILE_BYTES: u64 = 64 << 20;
 /// Largest file size in bytes. An io_uring buffer cannot be larger.
 pub const MAX_FILE_BYTES: u64 = 1 << 30;
-/// A smaller arena also has this many files, and so can serve this many tenants, if its largest slot permits it.
+/// A smaller arena also has room for this many full files, if its largest slot permits it.
 pub const MIN_FILES: u64 = 4;
-/// In a large arena, a file has at least 1/64 of the capacity.
+/// In a large arena, a full file has at least 1/64 of the capacity.
 pub const FILES_TARGET: u64 = 64;
 
 /// Memory that only one purpose may use, in bytes. Each reserve is compared with the free bytes of the whole arena. Slots
@@ -134,8 +135,8 @@ impl ArenaConfig {
         }
     }
 
-    /// Size of a new file in bytes: the largest of 64 MiB, 1/64 of the arena and one slot, but at most 1 GiB. In a small
-    /// arena, at most a quarter of it, so that there can be [`MIN_FILES`] tenants, but always at least one slot.
+    /// Size of a full file in bytes: the largest of 64 MiB, 1/64 of the arena and one slot, but at most 1 GiB. In a small
+    /// arena, at most a quarter of it, so that there can be [`MIN_FILES`] of them, but always at least one slot.
     pub fn file_bytes(&self) -> u64 {
         let one = file::file_bytes_for_one(self.max_slot_bytes);
         let rule = MIN_FILE_BYTES.max(self.capacity_bytes / FILES_TARGET).min(MAX_FILE_BYTES);
@@ -205,7 +206,7 @@ pub enum ReclaimHint {
 pub struct NoRoom {
     /// The reason.
     pub reason: NoRoomReason,
-    /// Minimum number of bytes to free.
+    /// Minimum number of bytes to free. With [`NoRoomReason::NoSlot`], the size of the file that the tenant would get next.
     pub short_bytes: u64,
     /// The next step for the caller. `None`: only waiting, or nothing.
     pub hint: Option<ReclaimHint>,

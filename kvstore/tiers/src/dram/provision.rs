@@ -1,4 +1,4 @@
-//! The threads that create spare files and remove empty ones.
+//! The threads that create spare and ordered files, and remove empty ones.
 
 use std::fs::{self, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
@@ -9,21 +9,27 @@ use std::sync::{Arc, LazyLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_core::{Error, ErrorKind, Result, TenantId};
+use parking_lot::MutexGuard;
 
 use super::file::ArenaFile;
 use super::folder::{io_error, path_of};
-use super::memory::{ArenaMapping, UNIT_BYTES};
+use super::memory::ArenaMapping;
 use super::shared::ArenaShared;
 use super::state::{AllocatorState, FileEntry, GROW_RETRY, SPARE_FILES};
-use crate::io::disk::Registrar;
+use super::supply::FileOrder;
+use crate::io::disk::{MAX_REGISTERED_BUFFERS, Registrar};
 
-/// Most threads that create files.
+/// Most threads that create spare files.
 const MAX_THREADS: usize = 16;
 /// How often a paused thread checks whether it may continue.
 const PAUSE_TICK: Duration = Duration::from_millis(2);
+/// A reservation creates an ordered file of up to this size itself, which is faster than waiting for a thread.
+const MAX_QUICK_FILE_BYTES: u64 = 5 << 20;
+/// Time in which a tenant must begin to use the file that it has ordered.
+const COLLECT_WITHIN: Duration = Duration::from_secs(1);
 
-/// The number of threads. The kernel clears memory on one processor more slowly than clients fill it on several.
+/// The number of spare files that are created at a time. The kernel clears memory on one processor more slowly than clients fill it on several.
 pub(super) fn threads() -> usize {
     static THREADS: LazyLock<usize> = LazyLock::new(|| {
         (std::thread::available_parallelism().map_or(1, usize::from) / 4).clamp(SPARE_FILES, MAX_THREADS)
@@ -45,51 +51,113 @@ fn nonce() -> u64 {
     RandomState::new().hash_one((SystemTime::now(), std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed)))
 }
 
+/// A file whose index and memory are set aside.
+#[derive(Clone, Copy)]
+struct NewFile {
+    index: u16,
+    bytes: u64,
+    /// `None`: a spare file.
+    ordered_by: Option<TenantId>,
+}
+
 enum ProvisionTask {
-    /// Create a file of this many bytes.
-    Make(u16, u64),
+    /// Create a file.
+    Make(NewFile),
     /// Remove an empty file.
     Remove(Box<ArenaFile>),
 }
 
 fn next_job(state: &mut AllocatorState, shared: &ArenaShared, now: Instant) -> Option<ProvisionTask> {
-    while let Some(index) = state.retired.pop() {
-        let place = &mut state.files[usize::from(index)];
-        match std::mem::replace(place, FileEntry::Absent) {
-            FileEntry::Here(file) => {
-                *place = FileEntry::Building;
-                state.metadata_bytes -= UNIT_BYTES as u64;
-                return Some(ProvisionTask::Remove(file));
-            }
-            other => *place = other,
-        }
+    let needed = state.file_bytes - state.retired_bytes + state.claims.waiting_bytes(now);
+    if needed > shared.config.capacity_bytes
+        && let Some(&spare) = state.spares.last()
+    {
+        state.retire_file(spare, now);
     }
-    if !state.wants_spare(&shared.config) || state.next_spare_waits(now).is_some() {
+    if let Some(file) = state.retired.pop_front() {
+        return Some(ProvisionTask::Remove(file));
+    }
+    if let Some(new) = begin_order(state, shared, |_| true) {
+        return Some(ProvisionTask::Make(new));
+    }
+    if !state.wants_spare(&shared.config) || state.next_spare_waits(now).is_some() || state.coming_spares >= threads() {
         return None;
     }
-    let (index, bytes) = state.next_file(&shared.config, now)?;
-    begin(state, index, bytes);
-    Some(ProvisionTask::Make(index, bytes))
+    begin_spare(state, shared, now).map(ProvisionTask::Make)
 }
 
-fn begin(state: &mut AllocatorState, index: u16, bytes: u64) {
-    state.file_bytes += bytes;
+fn begin_spare(state: &mut AllocatorState, shared: &ArenaShared, now: Instant) -> Option<NewFile> {
+    let (index, bytes) = state.next_file(&shared.config, now)?;
     state.coming_spares += 1;
-    while state.files.len() <= usize::from(index) {
+    Some(begin(state, NewFile { index, bytes, ordered_by: None }))
+}
+
+/// Begins the oldest of the chosen orders whose memory no other file occupies any more.
+fn begin_order(
+    state: &mut AllocatorState,
+    shared: &ArenaShared,
+    is_chosen: impl Fn(&FileOrder) -> bool,
+) -> Option<NewFile> {
+    let left = shared.config.capacity_bytes.saturating_sub(state.file_bytes);
+    let at = state.claims.orders.iter().position(|order| !order.is_begun && order.bytes <= left && is_chosen(order))?;
+    let FileOrder { tenant, bytes, .. } = state.claims.orders[at];
+    // The indices that an engine can register are left to large files.
+    let first = if bytes < shared.config.file_bytes() / 8 { MAX_REGISTERED_BUFFERS } else { 0 };
+    let Some(index) = state.free_index(first).filter(|_| !state.closed) else {
+        state.claims.orders.retain(|order| order.is_begun);
+        return None;
+    };
+    state.claims.orders[at].is_begun = true;
+    Some(begin(state, NewFile { index, bytes, ordered_by: Some(tenant) }))
+}
+
+fn begin(state: &mut AllocatorState, new: NewFile) -> NewFile {
+    state.file_bytes += new.bytes;
+    while state.files.len() <= usize::from(new.index) {
         state.files.push(FileEntry::Absent);
     }
-    state.files[usize::from(index)] = FileEntry::Building;
+    state.files[usize::from(new.index)] = FileEntry::Building;
+    new
 }
 
-fn make(shared: &ArenaShared, index: u16, bytes: u64) -> Result<()> {
+fn end(state: &mut AllocatorState, new: NewFile) {
+    match new.ordered_by {
+        Some(tenant) => state.claims.orders.retain(|order| order.tenant != tenant),
+        None => state.coming_spares -= 1,
+    }
+}
+
+/// Creates the file that a tenant has ordered on the thread of the caller, without the lock. `false`: it is left to the threads.
+pub(super) fn make_quickly(state: &mut MutexGuard<'_, AllocatorState>, shared: &ArenaShared, tenant: TenantId) -> bool {
+    let is_quick = |order: &FileOrder| order.tenant == tenant && order.bytes <= MAX_QUICK_FILE_BYTES;
+    let Some(new) = begin_order(state, shared, is_quick) else { return false };
+    MutexGuard::unlocked(state, || make_or_warn(shared, new));
+    shared.settled.notify_all();
+    true
+}
+
+fn make_or_warn(shared: &ArenaShared, new: NewFile) {
+    match make(shared, new) {
+        Ok(()) => shared.state.lock().grow_failed = None,
+        Err(error) => tracing::warn!(%error, "the arena stays smaller than configured"),
+    }
+}
+
+fn make(shared: &ArenaShared, new: NewFile) -> Result<()> {
+    let NewFile { index, bytes, ordered_by } = new;
     match build(shared, index, bytes) {
-        Ok(file) => {
-            let registrar = shared.registrar.lock();
-            if let Some(registrar) = &*registrar {
+        Ok(mut file) => {
+            // A small file must not wait for the registration of a large one.
+            let registrar = (index < MAX_REGISTERED_BUFFERS).then(|| shared.registrar.lock());
+            if let Some(Some(registrar)) = registrar.as_deref() {
                 file.mapping.register(&**registrar);
             }
+            if let Some(tenant) = ordered_by {
+                file.claim(tenant);
+                file.awaited_until = Some(Instant::now() + COLLECT_WITHIN);
+            }
             let mut state = shared.state.lock();
-            state.coming_spares -= 1;
+            end(&mut state, new);
             state.install(file);
             Ok(())
         }
@@ -100,7 +168,7 @@ fn make(shared: &ArenaShared, index: u16, bytes: u64) -> Result<()> {
             let mut state = shared.state.lock();
             state.files[usize::from(index)] = FileEntry::Absent;
             state.file_bytes -= bytes;
-            state.coming_spares -= 1;
+            end(&mut state, new);
             state.grow_failed = Some(Instant::now());
             state.grow_failures += 1;
             Err(io_error("cannot get memory for an arena file", &path, &error).with("file_bytes", bytes))
@@ -139,17 +207,17 @@ fn remove(shared: &ArenaShared, file: Box<ArenaFile>) {
     let mut state = shared.state.lock();
     state.files[usize::from(index)] = FileEntry::Absent;
     state.file_bytes -= bytes;
+    state.retired_bytes -= bytes;
 }
 
 /// Creates the first file on the thread of the caller, so that opening fails if the arena cannot have any file.
 pub(super) fn first_file(shared: &ArenaShared) -> Result<()> {
     let mut state = shared.state.lock();
-    let Some((index, bytes)) = state.next_file(&shared.config, Instant::now()) else {
+    let Some(new) = begin_spare(&mut state, shared, Instant::now()) else {
         return Err(Error::new(ErrorKind::Config, "the arena has no room for a file"));
     };
-    begin(&mut state, index, bytes);
     drop(state);
-    make(shared, index, bytes)
+    make(shared, new)
 }
 
 /// Starts a thread. It ends when the state is closed.
@@ -164,7 +232,7 @@ fn run(shared: &ArenaShared) {
     loop {
         let mut state = shared.state.lock();
         let job = loop {
-            if state.closed {
+            if state.closed && state.retired.is_empty() {
                 shared.settled.notify_all();
                 return;
             }
@@ -186,10 +254,7 @@ fn run(shared: &ArenaShared) {
         shared.wake.notify_one();
         match job {
             ProvisionTask::Remove(file) => remove(shared, file),
-            ProvisionTask::Make(index, bytes) => match make(shared, index, bytes) {
-                Ok(()) => shared.state.lock().grow_failed = None,
-                Err(error) => tracing::warn!(%error, "the arena stays smaller than configured"),
-            },
+            ProvisionTask::Make(new) => make_or_warn(shared, new),
         }
     }
 }
@@ -197,6 +262,8 @@ fn run(shared: &ArenaShared) {
 pub(super) fn wait_settled(shared: &ArenaShared, timeout: Duration) -> bool {
     let deadline = Instant::now() + timeout;
     let mut state = shared.state.lock();
+    // Nothing else tells the threads that memory is no longer kept for a tenant.
+    shared.wake.notify_one();
     while !state.closed && state.is_growing(&shared.config, Instant::now()) {
         if shared.settled.wait_until(&mut state, deadline).timed_out() {
             return false;

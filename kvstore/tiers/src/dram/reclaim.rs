@@ -1,8 +1,9 @@
 //! Selects the parts to evict if slots of one size are needed, but only other sizes or other tenants have free memory.
 //!
 //! There are two kinds of candidates: a run of neighbouring extents (with the holes between and beside them) in a file of
-//! the same tenant, and a whole file of another tenant, which is then replaced. The candidate with the fewest live bytes is
-//! chosen. If a slot size or a tenant was active in the last two windows, it never loses its last extent.
+//! the same tenant, and a whole file, whose memory then goes into a new one. The candidate that costs the fewest live bytes is
+//! chosen, but tenants with less than an equal share of the arena lose files last. If a slot size or a tenant was active in the last
+//! two windows, it never loses its last extent.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -10,24 +11,30 @@ use std::time::Instant;
 use kvkeep_core::SlotRef;
 use kvkeep_core::ids::{PartId, TenantId};
 
+use super::ArenaConfig;
 use super::file::{ArenaFile, SlotExtent, SlotState, slots_that_fit};
 use super::layout::entry_id;
 use super::state::{AllocatorState, PROMISE};
+use super::supply::{self, NextFile};
 
 /// Extents to empty, and the cost.
 struct ReclaimCandidate {
     file: u16,
     starts: Vec<u32>,
-    /// The file belongs to another tenant, so the whole file is emptied.
-    foreign: bool,
+    /// The whole file is emptied and removed.
+    is_whole: bool,
+    /// It belongs to a tenant with less than an equal share of the arena.
+    is_within_share: bool,
     /// Nobody has begun to empty it. Candidates that are already being emptied come first.
     fresh: bool,
+    /// For a whole file, multiplied by the number of such files that are needed.
     live_bytes: u64,
 }
 
 /// Chooses a candidate, stops reserving its slots, and returns its parts.
 pub(super) fn candidates(
     state: &mut AllocatorState,
+    config: &ArenaConfig,
     tenant: TenantId,
     units: u32,
     protected: &[TenantId],
@@ -35,20 +42,25 @@ pub(super) fn candidates(
 ) -> Vec<(SlotRef, PartId)> {
     state.roll_window(now);
     state.pressed = Some(state.window);
-    let best = state
-        .all_files()
-        .flat_map(|file| match file.tenant {
-            Some(owner) if owner == tenant => runs(state, file, units, now),
-            Some(owner) if protected.contains(&owner) => Vec::new(),
-            Some(_) => whole(state, file, units, tenant).into_iter().collect(),
-            None => Vec::new(),
-        })
-        .min_by_key(|p| (p.fresh, p.live_bytes, p.foreign));
+    let next = NextFile::of(state, config, tenant, units);
+    let short_bytes = next.needed.saturating_sub(supply::available_bytes(state, config, tenant, now)).max(1);
+    let mut places = Vec::from_iter(state.files_of(tenant).flat_map(|file| runs(state, file, units, now)));
+    let may_go = |file: &&ArenaFile| match file.tenant {
+        Some(owner) if owner == tenant => places.is_empty() && !file.could_hold(units),
+        Some(owner) => !protected.contains(&owner),
+        None => false,
+    };
+    let files = state.all_files().filter(may_go).filter(|file| !file.is_awaited(now));
+    let files = Vec::from_iter(files.filter_map(|file| whole(state, config, file, short_bytes, tenant)));
+    if files.iter().filter_map(|place| state.file(place.file)).map(ArenaFile::bytes).sum::<u64>() >= short_bytes {
+        places.extend(files);
+    }
+    let best = places.into_iter().min_by_key(|p| (p.fresh, p.is_within_share, p.live_bytes, p.is_whole));
     let Some(place) = best else { return Vec::new() };
     let until = now + PROMISE;
     if let Some(file) = state.file_mut(place.file) {
-        if place.foreign {
-            file.leaving_for = Some(tenant);
+        if place.is_whole {
+            file.leaving_for = Some((tenant, next.wanted));
         } else {
             file.promised = Some((units, until));
         }
@@ -66,8 +78,8 @@ pub(super) fn candidates(
             }));
         }
     }
-    if place.foreign && state.file(place.file).is_some_and(ArenaFile::is_empty) {
-        state.retire_file(place.file, tenant, now);
+    if place.is_whole && state.file(place.file).is_some_and(ArenaFile::is_empty) {
+        state.retire_file(place.file, now);
     }
     victims
 }
@@ -91,7 +103,8 @@ fn runs(state: &AllocatorState, file: &ArenaFile, units: u32, now: Instant) -> V
         let mut place = ReclaimCandidate {
             file: file.mapping.index,
             starts: Vec::new(),
-            foreign: false,
+            is_whole: false,
+            is_within_share: false,
             fresh: false,
             live_bytes: 0,
         };
@@ -128,11 +141,17 @@ fn may_lose(state: &AllocatorState, file: &ArenaFile, size: u32, place: &Reclaim
         || !of_size().any(|(_, e)| e.live > 0 && is_active(e, state.window))
 }
 
-/// A file of another tenant, if that tenant has an extent elsewhere or was not active.
-fn whole(state: &AllocatorState, file: &ArenaFile, units: u32, wanted_by: TenantId) -> Option<ReclaimCandidate> {
+/// A whole file, if its tenant has an extent elsewhere or was not active.
+fn whole(
+    state: &AllocatorState,
+    config: &ArenaConfig,
+    file: &ArenaFile,
+    short_bytes: u64,
+    wanted_by: TenantId,
+) -> Option<ReclaimCandidate> {
     let domain = state.domains.get(&file.tenant?)?;
-    let for_another = file.leaving_for.is_some_and(|t| t != wanted_by);
-    if for_another || slots_that_fit(file.units() - 1, units) == 0 || file.extents.values().any(|e| e.quarantined > 0) {
+    let for_another = file.leaving_for.is_some_and(|(t, _)| t != wanted_by);
+    if for_another || file.extents.values().any(|e| e.quarantined > 0) {
         return None;
     }
     let index = file.mapping.index;
@@ -142,8 +161,9 @@ fn whole(state: &AllocatorState, file: &ArenaFile, units: u32, wanted_by: Tenant
     (floor || !active).then(|| ReclaimCandidate {
         file: index,
         starts: file.extents.keys().copied().collect(),
-        foreign: true,
+        is_whole: true,
+        is_within_share: domain.file_bytes < config.capacity_bytes / state.domains.len() as u64,
         fresh: file.leaving_for.is_none(),
-        live_bytes: file.extents.values().map(live_bytes).sum(),
+        live_bytes: file.extents.values().map(live_bytes).sum::<u64>() * short_bytes.div_ceil(file.bytes()),
     })
 }

@@ -3,19 +3,20 @@
 //!
 //! A reservation tries, in this order: a free slot of its size -> a new extent in a hole of the tenant's files -> the same
 //! after empty extents of other sizes were turned into holes -> a spare file -> a free slot that is at most
-//! [`LARGER_SLOT_PERCENT`] larger. The first step is O(1). The others happen once per extent.
+//! [`LARGER_SLOT_PERCENT`] larger -> an ordered file (see `supply`). The first step is O(1). The others happen once per extent.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::ops::Bound::{Excluded, Included};
 use std::time::{Duration, Instant};
 
 use kvkeep_core::ids::TenantId;
 
-use super::file::{ArenaFile, SlotExtent, SlotState, slots_that_fit};
+use super::file::{ArenaFile, SlotExtent, SlotState};
 use super::layout::slot_units;
 use super::memory::{ReadableUnits, UNIT_BYTES};
 use super::slot::SlotEnd;
 use super::slot_ref::{MAX_FILES, MAX_GENERATION, Purpose, SlotAt};
+use super::supply::{self, Claims, NextFile};
 use super::{ArenaConfig, NoRoom, NoRoomReason, ReclaimHint};
 
 /// Spare files that are kept ready, so that a reservation never waits for memory from the kernel.
@@ -65,6 +66,7 @@ impl SizeClass {
 #[derive(Default)]
 pub(super) struct Domain {
     pub(super) files: Vec<u16>,
+    pub(super) file_bytes: u64,
     /// Size classes by the units of a slot.
     pub(super) classes: BTreeMap<u32, SizeClass>,
     pub(super) used_bytes: u64,
@@ -87,10 +89,13 @@ pub(super) struct AllocatorState {
     pub(super) coming_spares: usize,
     /// When a tenant last got a spare file.
     spare_claimed: Option<Instant>,
-    /// Spare files that were made by emptying a file for these tenants.
-    pub(super) spare_promises: Vec<(TenantId, Instant)>,
-    /// Files without a slot in use, to be replaced by new ones.
-    pub(super) retired: Vec<u16>,
+    pub(super) claims: Claims,
+    /// All empty files of tenants, and some that have been used again since.
+    emptied: BTreeSet<u16>,
+    /// Files that wait for their removal.
+    pub(super) retired: VecDeque<Box<ArenaFile>>,
+    /// Size of those, and of the files that are being removed.
+    pub(super) retired_bytes: u64,
     pub(super) next_generation: u64,
     pub(super) closed: bool,
     pub(super) grow_failed: Option<Instant>,
@@ -102,6 +107,8 @@ pub(super) struct AllocatorState {
     pub(super) pressed: Option<u64>,
 
     pub(super) file_bytes: u64,
+    /// Size of the files that belong to tenants.
+    pub(super) assigned_bytes: u64,
     pub(super) metadata_bytes: u64,
     /// Bytes of slots that are reserved, published or leaving.
     pub(super) used_bytes: u64,
@@ -122,8 +129,10 @@ impl AllocatorState {
             growth_paused_until: None,
             coming_spares: 0,
             spare_claimed: None,
-            spare_promises: Vec::new(),
-            retired: Vec::new(),
+            claims: Claims::default(),
+            emptied: BTreeSet::new(),
+            retired: VecDeque::new(),
+            retired_bytes: 0,
             next_generation: 1,
             closed: false,
             grow_failed: None,
@@ -132,6 +141,7 @@ impl AllocatorState {
             window_began: now,
             pressed: None,
             file_bytes: 0,
+            assigned_bytes: 0,
             metadata_bytes: 0,
             used_bytes: 0,
             payload_bytes: 0,
@@ -173,13 +183,17 @@ impl AllocatorState {
         })
     }
 
-    /// Adds a finished file, as a spare or, if it was recovered, as a file of its tenant.
+    pub(super) fn files_of(&self, tenant: TenantId) -> impl Iterator<Item = &ArenaFile> {
+        self.domains.get(&tenant).into_iter().flat_map(|domain| &domain.files).filter_map(|index| self.file(*index))
+    }
+
+    /// Adds a finished file, as a spare or, if it was recovered or ordered, as a file of its tenant.
     pub(super) fn install(&mut self, file: Box<ArenaFile>) {
         let index = file.mapping.index;
         self.metadata_bytes += UNIT_BYTES as u64;
         match file.tenant {
             None => self.spares.push(index),
-            Some(tenant) => self.domains.entry(tenant).or_default().files.push(index),
+            Some(tenant) => self.assign(index, file.bytes(), tenant),
         }
         while self.files.len() <= usize::from(index) {
             self.files.push(FileEntry::Absent);
@@ -187,21 +201,41 @@ impl AllocatorState {
         self.files[usize::from(index)] = FileEntry::Here(file);
     }
 
-    /// Index and size of the next file. `None` if the arena has all its files.
+    fn assign(&mut self, index: u16, bytes: u64, tenant: TenantId) {
+        let domain = self.domains.entry(tenant).or_default();
+        domain.files.push(index);
+        domain.file_bytes += bytes;
+        self.assigned_bytes += bytes;
+        self.emptied.insert(index);
+    }
+
+    /// Whether the system has just refused a file.
+    pub(super) fn is_refused(&self, now: Instant) -> bool {
+        self.grow_failed.is_some_and(|at| now.duration_since(at) < GROW_RETRY)
+    }
+
+    /// An index without a file, if possible from `first` on.
+    pub(super) fn free_index(&self, first: u16) -> Option<u16> {
+        let is_free = |index: &u16| matches!(self.files.get(usize::from(*index)), None | Some(FileEntry::Absent));
+        (first..MAX_FILES as u16).chain(0..first).find(is_free)
+    }
+
+    /// Index and size of the next spare file. `None` if the arena has no room for one.
     pub(super) fn next_file(&self, config: &ArenaConfig, now: Instant) -> Option<(u16, u64)> {
-        if self.closed || self.grow_failed.is_some_and(|at| now.duration_since(at) < GROW_RETRY) {
+        if self.closed || self.is_refused(now) {
             return None;
         }
-        let left =
-            config.capacity_bytes.saturating_sub(self.file_bytes) / config.file_unit_bytes * config.file_unit_bytes;
+        let claimed = self.claims.waiting_bytes(now);
+        let left = config.capacity_bytes.saturating_sub(self.file_bytes + claimed);
         let whole = config.file_bytes();
-        // The rest of the capacity becomes a shorter file, unless it is too small.
-        let bytes = if left >= whole { whole } else { left };
-        if bytes < whole / 4 || bytes < 4 * UNIT_BYTES as u64 {
+        let bytes = whole.min(left / config.file_unit_bytes * config.file_unit_bytes);
+        // The rest of the capacity becomes a shorter file, unless it is too small, or the next order would remove it again.
+        let is_shared = self.domains.len() > 1 || claimed > 0 || !self.claims.orders.is_empty();
+        let least = if is_shared { whole } else { whole / 4 };
+        if bytes < least || bytes < 4 * UNIT_BYTES as u64 {
             return None;
         }
-        let absent = self.files.iter().position(|p| matches!(p, FileEntry::Absent)).unwrap_or(self.files.len());
-        (absent < MAX_FILES).then(|| (u16::try_from(absent).unwrap_or(u16::MAX), bytes))
+        Some((self.free_index(0)?, bytes))
     }
 
     /// Whether another spare file is needed.
@@ -217,17 +251,21 @@ impl AllocatorState {
         self.spare_claimed.map(|claimed| claimed + END_OF_BURST).filter(|until| has_enough && now < *until)
     }
 
-    /// Whether gets are running, or a burst of puts that has enough finished spare files.
+    /// Whether gets are running, or a burst of puts that has enough finished spare files. Orders are never held up.
     pub(super) fn is_growth_paused(&self, now: Instant) -> bool {
         let has_enough = self.spares.len() >= self.wanted_spares && self.next_spare_waits(now).is_some();
-        !self.closed && (has_enough || self.growth_paused_until.is_some_and(|until| now < until))
+        !self.closed
+            && self.claims.orders.is_empty()
+            && (has_enough || self.growth_paused_until.is_some_and(|until| now < until))
     }
 
-    /// Whether new spare memory is being prepared.
+    /// Whether files are being created or removed.
     pub(super) fn is_growing(&self, config: &ArenaConfig, now: Instant) -> bool {
-        !self.retired.is_empty()
-            || self.files.iter().any(|p| matches!(p, FileEntry::Building))
-            || (self.wants_spare(config) && self.next_file(config, now).is_some())
+        self.retired_bytes > 0 || !self.claims.orders.is_empty() || self.is_spare_coming(config, now)
+    }
+
+    fn is_spare_coming(&self, config: &ArenaConfig, now: Instant) -> bool {
+        self.coming_spares > 0 || (self.wants_spare(config) && self.next_file(config, now).is_some())
     }
 
     /// Free bytes, allocated or not.
@@ -246,7 +284,6 @@ impl AllocatorState {
             class.low_before = Some(class.low);
             class.low = class.free;
         }
-        self.spare_promises.retain(|(_, until)| now < *until);
     }
 
     /// A slot for `len` bytes, or the reason why there is none.
@@ -273,18 +310,20 @@ impl AllocatorState {
             self.pressed = Some(self.window);
             return Err(NoRoom { reason: NoRoomReason::Full, short_bytes: short, hint: Some(ReclaimHint::AnyBytes) });
         }
-        let Some((file, start)) = self.pick(tenant, units, now) else {
+        let Some((file, start)) = self.pick(config, tenant, units, now) else {
             return Err(self.no_slot(config, tenant, units, now));
         };
         Ok(self.grant(file, start, tenant, len, purpose))
     }
 
     /// Finds an extent with a free slot of this size. Creates one if necessary.
-    fn pick(&mut self, tenant: TenantId, units: u32, now: Instant) -> Option<(u16, u32)> {
+    fn pick(&mut self, config: &ArenaConfig, tenant: TenantId, units: u32, now: Instant) -> Option<(u16, u32)> {
         self.open_extent(tenant, units)
             .or_else(|| self.carve(tenant, units, now))
             .or_else(|| if self.dissolve_empty(tenant) { self.carve(tenant, units, now) } else { None })
-            .or_else(|| if self.claim_spare(tenant, units, now) { self.carve(tenant, units, now) } else { None })
+            .or_else(
+                || if self.claim_spare(config, tenant, units, now) { self.carve(tenant, units, now) } else { None },
+            )
             .or_else(|| self.resume(tenant, units, now))
             .or_else(|| {
                 let largest = units + units * LARGER_SLOT_PERCENT / 100;
@@ -336,6 +375,7 @@ impl AllocatorState {
             }
             if let Some(start) = file.carve(units, window) {
                 file.promised = None;
+                file.awaited_until = None;
                 let extent = &file.extents[&start];
                 let (slots, table) = (u64::from(extent.shape.slots), extent.table_bytes());
                 self.metadata_bytes += table;
@@ -393,21 +433,20 @@ impl AllocatorState {
     }
 
     /// Assigns a spare file to the tenant, if one is large enough for such a slot and not reserved for another tenant.
-    fn claim_spare(&mut self, tenant: TenantId, units: u32, now: Instant) -> bool {
-        let promised = self.spare_promises.iter().filter(|(to, until)| *to != tenant && now < *until).count();
-        if self.spares.len() <= promised {
+    fn claim_spare(&mut self, config: &ArenaConfig, tenant: TenantId, units: u32, now: Instant) -> bool {
+        if self.claims.has_order(tenant) || !supply::takes_spares(self, config, tenant, units, now) {
             return false;
         }
-        let fits = |file: &ArenaFile| file.holes.iter().any(|(_, hole)| slots_that_fit(hole, units) > 0);
+        let available = supply::available_bytes(self, config, tenant, now);
+        let fits = |file: &ArenaFile| file.bytes() <= available && file.could_hold(units);
         let Some(at) = self.spares.iter().position(|index| self.file(*index).is_some_and(fits)) else { return false };
         let index = self.spares.swap_remove(at);
         self.spare_claimed = Some(now);
         let Some(file) = self.file_mut(index) else { return false };
         file.claim(tenant);
-        self.domains.entry(tenant).or_default().files.push(index);
-        if let Some(mine) = self.spare_promises.iter().position(|(to, _)| *to == tenant) {
-            self.spare_promises.swap_remove(mine);
-        }
+        let bytes = file.bytes();
+        self.assign(index, bytes, tenant);
+        self.claims.take_kept(tenant);
         true
     }
 
@@ -436,50 +475,74 @@ impl AllocatorState {
 
     fn no_slot(&mut self, config: &ArenaConfig, tenant: TenantId, units: u32, now: Instant) -> NoRoom {
         let want = u64::from(units) * UNIT_BYTES as u64;
-        if !self.is_growing(config, now) {
-            self.retire_empty_file(tenant, now);
-        }
-        if self.is_growing(config, now) {
+        let growing = NoRoom { reason: NoRoomReason::Growing, short_bytes: want, hint: None };
+        if self.is_spare_coming(config, now) && supply::takes_spares(self, config, tenant, units, now) {
             if self.coming_spares >= self.wanted_spares {
                 self.wanted_spares = (self.wanted_spares + 1).min(super::provision::threads());
             }
-            return NoRoom { reason: NoRoomReason::Growing, short_bytes: want, hint: None };
+            return growing;
+        }
+        if self.claims.has_order(tenant) || supply::order(self, config, tenant, units, now) {
+            return growing;
         }
         self.pressed = Some(self.window);
         let same = self.domains.get(&tenant).is_some_and(|d| d.classes.contains_key(&units));
         let hint = if same { ReclaimHint::SameSize } else { ReclaimHint::OtherSizes };
-        NoRoom { reason: NoRoomReason::NoSlot, short_bytes: want, hint: Some(hint) }
+        let short_bytes = NextFile::of(self, config, tenant, units).wanted;
+        NoRoom { reason: NoRoomReason::NoSlot, short_bytes, hint: Some(hint) }
     }
 
-    /// If a file of another tenant is empty, has it replaced by a spare file for this one.
-    fn retire_empty_file(&mut self, tenant: TenantId, now: Instant) {
-        let empty = self.all_files().find(|f| f.tenant.is_some_and(|t| t != tenant) && f.is_empty());
-        if let Some(index) = empty.map(|f| f.mapping.index) {
-            self.retire_file(index, tenant, now);
+    /// Retires an empty file that belongs to another tenant, or is too small for this slot. `false`: there is none.
+    pub(super) fn retire_empty_file(&mut self, tenant: TenantId, units: u32, now: Instant) -> bool {
+        let mut from = 0;
+        while let Some(&index) = self.emptied.range(from..).next() {
+            from = index + 1;
+            let Some(file) = self.file(index).filter(|file| file.is_empty()) else {
+                self.emptied.remove(&index);
+                continue;
+            };
+            if !file.is_awaited(now) && (file.tenant != Some(tenant) || !file.could_hold(units)) {
+                self.retire_file(index, now);
+                return true;
+            }
         }
+        false
     }
 
-    /// Passes an empty file to the provisioner, which replaces it. The new spare is then kept for `wanted_by`.
-    pub(super) fn retire_file(&mut self, index: u16, wanted_by: TenantId, now: Instant) {
-        let Some(file) = self.file(index).filter(|f| f.is_empty()) else { return };
-        let (tenant, starts): (_, Vec<u32>) = (file.tenant, file.extents.keys().copied().collect());
-        for start in starts {
+    /// Passes an empty file to the provisioner, which removes it. If it was emptied for a tenant, the memory is kept for that one.
+    pub(super) fn retire_file(&mut self, index: u16, now: Instant) {
+        // A closed arena has no thread that would remove it.
+        let Some(file) = self.file(index).filter(|f| f.is_empty() && !self.closed) else { return };
+        for start in Vec::from_iter(file.extents.keys().copied()) {
             self.dissolve(index, start);
         }
-        if let Some(domain) = tenant.and_then(|t| self.domains.get_mut(&t)) {
+        let entry = std::mem::replace(&mut self.files[usize::from(index)], FileEntry::Building);
+        let FileEntry::Here(file) = entry else { return };
+        if let Some(tenant) = file.tenant
+            && let Some(domain) = self.domains.get_mut(&tenant)
+        {
             domain.files.retain(|f| *f != index);
+            domain.file_bytes -= file.bytes();
+            self.assigned_bytes -= file.bytes();
+            if domain.files.is_empty() {
+                self.domains.remove(&tenant);
+            }
         }
-        self.domains.retain(|_, d| !d.files.is_empty());
-        self.retired.push(index);
-        self.spare_promises.retain(|(to, until)| *to != wanted_by && now < *until);
-        self.spare_promises.push((wanted_by, now + PROMISE));
+        if let Some((tenant, wanted)) = file.leaving_for {
+            self.claims.keep(tenant, file.bytes(), wanted, now);
+        }
+        self.spares.retain(|spare| *spare != index);
+        self.emptied.remove(&index);
+        self.metadata_bytes -= UNIT_BYTES as u64;
+        self.retired_bytes += file.bytes();
+        self.retired.push_back(file);
     }
 
     /// Frees the memory of a slot after its last reference has ended. Returns whether the provisioner has something to do
     /// now.
     pub(super) fn release(&mut self, at: SlotAt, tenant: TenantId, purpose: Purpose, len: u32, now: Instant) -> bool {
         let Some(file) = self.file_mut(at.file) else { return false };
-        let leaving_for = file.leaving_for;
+        let is_leaving = file.leaving_for.is_some();
         let Some((extent, slot)) = file.slot_mut(at.unit) else { return false };
         let was = std::mem::replace(&mut extent.cells[slot as usize], SlotState::Free);
         let (start, units, slot_bytes) = (extent.shape.start, extent.shape.slot_units, extent.shape.slot_bytes());
@@ -515,13 +578,12 @@ impl AllocatorState {
             self.dissolve(at.file, start);
         }
         let empty = self.file(at.file).is_some_and(ArenaFile::is_empty);
-        match leaving_for {
-            Some(wanted_by) if empty => {
-                self.retire_file(at.file, wanted_by, now);
-                true
-            }
-            _ => false,
+        if empty && is_leaving {
+            self.retire_file(at.file, now);
+        } else if empty {
+            self.emptied.insert(at.file);
         }
+        empty && is_leaving
     }
 
     /// Stops reserving slots of an extent until `until`.

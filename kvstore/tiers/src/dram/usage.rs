@@ -39,6 +39,17 @@ pub struct TenantUsage {
     pub parts: u64,
 }
 
+/// The values of [`ArenaUsage`] that decide about eviction, in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ArenaSpace {
+    /// Maximum size of the arena.
+    pub capacity_bytes: u64,
+    /// Capacity that is neither used nor quarantined nor metadata, allocated or not.
+    pub free_bytes: u64,
+    /// Slots that are reserved and not published yet.
+    pub reserved_bytes: u64,
+}
+
 /// Usage at one moment. All values are bytes, except where noted.
 ///
 /// `file_bytes = building_bytes + metadata_bytes + used_bytes + quarantined_bytes + free_slot_bytes + hole_bytes`, and

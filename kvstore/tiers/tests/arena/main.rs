@@ -11,3 +11,4 @@ mod recovery;
 mod room;
 #[path = "../../../../tests/src/seeds.rs"]
 mod seeds;
+mod tenants;

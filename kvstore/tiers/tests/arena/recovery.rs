@@ -173,10 +173,11 @@ fn a_truncated_a_grown_and_a_foreign_file_are_removed() {
     fill(&open_empty(&config), 20);
     let all = files(&config);
     let owned: Vec<_> = all.iter().filter(|p| std::fs::read(p).unwrap().starts_with(b"KVKARENA")).collect();
-    assert!(owned.len() >= 2, "one file per tenant");
-    let len = owned[0].metadata().unwrap().len();
-    edit(owned[0]).set_len(len - 4096).unwrap();
-    edit(owned[1]).set_len(len + 4096).unwrap();
+    assert!(owned.len() >= 2, "at least one file per tenant");
+    for (n, path) in owned.into_iter().enumerate() {
+        let len = path.metadata().unwrap().len();
+        edit(path).set_len(if n % 2 == 0 { len - 4096 } else { len + 4096 }).unwrap();
+    }
     std::fs::write(config.dir.join("arena-0900.slots"), b"what is this").unwrap();
     let (arena, offered) = adopt_all(&config);
     assert_eq!((offered.len(), arena.adoption().files_adopted), (0, 0));

@@ -288,3 +288,25 @@ def test_parts_that_are_stored_or_being_written_stay_on_the_gpu(store: Store, pa
     store.lose_memory()
     store.start()
     assert Engine(store.endpoint).stored(keys) == parts
+
+
+def test_the_small_files_of_a_further_tenant_are_pinned_as_it_grows(store: Store) -> None:
+    token = "the-token-of-a-small-tenant"
+    tokens = store.folder / "tokens"
+    tokens.write_text(f"small {token} write\n")
+    tokens.chmod(0o600)
+    store.configure(f'[auth]\ntokens_file = "{tokens}"')
+    Engine(store.endpoint).put_random()
+    engine = Engine(store.endpoint, token).pinned()
+    assert engine.gpu.pinned_bytes < 2 * PART
+    keys, parts = engine.put_random()
+
+    def loads_directly() -> bool:
+        ctypes.memset(engine.memory, 0, BYTES)
+        before = strided_copies()
+        assert engine.ns.get_into(keys, engine.slices).all_hit
+        assert engine.parts() == parts
+        return engine.gpu.pinned_bytes > PART + BYTES and strided_copies() == before + BLOCKS
+
+    eventually(loads_directly)
+    engine.check_both_directions()

@@ -165,8 +165,17 @@ impl Promises {
             {
                 self.lower(&name, disks);
             }
+            // As many disks as copies were lost, and nobody can know which of the silent replicas still has the blocks.
+            (SessionCommand::RemoveReplica { name, .. }, _) if self.lost_replicas(&name) >= COPIES => {
+                self.lower(&name, disks)
+            }
             _ => {}
         }
+    }
+
+    fn lost_replicas(&self, name: &SessionName) -> usize {
+        let replicas = self.sessions.get(name).into_iter().flat_map(|session| &session.replicas);
+        replicas.filter(|replica| self.lost_disks.contains(&replica.node)).count()
     }
 
     fn appended(&mut self, name: &SessionName, digests: &[Digest], text: Option<Digest>, valid: &[MemberId]) {

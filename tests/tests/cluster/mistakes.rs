@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use kvkeep_client::sessions::Append;
 use kvkeep_client::{Call, Client};
 use kvkeep_core::catalogue::MAX_MEMBERS;
 use kvkeep_proto::v1::NodeHello;
@@ -10,7 +11,7 @@ use kvkeep_proto::v1::node_hello::{Join, Purpose};
 use kvkeep_tests::cluster::{Cluster, argument};
 use kvkeep_tests::{Node, Options};
 
-use super::durable::{check, create, namespace_on, wait_for_replicas};
+use super::durable::{check, create, id, namespace_on, wait_for_replicas};
 use super::strangers::{connect, wait_for_warning};
 
 const SESSIONS: usize = 4;
@@ -103,6 +104,20 @@ async fn pods_in_a_crash_loop_get_no_vote() {
     let nodes = first.admin().nodes(&Call::default()).await.unwrap();
     assert!(nodes.len() > 1 && nodes.iter().all(|node| node.votes == node.is_this), "{nodes:?}");
     namespace_on(&cluster.nodes[0]).await;
+}
+
+#[tokio::test]
+async fn a_session_takes_appends_although_more_of_its_replicas_have_died_than_it_has_places() {
+    let mut cluster = Cluster::start(5, Options { cluster: "copies = 3".into(), ..Options::default() });
+    cluster.wait_for_voters(&[1, 2, 3, 4, 5]).await;
+    let first = namespace_on(&cluster.nodes[0]).await;
+    let call = Call::default().within(Duration::from_secs(30));
+    create(&first, 0).await;
+    let session = first.sessions().get(&id(0), &call).await.unwrap();
+    session.replicas.iter().filter(|node| **node != 1).for_each(|node| cluster.nodes[*node as usize - 1].kill());
+    let append =
+        Append { from_block: session.blocks, from_token: session.tokens, token_ids: vec![7], ..Append::default() };
+    assert_eq!(first.sessions().append(&id(0), &append, &call).await.unwrap().copies, 3);
 }
 
 /// Joins like a node that crashes right afterwards, and returns its number.

@@ -16,7 +16,7 @@ use std::time::Duration;
 use kvkeep_core::MemberId;
 
 use super::{GroupMember, MemberLog, is_removed};
-use crate::sessions::ReplicaNode;
+use crate::sessions::placement::{ReplicaNode, probation};
 
 /// A voter that sends no heartbeats for this time gives its vote to another node.
 pub const LOST_AFTER: Duration = Duration::from_secs(10);
@@ -26,9 +26,6 @@ const FEW_VOTERS: usize = 3;
 const MANY_VOTERS: usize = 5;
 /// A learner becomes a voter when it lacks at most this many entries.
 const MAX_MISSING_ENTRIES: u64 = 1000;
-/// The probation is the longest uptime of a voter divided by this, so that nodes that start together soon vote.
-const PROBATION_DIVISOR: u32 = 4;
-const MAX_PROBATION: Duration = Duration::from_secs(60);
 /// After a restart, the uptimes say nothing about the age of the cluster.
 const MIN_PROBATION_AFTER_RESTART: Duration = Duration::from_secs(5);
 
@@ -91,13 +88,12 @@ fn next_step(group: &[GroupMember], own: MemberId, nodes: &[Candidate], has_rest
     if let Some(gone) = with_vote(false).find(|learner| learner.is_removed) {
         return Some(GroupChange::Remove(gone.seen.node));
     }
-    let oldest = with_vote(true).filter_map(|voter| voter.seen.status.uptime).max().unwrap_or_default();
     let shortest = if has_restarted { MIN_PROBATION_AFTER_RESTART } else { Duration::ZERO };
-    let probation = (oldest / PROBATION_DIVISOR).clamp(shortest, MAX_PROBATION);
+    let probation = probation(with_vote(true).map(|voter| &voter.seen)).max(shortest);
     let last = member(own).map_or(0, |own| own.matched);
     let is_ready = |seen: &ReplicaNode| {
         let has_log = member(seen.node).is_some_and(|m| m.matched > 0 && m.matched + MAX_MISSING_ENTRIES >= last);
-        has_log && seen.answers && !seen.leaves && seen.status.uptime.is_none_or(|uptime| uptime >= probation)
+        has_log && seen.answers && !seen.leaves && seen.has_run_for(probation)
     };
     let votes = Votes {
         own,

@@ -3,11 +3,14 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, stream};
 use kvkeep_core::directory::{PartDurability, SLICE};
-use kvkeep_core::session::{ReplicaAck, Session, SessionCommand, SessionName, SessionOutcome, TokenBlock};
+use kvkeep_core::session::{
+    MAX_REPLICAS, Replica, ReplicaAck, Session, SessionCommand, SessionName, SessionOutcome, TokenBlock,
+};
 use kvkeep_core::{Digest, Durability, Error, ErrorKind, Handle, MemberId, PartId, Result};
 
 use super::copies::Copies;
@@ -242,6 +245,9 @@ async fn confirm<N: SessionNode>(node: &Arc<N>, name: &SessionName, uid: u64) ->
         if is_copying {
             break;
         }
+        if copies.count() >= 2 && session.replicas.iter().any(|replica| !copies.answers(replica.node)) {
+            make_place(&**node, name, uid).await.map_err(repeatable)?;
+        }
     }
     let count = copies.count() as u8; // at most `cluster.copies`
     copies.check(
@@ -249,6 +255,30 @@ async fn confirm<N: SessionNode>(node: &Arc<N>, name: &SessionName, uid: u64) ->
          `kvkeep cluster status`",
     )?;
     Ok(Some(count))
+}
+
+/// Removes the replica that has been silent for longest, if the session has no place for another one and two others are complete.
+/// Otherwise, nodes that fail one after the other would stop its appends until the leader replaces them.
+async fn make_place<N: SessionNode>(node: &N, name: &SessionName, uid: u64) -> Result<()> {
+    let is_full = |session: &Arc<Session>| session.uid == uid && session.replicas.len() == MAX_REPLICAS;
+    let Some(session) = node.current(name).await?.filter(is_full) else { return Ok(()) };
+    let members = node.members();
+    let complete: Vec<_> = session.complete_replicas().filter(|holder| members.is_verified(*holder)).collect();
+    let is_absent =
+        |replica: &&Replica| !replica.is_complete() && members.get(replica.node).is_none_or(|member| !member.answers);
+    let silence = |replica: &&Replica| members.get(replica.node).map_or(Duration::MAX, |member| member.silent_for);
+    let Some(absent) = session.replicas.iter().filter(is_absent).max_by_key(silence).filter(|_| complete.len() >= 2)
+    else {
+        return Ok(());
+    };
+    let removal = SessionCommand::RemoveReplica {
+        name: name.clone(),
+        uid,
+        node: absent.node,
+        incomplete_since: absent.incomplete_since,
+        complete,
+    };
+    node.change(&removal).await.map(drop)
 }
 
 /// If it is unknown whether the append was made, the client can simply repeat it.

@@ -11,6 +11,13 @@ use crate::peer_health::{NodeStatus, PeerHealth};
 /// A new replica goes to the node with the most free space among this many equally suitable ones. If it always went to the emptiest
 /// of all, that node would get every new session.
 const MAX_CANDIDATES: usize = 3;
+const MAX_PROBATION: Duration = Duration::from_secs(60);
+
+/// The time for which a node must have run before others rely on it, because it may be a pod in a crash loop. It is at most a quarter of
+/// their own uptime, so that nodes that start together need not wait.
+pub(crate) fn probation<'a>(others: impl Iterator<Item = &'a ReplicaNode>) -> Duration {
+    (others.filter_map(|other| other.status.uptime).max().unwrap_or_default() / 4).min(MAX_PROBATION)
+}
 
 /// A member of the cluster, as this node sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +58,11 @@ impl ReplicaNode {
     /// Whether it answers and has reported all durable blocks that it has lost.
     pub fn is_verified(&self) -> bool {
         self.answers && self.status.checked
+    }
+
+    /// Whether it has run for this time, or does not report its uptime.
+    pub(crate) fn has_run_for(&self, time: Duration) -> bool {
+        self.status.uptime.is_none_or(|uptime| uptime >= time)
     }
 
     /// Whether it has a disk and stays in the cluster.
@@ -105,7 +117,10 @@ impl Members {
         holders: &[MemberId],
         candidates: impl Iterator<Item = &'a ReplicaNode> + Clone,
     ) -> Option<MemberId> {
-        let rank = |member: &ReplicaNode| (member.has_room(), self.distance(member.node, holders));
+        let probation = probation(self.0.iter());
+        let rank = |member: &ReplicaNode| {
+            (member.has_room(), self.distance(member.node, holders), member.has_run_for(probation))
+        };
         let highest = candidates.clone().map(rank).max()?;
         let best = candidates.filter(|member| rank(member) == highest).take(MAX_CANDIDATES);
         best.max_by_key(|member| member.status.free_bytes).map(|member| member.node)
@@ -163,6 +178,18 @@ pub(super) mod tests {
 
     fn nodes(numbers: &[u64]) -> Vec<MemberId> {
         numbers.iter().copied().map(MemberId).collect()
+    }
+
+    #[test]
+    fn a_node_that_has_just_started_gets_a_copy_only_if_no_other_is_as_suitable() {
+        let mut all = members(&["/a", "/b", "/c"]);
+        all.0[1].status.uptime = Some(Duration::from_secs(3600));
+        all.0[2].status.free_bytes = u64::MAX;
+        for (seconds, best) in [(59, 2), (60, 3)] {
+            all.0[2].status.uptime = Some(Duration::from_secs(seconds));
+            assert_eq!(all.best(&[MemberId(1)], all.0[1..].iter()), Some(MemberId(best)));
+            assert_eq!(all.best(&[MemberId(1)], all.0[2..].iter()), Some(MemberId(3)));
+        }
     }
 
     #[test]

@@ -47,15 +47,13 @@ fn next_change(
 ) -> Option<ReplicaChange> {
     let nodes = |replicas: &[Replica]| replicas.iter().map(|replica| replica.node).collect::<Vec<_>>();
     let kept = members.kept(replicas, copies, is_lost);
-    if (1..MAX_REPLICAS).contains(&replicas.len()) {
-        let mut holders = kept.clone();
-        holders.retain(|replica| members.can_complete(replica));
-        if let Some(node) = members.improvement(&nodes(&holders), copies, &nodes(replicas)) {
-            return Some(ReplicaChange::Add(node));
-        }
-        if kept.len() < copies {
-            return None;
-        }
+    let mut holders = kept.clone();
+    holders.retain(|replica| members.can_complete(replica));
+    match members.improvement(&nodes(&holders), copies, &nodes(replicas)) {
+        Some(node) if (1..MAX_REPLICAS).contains(&replicas.len()) => return Some(ReplicaChange::Add(node)),
+        // A lost replica may still return, so it makes place only for a node that can take it.
+        None if kept.len() < copies => return None,
+        _ => {}
     }
     let others = replicas.iter().filter(|replica| !kept.contains(replica));
     // The last replicas are the least useful ones.

@@ -1,5 +1,7 @@
 //! Requests that look at a node: statistics, blocks, explanations, and what operators need.
 
+pub(super) mod usage;
+
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +22,6 @@ use tokio::sync::Semaphore;
 
 use super::fsck_runs::FsckRuns;
 use super::idle_sessions::IdleSessions;
-use super::nodes::usage::usage_of;
 use super::{ApiCall, page_size, unknown_page};
 use crate::archive::ArchiveTier;
 use crate::catalogue::Registry;
@@ -164,7 +165,7 @@ impl InspectApi {
         let session_problems = self.sessions.checks.check_own(self.archive_problems()).await;
         let figures = self.figures(call).await?;
         Ok(v1::StatusReply {
-            usage: Some(usage_of(&figures)),
+            usage: Some(usage::usage_of(&figures)),
             state: figures.state,
             session_problems,
             ..Default::default()

@@ -1,6 +1,5 @@
 //! The nodes of the cluster: the questions of operators, and the offers of other nodes.
 
-pub(super) mod usage;
 mod votes;
 
 use std::sync::Arc;
@@ -12,17 +11,13 @@ use kvkeep_wire::convert;
 use tokio::time::Instant;
 
 use super::ApiCall;
-use super::inspect::InspectApi;
+use super::inspect::{InspectApi, usage};
 use super::members::MembersApi;
 use crate::catalogue::Registry;
 use crate::cluster::ClusterMember;
 use crate::sessions::Sessions;
 use crate::sessions::health::{SessionHealth, problem};
-
-/// Whether a node is a member and answers.
-fn is_present(node: &v1::NodeInfo) -> bool {
-    node.state != "removed" && node.state != "unreachable"
-}
+use votes::is_present;
 
 /// Serves the requests about the nodes of the cluster.
 pub(crate) struct NodesApi {

@@ -3,7 +3,6 @@
 use kvkeep_client::proto::{ClusterStatusReply, NodeInfo};
 use serde_json::Value;
 
-use super::dashboard::list;
 use super::pane::Pane;
 use crate::cluster::usage::{self, UsageColumns};
 use crate::cluster::{is_member, verdict};
@@ -33,9 +32,9 @@ pub fn summary(pane: &mut Pane, shown: &Value) {
 
 /// Adds every node and the total to a page of `top`.
 pub fn details(pane: &mut Pane, shown: &Value) {
-    if shown["cluster"].is_object() {
+    if let Some(nodes) = shown["nodes"].as_array() {
         pane.heading("Nodes");
-        table(pane, list(&shown["nodes"]), &shown["cluster"]);
+        table(pane, nodes, &shown["cluster"]);
     }
 }
 

@@ -5,6 +5,11 @@ use kvkeep_raft::Member;
 
 use crate::sessions::health::problem;
 
+/// Whether a node is a member and answers.
+pub(super) fn is_present(node: &v1::NodeInfo) -> bool {
+    node.state != "removed" && node.state != "unreachable"
+}
+
 /// Whether a node votes in a group with these members.
 pub(super) fn votes(members: &[Member], node: u64) -> bool {
     members.iter().any(|member| member.votes && member.node.number() == node)
@@ -13,7 +18,7 @@ pub(super) fn votes(members: &[Member], node: u64) -> bool {
 /// Returns how many more voters a group can lose. A removed one counts as lost, because it is about to be stopped.
 pub(super) fn spare_voters(members: &[Member], nodes: &[v1::NodeInfo]) -> u32 {
     let voters = members.iter().filter(|member| member.votes).count();
-    let present = nodes.iter().filter(|node| super::is_present(node) && votes(members, node.node)).count();
+    let present = nodes.iter().filter(|node| is_present(node) && votes(members, node.node)).count();
     present.saturating_sub(voters / 2 + 1) as u32
 }
 

@@ -8,7 +8,7 @@ const STORED_BYTES: &str = "kvkeep_put_bytes_total";
 const REPAIR_RATE: &str = "kvkeep_repair_bytes_per_s";
 
 /// Extracts the figures from a status. A node up to release 0.4 always sends its whole status, without them.
-pub(in crate::api) fn usage_of(status: &v1::StatusReply) -> v1::NodeUsage {
+pub(crate) fn usage_of(status: &v1::StatusReply) -> v1::NodeUsage {
     if let Some(usage) = &status.usage {
         return usage.clone();
     }

@@ -95,6 +95,7 @@ fn files_beyond_the_limits_are_refused() {
     let comments = zstd::encode_all(format!("#{}\n", "-".repeat(1 << 20)).as_bytes(), 1).unwrap();
     let log = zstd::encode_all(&b"INFO Started\n"[..], 1).unwrap();
     refused([log, comments.repeat(257)].concat(), "256MiB of the file have no request");
+    refused(format!("time,input_length\n0,1{}", ",".repeat(13 << 20)), "line 2: a request can have at most 32MiB and");
     refused("[".repeat(20), "at most 16 arrays and objects");
     let deep = folder(&[(&("a/".repeat(17) + "trace"), lines(&rows()))]);
     assert!(load(deep.path(), "").err().unwrap().contains("in 16 levels"));

@@ -42,6 +42,8 @@ pub fn read<'a>(
     let mut end = JsonEnd { is_array: false, cut_line: None };
     // The brackets that are open, each with its line, and their number around the requests that are being read.
     let (mut open, mut rows_at) = (Vec::<(u8, u64)>::new(), None);
+    // The depth of the innermost open object that is too long for a request, until a request shows that it is a wrapper.
+    let mut long_at = None;
     while let Some(byte) = scanner.next().with_context(|| format!("line {}", scanner.line))? {
         let (line, is_wrapped) = (scanner.line, open.iter().any(|(bracket, _)| *bracket == b'{'));
         ensure!(
@@ -53,19 +55,26 @@ pub fn read<'a>(
                 let (text, has_list) = scanner.object().with_context(|| format!("line {line}"))?;
                 let (is_long, is_known) = (text.len() as u64 > MAX_LINE.0, rows_at == Some(open.len()));
                 let may_wrap = has_list && !is_known;
-                match parse(&text, line, names) {
-                    Ok(row) if !is_long && (row.is_request() || is_known || !(may_wrap || is_wrapped)) => {
-                        (rows_at, end.is_array) = (Some(open.len()), !open.is_empty());
-                        each(row, names)?;
-                        continue;
+                if is_long {
+                    // Its values would take many times the memory of its text.
+                    ensure!(may_wrap, too_long(line));
+                    long_at = Some(open.len());
+                } else {
+                    match parse(&text, line, names) {
+                        Ok(row) if row.is_request() || is_known || !(may_wrap || is_wrapped) => {
+                            (rows_at, end.is_array) = (Some(open.len()), !open.is_empty());
+                            long_at = None;
+                            each(row, names)?;
+                            continue;
+                        }
+                        Ok(_) => {}
+                        Err(e) if !e.is_eof() => return Err(invalid(&e, line)),
+                        Err(_) if open.is_empty() && !text.contains(&b'\n') => {
+                            end.cut_line = Some(line);
+                            break;
+                        }
+                        Err(_) => bail!(unclosed(line)),
                     }
-                    Err(e) if !e.is_eof() => return Err(invalid(&e, line)),
-                    Err(_) if !is_long && open.is_empty() && !text.contains(&b'\n') => {
-                        end.cut_line = Some(line);
-                        break;
-                    }
-                    Err(_) if !is_long => bail!(unclosed(line)),
-                    _ => ensure!(may_wrap || !is_long, "line {line}: a request can have at most {MAX_LINE}"),
                 }
                 if may_wrap {
                     text[1..].iter().rev().for_each(|byte| scanner.again.push_front(*byte));
@@ -78,6 +87,7 @@ pub fn read<'a>(
                 rows_at = rows_at.filter(|depth| *depth < open.len());
                 let (bracket, from) =
                     open.pop().with_context(|| format!("line {line} closes a bracket that is not open"))?;
+                ensure!(long_at != Some(open.len()), too_long(from));
                 // It only looked like a wrapper, and must not be left out silently.
                 if bracket == b'{' && !end.is_array && open.iter().all(|(bracket, _)| *bracket == b'[') {
                     each(TraceRow::new(from, 0), names)?;
@@ -102,6 +112,10 @@ pub fn read<'a>(
 /// Returns the message for a file that ends within an object or an array.
 pub fn unclosed(line: u64) -> String {
     format!("the JSON that begins in line {line} has no end: is the file complete?")
+}
+
+fn too_long(line: u64) -> String {
+    format!("line {line}: a request can have at most {MAX_LINE}. Remove it, or check that its brackets are closed")
 }
 
 fn invalid(error: &serde_json::Error, first_line: u64) -> anyhow::Error {

@@ -237,6 +237,19 @@ mod tests {
         }
     }
 
+    #[test]
+    fn an_oversized_request_is_refused_without_being_parsed() {
+        // A parser would stop at the question mark. A list of objects makes a request look like a wrapper of others.
+        for start in [r#"{"hash_ids":[?],"text":""#, r#"{"data":[{"messages":[{}],"text":""#] {
+            let text = [start, &"1".repeat(MAX_LINE.0 as usize), "\"},", SAMPLES[0], "]}"].concat();
+            let error = lines(text.as_bytes()).unwrap_err().to_string();
+            assert!(error.starts_with("line 1: a request can have at most 32MiB"), "{error}");
+        }
+        let endless = std::io::BufReader::new(b"time,input_length\n0,1\n".chain(std::io::repeat(b'1')));
+        let error = lines(endless).unwrap_err().to_string();
+        assert!(error.starts_with("line 3: a request can have at most 32MiB"), "{error}");
+    }
+
     proptest! {
         #[test]
         fn a_damaged_file_never_panics(sample in 0..SAMPLES.len(), at: prop::sample::Index, byte: u8, cut: prop::sample::Index) {

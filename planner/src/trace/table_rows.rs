@@ -1,6 +1,6 @@
 //! Reads the rows of CSV with any usual separator.
 
-use std::io::Read;
+use std::io::{self, Read};
 
 use anyhow::{Context as _, ensure};
 use csv::{ByteRecord, ReaderBuilder};
@@ -11,6 +11,38 @@ use super::row::{FieldNames, OwnName, TraceRow};
 
 /// Follows the file. With its line end, the position after any row gives that row's line. It is in a cell only if a quote is open.
 const END: &[u8] = b"\n\0";
+/// No more is read for one row. The margin exceeds what the parser reads ahead.
+const MAX_READ_BYTES: u64 = MAX_LINE.0 + (64 << 10);
+/// The same for its separators, each of which takes 8 bytes of memory.
+const MAX_SEPARATORS: usize = 12 << 20;
+
+/// Ends the input within a row that is too large, because the parser has no limit of its own.
+struct RowLimit<R> {
+    input: R,
+    separator: u8,
+    bytes: u64,
+    separators: usize,
+}
+
+impl<R> RowLimit<R> {
+    fn is_reached(&self) -> bool {
+        self.bytes > MAX_READ_BYTES || self.separators > MAX_SEPARATORS
+    }
+
+    fn begin_row(&mut self) {
+        self.bytes = 0;
+        self.separators = 0;
+    }
+}
+
+impl<R: Read> Read for RowLimit<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let read = if self.is_reached() { 0 } else { self.input.read(buffer)? };
+        self.bytes += read as u64;
+        self.separators += buffer[..read].iter().filter(|byte| **byte == self.separator).count();
+        Ok(read)
+    }
+}
 
 /// The first row of a table.
 pub struct TableHeader {
@@ -48,7 +80,9 @@ impl TableHeader {
     ) -> anyhow::Result<()> {
         let columns: Vec<_> = self.names.iter().map(|name| names.column(name)).collect();
         let width = self.names.iter().rposition(|name| !name.is_empty()).map_or(0, |last| last + 1);
-        let (mut reader, mut record) = (records(input.chain(END), self.separator), ByteRecord::new());
+        let input = RowLimit { input: input.chain(END), separator: self.separator, bytes: 0, separators: 0 };
+        let mut reader = records(input, self.separator);
+        let mut record = ByteRecord::new();
         while reader
             .read_byte_record(&mut record)
             .with_context(|| format!("line {}", line + reader.position().line()))?
@@ -56,10 +90,13 @@ impl TableHeader {
             let text = record.as_slice();
             let line = line + reader.position().line() - 1 - text.iter().filter(|byte| **byte == b'\n').count() as u64;
             ensure!(!text.ends_with(END), "line {}: a quote is not closed", line + 1);
+            let is_cut = reader.get_ref().is_reached();
             ensure!(
-                text.len() as u64 <= MAX_LINE.0,
-                "line {line}: a request can have at most {MAX_LINE}. Is a quote not closed?"
+                !is_cut && text.len() as u64 <= MAX_LINE.0,
+                "line {}: a request can have at most {MAX_LINE} and {MAX_SEPARATORS} separators. Is a quote not closed?",
+                line + u64::from(is_cut)
             );
+            reader.get_mut().begin_row();
             if self.is_no_request(&record) {
                 continue;
             }
@@ -75,6 +112,10 @@ impl TableHeader {
             }
             each(row, names)?;
         }
+        ensure!(
+            !reader.get_ref().is_reached(),
+            "the table has more than {MAX_LINE} of empty lines in a row: remove them"
+        );
         Ok(())
     }
 

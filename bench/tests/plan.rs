@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
 
 mod plan_models;
+mod plan_users;
 mod public_traces;
 
 use std::fmt::Write as _;
@@ -340,6 +341,14 @@ fn one_session_can_be_planned_and_a_stray_time_is_reported() {
 }
 
 #[test]
+fn the_verdict_is_printed_before_the_variations_are_simulated() {
+    // Half of one session is impossible, which the variations report.
+    let folder = trace([0, 10, 20].map(|seconds| (seconds, 1, vec![1, 2])));
+    let (_, text) = run(folder.path(), "plan --trace trace.jsonl --model llama-3.1-8b --policy lru --json -");
+    assert!(text.find("net saving per day").unwrap() < text.find("leaves out its comparison").unwrap(), "{text}");
+}
+
+#[test]
 fn prompts_that_never_return_need_no_store() {
     let folder = trace((0..50).map(|n| (n, n, vec![n])));
     let (text, _) = run(folder.path(), "plan --trace trace.jsonl --model llama-3.1-8b");
@@ -424,6 +433,11 @@ fn built_in_workloads_need_no_file_and_a_file_with_their_name_comes_first() {
 fn mistakes_are_named_with_the_next_step() {
     let folder = skewed(3);
     std::fs::write(folder.path().join("text"), "a text\n").unwrap();
+    for (name, header) in
+        [("days", "timestamp,input_length,hash_ids"), ("burst", "Timestamp,Request tokens,Response tokens")]
+    {
+        std::fs::write(folder.path().join(name), format!("{header}\n46146.4161,512,1\n46146.4168,512,1\n")).unwrap();
+    }
     for (flags, expected) in [
         ("--model qwen3-8b", "--workload"),
         ("--workload caht --model qwen3-8b", "built-in workload (chat, documents, agents)"),
@@ -435,6 +449,14 @@ fn mistakes_are_named_with_the_next_step() {
         ("--trace trace.jsonl --model qwen3-8b --limit 1", "different times"),
         ("--trace trace.jsonl --model qwen3-8b --report no/plan.html", "a folder that exists"),
         ("--trace trace.jsonl --model qwen3-8b --json ./trace.jsonl", "is also an input"),
+        ("--trace days --model qwen3-8b", "--time-unit d"),
+        ("--trace burst --model qwen3-8b", "--time-unit d"),
+        ("--model qwen3-8b --users 0", "a number from 1 to"),
+        ("--model qwen3-8b --users 100.000", "without separators"),
+        ("--model qwen3-8b --users 9 --peak 0.5", "a number from 1 to 24"),
+        ("--model qwen3-8b --users 9 --trace trace.jsonl", "cannot be used with"),
+        ("--model qwen3-8b --users 9 --workload chat agents", "takes one --workload"),
+        ("--model qwen3-8b --peak 3 --workload chat", "--users"),
         ("--trace text --model qwen3-8b", "no request was found"),
     ] {
         let output = bench(folder.path(), &format!("plan {flags}")).output().unwrap();

@@ -12,6 +12,7 @@ const CONFIG: &str = r#"{
     "model_type": "llama", "num_hidden_layers": 10, "hidden_size": 1000, "num_attention_heads": 10, "num_key_value_heads": 2,
     "intermediate_size": 3000, "vocab_size": 5000, "tie_word_embeddings": true, "torch_dtype": "bfloat16"
 }"#;
+const MODELOPT: &str = r#"{"quantization": {"quant_algo": "FP8", "kv_cache_quant_algo": "FP8"}}"#;
 const TOKEN: &str = "hf_secret";
 
 /// Plans with a model. Returns the JSON, or the error.
@@ -53,7 +54,8 @@ fn hub() -> String {
             let path = head[0].split(' ').nth(1).unwrap();
             let (status, body) = match path.strip_suffix("/resolve/main/config.json").unwrap_or(path) {
                 "/acme/open" => ("307 Moved\r\nlocation: /files/1", String::new()),
-                "/files/1" => ("200 OK", CONFIG.to_owned()),
+                "/acme/fp8/resolve/main/hf_quant_config.json" => ("200 OK", MODELOPT.to_owned()),
+                "/files/1" | "/acme/fp8" => ("200 OK", CONFIG.to_owned()),
                 "/acme/gated" if has_token => ("200 OK", CONFIG.to_owned()),
                 "/acme/gated" => ("401 No\r\nx-error-code: GatedRepo", String::new()),
                 "/acme/mistral/resolve/main/params.json" => ("200 OK", CONFIG.to_owned()),
@@ -148,4 +150,64 @@ fn a_name_is_downloaded_from_the_hub_or_refused_with_the_cause() {
     }
     write(&folder.path().join("token"), &format!("{TOKEN}\n"));
     origin(&plan(folder.path(), "acme/gated", &online).unwrap());
+}
+
+/// Returns the bits of a value in the KV cache and of a weight in the layers of [`CONFIG`].
+fn bits(plan: &Value) -> [f64; 2] {
+    [figure(plan, "model.token_bytes") * 8.0 / 4000.0, (figure(plan, "model.weight_bytes") - 10e6) * 8.0 / 114e6]
+}
+
+#[test]
+fn a_quantization_is_read_from_the_files_beside_a_configuration_that_leaves_it_open() {
+    let mixed =
+        r#"{"quantization": {"quantized_layers": {"mlp": {"quant_algo": "NVFP4"}}, "kv_cache_quant_algo": "NVFP4"}}"#;
+    for (own, name, text, expected) in [
+        ("null", "hf_quant_config.json", MODELOPT, [8.0, 8.0]),
+        (r#"{"bits": 4}"#, "hf_quant_config.json", MODELOPT, [16.0, 4.25]),
+        (r#"{"quant_algo": "MIXED_PRECISION"}"#, "hf_quant_config.json", mixed, [4.5, 4.25]),
+        ("null", "quantize_config.json", r#"{"bits": 8}"#, [16.0, 8.0]),
+        ("null", "quant_config.json", r#"{"w_bit": 4}"#, [16.0, 4.25]),
+        ("null", "quantization_config.json", r#"{"bits": "2"}"#, [16.0, 2.25]),
+        ("null", "params.json", r#"{"quantization": {"qformat_weight": "fp8_e4m3"}}"#, [16.0, 8.0]),
+    ] {
+        let folder = skewed(3);
+        write(&folder.path().join("config.json"), &CONFIG.replace('{', &format!(r#"{{"quantization_config": {own},"#)));
+        write(&folder.path().join(name), text);
+        assert_eq!(bits(&plan(folder.path(), "config.json", &[]).unwrap()), expected, "{own}, {name}");
+    }
+}
+
+#[test]
+fn a_file_of_quantization_is_downloaded_and_never_skipped_silently() {
+    let folder = skewed(3);
+    let hub = hub();
+    let online = [("HF_HUB_OFFLINE", "0"), ("HF_ENDPOINT", hub.as_str())];
+    assert_eq!(bits(&plan(folder.path(), "acme/fp8", &online).unwrap()), [8.0, 8.0]);
+    let cached = folder.path().join("hub/models--acme--fp8/snapshots/one");
+    write(&cached.join("config.json"), CONFIG);
+    assert_eq!(bits(&plan(folder.path(), "acme/fp8", &online).unwrap()), [8.0, 8.0]);
+    let findings = plan(folder.path(), "acme/fp8", &[]).unwrap()["findings"].to_string();
+    assert!(findings.contains("in hf_quant_config.json, which was not read"), "{findings}");
+    write(&cached.join("hf_quant_config.json"), &MODELOPT[..20]);
+    let error = plan(folder.path(), "acme/fp8", &[]).unwrap_err();
+    assert!(error.contains("hf_quant_config.json: the file is empty or cut off"), "{error}");
+}
+
+#[test]
+fn the_sizes_are_those_of_the_model_that_vllm_would_load() {
+    let folder = skewed(3);
+    let draft = r#"{"speculators_config": {"verifier": {"name_or_path": "mistral"}}}"#;
+    for (name, text) in [
+        ("mistral/config.json", "{}"),
+        ("mistral/params.json", CONFIG),
+        ("mistral/consolidated.safetensors", ""),
+        ("draft/config.json", draft),
+        ("circle/config.json", &draft.replace("mistral", "circle")),
+    ] {
+        write(&folder.path().join(name), text);
+    }
+    for model in ["mistral", "draft"] {
+        assert_eq!(origin(&plan(folder.path(), model, &[]).unwrap()), "mistral/params.json");
+    }
+    assert!(plan(folder.path(), "circle", &[]).unwrap_err().contains("its verifier circle: this is a draft model"));
 }

@@ -6,7 +6,8 @@ use super::figures::{DAY_SECONDS, Side};
 use super::settings::Setting;
 use super::sheet::Sheet;
 use super::units::Unit;
-use super::{Plan, answer};
+use super::variations::Variations;
+use super::{Plan, answer, daily_users};
 use crate::trace::merge;
 
 /// A change of the time to first token below this share is not worth a sentence.
@@ -17,11 +18,11 @@ const BUSY: f64 = 0.7;
 const DEFAULT_MAX_BLOCKS: f64 = 50e6;
 
 /// Returns the further findings, the most important one first.
-pub fn findings(plan: &Plan) -> Vec<String> {
+pub fn findings(plan: &Plan, variations: &Variations) -> Vec<String> {
     let mut findings = Vec::from_iter(overloads(plan));
-    findings.extend(offloading(plan));
-    findings.extend(worth(plan));
-    findings.extend((plan.chosen().setup[Setting::EngineCache] > 0.0).then(|| gpu_memory(plan)));
+    findings.extend(offloading(plan, variations));
+    findings.extend(worth(plan, variations));
+    findings.extend((plan.chosen().setup[Setting::EngineCache] > 0.0).then(|| gpu_memory(plan, variations)));
     findings.extend(limits(plan));
     findings
 }
@@ -48,9 +49,9 @@ fn overloads(plan: &Plan) -> impl Iterator<Item = String> {
 }
 
 /// Says when a store is worth its cost, and when it is not.
-fn worth(plan: &Plan) -> Vec<String> {
+fn worth(plan: &Plan, variations: &Variations) -> Vec<String> {
     let (sheet, mut findings) = (&plan.chosen().sheet, Vec::new());
-    let (_, best) = plan.variations.enough();
+    let (_, best) = variations.enough();
     if plan.goals.are_set() {
         findings.push(match answer::cheapest(plan, Side::Without) {
             Some(alone) => format!("With GPU memory only, your goals need {}.", answer::priced(alone, Side::Without)),
@@ -80,7 +81,7 @@ fn worth(plan: &Plan) -> Vec<String> {
 }
 
 /// Says what vLLM's own offloading could do beyond the simulation.
-fn offloading(plan: &Plan) -> Vec<String> {
+fn offloading(plan: &Plan, variations: &Variations) -> Vec<String> {
     let (chosen, mut findings) = (plan.chosen(), Vec::new());
     let (sheet, size) = (&chosen.sheet, chosen.setup[Setting::OffloadingDram]);
     let from_disks = (sheet.value("tokens.nvme") + sheet.value("tokens.remote_nvme")) / sheet.value("input_tokens");
@@ -93,7 +94,7 @@ fn offloading(plan: &Plan) -> Vec<String> {
             Unit::Seconds.show(sheet.value("nvme") / sheet.value("nvme_writes_per_day") * DAY_SECONDS)
         ));
     }
-    let twice = plan.variations.sensitivities.iter().find(|varied| varied.setting == Setting::OffloadingDram);
+    let twice = variations.sensitivities.iter().find(|varied| varied.setting == Setting::OffloadingDram);
     if let Some(twice) = twice.map(|varied| &varied.results[1].sheet)
         && twice.value("offloading.saving") > sheet.value("offloading.saving").max(0.0)
     {
@@ -108,8 +109,8 @@ fn offloading(plan: &Plan) -> Vec<String> {
 }
 
 /// Compares the setup with and without the tier `gpu`.
-fn gpu_memory(plan: &Plan) -> String {
-    let (chosen, other) = (&plan.chosen().sheet, &plan.variations.other_gpu_tier.sheet);
+fn gpu_memory(plan: &Plan, variations: &Variations) -> String {
+    let (chosen, other) = (&plan.chosen().sheet, &variations.other_gpu_tier.sheet);
     let (with, without) = if chosen.value("gpu_tier") > 0.0 { (chosen, other) } else { (other, chosen) };
     let advice = match with.value("ttft_mean") < without.value("ttft_mean") * (1.0 - NOTICEABLE) {
         true => "Give a part of the GPU memory to KVKeep",
@@ -193,13 +194,12 @@ pub fn assumptions(plan: &Plan) -> Vec<(&'static str, String)> {
     let (requests, tokens, duration) = (show("requests"), show("input_tokens"), show("duration"));
     let fill =
         if sheet.value("warmup") > 0.0 { "earlier requests have filled the caches" } else { "the caches are empty" };
+    let method = match &plan.busy_hour {
+        Some(hour) => daily_users::method(hour, sheet),
+        None => format!("Numbers per day assume this rate for 24 hours. At its start, {fill}."),
+    };
     vec![
-        (
-            "Workload",
-            format!(
-                "{requests} requests with {tokens} prompt tokens in {duration}, from {files}. Numbers per day assume this rate for 24 hours. At its start, {fill}."
-            ),
-        ),
+        ("Workload", format!("{requests} requests with {tokens} prompt tokens in {duration}, from {files}. {method}")),
         ("Read as", recognized.join(" ")),
         ("Model", model(plan)),
         (

@@ -4,10 +4,10 @@ use std::fmt;
 
 use serde::Serialize;
 
-use super::Plan;
 use super::figures::{Evaluation, Side};
 use super::settings::Setting;
 use super::units::Unit;
+use super::{Plan, daily_users};
 use crate::trace::line::{AZURE, BURSTGPT, DESCRIPTION, LENGTHS};
 use crate::trace::merge;
 
@@ -65,12 +65,13 @@ pub fn of(plan: &Plan) -> Answer {
         "The requests are generated, so the hit rates are assumed. A trace of your traffic is more reliable.";
     let caveats =
         merge::assumptions(&plan.sources).into_iter().cloned().chain(is_generated.then(|| generated.to_owned()));
+    let of_users = plan.busy_hour.iter().flat_map(|hour| daily_users::caveats(hour, plan.chosen()));
     Answer {
         choice,
         verdict: if has_only_lengths { format!("{verdict}, at an assumed hit rate") } else { verdict.to_owned() },
         reasons,
         hit_rate_is_assumed: has_only_lengths || is_generated,
-        caveats: caveats.collect(),
+        caveats: of_users.chain(caveats).collect(),
     }
 }
 

@@ -5,6 +5,7 @@ use kvkeep_charts::{Axis, Chart, Point, Quantity, Series};
 use super::Plan;
 use super::figures::{Evaluation, Side};
 use super::units::Unit;
+use super::variations::Variations;
 
 /// Height of a chart in pixels.
 const HEIGHT: u32 = 250;
@@ -34,8 +35,8 @@ pub fn ttft(chosen: &Evaluation) -> String {
 }
 
 /// Shows the hit rate for each size of a cache.
-pub fn curve(plan: &Plan) -> String {
-    let points = plan.variations.curve.iter().map(|point| {
+pub fn curve(variations: &Variations) -> String {
+    let points = variations.curve.iter().map(|point| {
         let (rate, error) = (point.estimate.hit_rate, point.estimate.error);
         let text = format!("{}: {} ± {:.1}", Unit::Bytes.show(point.bytes), Unit::Share.show(rate), error * 100.0);
         Point::new(point.bytes, rate).error(error).text(text)

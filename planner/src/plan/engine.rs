@@ -5,11 +5,10 @@
 //! for it.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap, VecDeque};
+use std::collections::{BinaryHeap, VecDeque};
 
 use super::hits::RequestHits;
 use super::settings::{Setting, Setup};
-use crate::blocks::PrefixId;
 use crate::trace::prepared::Prepared;
 
 /// vLLM's `--max-num-seqs` on an H100.
@@ -28,7 +27,7 @@ pub fn prefill_seconds(setup: &Setup, input_tokens: u32, cached_tokens: u32) -> 
 
 /// Returns the number of the first request after the warm-up.
 pub fn first_counted(trace: &Prepared, setup: &Setup) -> usize {
-    (trace.requests.len() as f64 * setup[Setting::Warmup]) as usize
+    trace.warm_up + ((trace.requests.len() - trace.warm_up) as f64 * setup[Setting::Warmup]) as usize
 }
 
 /// What the engines did after the warm-up, in seconds.
@@ -107,8 +106,6 @@ struct Engine {
     running: Vec<Job>,
     /// Different tokens of the running requests.
     held_tokens: i64,
-    /// The number of running requests that have each block.
-    holders: HashMap<PrefixId, u32>,
     /// When the last scheduled step ends.
     busy_until: f64,
 }
@@ -118,7 +115,12 @@ impl Engine {
     fn own_tokens(&self, job: &Job, trace: &Prepared) -> i64 {
         let request = &trace.requests[job.number];
         // Whoever has a block also has those before it.
-        let common = request.blocks.partition_point(|id| self.holders.contains_key(id));
+        let mut common = 0;
+        for other in self.running.iter().map(|other| &trace.requests[other.number].blocks) {
+            while common < other.len() && request.blocks.get(common) == Some(&other[common]) {
+                common += 1;
+            }
+        }
         let full_blocks = (job.prompt / trace.tokens_per_part) as usize;
         i64::from(job.total) - trace.tokens(request, common.min(full_blocks)) as i64
     }
@@ -127,11 +129,6 @@ impl Engine {
     fn receive(&mut self, now: f64, trace: &Prepared, clients: usize) {
         while let Some(at) = self.running.iter().position(|job| job.computed == job.total && job.due <= now) {
             let job = self.running.remove(at);
-            for id in &trace.requests[job.number].blocks {
-                if let Some(count @ 2..) = self.holders.remove(id) {
-                    self.holders.insert(*id, count - 1);
-                }
-            }
             self.held_tokens -= self.own_tokens(&job, trace);
         }
         while let Some(job) = self.coming.pop_front_if(|job| clients == 0 && job.arrival <= now) {
@@ -166,9 +163,6 @@ impl Engine {
             }
             self.held_tokens = held;
             self.waiting.pop_front();
-            for id in &trace.requests[job.number].blocks {
-                *self.holders.entry(*id).or_default() += 1;
-            }
             let has_step = self.running.iter().any(|job| job.wanted(now) > 0);
             let steps_end = self.busy_until.max(now) + if has_step { setup[Setting::EngineStep] } else { 0.0 };
             let loaded = load(job.number, now, steps_end);

@@ -4,8 +4,9 @@
 use kvkeep_core::forecast::{DayOfNode, Forecast};
 use serde::Serialize;
 
+use super::daily_users;
 use super::hits::{TokenSource, stored_token_bytes};
-use super::settings::{MONTH_DAYS, Setup};
+use super::settings::{MONTH_DAYS, Setting, Setup};
 use super::sheet::{Derivation, Figure, Sheet, Term};
 use super::simulator::Simulator;
 use super::timing::{PEAK_MS, SimulationResult};
@@ -113,12 +114,22 @@ impl Evaluation {
     /// # Errors
     /// As [`Simulator::run`].
     pub fn of(simulator: &Simulator, setup: Setup) -> anyhow::Result<Self> {
-        let (with, without) = (simulator.run(&setup)?, simulator.run(&setup.without_store())?);
-        let offloading = simulator.run_offloading(&setup)?;
+        let sample = simulator.sample(&setup);
+        let with = sample.scaled(simulator.run(&sample.setup)?);
+        let without = sample.scaled(simulator.run(&sample.setup.without_store())?);
+        let offloading = sample.scaled(simulator.run_offloading(&sample.setup)?);
         let mut sheet = Sheet::of(&setup);
         add_common(&mut sheet, &setup, &with);
         for (side, result) in Side::ALL.into_iter().zip([&without, &offloading, &with]) {
             add_hits_and_times(&mut sheet, side, result);
+        }
+        if let Some(hour) = simulator.busy_hour() {
+            daily_users::add_figures(&mut sheet, hour.day, sample.setup[Setting::Nodes]);
+            sheet.compute("days", Number, "Days in which the users send this many requests.", |s| {
+                s.term("duration") * s.term("peak") / DAY_SECONDS
+            });
+        } else {
+            sheet.compute("days", Number, "Duration in days.", |s| s.term("duration") / DAY_SECONDS);
         }
         add_loads(&mut sheet);
         add_costs(&mut sheet);
@@ -212,7 +223,6 @@ fn add_hits_and_times(sheet: &mut Sheet, side: Side, result: &SimulationResult) 
 }
 
 fn add_loads(sheet: &mut Sheet) {
-    sheet.compute("days", Number, "Duration in days.", |s| s.term("duration") / DAY_SECONDS);
     sheet.compute("nvme_writes_per_day", Bytes, "Bytes that one node writes to NVMe in a day.", |s| {
         s.term("tokens.written") * s.term("nvme_token_bytes") / s.term("nodes") / s.term("days")
     });

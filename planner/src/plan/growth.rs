@@ -19,8 +19,6 @@ const MIN_COMMON_SESSIONS: f64 = 3.0;
 /// A further session is a copy of a given one with other blocks. It starts at another time, and ends within the trace. Longer prompts
 /// have the same blocks with more tokens each.
 pub fn grow(trace: &Prepared, sessions: f64, context: f64) -> Prepared {
-    let tokens_per_part = (f64::from(trace.tokens_per_part) * context).round().max(1.0) as u32;
-    let longer = |tokens: u32| u64::from(tokens) * u64::from(tokens_per_part) / u64::from(trace.tokens_per_part);
     let mut times: Vec<(u64, u64)> = Vec::new();
     for request in &trace.requests {
         // Sessions are numbered in the order of their first requests.
@@ -47,7 +45,6 @@ pub fn grow(trace: &Prepared, sessions: f64, context: f64) -> Prepared {
                 if is_common(block) { *block } else { PrefixId(block.0 + copy * trace.unique as u64) }
             };
             let info = RequestInfo {
-                input_tokens: longer(request.info.input_tokens).clamp(1, u64::from(MAX_INPUT_TOKENS)) as u32,
                 session: if request.info.session == 0 { 0 } else { request.info.session.wrapping_add(copy) },
                 ..request.info
             };
@@ -62,7 +59,21 @@ pub fn grow(trace: &Prepared, sessions: f64, context: f64) -> Prepared {
     }
     requests.sort_by_key(|request| request.at_ms);
     requests.iter_mut().zip(0..).for_each(|(request, number)| request.number = number);
-    Prepared::new(tokens_per_part, requests)
+    let mut grown = Prepared::new(trace.tokens_per_part, requests);
+    lengthen(&mut grown, context);
+    grown
+}
+
+/// Makes all prompts `context` times as long.
+pub fn lengthen(trace: &mut Prepared, context: f64) {
+    let before = trace.tokens_per_part;
+    trace.tokens_per_part = (f64::from(before) * context).round().max(1.0) as u32;
+    trace.input_tokens = 0;
+    for Request { info, .. } in &mut trace.requests {
+        let tokens = u64::from(info.input_tokens) * u64::from(trace.tokens_per_part) / u64::from(before);
+        info.input_tokens = tokens.clamp(1, u64::from(MAX_INPUT_TOKENS)) as u32;
+        trace.input_tokens += u64::from(info.input_tokens);
+    }
 }
 
 /// Returns for each block the number of sessions that use it.

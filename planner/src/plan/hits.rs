@@ -4,13 +4,14 @@
 //! request ─> engine ─> its own cache ─> tier gpu ─> DRAM and NVMe of its node ─> the other nodes ─> computed
 //! ```
 //!
-//! All caches are [`SimulatedCache`]s. That of the engine evicts the least recently used block, as in vLLM and SGLang. A block can be
+//! KVKeep's caches are [`SimulatedCache`]s. That of the engine evicts the least recently used block, as in vLLM and SGLang. A block can be
 //! found from the arrival of its request on.
 
 use kvkeep_core::{PolicyKind, Tier};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 
+use super::engine_lru;
 use super::settings::{Setting, Setup};
 use crate::policy::cache::{Capacity, Prompt, SimulatedCache};
 use crate::trace::prepared::Prepared;
@@ -96,19 +97,16 @@ pub struct EngineHit {
 }
 
 /// Gives each request an engine, and looks it up in the engine's own cache. New sessions go to the engines in turn.
-///
-/// # Errors
-/// As [`SimulatedCache::serve`].
-pub fn of_engines(trace: &Prepared, shape: EngineShape) -> anyhow::Result<Vec<EngineHit>> {
-    let mut caches = caches(trace, shape.engines, PolicyKind::Lru, Capacity { dram: shape.cache, nvme: None });
+pub fn of_engines(trace: &Prepared, shape: EngineShape) -> Vec<EngineHit> {
     let mut rng = StdRng::seed_from_u64(1);
-    let hits = trace.requests.iter().map(|request| {
+    let engines = trace.requests.iter().map(|request| {
         let (is_sticky, other) =
             (rng.random_range(0..1_000_000) < shape.sticky_per_million, rng.random_range(0..shape.engines));
-        let engine = if is_sticky { request.session.0 as usize % shape.engines } else { other };
-        Ok(EngineHit { engine, blocks: serve(caches.get_mut(engine), Prompt::of(request))? })
+        if is_sticky { request.session.0 as usize % shape.engines } else { other }
     });
-    hits.collect()
+    let engines = Vec::from_iter(engines);
+    let found = engine_lru::replay(trace, &engines, shape.cache).blocks;
+    engines.into_iter().zip(found).map(|(engine, blocks)| EngineHit { engine, blocks }).collect()
 }
 
 /// The sources of one request.
@@ -152,11 +150,15 @@ pub fn of_nodes(
     engines: &[EngineHit],
     shape: NodeShape,
     policy: PolicyKind,
+    learns_sparingly: bool,
 ) -> anyhow::Result<TraceHits> {
     let engine_count = engines.iter().map(|hit| hit.engine + 1).max().unwrap_or(0);
     let mut gpu_tiers = caches(trace, engine_count, policy, Capacity { dram: shape.gpu_tier, nvme: None });
     let mut nodes = caches(trace, shape.nodes, policy, shape.tiers);
     nodes.iter_mut().for_each(|node| node.promote_at_use = shape.promote_at_use);
+    if learns_sparingly {
+        nodes.iter_mut().chain(&mut gpu_tiers).for_each(SimulatedCache::learn_sparingly);
+    }
     let mut requests = Vec::with_capacity(engines.len());
     for (request, &EngineHit { engine, blocks: in_engine }) in trace.requests.iter().zip(engines) {
         let (prompt, own) = (Prompt::of(request), engine % shape.nodes);

@@ -4,6 +4,7 @@ use super::answer::{self, COMPARED};
 use super::figures::{Evaluation, Side};
 use super::sheet::{Derivation, Figure, Sheet};
 use super::units::Unit;
+use super::variations::Variations;
 use super::{Plan, advice, charts};
 use crate::policy::sampling::SAMPLES;
 
@@ -20,14 +21,15 @@ const COLUMNS: [(&str, &str); 6] = [
 const MAX_INFLUENCES: usize = 5;
 
 /// Returns the page.
-pub fn of(plan: &Plan) -> String {
+pub fn of(plan: &Plan, variations: &Variations) -> String {
     let answer = answer::of(plan);
     let caveats =
         plan.warnings.iter().chain(&answer.caveats).map(|caveat| format!("<p class=caveat>{}</p>", escape(caveat)));
     let assumptions = advice::assumptions(plan)
         .into_iter()
         .map(|(subject, text)| format!("<dt>{subject}</dt><dd>{}</dd>", escape(&text)));
-    let findings = advice::findings(plan).into_iter().map(|finding| format!("<li>{}</li>", escape(&finding)));
+    let findings =
+        advice::findings(plan, variations).into_iter().map(|finding| format!("<li>{}</li>", escape(&finding)));
     let body = [
         format!("<h1><strong>{}:</strong> {}</h1>", escape(&answer.verdict), escape(&answer.reasons)),
         caveats.collect(),
@@ -39,10 +41,10 @@ pub fn of(plan: &Plan) -> String {
         sources(plan.chosen()),
         times(plan.chosen()),
         resources(&plan.chosen().sheet),
-        curve(plan),
+        curve(plan, variations),
         search(plan),
-        influences(plan),
-        growth(plan),
+        influences(plan, variations),
+        growth(plan, variations),
         section(
             "Assumptions",
             &format!(
@@ -183,8 +185,7 @@ fn resources(sheet: &Sheet) -> String {
     section("Load and cost of KVKeep", &(list("load", &load) + &list("cost", &money)))
 }
 
-fn curve(plan: &Plan) -> String {
-    let variations = &plan.variations;
+fn curve(plan: &Plan, variations: &Variations) -> String {
     let error = variations.curve.iter().map(|point| point.estimate.error).fold(0.0, f64::max);
     let method = match variations.sample.0 {
         1 => "It is computed from all blocks.".to_owned(),
@@ -194,14 +195,18 @@ fn curve(plan: &Plan) -> String {
             error * 100.0
         ),
     };
+    let start = if plan.busy_hour.is_some() { "is warm" } else { "starts empty" };
     let (enough, highest) = variations.enough();
     let text = format!(
         "<p>At most {} of the prompt tokens can come from a cache, and {} for all nodes together are within one point of this. The chart \
-         shows the hits of one cache that receives all requests and starts empty. {method}</p>",
+         shows the hits of one cache that receives all requests and {start}. {method}</p>",
         Unit::Share.show(highest),
         Unit::Bytes.show(enough)
     );
-    section("How much cache is enough", &format!("{text}<div class=plot id=plot-curve>{}</div>", charts::curve(plan)))
+    section(
+        "How much cache is enough",
+        &format!("{text}<div class=plot id=plot-curve>{}</div>", charts::curve(variations)),
+    )
 }
 
 fn results(evaluation: &Evaluation) -> impl Iterator<Item = String> {
@@ -239,7 +244,7 @@ fn search(plan: &Plan) -> String {
     section("Other setups", &content)
 }
 
-fn influences(plan: &Plan) -> String {
+fn influences(plan: &Plan, variations: &Variations) -> String {
     let mut content =
         "<p>Each input was halved and doubled, with the same engines. Check the first ones before you decide.</p>"
             .to_owned();
@@ -248,7 +253,7 @@ fn influences(plan: &Plan) -> String {
         ("Time to first token, p95", "ttft_p95"),
         ("Tokens from a cache", "hit_rate"),
     ] {
-        let all = plan.variations.influences(plan.chosen(), name);
+        let all = variations.influences(plan.chosen(), name);
         let largest = all.first().map_or(1.0, |(_, change)| *change);
         let rows = all.iter().take(MAX_INFLUENCES).map(|(sensitivity, change)| {
             let info = sensitivity.setting.info();
@@ -269,8 +274,8 @@ fn influences(plan: &Plan) -> String {
     section("What the answers depend on most", &content)
 }
 
-fn growth(plan: &Plan) -> String {
-    let grown = plan.variations.growth.iter().map(|(name, grown)| (*name, grown));
+fn growth(plan: &Plan, variations: &Variations) -> String {
+    let grown = variations.growth.iter().map(|(name, grown)| (*name, grown));
     let row = |(name, setup): (&str, &Evaluation)| {
         [name.to_owned(), setup.sheet.show("engines"), setup.sheet.show("nodes")]
             .into_iter()

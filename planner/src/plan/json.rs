@@ -4,13 +4,14 @@ use kvkeep_core::forecast::PLAN_SCHEMA;
 use serde_json::{Map, Value, json};
 
 use super::figures::{Evaluation, Side};
+use super::variations::Variations;
 use super::{Plan, advice, answer};
 use crate::policy::sampling::SAMPLES;
 
 /// Returns the JSON. `figures` has all numbers of the chosen setup with their origins. Other setups have only the values of the same
 /// numbers, so the same formulas apply to them.
-pub fn of(plan: &Plan) -> Value {
-    let (chosen, variations) = (plan.chosen(), &plan.variations);
+pub fn of(plan: &Plan, variations: &Variations) -> Value {
+    let chosen = plan.chosen();
     let sensitivities = variations.sensitivities.iter().map(|sensitivity| {
         let [half, twice] = sensitivity.results.each_ref().map(values);
         json!({ "setting": sensitivity.setting.name(), "half": half, "twice": twice })
@@ -22,7 +23,7 @@ pub fn of(plan: &Plan) -> Value {
         "schema": PLAN_SCHEMA,
         "answer": answer.to_string(),
         "decision": answer,
-        "findings": ([plan.warnings.clone(), advice::findings(plan)].concat()),
+        "findings": ([plan.warnings.clone(), advice::findings(plan, variations)].concat()),
         "assumptions": assumptions.collect::<Value>(),
         "sources": plan.sources,
         "block_tokens": plan.block_tokens,

@@ -9,18 +9,22 @@
 //! [`hits`] replays the requests through the directory and the eviction policy of `kvkeepd`, and [`timing`] through queues and an
 //! [`engine`]. [`kv_cache`] finds the stored bytes of a token. [`figures`] computes all other numbers in a [`sheet`], which keeps their
 //! formulas. Each setup is also simulated with GPU memory only, and with vLLM's own [`offloading`]. [`journal`] stores results,
-//! so that a run can continue.
+//! so that a run can continue. For a number of users, only a [`host_sample`] is simulated.
 
 pub mod advice;
 pub mod answer;
 pub mod archive;
 pub mod charts;
 pub mod conversations;
+mod countdown;
+mod daily_users;
 pub mod engine;
+mod engine_lru;
 pub mod figures;
 pub mod growth;
 pub mod hardware;
 pub mod hits;
+pub mod host_sample;
 pub mod html;
 pub mod journal;
 pub mod json;
@@ -36,6 +40,7 @@ pub mod units;
 mod users;
 pub mod variations;
 
+use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, ensure};
@@ -43,18 +48,20 @@ use clap::Args;
 use kvkeep_core::PolicyKind;
 use kvkeep_input::{printable, printable_lines};
 
+use self::daily_users::DailyUsersArgs;
 use self::figures::{Evaluation, Side};
 use self::journal::Journal;
 use self::models::sizes::Model;
 use self::search::{Goals, SearchResult, Sweep};
 use self::settings::{Assignment, Fallback, Setting, Setup};
-use self::simulator::Simulator;
+use self::simulator::{Simulator, Traffic};
 use self::variations::Variations;
 use crate::parallel;
 use crate::policy::hints::Hints;
 use crate::policy::sampling::SampleRate;
 use crate::report::write_json;
 use crate::trace::Source;
+use crate::trace::busy_hour::BusyHour;
 use crate::trace::merge::{MergedTrace, WorkloadArgs};
 
 const SETUP: &str = "Model and hardware";
@@ -121,14 +128,15 @@ fn doubts(given: &Setup, model: Option<&Model>) -> impl Iterator<Item = String> 
                 "{origin} has fields about sizes that the planner does not know: {fields}. Check the settings model.*."
             )
         });
-    Setting::ALL.iter().filter(is_written).filter_map(|setting| setting.doubt(given[*setting])).chain(unknown)
+    let of_model = unknown.into_iter().chain(model.and_then(|model| model.warning.clone()));
+    Setting::ALL.iter().filter(is_written).filter_map(|setting| setting.doubt(given[*setting])).chain(of_model)
 }
 
 /// Flags of `kvkeep-bench plan`.
 #[derive(Args, Clone, Debug)]
 #[command(after_help = kvkeep_help::examples(&[
-    "# A first plan, from generated chat requests",
-    "kvkeep-bench plan --workload chat --limit 5000 --model llama-3.3-70b --report plan.html",
+    "# A first plan, for the daily users of a chat",
+    "kvkeep-bench plan --model llama-3.3-70b --users 100000 --report plan.html",
     "# Your traffic, model and hardware",
     "kvkeep-bench plan --trace logs/ --model /models/Qwen3-32B --set engines=4 \\",
     "  --set gpu.price=3.20 --set link.rate=200Gb/s",
@@ -137,6 +145,8 @@ fn doubts(given: &Setup, model: Option<&Model>) -> impl Iterator<Item = String> 
     "  --min-hit-rate 60% --max-ttft-p95 2s",
 ]))]
 pub struct PlanCommand {
+    #[command(flatten, next_help_heading = "Users")]
+    users: DailyUsersArgs,
     #[command(flatten, next_help_heading = "Workload")]
     workload: WorkloadArgs,
     #[command(flatten)]
@@ -147,6 +157,9 @@ pub struct PlanCommand {
     sweep: Vec<Sweep>,
     #[command(flatten, next_help_heading = SEARCH)]
     goals: Goals,
+    /// Simulate every host of --users, and let the policy learn as often as in a server. This takes much longer
+    #[arg(long, help_heading = SEARCH)]
+    full: bool,
     /// Write the report to this file as HTML. If the run is interrupted, the same command continues it
     #[arg(long, value_name = "FILE", help_heading = OUTPUT)]
     report: Option<PathBuf>,
@@ -161,7 +174,22 @@ pub struct PlanCommand {
     list: bool,
 }
 
-/// The complete result.
+impl PlanCommand {
+    /// Prints text for people. A reader that leaves after the verdict, such as `head`, is no error.
+    fn print(&self, text: &str) -> anyhow::Result<()> {
+        let text = printable_lines(text);
+        let written = match self.json.as_deref() == Some(Path::new("-")) {
+            true => std::io::stderr().write_all(text.as_bytes()),
+            false => std::io::stdout().write_all(text.as_bytes()),
+        };
+        match written {
+            Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(()),
+            written => written.context("cannot print the plan"),
+        }
+    }
+}
+
+/// The result of the search, from which the verdict follows.
 pub struct Plan {
     /// The files of the workload.
     pub sources: Vec<Source>,
@@ -181,8 +209,8 @@ pub struct Plan {
     pub goals: Goals,
     /// All setups that were tried.
     pub search: SearchResult,
-    /// The results around the best one.
-    pub variations: Variations,
+    /// The traffic of `--users`.
+    pub busy_hour: Option<BusyHour>,
 }
 
 impl Plan {
@@ -207,35 +235,42 @@ fn run(command: &PlanCommand) -> anyhow::Result<()> {
         Some(first) => Journal::open(&first.with_added_extension("partial"))?,
         None => Journal::default(),
     };
-    let MergedTrace { trace, sources, mut warnings } = command.workload.load()?;
-    let block_tokens = trace.tokens_per_part;
+    let busy_hour = command.users.busy_hour(&command.workload.workload, !command.full)?;
+    let (block_tokens, sources, mut warnings, traffic) = match busy_hour.clone() {
+        Some(hour) => (hour.source.tokens_per_part, vec![hour.source.clone()], Vec::new(), Traffic::Users(hour.into())),
+        None => {
+            ensure!(
+                command.workload.is_named(),
+                "name your daily users, as in `--users 100000`, a trace with --trace, or a description with --workload"
+            );
+            let MergedTrace { trace, sources, warnings } = command.workload.load()?;
+            (trace.tokens_per_part, sources, warnings, Traffic::Trace(trace))
+        }
+    };
     let SetupArgs { model: model_name, policy, hints, .. } = command.setup.clone();
-    let simulator = Simulator::new(trace, policy, hints, journal);
+    let simulator = Simulator::of(traffic, command.full, policy, hints, journal);
 
-    let search = search::run(&simulator, &given, &command.sweep, command.goals)?;
+    // A warning, such as one about the unit of the times, often explains the error.
+    let search = search::run(&simulator, &given, &command.sweep, command.goals)
+        .inspect_err(|_| warnings.iter().for_each(|warning| eprintln!("{warning}")))?;
     let chosen = &search.tried[search.best].setup;
     let given = search.swept.iter().fold(given, |given, setting| given.with(*setting, chosen[*setting]));
     warnings.extend(doubts(&given, model.as_ref()));
     let given = given.with(Setting::OffloadingDram, chosen[Setting::OffloadingDram]);
-    let variations = Variations::of(&simulator, &given, chosen, command.sample)?;
     let (has_hints, goals) = (hints != Hints::default(), command.goals);
-    let plan =
-        Plan { sources, block_tokens, warnings, model_name, model, policy, has_hints, goals, search, variations };
+    let plan = Plan { sources, block_tokens, warnings, model_name, model, policy, has_hints, goals, search, busy_hour };
+    command.print(&verdict(&plan))?;
 
-    write_json(&json::of(&plan), command.json.as_deref())?;
-    let mut text = summary(&plan);
+    let variations = Variations::of(&simulator, &given, &plan.chosen().setup, command.sample)?;
+    write_json(&json::of(&plan, &variations), command.json.as_deref())?;
+    let mut text = details(&plan, &variations);
     if let Some(path) = &command.report {
-        std::fs::write(path, html::of(&plan)).with_context(|| format!("cannot write {}", path.display()))?;
+        std::fs::write(path, html::of(&plan, &variations))
+            .with_context(|| format!("cannot write {}", path.display()))?;
         text += &format!("\nThe report is in {}\n", path.display());
     }
     simulator.journal.lock().finish();
-    let text = printable_lines(&text);
-    if command.json.as_deref() == Some(Path::new("-")) {
-        eprint!("{text}")
-    } else {
-        print!("{text}")
-    }
-    Ok(())
+    command.print(&text)
 }
 
 /// Returns the files to write. They are checked now, and not after minutes of work.
@@ -261,8 +296,8 @@ fn outputs(command: &PlanCommand) -> anyhow::Result<Vec<PathBuf>> {
     Ok(outputs)
 }
 
-/// Returns the text for the terminal.
-fn summary(plan: &Plan) -> String {
+/// Returns the answer and its table for the terminal.
+fn verdict(plan: &Plan) -> String {
     let (sheet, answer) = (&plan.chosen().sheet, answer::of(plan));
     let row =
         |label: &str, cells: [String; 3]| format!("{label:<30}{:>16}{:>17}{:>12}\n", cells[0], cells[1], cells[2]);
@@ -273,8 +308,12 @@ fn summary(plan: &Plan) -> String {
         text +=
             &row(label, Side::ALL.map(|side| side.figure(sheet, name).map_or("-".to_owned(), |name| sheet.show(name))));
     }
-    text.push('\n');
-    text.extend(advice::findings(plan).iter().map(|finding| format!("- {finding}\n")));
+    text + "\n"
+}
+
+/// Returns the findings and the assumptions for the terminal.
+fn details(plan: &Plan, variations: &Variations) -> String {
+    let mut text = String::from_iter(advice::findings(plan, variations).iter().map(|finding| format!("- {finding}\n")));
     text.push('\n');
     text.extend(advice::assumptions(plan).iter().map(|(subject, sentence)| format!("{subject}: {sentence}\n")));
     text

@@ -1,24 +1,26 @@
 //! The model of a plan, and the engine that follows from a model and a GPU.
 //!
 //! A model comes from the built-in table, or from a `config.json` that is on the disk or on the [`hub`]. [`config`] reads its fields,
-//! [`layers`] finds the kind of each layer, [`mixer`] its caches, and [`sizes`] adds them up.
+//! [`layers`] finds the kind of each layer, [`mixer`] its caches, [`quantization`] their precision, and [`sizes`] adds them up.
 
+mod checkpoint;
 pub mod config;
 pub mod hub;
 pub mod layers;
 mod mistral;
 pub mod mixer;
+pub mod quantization;
 pub mod sizes;
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{anyhow, bail, ensure};
 use kvkeep_core::size::ByteSize;
-use kvkeep_input::{printable, text};
+use kvkeep_input::printable;
 use serde::Deserialize;
 
-use self::hub::Hub;
+use self::checkpoint::CheckpointFiles;
 use self::sizes::Model;
 use super::kv_cache::LayerCache;
 use super::settings::{Assignment, Setting, Setup};
@@ -69,7 +71,7 @@ pub fn table() -> BTreeMap<String, Model> {
 /// It is nowhere, or its `config.json` cannot be read or understood.
 pub fn find(name: &str) -> anyhow::Result<Model> {
     let (name, short) = (name.trim(), short_name(name));
-    locate(name, &short).map_err(|error| {
+    locate(name, true).map_err(|error| {
         let hint = similar(&short).map(|similar| format!("The most similar built-in model is {similar}. "));
         anyhow!(
             "--model {}: {}. {}{OTHER_WAYS}",
@@ -80,13 +82,13 @@ pub fn find(name: &str) -> anyhow::Result<Model> {
     })
 }
 
-fn locate(name: &str, short: &str) -> anyhow::Result<Model> {
+fn locate(name: &str, may_be_draft: bool) -> anyhow::Result<Model> {
     let path = Path::new(name);
     let file = if path.is_dir() { hub::config_in(path) } else { path.exists().then(|| path.to_owned()) };
     if let Some(file) = file {
-        return read(&file);
+        return describe(&CheckpointFiles::on_disk(&file)?, may_be_draft);
     }
-    let (repository, key) = (hub::repository(name), without_dashes(short));
+    let (repository, key) = (hub::repository(name), without_dashes(&short_name(name)));
     if let Some((_, mut model)) = table().into_iter().find(|(own, _)| without_dashes(own) == key) {
         if repository.is_none() && name.contains('/') {
             model.assumptions.push("The path has no config.json, so the model was identified by its name.".to_owned());
@@ -98,25 +100,18 @@ fn locate(name: &str, short: &str) -> anyhow::Result<Model> {
         _ if path.is_dir() => bail!("this folder has no config.json"),
         None if name.contains('/') || name.ends_with(".json") => bail!("there is no such file or folder"),
         None => bail!("no file, folder or built-in model has this name"),
-        Some(repository) => {
-            let hub = Hub::from_environment();
-            if let Some(file) = hub.cached(repository) {
-                return read(&file);
-            }
-            let (address, text) = hub.download(repository)?;
-            describe(address, &text)
-        }
+        Some(repository) => describe(&CheckpointFiles::on_hub(repository)?, may_be_draft),
     }
 }
 
-fn read(file: &Path) -> anyhow::Result<Model> {
-    let text = text::read(file, text::MAX_SMALL_FILE)
-        .with_context(|| format!("cannot read {} as a config.json", file.display()))?;
-    describe(file.display().to_string(), &text)
-}
-
-fn describe(origin: String, text: &str) -> anyhow::Result<Model> {
-    Ok(Model { origin: printable(&origin), ..sizes::of(text).context(origin.clone())? })
+fn describe(files: &CheckpointFiles, may_be_draft: bool) -> anyhow::Result<Model> {
+    let Some(verifier) = files.verifier() else { return files.model() };
+    ensure!(may_be_draft, "this is a draft model, too");
+    let mut model = locate(verifier, false).map_err(|error| error.context(format!("its verifier {verifier:.200}")))?;
+    model
+        .assumptions
+        .insert(0, "This is the verifier of the named draft model, which itself is not counted.".to_owned());
+    Ok(model)
 }
 
 /// Returns the last part of a name or a path, in the spelling of the table.

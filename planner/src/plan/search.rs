@@ -5,15 +5,14 @@ use std::str::FromStr;
 
 use anyhow::ensure;
 use clap::Args;
-use parking_lot::Mutex;
 use serde::Serialize;
 
+use super::countdown::Countdown;
 use super::figures::{Evaluation, Side};
 use super::settings::{Setting, Setup};
 use super::simulator::Simulator;
 use super::units::{Unit, is_bare};
 use crate::parallel;
-use crate::progress::Progress;
 
 /// Maximum number of setups in a search.
 const MAX_SETUPS: usize = 4096;
@@ -150,18 +149,26 @@ pub fn run(simulator: &Simulator, given: &Setup, sweeps: &[Sweep], goals: Goals)
         !setups.is_empty(),
         "a node needs DRAM: set dram to more than 0. Each plan also shows the result without KVKeep"
     );
-    let results = evaluate_all("setups", &setups, |setup| {
-        let mut setup = simulator.complete(setup)?;
-        setup.derive(Setting::OffloadingDram, |setup| setup[Setting::Dram]);
-        Evaluation::of(simulator, setup)
-    });
+    // The default disks hold a copy of everything in DRAM. More DRAM beside them adds speed but hardly a hit, so it pays only for a goal
+    // or if the disks cannot keep up.
+    let is_quick = simulator.busy_hour().is_some() && !goals.are_set() && defaults.len() == DEFAULT_SWEEPS.len();
+    let is_only_faster =
+        |setup: &&Setup| is_quick && setup[Setting::Nvme] > 0.0 && setup[Setting::Dram] > defaults[0].values[0];
+    let (faster, first): (Vec<_>, Vec<_>) = setups.iter().partition(is_only_faster);
+    let mut results = evaluate_all("setups", simulator, &first);
+    if results.iter().flatten().any(|tried| tried.sheet.value("nvme_load") >= 1.0) {
+        results.extend(evaluate_all("setups with more DRAM", simulator, &faster));
+    }
     let (mut tried, mut errors) = (Vec::new(), Vec::new());
     results.into_iter().for_each(|result| result.map_or_else(|error| errors.push(error), |setup| tried.push(setup)));
     let count = errors.len();
     match errors.into_iter().next() {
         Some(error) if tried.is_empty() => return Err(error),
         Some(error) => {
-            eprintln!("{count} of {} setups are left out, the first one for this reason: {error:#}", setups.len())
+            eprintln!(
+                "{count} of {} setups are left out, the first one for this reason: {error:#}",
+                count + tried.len()
+            )
         }
         None => {}
     }
@@ -231,19 +238,15 @@ fn with_best_offloading(
     Ok(resized)
 }
 
-/// Evaluates setups on all processors, and shows the progress.
-pub fn evaluate_all(
-    what: &'static str,
-    setups: &[Setup],
-    evaluate: impl Fn(&Setup) -> anyhow::Result<Evaluation> + Sync,
-) -> Vec<anyhow::Result<Evaluation>> {
-    let progress = Mutex::new((0, Progress::new(what, Some(setups.len() as u64))));
-    parallel::map(setups, |setup| {
-        let result = evaluate(setup);
-        let (done, progress) = &mut *progress.lock();
-        *done += 1;
-        progress.show(*done, String::new);
-        result
+/// Completes and evaluates setups on all processors, and shows the remaining time.
+fn evaluate_all(what: &'static str, simulator: &Simulator, setups: &[&Setup]) -> Vec<anyhow::Result<Evaluation>> {
+    let evaluate = |setup: &Setup| {
+        let mut setup = simulator.complete(setup)?;
+        setup.derive(Setting::OffloadingDram, |setup| setup[Setting::Dram]);
+        Evaluation::of(simulator, setup)
+    };
+    Countdown::during(what, &vec![1.0; setups.len()], |countdown| {
+        parallel::map(setups, |setup| countdown.step(1.0, || evaluate(setup)))
     })
 }
 

@@ -10,19 +10,19 @@ use parking_lot::Mutex;
 use siphasher::sip::SipHasher13;
 
 use super::hits::{self, EngineHit, EngineShape, NodeShape, TraceHits};
+use super::host_sample::{HostSample, SAMPLED_REQUESTS};
 use super::journal::Journal;
 use super::models::GPUS_PER_NODE;
 use super::settings::{MAX_ENGINES, MAX_NODES, Setting, Setup};
 use super::timing::{self, NOT_SIMULATED, SimulationResult};
 use super::{engine, growth, models, offloading};
 use crate::policy::hints::{self, Hints};
-use crate::trace::merge::MAX_REFERENCES;
+use crate::trace::busy_hour::BusyHour;
+use crate::trace::merge::MAX_GROWN_REFERENCES;
 use crate::trace::prepared::Prepared;
 
 /// Number of recent values that a [`Memo`] keeps.
 const MEMO_VALUES: usize = 6;
-/// Maximum number of blocks in all requests of a grown trace.
-const MAX_GROWN_REFERENCES: u64 = 8 * MAX_REFERENCES;
 
 /// The recent values of a function. If two threads need the same value, one computes it and the other waits.
 struct Memo<K, V>(Mutex<VecDeque<(K, MemoCell<V>)>>);
@@ -52,6 +52,33 @@ impl<K: PartialEq, V> Memo<K, V> {
 /// The factors `growth.sessions` and `growth.context`.
 type Growth = (f64, f64);
 
+/// Where the requests of a plan come from.
+pub enum Traffic {
+    /// A list of them.
+    Trace(Prepared),
+    /// They are generated for the hosts that are simulated.
+    Users(Box<BusyHour>),
+}
+
+impl Traffic {
+    fn grown(&self, (sessions, context): Growth) -> anyhow::Result<Prepared> {
+        match self {
+            Self::Trace(trace) => {
+                ensure!(
+                    trace.references() as f64 * sessions <= MAX_GROWN_REFERENCES as f64,
+                    "with growth.sessions = {sessions}, the workload has more than {MAX_GROWN_REFERENCES} blocks: use --limit"
+                );
+                Ok(growth::grow(trace, sessions, context))
+            }
+            Self::Users(hour) => {
+                let mut trace = hour.trace(sessions)?;
+                growth::lengthen(&mut trace, context);
+                Ok(trace)
+            }
+        }
+    }
+}
+
 /// Simulates setups for one workload.
 pub struct Simulator {
     /// The eviction policy of the nodes.
@@ -59,7 +86,9 @@ pub struct Simulator {
     /// The results so far.
     pub journal: Mutex<Journal>,
     hints: Hints,
-    given: Prepared,
+    given: Traffic,
+    /// All hosts are simulated, and their policies learn as often as a server's.
+    is_full: bool,
     /// A hash of the workload, the policy and the hints.
     fingerprint: SipHasher13,
     traces: Memo<Growth, Prepared>,
@@ -68,15 +97,43 @@ pub struct Simulator {
 }
 
 impl Simulator {
-    /// Makes a simulator whose results go to a journal.
+    /// Makes a simulator for a trace, whose results go to a journal.
     pub fn new(given: Prepared, policy: PolicyKind, hints: Hints, journal: Journal) -> Self {
+        Self::of(Traffic::Trace(given), false, policy, hints, journal)
+    }
+
+    /// Makes a simulator for any traffic. `is_full`: the value of `--full`.
+    pub fn of(given: Traffic, is_full: bool, policy: PolicyKind, hints: Hints, journal: Journal) -> Self {
         let mut fingerprint = SipHasher13::new();
-        format!("{} {policy} {hints:?} {}", env!("CARGO_PKG_VERSION"), given.tokens_per_part).hash(&mut fingerprint);
-        for request in &given.requests {
-            (request.at_ms, request.session, format!("{:?}", request.info), &request.blocks).hash(&mut fingerprint);
+        format!("{} {policy} {hints:?} {is_full}", env!("CARGO_PKG_VERSION")).hash(&mut fingerprint);
+        match &given {
+            Traffic::Trace(trace) => {
+                trace.tokens_per_part.hash(&mut fingerprint);
+                for request in &trace.requests {
+                    (request.at_ms, request.session, format!("{:?}", request.info), &request.blocks)
+                        .hash(&mut fingerprint);
+                }
+            }
+            Traffic::Users(hour) => format!("{:?} {}", hour.day, hour.description).hash(&mut fingerprint),
         }
         let (journal, traces, engine_hits, node_hits) = (Mutex::new(journal), Memo::new(), Memo::new(), Memo::new());
-        Self { policy, journal, hints, given, fingerprint, traces, engine_hits, node_hits }
+        Self { policy, journal, hints, given, is_full, fingerprint, traces, engine_hits, node_hits }
+    }
+
+    /// Returns the busy hour of a plan for a number of users.
+    pub fn busy_hour(&self) -> Option<&BusyHour> {
+        match &self.given {
+            Traffic::Trace(_) => None,
+            Traffic::Users(hour) => Some(hour),
+        }
+    }
+
+    /// Returns the part of a setup to simulate.
+    pub fn sample(&self, setup: &Setup) -> HostSample {
+        match self.busy_hour() {
+            Some(hour) if !self.is_full => HostSample::of(setup, hour),
+            _ => HostSample::whole(setup),
+        }
     }
 
     /// Returns the trace of a setup, with its growth and its hints.
@@ -84,13 +141,8 @@ impl Simulator {
     /// # Errors
     /// The trace would be too large, or has too few requests.
     pub fn trace(&self, setup: &Setup) -> anyhow::Result<Arc<Prepared>> {
-        let (sessions, context) = growth_of(setup);
-        let trace = self.traces.get((sessions, context), || {
-            ensure!(
-                self.given.references() as f64 * sessions <= MAX_GROWN_REFERENCES as f64,
-                "with growth.sessions = {sessions}, the workload has more than {MAX_GROWN_REFERENCES} blocks: use --limit"
-            );
-            let mut trace = growth::grow(&self.given, sessions, context);
+        let trace = self.traces.get(growth_of(setup), || {
+            let mut trace = self.given.grown(growth_of(setup))?;
             if self.hints != Hints::default() {
                 hints::give(&mut trace, self.hints, 1);
             }
@@ -112,14 +164,15 @@ impl Simulator {
     pub fn hits(&self, setup: &Setup) -> anyhow::Result<Arc<TraceHits>> {
         let (trace, growth) = (self.trace(setup)?, growth_of(setup));
         let (engines, nodes) = hits::shapes(&trace, setup);
-        self.node_hits
-            .get((growth, engines, nodes), || hits::of_nodes(&trace, &self.engine_hits(setup)?, nodes, self.policy))
+        self.node_hits.get((growth, engines, nodes), || {
+            hits::of_nodes(&trace, &self.engine_hits(setup)?, nodes, self.policy, !self.is_full)
+        })
     }
 
     fn engine_hits(&self, setup: &Setup) -> anyhow::Result<Arc<Vec<EngineHit>>> {
         let trace = self.trace(setup)?;
         let (engines, _) = hits::shapes(&trace, setup);
-        self.engine_hits.get((growth_of(setup), engines), || hits::of_engines(&trace, engines))
+        self.engine_hits.get((growth_of(setup), engines), || Ok(hits::of_engines(&trace, engines)))
     }
 
     /// Simulates a setup in which all settings have values.
@@ -170,13 +223,19 @@ impl Simulator {
         use Setting::*;
         let mut setup = given.clone();
         models::derive_engine(&mut setup)?;
-        let (layout, trace) = (setup.layout(), self.trace(&setup)?);
+        let mut typical = setup.clone();
+        if let Some(hour) = self.busy_hour() {
+            ensure!(setup[EngineClients] == 0.0, "--users and engine.clients both set the load: leave out one of them");
+            typical.set(GrowthSessions, (SAMPLED_REQUESTS / hour.requests()).min(1.0), "the sample");
+        }
+        let layout = setup.layout();
+        let trace = self.trace(&typical)?;
         setup.derive(StoredRatio, |_| layout.stored_ratio(|reach| layout.stored_share(&trace, reach)));
         if !setup.has(Engines) {
             let engines = self.needed_engines(&setup)?;
             setup.derive(Engines, |_| engines);
         }
-        setup.derive(Nodes, |s| (s[Engines] * s[EngineGpus] / GPUS_PER_NODE).ceil().min(s[Engines]).min(MAX_NODES));
+        self.derive_nodes(&mut setup);
         ensure!(
             setup[Nodes] <= setup[Engines],
             "each node of a plan needs an engine, and there are {} nodes and {} engines: lower nodes, or raise engines",
@@ -186,11 +245,32 @@ impl Simulator {
         Ok(setup)
     }
 
+    fn derive_nodes(&self, setup: &mut Setup) {
+        use Setting::*;
+        // A sample can stand for several clusters.
+        let most = if self.busy_hour().is_some() && !self.is_full { MAX_ENGINES } else { MAX_NODES };
+        setup.derive(Nodes, |s| (s[Engines] * s[EngineGpus] / GPUS_PER_NODE).ceil().min(s[Engines]).min(most));
+    }
+
     /// Returns a number of engines that keeps `engine.load` without KVKeep.
     fn needed_engines(&self, setup: &Setup) -> anyhow::Result<f64> {
         let mut engines = if setup.has(Setting::Nodes) { setup[Setting::Nodes] } else { 1.0 };
+        if let Some(hour) = self.busy_hour() {
+            // No cache saves the new tokens. Starting with fewer engines would send all users to the sampled hosts.
+            let (sessions, context) = growth_of(setup);
+            let new_tokens = hour.conversations_per_hour() * sessions * hour.mean_own_tokens * context / 3600.0;
+            let fewest = new_tokens / setup[Setting::EnginePrefill] / setup[Setting::EngineLoad];
+            ensure!(
+                fewest <= MAX_ENGINES,
+                "these users need at least {fewest:.0} engines, and a plan can have {MAX_ENGINES}: lower --users, and multiply the result"
+            );
+            engines = engines.max(fewest.floor());
+        }
         loop {
-            let result = self.run(&setup.with(Setting::Engines, engines).without_store())?;
+            let mut tried = setup.with(Setting::Engines, engines);
+            self.derive_nodes(&mut tried);
+            let sample = self.sample(&tried);
+            let result = sample.scaled(self.run(&sample.setup.without_store())?);
             let needed = result.prefill_seconds.max(result.full_seconds) / result.seconds / setup[Setting::EngineLoad];
             // Further engines would bring further clients.
             if needed <= engines || setup[Setting::EngineClients] > 0.0 {
@@ -198,7 +278,7 @@ impl Simulator {
             }
             ensure!(
                 engines < MAX_ENGINES,
-                "the workload needs {needed:.0} engines, and a plan can have {MAX_ENGINES}: check the times in the trace, or plan a \
+                "the workload needs {needed:.0} engines, and a plan can have {MAX_ENGINES}: check its times or --users, or plan a \
                  share of it with growth.sessions"
             );
             // More engines also have more cache, so fewer than `needed` can be enough.

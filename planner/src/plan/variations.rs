@@ -2,10 +2,11 @@
 
 use serde::Serialize;
 
+use super::countdown::Countdown;
 use super::figures::Evaluation;
-use super::search::evaluate_all;
 use super::settings::{Setting, Setup};
 use super::simulator::Simulator;
+use crate::parallel;
 use crate::policy::sampling::{self, Estimate, SampleRate};
 
 /// The settings that are halved and doubled. Those that do not change the hits come first, while the hits are still in memory.
@@ -35,8 +36,23 @@ const VARIED: [Setting; 17] = {
 const GPU_TIER_SHARE: f64 = 0.25;
 /// Number of sizes in the curve.
 const CURVE_POINTS: i32 = 20;
+/// The same for a sample of the hosts, whose curve is smooth, and the factor by which its sample is smaller.
+const USERS_CURVE: (i32, u32) = (7, 4);
 /// The largest size in the curve, which has all blocks, is this many times the smallest one.
 const CURVE_RANGE: f64 = 200.0;
+/// Roughly how long it takes to find the engines for more traffic, and to estimate the curve, in replays of the workload.
+const GROWTH_COST: f64 = 3.0;
+const CURVE_COST: f64 = 6.0;
+
+/// Returns the same for a variation of a setting.
+fn cost(setting: Setting) -> f64 {
+    use Setting::*;
+    match setting {
+        Dram | Nvme => 1.0,
+        EngineCache | TokenBytes | Sticky | GrowthSessions | GrowthContext | GpuTier => 1.5,
+        _ => 0.1,
+    }
+}
 
 /// The results with half and with twice the value of one setting.
 pub struct Sensitivity {
@@ -81,14 +97,26 @@ impl Variations {
         chosen: &Setup,
         sample: Option<SampleRate>,
     ) -> anyhow::Result<Self> {
+        let varied = VARIED.iter().flat_map(|setting| [cost(*setting); 2]).chain([cost(Setting::GpuTier)]);
+        let costs = Vec::from_iter(varied.chain([GROWTH_COST; 3]).chain([CURVE_COST]));
+        Countdown::during("variations", &costs, |countdown| Self::simulate(simulator, given, chosen, sample, countdown))
+    }
+
+    fn simulate(
+        simulator: &Simulator,
+        given: &Setup,
+        chosen: &Setup,
+        sample: Option<SampleRate>,
+        countdown: &Countdown,
+    ) -> anyhow::Result<Self> {
         use Setting::*;
         let scaled = |setup: &Setup, setting, factor: f64| setup.with(setting, setup[setting] * factor);
-        let mut setups =
-            Vec::from_iter(VARIED.iter().flat_map(|setting| [0.5, 2.0].map(|factor| scaled(chosen, *setting, factor))));
-        setups
-            .push(chosen.with(GpuTier, if chosen[GpuTier] > 0.0 { 0.0 } else { chosen[EngineCache] * GPU_TIER_SHARE }));
-        let mut results =
-            evaluate_all("variations", &setups, |setup| Evaluation::of(simulator, setup.clone())).into_iter();
+        let varied = VARIED.iter().flat_map(|setting| [0.5, 2.0].map(|factor| (*setting, chosen[*setting] * factor)));
+        let gpu_tier = if chosen[GpuTier] > 0.0 { 0.0 } else { chosen[EngineCache] * GPU_TIER_SHARE };
+        let results = parallel::map(&Vec::from_iter(varied.chain([(GpuTier, gpu_tier)])), |&(setting, value)| {
+            countdown.step(cost(setting), || Evaluation::of(simulator, chosen.with(setting, value)))
+        });
+        let mut results = results.into_iter();
         let mut next = || results.next().expect("each setup has a result");
         // A variation can be impossible, such as half of one session. The plan is of use without it.
         let possible = |name: &str, result: anyhow::Result<Evaluation>| {
@@ -110,20 +138,23 @@ impl Variations {
         let (sessions, context) = (scaled(given, GrowthSessions, 2.0), scaled(given, GrowthContext, 2.0));
         let both = scaled(&sessions, GrowthContext, 2.0);
         let grow = |setup: &Setup| Evaluation::of(simulator, simulator.complete(setup)?);
-        let grown = evaluate_all("kinds of growth", &[sessions, context, both], grow);
+        let grown = parallel::map(&[sessions, context, both], |setup| countdown.step(GROWTH_COST, || grow(setup)));
         let named = ["twice the sessions", "twice as long prompts", "both"].into_iter().zip(grown);
         let growth = named.filter_map(|(name, result)| Some((name, possible(name, result)?))).collect();
 
-        let trace = simulator.trace(chosen)?;
-        let sample = sample.unwrap_or_else(|| SampleRate::for_trace(&trace));
-        let percent = |n: i32| 100.0 / CURVE_RANGE.powf(f64::from(n) / f64::from(CURVE_POINTS - 1));
-        let mut blocks: Vec<_> = (0..CURVE_POINTS).rev().map(|n| trace.blocks(percent(n))).collect();
+        let hosts = simulator.sample(chosen);
+        let trace = simulator.trace(&hosts.setup)?;
+        let (points, factor) = if hosts.share < 1.0 { USERS_CURVE } else { (CURVE_POINTS, 1) };
+        let sample = sample.unwrap_or_else(|| SampleRate(SampleRate::for_trace(&trace).0 * factor));
+        let percent = |n: i32| 100.0 / CURVE_RANGE.powf(f64::from(n) / f64::from(points - 1));
+        let mut blocks: Vec<_> = (0..points).rev().map(|n| trace.blocks(percent(n))).collect();
         blocks.dedup();
         let point = |(blocks, estimate): (&usize, _)| CurvePoint {
-            bytes: *blocks as f64 * f64::from(trace.tokens_per_part) * chosen.cached_bytes(),
+            bytes: *blocks as f64 * f64::from(trace.tokens_per_part) * chosen.cached_bytes() / hosts.share,
             estimate,
         };
-        let curve = blocks.iter().zip(sampling::curve(&trace, simulator.policy, &blocks, sample)?).map(point).collect();
+        let estimates = countdown.step(CURVE_COST, || sampling::curve(&trace, simulator.policy, &blocks, sample))?;
+        let curve = blocks.iter().zip(estimates).map(point).collect();
         Ok(Self { sensitivities, growth, other_gpu_tier, curve, sample })
     }
 

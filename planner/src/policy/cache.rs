@@ -20,6 +20,9 @@ const TOKEN_BYTES: u32 = 131_072;
 /// Largest size of a simulated block, in bytes.
 const MAX_BLOCK_BYTES: u32 = 64 << 20;
 
+/// The fewest and the most prompts between two fits of a cache that learns sparingly.
+const FIT_GAP: (u64, u64) = (16, 2000);
+
 /// Capacities in blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Capacity {
@@ -57,6 +60,25 @@ impl<'a> Prompt<'a> {
     }
 }
 
+/// Allows a fit whenever the number of prompts has grown by half, since fewer ones hardly change what the policy has observed.
+#[derive(Default)]
+struct FitBudget {
+    prompts: u64,
+    next: u64,
+}
+
+impl FitBudget {
+    /// Counts a prompt, and returns whether the policy may learn during it.
+    fn allows_fit(&mut self) -> bool {
+        self.prompts += 1;
+        if self.prompts < self.next {
+            return false;
+        }
+        self.next = self.prompts + (self.prompts / 2).clamp(FIT_GAP.0, FIT_GAP.1);
+        true
+    }
+}
+
 /// See the module.
 pub struct SimulatedCache<'a> {
     /// The layout of the blocks.
@@ -72,6 +94,8 @@ pub struct SimulatedCache<'a> {
     nvme: usize,
     /// The block that is stored next. Only its name, index and parent change.
     meta: PartMeta,
+    /// `None`: the policy learns every minute, as in a server.
+    fits: Option<FitBudget>,
 }
 
 impl<'a> SimulatedCache<'a> {
@@ -95,7 +119,23 @@ impl<'a> SimulatedCache<'a> {
         };
         let layout = layout(trace.tokens_per_part, SizeRule::Exact(u64::from(len)));
         let directory = Directory::new(DirectoryLimits::default(), kind);
-        Self { layout, promote_at_use: 1, has_evicted: false, trace, directory, capacity, dram: 0, nvme: 0, meta }
+        Self {
+            layout,
+            promote_at_use: 1,
+            has_evicted: false,
+            trace,
+            directory,
+            capacity,
+            dram: 0,
+            nvme: 0,
+            meta,
+            fits: None,
+        }
+    }
+
+    /// Limits the fits of the policy by the number of prompts, so that the cost of a replay does not depend on the trace's duration.
+    pub fn learn_sparingly(&mut self) {
+        self.fits = Some(FitBudget::default());
     }
 
     fn locate(&self, block: PrefixId) -> Option<Located> {
@@ -152,6 +192,9 @@ impl<'a> SimulatedCache<'a> {
     }
 
     fn load(&mut self, prompt: Prompt<'_>, tiers: &[Tier], first_loaded: usize) -> anyhow::Result<()> {
+        if let Some(fits) = self.fits.as_mut().filter(|_| prompt.len() > 0) {
+            self.directory.eviction_mut().postpone_fits(!fits.allows_fit());
+        }
         // Touches the last block first, like a lease.
         for n in (0..tiers.len()).rev() {
             self.directory.eviction_mut().access(
@@ -216,4 +259,40 @@ fn slot(block: PrefixId) -> SlotRef {
 
 fn place(block: PrefixId) -> NvmePlace {
     NvmePlace::from_raw(block.0 + 1).expect("not zero")
+}
+
+#[cfg(test)]
+mod tests {
+    use kvkeep_core::RequestInfo;
+
+    use super::*;
+    use crate::trace::SessionId;
+
+    fn fits_of_600_requests(pause_ms: u64) -> usize {
+        let request = |number: u64| Request {
+            number,
+            at_ms: number * pause_ms,
+            session: SessionId(number),
+            info: RequestInfo { input_tokens: 16, ..RequestInfo::default() },
+            blocks: vec![PrefixId(number)],
+        };
+        let trace = Prepared::new(16, (0..600).map(request).collect());
+        let mut cache = SimulatedCache::new(&trace, PolicyKind::Sage, Capacity { dram: 10, nvme: None });
+        cache.learn_sparingly();
+        cache.directory.eviction_mut().fit_elsewhere();
+        let mut fits = 0;
+        for request in &trace.requests {
+            cache.serve(Prompt::of(request), &[], 0).unwrap();
+            if let Some(fit) = cache.directory.eviction_mut().begin_fit() {
+                cache.directory.eviction_mut().end_fit(fit.run());
+                fits += 1;
+            }
+        }
+        fits
+    }
+
+    #[test]
+    fn the_same_requests_need_as_few_fits_in_a_week_as_in_an_hour() {
+        assert_eq!([6000, 1_000_000].map(fits_of_600_requests), [9, 9]);
+    }
 }

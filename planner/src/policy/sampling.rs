@@ -112,14 +112,17 @@ fn sample(
 ) -> anyhow::Result<Vec<f64>> {
     let small = |blocks: &usize| Capacity { dram: (*blocks as f64 / f64::from(rate.0)).round() as usize, nvme: None };
     let mut caches: Vec<_> = capacities.iter().map(|blocks| SimulatedCache::new(trace, kind, small(blocks))).collect();
+    caches.iter_mut().for_each(SimulatedCache::learn_sparingly);
     let (children, mut last_use) = (children(trace), vec![None; trace.unique]);
     let (mut all, mut sampled, mut hits) = ([0; RANGES], [0; RANGES], vec![[0; RANGES]; capacities.len()]);
     let mut repeated = Vec::new();
-    for request in &trace.requests {
+    for (number, request) in trace.requests.iter().enumerate() {
         SimulatedCache::learn_together(&mut caches);
         repeated.clear();
         for (index, block) in request.blocks.iter().enumerate() {
-            if let Some(before) = last_use[block.0 as usize].replace(request.at_ms) {
+            if let Some(before) = last_use[block.0 as usize].replace(request.at_ms)
+                && number >= trace.warm_up
+            {
                 let range = (request.at_ms.saturating_sub(before).max(1).ilog2() as usize).min(RANGES - 1);
                 let tokens = trace.tokens(request, index + 1) - trace.tokens(request, index);
                 all[range] += tokens;
@@ -142,7 +145,8 @@ fn sample(
             cache.serve(prompt, &tiers, 0)?;
         }
     }
-    Ok(hits.iter().map(|hits| hit_tokens(&all, &sampled, hits) / trace.input_tokens.max(1) as f64).collect())
+    let counted: u64 = trace.requests[trace.warm_up..].iter().map(|request| u64::from(request.info.input_tokens)).sum();
+    Ok(hits.iter().map(|hits| hit_tokens(&all, &sampled, hits) / counted.max(1) as f64).collect())
 }
 
 /// Returns for each block the number of different blocks that follow it.

@@ -121,7 +121,19 @@ impl Distribution {
     fn draw(&self, rng: &mut StdRng) -> f64 {
         let normal =
             (-2.0 * (1.0 - rng.random::<f64>()).ln()).sqrt() * (std::f64::consts::TAU * rng.random::<f64>()).cos();
-        let distance = normal.clamp(-MAX_DISTANCE, MAX_DISTANCE);
+        self.at(normal.clamp(-MAX_DISTANCE, MAX_DISTANCE))
+    }
+
+    pub(super) fn median(&self) -> f64 {
+        self.at(0.0)
+    }
+
+    pub(super) fn p99(&self) -> f64 {
+        self.at(PERCENTILES[PERCENTILES.len() - 1].2)
+    }
+
+    /// Returns the value that is this many standard deviations above the median.
+    pub(super) fn at(&self, distance: f64) -> f64 {
         let points: Vec<_> = self.0.iter().map(|(n, value)| (PERCENTILES[*n].2, value.ln())).collect();
         let pair = points.windows(2).find(|pair| distance <= pair[1].0).or(points.windows(2).next_back());
         match pair {
@@ -199,9 +211,9 @@ impl fmt::Display for Description {
 
 /// The start of a conversation that others have, too.
 #[derive(Clone, Copy, Default)]
-struct SharedStart {
-    id: u64,
-    tokens: u32,
+pub(super) struct SharedStart {
+    pub id: u64,
+    pub tokens: u32,
 }
 
 impl Description {
@@ -240,7 +252,7 @@ impl Description {
         Ok(own)
     }
 
-    fn max_tokens(&self) -> u32 {
+    pub(super) fn max_tokens(&self) -> u32 {
         self.max_tokens.unwrap_or(131_072)
     }
 
@@ -259,7 +271,7 @@ impl Description {
         })
     }
 
-    fn shared_start(&self, rng: &mut StdRng) -> SharedStart {
+    pub(super) fn shared_start(&self, rng: &mut StdRng) -> SharedStart {
         let mut left = rng.random::<f64>();
         for (kind, shared) in (0..).zip(&self.shared) {
             left -= shared.share;
@@ -274,20 +286,29 @@ impl Description {
 
     /// Returns time and tokens of the requests of a conversation. Its start is chosen so that it ends within the simulated time.
     fn turns_of(&self, shared: SharedStart, rng: &mut StdRng) -> Vec<(u64, u32)> {
-        let span_ms = (self.hours * 3_600_000.0) as u64;
+        let turns = self.turns_from_start(shared, rng);
+        let start_ms = rng.random_range(0..=self.span_ms() - turns[turns.len() - 1].0);
+        turns.into_iter().map(|(at_ms, tokens)| (start_ms + at_ms, tokens)).collect()
+    }
+
+    fn span_ms(&self) -> u64 {
+        (self.hours * 3_600_000.0) as u64
+    }
+
+    /// As [`Self::turns_of`], for a conversation that starts at time 0.
+    pub(super) fn turns_from_start(&self, shared: SharedStart, rng: &mut StdRng) -> Vec<(u64, u32)> {
         let first = shared.tokens.saturating_add(self.first_tokens.draw(rng).ceil() as u32).min(self.max_tokens());
         let (mut turns, mut at_ms, mut tokens) = (vec![(0, first)], 0_u64, first);
         for _ in 1..self.turns.draw(rng).round().min(MAX_TURNS) as u32 {
             let pause_ms = (self.pause_seconds.draw(rng) * 1000.0) as u64;
             tokens = tokens.saturating_add(self.added_tokens.draw(rng).ceil() as u32);
-            if at_ms.saturating_add(pause_ms) > span_ms || tokens > self.max_tokens() {
+            if at_ms.saturating_add(pause_ms) > self.span_ms() || tokens > self.max_tokens() {
                 break;
             }
             at_ms += pause_ms;
             turns.push((at_ms, tokens));
         }
-        let start_ms = rng.random_range(0..=span_ms - at_ms);
-        turns.into_iter().map(|(at_ms, tokens)| (start_ms + at_ms, tokens)).collect()
+        turns
     }
 
     fn line(&self, conversation: u64, shared: SharedStart, at_ms: u64, input_tokens: u32) -> Line {

@@ -26,6 +26,8 @@ use crate::trace::prepared::Prepared;
 
 /// Maximum number of blocks in all requests of a plan, 8 bytes each. A larger trace gets larger blocks.
 pub const MAX_REFERENCES: u64 = 1 << 24;
+/// The same for a trace with further sessions.
+pub const MAX_GROWN_REFERENCES: u64 = 8 * MAX_REFERENCES;
 /// Number of different models from which further ones are not counted.
 const MAX_MODELS: usize = 100;
 /// Number of files that a warning names.

@@ -7,9 +7,11 @@
 //! ```
 //!
 //! Every command reads its traces through [`merge::WorkloadArgs`]. [`description`] generates requests from distributions that a user
-//! gives or that [`crate::characterise`] has fitted to a trace. [`synthetic`] generates the fixed workload of `make run`.
+//! gives or that [`crate::characterise`] has fitted to a trace, and [`busy_hour`] does so for a number of users.
+//! [`synthetic`] generates the fixed workload of `make run`.
 
 mod assumed;
+pub mod busy_hour;
 mod cell;
 pub mod description;
 mod dialect;
@@ -18,6 +20,7 @@ mod json_rows;
 pub mod line;
 pub mod merge;
 mod options;
+mod population;
 pub mod prepared;
 mod prompt;
 mod reader;

@@ -20,6 +20,8 @@ pub struct Prepared {
     pub tokens_per_part: u32,
     /// Input tokens of all requests.
     pub input_tokens: u64,
+    /// Number of first requests that only fill the caches.
+    pub warm_up: usize,
     digests: Vec<Digest>,
 }
 
@@ -46,6 +48,7 @@ impl Prepared {
             unique: unique as usize,
             digests: (0..u64::from(unique)).map(digest).collect(),
             input_tokens: requests.iter().map(|request| u64::from(request.info.input_tokens)).sum(),
+            warm_up: 0,
             requests,
             tokens_per_part,
         }

@@ -260,13 +260,14 @@ impl Timeline {
             }
             _ => return None,
         };
+        let is_day = |ms: &f64| SPREADSHEET_DAYS.contains(&(ms / unit.whole_ms(1.0)));
         let others = match unit {
-            TimeUnit::S => "milliseconds",
-            _ if ends_ms.iter().all(|end| SPREADSHEET_DAYS.contains(end)) => "d for the dates of a spreadsheet",
-            _ => "seconds or microseconds",
+            _ if ends_ms.iter().all(is_day) => "d for the dates of a spreadsheet, add --time-unit d",
+            TimeUnit::S => "milliseconds, name it with --time-unit",
+            _ => "seconds or microseconds, name it with --time-unit",
         };
         Some(format!(
-            "The times of {name} were read as {}, so {finding}. If they are in another unit, such as {others}, name it with --time-unit.",
+            "The times of {name} were read as {}, so {finding}. If they are in another unit, such as {others}.",
             unit.word()
         ))
     }

@@ -62,6 +62,11 @@ impl DirectoryEviction<&mut Directory> {
         self.0.policy.fit_elsewhere();
     }
 
+    /// While this is on, no fit becomes due. Simulations use it to learn less often than a server.
+    pub fn postpone_fits(&mut self, is_on: bool) {
+        self.0.policy.postpone_fits(is_on);
+    }
+
     /// The observations from which the policy should learn, if a fit is due. [`Fit::run`] needs no lock; pass its result to
     /// [`DirectoryEviction::end_fit`].
     pub fn begin_fit(&mut self) -> Option<Fit> {

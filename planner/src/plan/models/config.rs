@@ -29,6 +29,24 @@ struct KnownFields {
 static KNOWN: LazyLock<KnownFields> =
     LazyLock::new(|| toml::from_str(include_str!("fields.toml")).expect("the table is valid"));
 
+/// Parses one of the JSON files of a model.
+pub(super) fn object(text: &str) -> anyhow::Result<Map<String, Value>> {
+    // Python writes these words, which JSON does not have, into the files of models with Mamba layers.
+    let text = ["-Infinity", "Infinity", "NaN"].iter().fold(text.to_owned(), |text, word| text.replace(word, "null"));
+    match serde_json::from_str(&text) {
+        Ok(Value::Object(fields)) => Ok(fields),
+        Ok(_) => bail!("this is not the configuration of a model, which is a JSON object"),
+        Err(error) if error.is_eof() => {
+            bail!("the file is empty or cut off in line {}: copy it again", error.line())
+        }
+        Err(error) => bail!(
+            "line {} is not valid JSON at column {}: use the file as it is published, without comments or trailing commas",
+            error.line(),
+            error.column()
+        ),
+    }
+}
+
 /// The configuration of a language model.
 #[derive(Clone)]
 pub struct ModelConfig {
@@ -45,21 +63,7 @@ impl ModelConfig {
     /// # Errors
     /// It is not a JSON object.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
-        // Python writes these words, which JSON does not have, into the files of models with Mamba layers.
-        let text =
-            ["-Infinity", "Infinity", "NaN"].iter().fold(text.to_owned(), |text, word| text.replace(word, "null"));
-        let mut fields = match serde_json::from_str(&text) {
-            Ok(Value::Object(fields)) => fields,
-            Ok(_) => bail!("this is not the configuration of a model, which is a JSON object"),
-            Err(error) if error.is_eof() => {
-                bail!("the file is empty or cut off in line {}: copy it again", error.line())
-            }
-            Err(error) => bail!(
-                "line {} is not valid JSON at column {}: use the config.json as it is published, without comments or trailing commas",
-                error.line(),
-                error.column()
-            ),
-        };
+        let mut fields = object(text)?;
         let mut is_nested = false;
         for name in LANGUAGE_MODELS {
             if let Some(Value::Object(mut inner)) = fields.remove(name) {

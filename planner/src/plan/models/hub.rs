@@ -1,4 +1,4 @@
-//! The `config.json` of a model on the Hugging Face hub or in its local cache. The environment variables are those of
+//! The small files of a model on the Hugging Face hub or in its local cache. The environment variables are those of
 //! `huggingface_hub`. Nothing is written to the cache.
 
 use std::path::{Path, PathBuf};
@@ -29,11 +29,30 @@ pub fn repository(name: &str) -> Option<&str> {
 }
 
 /// The files that can describe a model. Some of Mistral's have only the second one.
-const FILES: [&str; 2] = ["config.json", "params.json"];
+pub const CONFIG_FILES: [&str; 2] = ["config.json", "params.json"];
+
+/// A file of a model.
+pub struct ModelFile {
+    /// Its path or its address.
+    pub origin: String,
+    /// Its contents.
+    pub text: String,
+}
+
+/// Whether a folder has a file of weights whose name begins like this.
+pub fn has_weights(folder: &Path, start: &str) -> bool {
+    let mut names =
+        folder.read_dir().into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    names.any(|name| name.starts_with(start) && name.ends_with(".safetensors"))
+}
 
 /// Returns the `config.json` of a model's folder. In a folder of the cache, it is that of the branch `main` or of the only snapshot.
 pub fn config_in(folder: &Path) -> Option<PathBuf> {
-    let config = |folder: &Path| FILES.into_iter().map(|name| folder.join(name)).find(|file| file.exists());
+    let config = |folder: &Path| {
+        let mut files = CONFIG_FILES.into_iter().map(|name| folder.join(name)).filter(|file| file.exists());
+        // vLLM prefers params.json if the weights have Mistral's format.
+        if has_weights(folder, "consolidated") { files.next_back() } else { files.next() }
+    };
     let snapshots = folder.join("snapshots");
     let main = || config(&snapshots.join(text::read(&folder.join("refs/main"), MAX_SMALL_FILE).ok()?.trim()));
     let only = || {
@@ -97,20 +116,23 @@ impl Hub {
         Ok(Some(header))
     }
 
-    /// Downloads the `config.json` of a repository. Returns its address and its text.
+    /// Downloads the `config.json` of a repository.
     ///
     /// # Errors
     /// Downloads are turned off, the hub cannot be reached, or it does not give the file to this user.
-    pub fn download(&self, repository: &str) -> anyhow::Result<(String, String)> {
-        if let Some(switch) = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].into_iter().find(|name| is_on(name)) {
-            bail!("the cache {} does not have this model, and {switch} forbids a download", self.cache().display());
-        }
-        let found = FILES.into_iter().find_map(|file| self.download_file(repository, file).transpose());
+    pub fn download_config(&self, repository: &str) -> anyhow::Result<ModelFile> {
+        let found = CONFIG_FILES.into_iter().find_map(|file| self.download(repository, file).transpose());
         found.context("this repository on the hub has no config.json: name the model that it was made from")?
     }
 
-    /// `None`: the repository lacks this file.
-    fn download_file(&self, repository: &str, file: &str) -> anyhow::Result<Option<(String, String)>> {
+    /// Downloads any small file. `None`: the repository lacks it.
+    ///
+    /// # Errors
+    /// As [`Self::download_config`].
+    pub fn download(&self, repository: &str, file: &str) -> anyhow::Result<Option<ModelFile>> {
+        if let Some(switch) = ["HF_HUB_OFFLINE", "TRANSFORMERS_OFFLINE"].into_iter().find(|name| is_on(name)) {
+            bail!("the cache {} does not have its {file}, and {switch} forbids a download", self.cache().display());
+        }
         let url = Url::parse(&format!("{}/{repository}/resolve/main/{file}", self.endpoint.trim_end_matches('/')));
         let url = url.ok().filter(|url| ["http", "https"].contains(&url.scheme()));
         let url = url.with_context(|| format!("HF_ENDPOINT must be an address such as {DEFAULT_ENDPOINT}"))?;
@@ -123,13 +145,14 @@ impl Hub {
         });
         let Some(bytes) = thread.join().map_err(|_| anyhow!("the download has panicked"))?? else { return Ok(None) };
         let text = text::from_bytes(&bytes).with_context(|| address.clone())?;
-        Ok(Some((address, text)))
+        Ok(Some(ModelFile { origin: address, text }))
     }
 }
 
 async fn get(url: Url, authorization: Option<HeaderValue>) -> anyhow::Result<Option<Vec<u8>>> {
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let (hub, has_token) = (url.origin().ascii_serialization(), authorization.is_some());
+    let is_config = Path::new(url.path()).ends_with(CONFIG_FILES[0]);
     let unreachable = |error: reqwest::Error| {
         let cause = match error.is_timeout() {
             true => format!("no answer within {} s", TIMEOUT.as_secs()),
@@ -147,6 +170,8 @@ async fn get(url: Url, authorization: Option<HeaderValue>) -> anyhow::Result<Opt
         (status, _) if status.is_success() => {}
         (_, Some("GatedRepo")) => bail!("this model is gated: accept its terms on {hub}, and {token}"),
         (_, Some("EntryNotFound")) => return Ok(None),
+        // Mirrors send no code. The first request has shown that the repository exists.
+        (StatusCode::NOT_FOUND, _) if !is_config => return Ok(None),
         // Without a token, the hub does not tell a private model from an unknown one.
         (StatusCode::UNAUTHORIZED | StatusCode::NOT_FOUND, _) => {
             bail!("{hub} has no public model of this name: check the spelling, or if it is private, {token}")

@@ -4,11 +4,11 @@
 use anyhow::ensure;
 use kvkeep_input::printable;
 use serde::Serialize;
-use serde_json::Value;
 
 use super::config::ModelConfig;
 use super::layers::{self, LayerKind};
 use super::mixer::{Mixer, is_multi_query};
+use super::quantization::Quantization;
 use crate::plan::kv_cache::{LayerCache, Reach};
 use crate::plan::settings::{Assignment, Setting, Setup};
 use crate::plan::units::Unit;
@@ -27,6 +27,9 @@ pub struct Model {
     pub assumptions: Vec<String>,
     /// Its fields that seem to be about sizes, and were not read.
     pub unknown_fields: Vec<String>,
+    /// A sentence about a file that could not be read.
+    #[serde(skip)]
+    pub warning: Option<String>,
     /// The settings `model.*` that are known and do not depend on the engine.
     #[serde(skip)]
     pub settings: Vec<Assignment>,
@@ -49,9 +52,9 @@ impl Model {
 ///
 /// # Errors
 /// It does not describe the KV cache of a language model.
-pub fn of(text: &str) -> anyhow::Result<Model> {
-    let config = &ModelConfig::parse(text)?;
-    let (kinds, precision) = (layers::kinds(config)?, Precision::of(config));
+pub fn of(config: &ModelConfig, quantization: Option<&Quantization>) -> anyhow::Result<Model> {
+    let kinds = layers::kinds(config)?;
+    let precision = Precision::of(config, quantization);
     let mixers = kinds.iter().enumerate().map(|(index, kind)| Mixer::of(config, index, *kind));
     let mixers = mixers.collect::<anyhow::Result<Vec<_>>>()?;
     let own_caches = kinds.len().saturating_sub(config.number("num_kv_shared_layers")?.unwrap_or(0.0) as usize);
@@ -202,12 +205,12 @@ struct Precision {
 }
 
 impl Precision {
-    fn of(config: &ModelConfig) -> Self {
+    fn of(config: &ModelConfig, quantization: Option<&Quantization>) -> Self {
         let dtype = config.text("dtype");
         let words = dtype.map_or(String::new(), |dtype| format!(" in {dtype:.32}"));
         let mut precision = Self { weight_bits: 16.0, kv_bits: 16.0, words, assumptions: Vec::new() };
-        if let Some(quantization) = config.get("quantization_config") {
-            precision.quantize(quantization.get("quantization").unwrap_or(quantization));
+        if let Some(quantization) = quantization {
+            precision.quantize(quantization);
         } else if !matches!(dtype, Some("bfloat16" | "float16")) {
             precision.assumptions.push("The weights count 2 bytes each, as vLLM loads them by default.".to_owned());
         }
@@ -216,50 +219,41 @@ impl Precision {
         }
         precision.assumptions.push(match precision.kv_bits {
             16.0 => "The KV cache has 2 bytes per value unless its format is fixed; with --kv-cache-dtype fp8, set model.kv_bits=8.".to_owned(),
-            _ => "The KV cache has 1 byte per value, because the checkpoint asks for FP8.".to_owned(),
+            8.0 => "The KV cache has 1 byte per value, because the checkpoint asks for FP8.".to_owned(),
+            bits => format!("The KV cache has {bits} bits per value, because the checkpoint asks for NVFP4."),
         });
         precision
     }
 
-    fn quantize(&mut self, quantization: &Value) {
-        let text = |name: &str| quantization[name].as_str().unwrap_or_default().to_lowercase();
-        let method = format!("{} {}", text("quant_method"), text("quant_algo") + &text("qformat_weight"));
-        let groups = quantization["config_groups"].as_object().into_iter().flat_map(|groups| groups.values());
-        let fields = ["bits", "w_bit", "weight_bits"].map(|name| &quantization[name]).into_iter();
-        let stated = fields.chain(groups.map(|group| &group["weights"]["num_bits"])).filter_map(Value::as_f64);
-        let bits = match stated.filter(|bits| (1.0..=16.0).contains(bits)).reduce(f64::min) {
-            Some(bits) => Some(bits),
-            None if method.contains("fp4") || method.contains("w4") || quantization["load_in_4bit"] == true => {
-                Some(4.0)
-            }
-            None if method.contains("fp8") || method.contains("int8") || quantization["load_in_8bit"] == true => {
-                Some(8.0)
-            }
-            None => None,
-        };
-        match bits {
+    fn quantize(&mut self, Quantization { method, weight_bits, kv_bits, origin }: &Quantization) {
+        self.assumptions.extend(origin.as_ref().map(|origin| format!("The quantization is that of {origin}.")));
+        match *weight_bits {
             Some(bits) => {
                 // Small weights have a scale for each group of about 32 to 128.
                 self.weight_bits = if bits < 8.0 { bits + 0.25 } else { bits };
-                self.words = format!(" with {bits} bits ({:.32})", method.trim());
+                self.words = format!(" with {bits} bits");
+                self.words.extend((!method.is_empty()).then(|| format!(" ({method:.32})")));
                 self.assumptions.push("All weights but the embeddings count as quantized.".to_owned());
             }
             None => self.assumptions.push(format!(
-                "The quantization `{:.32}` is unknown, so the weights count 2 bytes each: set model.weight_bytes.",
-                method.trim()
+                "The quantization `{:.32}` has an unknown number of bits, so the weights count 2 bytes each: set model.weight_bytes.",
+                if method.is_empty() { "unnamed" } else { method }
             )),
         }
-        if quantization["kv_cache_scheme"]["num_bits"] == 8 || text("kv_cache_quant_algo") == "fp8" {
-            self.kv_bits = 8.0;
-        }
+        self.kv_bits = kv_bits.unwrap_or(self.kv_bits);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
+
+    fn of(text: &str) -> anyhow::Result<Model> {
+        let config = ModelConfig::parse(text)?;
+        super::of(&config, Quantization::find(&config, |_| Ok(None))?.as_ref())
+    }
 
     /// Returns the fields that all families have: layers, hidden size, heads, KV heads, intermediate size and vocabulary.
     fn config(

@@ -212,6 +212,9 @@ pub(crate) trait Policy: Send + Sync {
     /// Declares that the caller will call [`Policy::begin_fit`] regularly and learn outside of the policy.
     fn fit_elsewhere(&mut self) {}
 
+    /// While this is on, no fit becomes due.
+    fn postpone_fits(&mut self, _is_on: bool) {}
+
     /// The observations to learn from, if a fit is due.
     fn begin_fit(&mut self) -> Option<Fit> {
         None

@@ -58,13 +58,15 @@ pub(super) struct Fits {
     /// The first time that was passed, and the time of the next fit.
     times: Option<(Instant, Instant)>,
     elsewhere: Elsewhere,
+    /// No fit becomes due, however much time passes.
+    pub(super) is_postponed: bool,
 }
 
 impl Fits {
     /// Updates the time. `true`: the caller must fit now.
     pub(super) fn tick(&mut self, now: Instant) -> bool {
         let (began, next) = *self.times.get_or_insert((now, now.after(FIT_EVERY_AT_FIRST)));
-        if now < next {
+        if now < next || self.is_postponed {
             return false;
         }
         let every = if now.since(began) < AT_FIRST { FIT_EVERY_AT_FIRST } else { FIT_EVERY };

@@ -431,6 +431,10 @@ impl Policy for Sage {
         self.fits.elsewhere();
     }
 
+    fn postpone_fits(&mut self, is_on: bool) {
+        self.fits.is_postponed = is_on;
+    }
+
     fn begin_fit(&mut self) -> Option<Fit> {
         self.fits.begin().then(|| self.seen())
     }

@@ -37,6 +37,7 @@ def parse_options(arguments=None):
     add("--programs", default=program("kvkeepd").parent, help="programs to test (default: of tests/run)", **programs)
     add("--old-programs", help="programs of an older release, with which a quarter of the sequences begin", **programs)
     add("--cluster", action="store_true", help="draw the actions of an admin of a cluster without an archive instead")
+    add("--short", action="store_true", help="with --cluster, draw only three actions besides the backup")
     add("--s3", action="store_true", help="give every sequence an archive in MinIO, which tests/with-s3 provides")
     add("--without", nargs="+", default=[], metavar="ACTION", help="never draw these actions, named as in the summary")
     add("--wait-s", type=float, default=60, help="longest wait for background work of the server (default: 60)")
@@ -51,6 +52,7 @@ def command_for(seed, options):
     words = [*COMMAND.split(), "--seed", seed, "--keep", "--programs", options.programs]
     words += ["--old-programs", options.old_programs] if options.old_programs else []
     words += ["--cluster"] if options.cluster else []
+    words += ["--short"] if options.short else []
     words += ["--without", *options.without] if options.without else []
     words = ["tests/with-s3", *words, "--s3"] if options.s3 else words
     build = [

@@ -21,6 +21,7 @@ from clusters.site import Site
 Action = Callable[[Site], object]
 MAX_NODES = 6
 FIRST_TURNS = 20
+SHORT_STEPS = 3
 
 
 def weights(site: Site) -> dict[Action, float]:
@@ -56,10 +57,12 @@ def run(seed: int, options: argparse.Namespace) -> Result:
         perform(begin)
         steps = site.random.randint(5, 8)
         backup_after = site.random.randrange(steps)
+        if options.short:
+            steps = SHORT_STEPS
         for step in range(steps):
             drawn = weights(site)
             perform(site.random.choices(list(drawn), list(drawn.values()))[0])
-            if step == backup_after:
+            if step == backup_after % steps:
                 perform(backups.back_up_and_restore)
         perform(read_everything)
     except Exception as error:  # noqa: BLE001 - whatever ends a sequence is reported with its seed

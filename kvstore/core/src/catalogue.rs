@@ -18,8 +18,6 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{DigestKey, Handle, KeyDomain, MemberId, NamespaceId, TenantId, WeightsVersion};
 use crate::layout::{Fingerprint, KvLayout, MAX_TEXT_BYTES};
 
-pub use members::{MemberRecord, removed_member};
-
 /// Most tenants of one store.
 pub const MAX_TENANTS: usize = 1024;
 /// Most namespaces of one tenant.
@@ -84,6 +82,23 @@ impl NamespaceRecord {
         let tenant_name = Some(self.tenant_name.as_bytes()).filter(|name| !name.is_empty());
         secret.domain(fields.into_iter().chain(tenant_name))
     }
+}
+
+/// A node of the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberRecord {
+    /// Its number, which is never reused.
+    pub id: MemberId,
+    /// The random number with which the node joined. 0 for the first node.
+    pub join_number: u64,
+    /// The setting `node_name`.
+    pub name: String,
+    /// Host and port at which the other nodes reach it.
+    pub address: String,
+    /// The node was removed. The others refuse it until it is restored.
+    pub removed: bool,
+    /// Other nodes take over the durable blocks of its sessions, so that it can be removed.
+    pub draining: bool,
 }
 
 /// A weights version compared with that of a copy of the catalogue.
@@ -589,6 +604,13 @@ pub fn cluster_id(secret: DigestKey, recovery: u64) -> u64 {
         0 => secret.domain([&b"cluster id"[..]]).0,
         _ => secret.domain([&b"cluster id"[..], &recovery.to_le_bytes()]).0,
     }
+}
+
+/// The error with which a removed node is refused.
+pub fn removed_member(id: MemberId) -> Error {
+    let message = "the node was removed from the cluster. If that was a mistake, `kvkeep node restore` lets it return with its \
+                   data. Otherwise, start it with an empty data folder to join as a new node";
+    Error::new(ErrorKind::Denied, message).with("node", id)
 }
 
 /// A number from 1 to 2^31. 0 means "all namespaces of the tenant" for watchers, and at least 2^31 numbers remain for later

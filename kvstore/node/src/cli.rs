@@ -173,8 +173,9 @@ fn look(flags: Flags, what: ConfigCommand) -> anyhow::Result<()> {
             Authenticator::open(config.auth.tokens_file.as_deref())?;
             certificate_of(&config)?;
             kvkeep_crypto::MasterKeys::open(&config.encryption)?;
-            config.cluster.secret_file.as_deref().map(ClusterSecret::read).transpose()?;
-            ClusterSecret::read_other(&config.cluster)?;
+            if let Some(path) = &config.cluster.secret_file {
+                ClusterSecret::read(path)?.read_other(config.cluster.other_secret_file.as_deref())?;
+            }
             PlanCheck::open(&config.plan)?;
             for (setting, path) in
                 [("cluster.ca_file", &config.cluster.ca_file), ("traces.ca_file", &config.traces.ca_file)]

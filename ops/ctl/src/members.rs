@@ -133,21 +133,26 @@ fn loss(cost: &RemovalCost) -> Option<String> {
     }
 }
 
-fn check(node: &NodeInfo, cost: &RemovalCost, force: bool) -> Outcome {
+async fn check(server: &Server, node: &NodeInfo, cost: &RemovalCost, force: bool) -> Outcome {
     let Some(loss) = loss(cost).filter(|_| !force) else { return Ok(()) };
-    let node = node.node;
-    let absent: Vec<_> = cost.absent_nodes.iter().map(|other| format!("node {other}")).collect();
-    let advice = match absent.is_empty() {
+    let nodes = server.client.admin().nodes(&server.call).await?;
+    let label = |node: &NodeInfo| format!("node {} ({})", node.node, node.name);
+    let absent: Vec<_> = nodes.iter().filter(|other| cost.absent_nodes.contains(&other.node)).map(label).collect();
+    let mut advice = match absent.is_empty() {
         true => format!(
-            "start it if it is away, and run `kvkeep node drain {node}` first. If its disk is lost for good, add --force: this \
-             gives these sessions up, unless the archive has them"
+            "start it if it is away, and run `kvkeep node drain {}` first. If its disk is lost for good, add --force: this \
+             gives these sessions up, unless the archive has them",
+            node.node
         ),
         false => format!(
             "check that you mean this node, and first start or remove what does not answer: {}. --force accepts the loss",
             absent.join(", ")
         ),
     };
-    Err(Failure::failed(format!("node {node} {loss}, so it was not removed")).advise(advice))
+    if nodes.iter().any(|other| other.state == "removed") {
+        advice.push_str(". If a removed node still has its data, `kvkeep node restore` brings back its copies");
+    }
+    Err(Failure::failed(format!("{} {loss}, so it was not removed", label(node))).advise(advice))
 }
 
 async fn preview(server: &Server, node: &NodeInfo, force: bool) -> Outcome {
@@ -163,13 +168,15 @@ async fn preview(server: &Server, node: &NodeInfo, force: bool) -> Outcome {
     if node.is_this {
         return Err(Failure::failed("a server cannot remove itself").advise("name another node with --endpoint"));
     }
-    check(node, &cost, force)
+    check(server, node, &cost, force).await
 }
 
 async fn remove(server: &Server, node: &NodeInfo, yes: bool, force: bool) -> Outcome {
-    let consequence = match cost_of(server, node).await {
+    let cost = cost_of(server, node).await;
+    let keeps_vote = cost.as_ref().is_ok_and(|cost| cost.majority);
+    let consequence = match cost {
         Ok(cost) => {
-            check(node, &cost, force)?;
+            check(server, node, &cost, force).await?;
             match (loss(&cost), cost.short_sessions) {
                 (Some(loss), _) => format!("It {loss}."),
                 (None, 0) => "Only its cached blocks are lost.".to_owned(),
@@ -192,12 +199,18 @@ async fn remove(server: &Server, node: &NodeInfo, yes: bool, force: bool) -> Out
         true => admin.force_remove_node(node.node, &server.call).await?,
         false => admin.remove_node(node.node, &server.call).await?,
     }
-    server.out.print("node_remove", fields!(node => node, name, removed: true))
+    server.out.print("node_remove", fields!(node => node, name, removed: true))?;
+    match keeps_vote {
+        true => server
+            .out
+            .line("\nThe majority still needs its vote. Let it run until you have started or removed the absent nodes"),
+        false => Ok(()),
+    }
 }
 
 async fn restore(server: &Server, node: &NodeInfo) -> Outcome {
     server.client.admin().restore_node(node.node, &server.call).await?;
-    server.out.print("node_restore", fields!(node => node, name, removed: false))?;
+    server.out.print("node_restore", fields!(node => node, name, was_removed: node.state == "removed"))?;
     server
         .out
         .line("\nIf the node is stopped, start it with its data folder. `kvkeep cluster status` shows when it is back")

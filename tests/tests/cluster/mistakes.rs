@@ -81,6 +81,20 @@ async fn a_node_that_was_removed_by_force_brings_the_last_copies_back() {
 }
 
 #[tokio::test]
+async fn a_removed_node_that_was_stopped_brings_the_majority_back() {
+    let (mut cluster, first) = sessions_on_two_and_three().await;
+    let call = Call::default();
+    cluster.nodes[2].kill();
+    first.admin().force_remove_node(2, &call).await.unwrap();
+    cluster.nodes[1].terminate().await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.nodes[1].restart();
+    first.admin().restore_node(2, &call).await.unwrap();
+    cluster.wait_until_serving(2).await;
+    check_all(&cluster).await;
+}
+
+#[tokio::test]
 async fn a_drain_keeps_the_second_copy_that_no_other_node_can_take() {
     let cluster = Cluster::start(2, Options::default());
     cluster.wait_for_voters(&[1, 2]).await;

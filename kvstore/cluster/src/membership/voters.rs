@@ -117,6 +117,10 @@ impl Votes {
         let running = self.voters.iter().filter(|voter| !voter.is_lost()).count() + self.ready.len();
         let wanted = if running >= MANY_VOTERS { MANY_VOTERS } else { FEW_VOTERS };
         let answering = self.voters.iter().filter(|voter| voter.seen.answers).count();
+        // A change would be committed with the help of a voter that is stopping or returns, and could take just that one's vote.
+        if answering <= count / 2 {
+            return None;
+        }
         // A further voter raises the majority only of an odd number.
         if count < wanted
             && (answering == count || count.is_multiple_of(2))
@@ -251,6 +255,9 @@ mod tests {
         let mut all = nodes("aaA");
         all[1].is_removed = true;
         assert_eq!(settle_among(&mut members, &all), [1, 2, 3]);
+        all[1].seen.answers = false;
+        assert_eq!(settle_among(&mut members, &all), [1, 2, 3], "it is stopped, and may be started again");
+        all[1].seen.answers = true;
         all[2].is_removed = true;
         assert_eq!(settle_among(&mut members, &all), [1]);
     }

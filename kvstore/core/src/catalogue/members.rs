@@ -1,27 +1,8 @@
 //! The nodes of the cluster in the catalogue.
 
-use serde::{Deserialize, Serialize};
-
-use super::{Catalogue, CatalogueOutcome, MAX_MEMBERS, check_text};
+use super::{Catalogue, CatalogueOutcome, MAX_MEMBERS, MemberRecord, check_text, removed_member};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::MemberId;
-
-/// A node of the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct MemberRecord {
-    /// Its number, which is never reused.
-    pub id: MemberId,
-    /// The random number with which the node joined. 0 for the first node.
-    pub join_number: u64,
-    /// The setting `node_name`.
-    pub name: String,
-    /// Host and port at which the other nodes reach it.
-    pub address: String,
-    /// The node was removed. The others refuse it until it is restored.
-    pub removed: bool,
-    /// Other nodes take over the durable blocks of its sessions, so that it can be removed.
-    pub draining: bool,
-}
 
 impl Catalogue {
     pub(super) fn find_joined(
@@ -124,11 +105,4 @@ impl Catalogue {
 
 fn unknown_member(id: MemberId) -> Error {
     Error::new(ErrorKind::InvalidArgument, "the cluster has no node with this number").with("node", id)
-}
-
-/// The error with which a removed node is refused.
-pub fn removed_member(id: MemberId) -> Error {
-    let message = "the node was removed from the cluster: start it with an empty data folder to join as a new node, or \
-                   let it return with `kvkeep node restore`";
-    Error::new(ErrorKind::Denied, message).with("node", id)
 }

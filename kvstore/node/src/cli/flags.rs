@@ -123,6 +123,9 @@ pub(super) struct Flags {
     /// File with the secret that all nodes of the cluster share. `openssl rand -hex 32` makes one.
     #[arg(long, env = "KVKEEP_NODE_SECRET", global = true, value_name = "FILE", help_heading = CLUSTER)]
     node_secret: Option<PathBuf>,
+    /// File with a second secret that this node accepts while the cluster changes to a new one.
+    #[arg(long, env = "KVKEEP_NODE_OTHER_SECRET", global = true, value_name = "FILE", help_heading = CLUSTER)]
+    node_other_secret: Option<PathBuf>,
     /// Join the cluster of the node at this HOST:PORT, which is its --nodes-listen. Several are separated by commas. If this
     /// node is the first of them and none of the others has a cluster, it begins one. The flag has no effect once the node has
     /// joined, so it can stay on the command line.
@@ -205,6 +208,7 @@ impl Flags {
         c.plan.file = self.plan.or(c.plan.file);
         c.listen.nodes = self.nodes_listen.or(c.listen.nodes);
         c.cluster.secret_file = self.node_secret.or(c.cluster.secret_file);
+        c.cluster.other_secret_file = self.node_other_secret.or(c.cluster.other_secret_file);
         c.cluster.ca_file = self.node_ca.or(c.cluster.ca_file);
         c.cluster.address = self.node_address.or(c.cluster.address);
         c.cluster.zone = self.node_zone.or(c.cluster.zone);

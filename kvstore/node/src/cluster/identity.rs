@@ -71,9 +71,10 @@ impl Identity {
                 Some(pem::read_certificates(path).and_then(|pem| stream::tls_connector(&pem)).map_err(bad)?)
             }
         };
+        let secret = ClusterSecret::read(secret)?;
         Ok(Some(Self {
-            secret: ClusterSecret::read(secret)?,
-            other_secret: ClusterSecret::read_other(&config.cluster)?,
+            other_secret: secret.read_other(config.cluster.other_secret_file.as_deref())?,
+            secret,
             name: config.node_name.clone(),
             address: config.cluster.address.clone().unwrap_or_else(|| listen.to_string()),
             zone: config.cluster.zone.clone().unwrap_or_default(),

@@ -24,12 +24,15 @@ impl ClusterSecret {
         Self::read_setting(path, "cluster.secret_file")
     }
 
-    pub(crate) fn read_other(config: &super::ClusterSection) -> Result<Option<Self>> {
-        config
-            .other_secret_file
-            .as_deref()
-            .map(|path| Self::read_setting(path, "cluster.other_secret_file"))
-            .transpose()
+    /// Reads the secret that is accepted beside this one. If both were equal, a rotation would seem to work and change nothing.
+    pub(crate) fn read_other(&self, path: Option<&Path>) -> Result<Option<Self>> {
+        let other = path.map(|path| Self::read_setting(path, "cluster.other_secret_file")).transpose()?;
+        if other.as_ref().is_some_and(|other| self.matches(&other.written)) {
+            let message = "cluster.secret_file and cluster.other_secret_file have the same secret: check whether --node-secret or \
+                           KVKEEP_NODE_SECRET overrides the configuration file";
+            return Err(Error::new(ErrorKind::Config, message));
+        }
+        Ok(other)
     }
 
     /// Reads the file, and warns of lines that become a part of the secret although they do not look like one.
@@ -92,6 +95,15 @@ mod tests {
             }
             assert_eq!(read(text).unwrap().written, text.trim());
         }
+    }
+
+    #[test]
+    fn the_other_secret_must_differ() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "# the next one\n0123456789abcdef\n").unwrap();
+        let beside = |secret| read(secret).unwrap().read_other(Some(file.path()));
+        assert!(beside("fedcba9876543210").unwrap().unwrap().matches("0123456789abcdef"));
+        assert!(beside("0123456789abcdef").err().unwrap().to_string().contains("the same secret"));
     }
 
     #[test]

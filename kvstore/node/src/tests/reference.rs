@@ -20,7 +20,7 @@ use crate::size::ByteSize;
 /// Length of the lines in docs/kvkeep.toml.
 const LINE_BYTES: usize = 110;
 /// Values in docs/kvkeep.toml for settings that are not set by default.
-const EXAMPLES: [(&str, &str); 18] = [
+const EXAMPLES: [(&str, &str); 19] = [
     ("url", "s3://bucket/kvkeep"),
     ("key_file", "/etc/kvkeep/master-key"),
     ("key_env", "MASTER_KEY"),

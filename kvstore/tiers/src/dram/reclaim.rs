@@ -25,6 +25,8 @@ struct ReclaimCandidate {
     is_whole: bool,
     /// It belongs to a tenant with less than an equal share of the arena.
     is_within_share: bool,
+    /// It is the latest small file of an active tenant, whose few parts are the newest ones.
+    is_filling: bool,
     /// Nobody has begun to empty it. Candidates that are already being emptied come first.
     fresh: bool,
     /// For a whole file, multiplied by the number of such files that are needed.
@@ -55,7 +57,7 @@ pub(super) fn candidates(
     if files.iter().filter_map(|place| state.file(place.file)).map(ArenaFile::bytes).sum::<u64>() >= short_bytes {
         places.extend(files);
     }
-    let best = places.into_iter().min_by_key(|p| (p.fresh, p.is_within_share, p.live_bytes, p.is_whole));
+    let best = places.into_iter().min_by_key(|p| (p.fresh, p.is_within_share, p.is_filling, p.live_bytes, p.is_whole));
     let Some(place) = best else { return Vec::new() };
     let until = now + PROMISE;
     if let Some(file) = state.file_mut(place.file) {
@@ -105,6 +107,7 @@ fn runs(state: &AllocatorState, file: &ArenaFile, units: u32, now: Instant) -> V
             starts: Vec::new(),
             is_whole: false,
             is_within_share: false,
+            is_filling: false,
             fresh: false,
             live_bytes: 0,
         };
@@ -163,6 +166,7 @@ fn whole(
         starts: file.extents.keys().copied().collect(),
         is_whole: true,
         is_within_share: domain.file_bytes < config.capacity_bytes / state.domains.len() as u64,
+        is_filling: active && domain.files.last() == Some(&index) && file.bytes() < config.file_bytes() / 2,
         fresh: file.leaving_for.is_none(),
         live_bytes: file.extents.values().map(live_bytes).sum::<u64>() * short_bytes.div_ceil(file.bytes()),
     })

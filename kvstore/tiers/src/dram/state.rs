@@ -273,6 +273,11 @@ impl AllocatorState {
         config.capacity_bytes.saturating_sub(self.metadata_bytes + self.used_bytes + self.quarantined_bytes)
     }
 
+    /// Whether a reservation has found no room in this window or the one before it.
+    pub(super) fn is_pressed(&self) -> bool {
+        self.pressed.is_some_and(|window| window + 1 >= self.window)
+    }
+
     /// Begins a new window if the old one has ended.
     pub(super) fn roll_window(&mut self, now: Instant) {
         if now.duration_since(self.window_began) < WINDOW {

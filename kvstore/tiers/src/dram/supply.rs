@@ -1,7 +1,7 @@
 //! How a tenant gets its next file, and how large that file is.
 //!
 //! Clients map whole files, so tenants cannot share one. A large tenant takes spare files, which have the full size and are
-//! prepared in advance. A small one *orders* files that double its memory until it has that of one full file. Memory that belongs to no
+//! prepared in advance. A small one *orders* files that at most double its memory until it has that of one full file. Memory that belongs to no
 //! tenant is *unassigned*, even if a spare file occupies it, because spare files give way to orders.
 
 use std::time::Instant;
@@ -83,14 +83,16 @@ impl NextFile {
         let held = domain.map_or(0, |domain| domain.file_bytes);
         let rest = full.saturating_sub(held);
         let is_large = rest < first.max(u64::from(units) * UNIT_BYTES as u64);
-        let wanted = if is_large { full } else { file_for(held.min(full / 4).min(rest).max(first)) };
+        // In a full arena, others lose parts for whatever stays unused in the new file.
+        let growth = if state.is_pressed() { held / 4 } else { held };
+        let wanted = if is_large { full } else { file_for(growth.min(full / 4).min(rest).max(first)) };
         // Without a slot of this size, the tenant cannot even replace its own parts, so any file helps.
         if domain.is_none_or(|domain| !domain.classes.contains_key(&units)) {
             let reduced = file_for(first);
             return Self { wanted, reduced, needed: reduced };
         }
         // Some memory stays for smaller tenants, each of which would otherwise have a large file emptied.
-        let reduced = file_for((wanted / 4).max(first));
+        let reduced = file_for((held.min(full) / 4).max(first)).min(wanted);
         Self { wanted, reduced, needed: (reduced + reduced / 2).min(wanted) }
     }
 

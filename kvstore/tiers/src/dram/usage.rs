@@ -110,7 +110,7 @@ pub(super) fn usage(shared: &ArenaShared, now: Instant) -> ArenaUsage {
         grow_failures: state.grow_failures,
         ..ArenaUsage::default()
     };
-    let pressed = state.pressed.is_some_and(|window| window + 1 >= state.window);
+    let pressed = state.is_pressed();
     for file in state.all_files() {
         out.files += 1;
         out.building_bytes -= file.bytes();

@@ -13,6 +13,8 @@ use crate::sessions::{Members, ReplicaNode};
 
 /// Time between two looks at the heartbeats, or at the raft groups.
 const POLL: Duration = Duration::from_millis(50);
+/// Longest wait for nodes that are starting. It includes an election.
+const MAX_WAIT: Duration = Duration::from_secs(5);
 /// A removal is judged again if another one was faster, up to this many times.
 const MAX_ATTEMPTS: usize = 8;
 
@@ -138,14 +140,17 @@ impl<L: MemberLog, P: Fn(&SessionName, &Session) -> bool + Sync> Removal<'_, L, 
         }
     }
 
-    /// Waits until each remaining node has sent another heartbeat or counts as silent. One may have failed a moment ago.
+    /// Waits until each remaining node has sent another heartbeat or counts as silent. One may have failed a moment ago, or may
+    /// have just started and not have checked its copies yet.
     async fn wait_for_heartbeats(&self) {
         let mut waited = Duration::ZERO;
-        while members(self.log)
-            .0
-            .iter()
-            .any(|other| other.node != self.node && (waited..SILENT_AFTER).contains(&other.silent_for))
-        {
+        while waited < MAX_WAIT {
+            let is_clear = |other: &ReplicaNode| {
+                other.silent_for >= SILENT_AFTER || other.silent_for < waited && other.is_verified()
+            };
+            if members(self.log).0.iter().all(|other| other.node == self.node || is_clear(other)) {
+                return;
+            }
             self.log.pause(POLL).await;
             waited += POLL;
         }

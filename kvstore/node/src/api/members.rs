@@ -68,7 +68,8 @@ impl MembersApi {
     }
 
     fn membership(&self) -> Result<&Membership> {
-        self.membership.as_deref().ok_or_else(|| Error::new(ErrorKind::InvalidArgument, "this server has no cluster"))
+        let message = "a server cannot remove itself, and this one has no cluster with other nodes";
+        self.membership.as_deref().ok_or_else(|| Error::new(ErrorKind::InvalidArgument, message))
     }
 
     fn removal(

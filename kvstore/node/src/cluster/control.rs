@@ -167,7 +167,7 @@ impl Cluster {
                 }
                 Ok(()) = advertised.changed(), if !has_news => {
                     has_news = true;
-                    let delay = ADVERTISE_AFTER * self.nodes.read().len().div_ceil(PEERS_PER_DELAY) as u32;
+                    let delay = ADVERTISE_AFTER * (self.nodes.read().len() / PEERS_PER_DELAY).max(1) as u32;
                     next = next.min(tokio::time::Instant::now() + delay);
                 }
             }

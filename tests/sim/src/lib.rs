@@ -270,6 +270,12 @@ async fn play(cluster: Arc<Cluster>, clients: Arc<Clients>) -> Option<String> {
     for _ in 0..4 {
         world.spawn(None, Arc::clone(&clients).run());
     }
+    // Each look informs its node, which could hide other faults.
+    if cluster.archive.is_some() && world.chance(50) {
+        for id in ["s0", "s1", "s2", "f4", "f5"] {
+            world.spawn(None, Arc::clone(&clients).watch_archive(id));
+        }
+    }
     fail_until(Arc::clone(&cluster), cluster.disks.keys().copied().collect(), world.now() + FAILURES).await;
     // The clients notice how the cluster works again.
     world.sleep(Duration::from_secs(3)).await;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use kvkeep_archive::Urgency;
 use kvkeep_cluster::sessions::SessionLog as _;
 use kvkeep_core::session::text::AppendedTokens;
 use kvkeep_core::session::{Declared, SessionCommand, SessionCut, SessionId, SessionName, SessionOutcome};
@@ -103,6 +104,34 @@ impl Clients {
             }
             if self.call(&id, call.clone()).await.is_none() && matches!(call, Call::Append(..)) {
                 again = Some((id, call));
+            }
+        }
+    }
+
+    /// Reads the archive as a rebuilt cluster would, which must find the newest uploaded state of each session. Clients notice an
+    /// older one only if their session leaves at that moment.
+    pub async fn watch_archive(self: Arc<Self>, id: &str) {
+        while !self.stop.load(Ordering::Relaxed) {
+            self.cluster.world.sleep(self.cluster.world.random_ms(100, 600)).await;
+            let Some(node) = self.any_node() else { continue };
+            let name = name(id);
+            let looking = self.on(&node, |node| async move {
+                let (lifecycle, _) = node.lifecycle()?;
+                let place = lifecycle.ports.place(&name).ok()?;
+                let objects = lifecycle.ports.archive.look(place.folder, None, Urgency::Client).await.ok()?.objects;
+                let newest = |copy| objects.states(copy).map(|(_, state)| state.order()).max();
+                Some(
+                    objects
+                        .copy_ids(None)
+                        .into_iter()
+                        .any(|copy| objects.last_state(copy).map(|state| state.order()) < newest(copy)),
+                )
+            });
+            if looking.await == Some(Some(true)) {
+                self.cluster
+                    .promises
+                    .lock()
+                    .fail(|| format!("the archived copy of session {id} has gone back to an older state"));
             }
         }
     }

@@ -1,26 +1,30 @@
-"""The tables and the chart of `make bench-pace`."""
+"""The tables and the chart of `make bench-pace`.
 
-from collections.abc import Iterator
-from dataclasses import dataclass
-from statistics import harmonic_mean, mean
+A result with a `caveat` was not measured as the manual describes. The pages then quote it, and the README shows no peer.
+"""
+
+from collections.abc import Iterable, Iterator, Sequence
+from statistics import mean
 
 from .chart import Chart, Panel
+from .curves import FREE, NO_STORE, OURS, PEERS, Comparison, Series, Spread, change, comparisons
 from .markdown import table
 from .results import Result
 
-OURS, NO_STORE, OFFLOADING = "KVKeep", "no store", "vLLM's offloading"
-HEADLINE_CLIENTS = 4
-UNTUNED_PEERS = (
-    "**The peers are not tuned, so KVKeep's lead over them is overstated.** vLLM's offloading runs with its defaults, "
-    "and gains much from a larger `block_size`. LMCache runs in the engine's process, where its copies block the engine."
-)
+BEST_PEER = "best peer"
+COLORS = {NO_STORE: "#c4ccd4", BEST_PEER: "#e08a1e", OURS: "#0b5cc4"}
+"""They also differ in brightness, for readers who cannot tell hues apart."""
 
 
-def _curve(curve: Result) -> list[object]:
-    points = zip(curve["requests_per_s"], curve["mean_ms"], curve["p90_ms"], strict=True)
-    cells = [f"{rate:.2f} ({mean_ms:.0f} / {p90_ms:.0f})" for rate, mean_ms, p90_ms in points]
-    moved = (f"{ratio:.2f}" for ratio in curve["moved"])
-    return [curve["trace"], curve["working_set"] or "", curve["store"], *cells, f"{curve['hits']:.0%}", *moved]
+def _row(series: Series, loads: int) -> Iterator[object]:
+    yield f"{series.store} `{series.settings}`" if series.settings else series.store
+    yield len(series.curves)
+    for load in range(loads):
+        waits = (f"{series.at(figure, load).mean:.0f}" for figure in ("mean_ms", "p90_ms"))
+        yield f"{series.at('requests_per_s', load).show()}; {' / '.join(waits)}"
+    yield f"{mean(curve['hits'] for curve in series.curves):.0%}"
+    for way in range(len(series.curves[0]["moved"])):
+        yield f"{series.at('moved', way).mean:.2f}"
 
 
 def section(model: Result) -> str:
@@ -31,104 +35,120 @@ def section(model: Result) -> str:
     pieces = [
         f"## Simulated: {model['name']}",
         model["setup"],
-        UNTUNED_PEERS,
         table(["what", "simulated result", "target", "met"], rows),
     ]
-    if model["curves"]:
+    if found := comparisons(model["curves"]):
         loads = [f"{count} clients" for count in model["clients"]]
-        head = ["trace", "x DRAM", "store", *loads, "hits", "loaded", "saved", "read", "written"]
-        pieces.append("Simulated requests per second (mean / p90 first token in ms), and bytes for each distinct one:")
-        pieces.append(table(head, map(_curve, model["curves"])))
+        head = ["working set", "store", "seeds", *loads, "hits", "loaded", "saved", "read", "written"]
+        pieces.append("Simulated requests per second; mean / p90 first token in ms; and bytes for each distinct one:")
+        pieces.append(table(head, ([each.name, *_row(series, len(loads))] for each in found for series in each.series)))
     return "\n\n".join(pieces)
 
 
-@dataclass(frozen=True)
-class Comparison:
-    """KVKeep's curve and that of another store, for the same requests."""
-
-    ours: Result
-    theirs: Result
-
-    @property
-    def workload(self) -> str:
-        trace, size = self.ours["trace"], self.ours["working_set"]
-        return f"{trace}, {size} x DRAM" if size else str(trace)
-
-    def at(self, figure: str, load: int) -> tuple[float, float]:
-        return self.ours[figure][load], self.theirs[figure][load]
-
-    @property
-    def mean_ms(self) -> tuple[float, float]:
-        """Over all requests, of which each load has equally many."""
-        return mean(self.ours["mean_ms"]), mean(self.theirs["mean_ms"])
-
-    @property
-    def requests_per_s(self) -> tuple[float, float]:
-        """All requests divided by the time of all loads."""
-        return harmonic_mean(self.ours["requests_per_s"]), harmonic_mean(self.theirs["requests_per_s"])
-
-
-def _against(model: Result, other: str) -> Iterator[Comparison]:
-    curves = {(curve["trace"], curve["working_set"], curve["store"]): curve for curve in model["curves"]}
-    for (trace, size, store), theirs in curves.items():
-        if store == other:
-            yield Comparison(curves[trace, size, OURS], theirs)
-
-
-def _change(pair: tuple[float, float], digits: int) -> str:
-    ours, theirs = pair
-    percent = round(100 * (ours / theirs - 1))
-    sign = "+" if percent > 0 else ""
-    return f"**{sign}{percent} %** ({ours:.{digits}f} against {theirs:.{digits}f})"
-
-
-def _against_no_store(model: Result) -> Iterator[list[str]]:
-    for each in _against(model, NO_STORE):
-        yield [model["name"], each.workload, _change(each.requests_per_s, 2), _change(each.mean_ms, 0)]
-
-
-def _against_offloading(model: Result) -> Iterator[list[str]]:
-    load = model["clients"].index(HEADLINE_CLIENTS)
-    for each in _against(model, OFFLOADING):
-        rate, wait = each.at("requests_per_s", load), each.at("mean_ms", load)
-        yield [model["name"], each.workload, _change(rate, 2), _change(wait, 0)]
-
-
-def _gain(result: Result) -> str:
-    """The range is that of the single loads, because their means would hide the smallest gain."""
-    gains = []
-    for model in result["models"]:
-        for each in _against(model, NO_STORE):
-            if each.ours["working_set"]:
-                times = (each.at("mean_ms", load) for load in range(len(model["clients"])))
-                gains += [100 * (1 - ours / theirs) for ours, theirs in times]
-    return (
-        f"When prompts return, the simulated first token comes **{min(gains):.0f} to {max(gains):.0f} % sooner** "
-        "than with no store, depending on the workload and the number of clients."
+def against_h100(repeated: Iterable[tuple[str, float, float, float]]) -> str:
+    rows = (
+        [what, f"{real:g}", *(f"{ms:.{2 if real < 20 else 0}f} ({change(ms / real)})" for ms in found)]
+        for what, real, *found in repeated
     )
+    return table(["milliseconds for", "real H100", "simulated", "simulated without vLLM's CPU time"], rows)
+
+
+def planner_errors(rows: Iterable[Sequence[str]]) -> str:
+    return table(["store", "mean first token", "within 15 %", "throughput"], rows)
+
+
+def _with(result: Result, *stores: str) -> list[tuple[str, Comparison]]:
+    """Returns the workloads that one of these stores has served, with the names of their models."""
+    return [
+        (model["name"], each) for model in result["models"] for each in comparisons(model["curves"]) if each.of(*stores)
+    ]
+
+
+def _cell(ours: Spread, theirs: Spread, digits: int, store: str) -> str:
+    named = f" of {store}" if store in PEERS else ""
+    return f"**{(ours / theirs).show(change)}**: {ours.mean:.{digits}f} against {theirs.mean:.{digits}f}{named}"
+
+
+def _cells(found: Comparison, *stores: str) -> list[str]:
+    ours = found.fastest(OURS)
+    fastest = found.fastest(*stores)
+    soonest = found.soonest(*stores)
+    return [
+        found.name,
+        _cell(ours.throughput, fastest.throughput, 2, fastest.store),
+        _cell(ours.first_token, soonest.first_token, 0, soonest.store),
+    ]
+
+
+def _extremes(ratios: Iterable[Spread]) -> str:
+    """Those of the single seeds, because their means would hide the worst result."""
+    values = [value for ratio in ratios for value in ratio.values]
+    return f"{change(min(values))} to {change(max(values))}"
+
+
+def _gain(result: Result, head: list[str]) -> str:
+    others: dict[str, Sequence[str]] = {NO_STORE: [NO_STORE]}
+    if "caveat" not in result:
+        others[f"the best peer: {' or '.join(PEERS)}, both tuned"] = PEERS
+    rows = []
+    for name, stores in others.items():
+        found = [each for _, each in _with(result, *stores) if each.working_set]
+        rates = _extremes(each.throughput_against(*stores) for each in found)
+        rows.append([name, rates, _extremes(each.first_token_against(*stores) for each in found)])
+    text = table(["when prompts return, KVKeep against", *head], rows)
+    warning = (
+        "\n\nThis run [idealizes the GPU](docs/benchmarks.md#at-a-simulated-gpus-pace), so a real one may gain less."
+    )
+    return text + warning if "caveat" in result else text
 
 
 def chart(result: Result) -> str:
-    """Returns the README's chart as SVG: every model and workload, each over all loads."""
+    """Returns the README's chart as SVG, with the workloads that all models have."""
+    drawn: dict[str, Sequence[str]] = {NO_STORE: [NO_STORE], BEST_PEER: PEERS, OURS: [OURS]}
+    if "caveat" in result:
+        del drawn[BEST_PEER]
+
+    def bars(found: Comparison) -> dict[str, Spread]:
+        return {name: found.soonest(*stores).first_token for name, stores in drawn.items() if found.of(*stores)}
+
+    models = {model["name"]: comparisons(model["curves"]) for model in result["models"]}
+    shared = set.intersection(*({each.name for each in found} for found in models.values()))
     panels = [
-        Panel(model["name"], {each.workload: each.mean_ms[::-1] for each in _against(model, NO_STORE)})
-        for model in result["models"]
+        Panel(name, {each.name: bars(each) for each in found if each.name in shared}) for name, found in models.items()
     ]
     title = "Simulated time to the first token in vLLM"
-    subtitle = "Mean of all requests. Shorter is better. No real GPU was used."
-    return Chart(title, subtitle, "ms", (NO_STORE, OURS), panels).svg()
+    spread = f", and its range over {_seeds(result)} seeds" if _seeds(result) > 1 else ""
+    subtitle = (
+        f"Mean with {result['models'][0]['clients'][0]} clients{spread}. Shorter is better. No real GPU was used."
+    )
+    return Chart(title, subtitle, "ms", {name: COLORS[name] for name in drawn}, panels).svg()
+
+
+def _seeds(result: Result) -> int:
+    return len({curve["seed"] for curve in result["models"][0]["curves"]})
 
 
 def texts(result: Result) -> dict[str, str]:
     """Returns each generated text by its name."""
-    source = f"Simulated at commit `{result['commit']}` ({result['processor']})"
-    head = ["simulated engine", "working set", "requests per second", "mean time to first token, ms"]
-    benefit = table(head, (row for model in result["models"] for row in _against_no_store(model)))
-    offloading = table(head, (row for model in result["models"] for row in _against_offloading(model)))
     *fewer, most = result["models"][0]["clients"]
+    source = (
+        f"Simulated at commit `{result['commit']}` ({result['processor']}) by `{result['command']}`, with "
+        f"{_seeds(result)} x {result['requests']} requests each from {', '.join(map(str, fewer))} and {most} clients."
+    )
+    caveat = [result["caveat"]] if "caveat" in result else []
+    figures = ["most requests per second", f"mean time to first token with {fewer[0]} clients"]
+    head = ["simulated engine", "working set", figures[0], f"{figures[1]}, ms"]
+    benefit = ([name, *_cells(each, NO_STORE)] for name, each in _with(result, NO_STORE))
+    peers = (
+        [name, *_cells(each, *PEERS), each.throughput_against(FREE).show()] for name, each in _with(result, *PEERS)
+    )
+    untuned = "**The peers in this table were not tuned, so it overstates KVKeep's lead.**\n\n" if caveat else ""
     return {
-        "simulated-gain": _gain(result),
-        "simulated-no-store": f"{benefit}\n\n{source}, over all requests of {', '.join(map(str, fewer))} and {most} clients.",
-        "simulated-offloading": f"{offloading}\n\n{source}, with {HEADLINE_CLIENTS} clients.",
-        "simulated-run": "\n\n".join([f"{source} by `{result['command']}`.", *map(section, result["models"])]),
+        "simulated-gain": _gain(result, figures),
+        "simulated-source": "\n\n".join([source, *caveat]),
+        "simulated-no-store": table(head, benefit),
+        "simulated-peers": untuned + table([*head, f"throughput as a share of {FREE}"], peers),
+        "simulated-h100": against_h100(result["published"]),
+        "simulated-planner": planner_errors(result["planner"]),
+        "simulated-run": "\n\n".join([source, *caveat, *map(section, result["models"])]),
     }

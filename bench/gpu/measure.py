@@ -120,8 +120,12 @@ def link() -> tuple[float, float]:
 class Store:
     """A node, and blocks in GPU memory that it loads and saves."""
 
-    def __init__(self, blocks: torch.Tensor, *, dram: str, nvme: str, chunk_bytes: int = 16 * MIB):
-        """`blocks`: the first dimension is that of the blocks, and each block is contiguous."""
+    def __init__(self, blocks: torch.Tensor, *, dram: str, nvme: str, chunk_bytes: int = 16 * MIB, is_scattered: bool = False):
+        """`blocks`: the first dimension is that of the blocks, and each block is contiguous, as the connector asks of vLLM.
+
+        `is_scattered`: `save` and `load` take them in a random order, as a pool does that has served many requests.
+        """
+        self._ids = torch.randperm(len(blocks)).tolist() if is_scattered else range(len(blocks))
         folder = Path(tempfile.mkdtemp())
         self.blocks, block_bytes = blocks, blocks[0].nbytes
         self.server = Server(folder / "node", dram="256MiB" if IS_TEST else dram, nvme=nvme).start()
@@ -155,11 +159,11 @@ class Store:
         return kvkeep.Call(order=self.gpu.order(torch.cuda.current_stream().cuda_stream))
 
     def save(self, keys: list[bytes], durability: str = "cached") -> None:
-        put = self.namespace.put_from(keys, self.memory, range(len(keys)), durability=durability, call=self.call())
+        put = self.namespace.put_from(keys, self.memory, self._ids[: len(keys)], durability=durability, call=self.call())
         assert put.all_kept, f"{put.kept} of {len(keys)} blocks were stored: {put.error}"
 
     def load(self, keys: list[bytes]) -> kvkeep.GetResult:
-        got = self.namespace.get_into(keys, self.memory, range(len(keys)), call=self.call())
+        got = self.namespace.get_into(keys, self.memory, self._ids[: len(keys)], call=self.call())
         assert got.all_hit, f"{got.hits} of {len(keys)} blocks were loaded: {got.reason}"
         return got
 
@@ -260,7 +264,7 @@ def blocks() -> None:
     row("link", to_the_GPU=speed(to_gpu), from_the_GPU=speed(from_gpu), disk=speed(disk))
     expected = random_blocks(8 if IS_TEST else 1024)
     for tier, dram, nvme, durability in (("DRAM", "12GiB", "off", "cached"), ("NVMe", "12GiB", "12GiB", "durable")):
-        with Store(expected.clone(), dram=dram, nvme=nvme) as store:
+        with Store(expected.clone(), dram=dram, nvme=nvme, is_scattered=True) as store:
             measure_blocks(store, expected, tier, durability, min(to_gpu, disk) if tier == "NVMe" else to_gpu)
 
 

@@ -59,14 +59,15 @@ def _core(folder: Path, transfer: dict[str, Any] | None, gpu_tokens: int) -> Any
         enforce_eager=ON_DEVICE,
         tensor_parallel_size=MODEL.ranks,
         block_size=MODEL.block_tokens,
-        num_gpu_blocks_override=gpu_tokens // MODEL.block_tokens + 2,
+        # On a GPU, this would turn off vLLM's default allocation.
+        num_gpu_blocks_override=gpu_tokens // MODEL.block_tokens + 2 if ON_DEVICE else None,
         max_num_batched_tokens=STEP_TOKENS,
         kv_transfer_config=transfer and KVTransferConfig(kv_role="kv_both", **transfer),
     ).create_engine_config()
     return EngineCore(config, Executor.get_class(config), True)
 
 
-def _with_engine(work: Callable[[Engine], T], store: Store, capacity: Capacity, options: dict[str, bool]) -> T:
+def _with_engine(work: Callable[[Engine], T], store: Store, capacity: Capacity, options: stores.Settings) -> T:
     dram, disk = (tokens * MODEL.token_bytes * MODEL.ranks for tokens in (capacity.dram, capacity.disk))
     with contextlib.ExitStack() as stack:
         folder, transfer = Path(stack.enter_context(tempfile.TemporaryDirectory())), None
@@ -74,8 +75,10 @@ def _with_engine(work: Callable[[Engine], T], store: Store, capacity: Capacity, 
             server = stack.enter_context(Server(folder / "node", dram=str(dram), nvme=str(disk))).start()
             transfer = stores.connector(server.endpoint, **options)
         elif store is Store.OFFLOADING:
-            transfer = stores.offloading(dram, folder / "files" if disk else None)
+            os.environ.update(stores.OFFLOADING_ENVIRONMENT)
+            transfer = stores.offloading(dram, folder / "files" if disk else None, options)
         engine = Engine(_core(folder, transfer, capacity.gpu), RealTime())
+        engine.scatter()
         if ON_DEVICE:
             # vLLM's worker for CPUs has replaced the stream of fake_gpu.py.
             gpu.current_stream = lambda number: 0
@@ -85,12 +88,13 @@ def _with_engine(work: Callable[[Engine], T], store: Store, capacity: Capacity, 
         return work(engine)
 
 
-def _run(work: Callable[[Engine], T], store: Store, capacity: Capacity, **options: bool) -> T:
+def _run(work: Callable[[Engine], T], store: Store, capacity: Capacity, **options: object) -> T:
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
         return process.submit(_with_engine, work, store, capacity, options).result()
 
 
 def _serve(trace: Trace, working_set: float, engine: Engine) -> list[Point]:
+    engine.scatter(kept=CAPACITY.gpu // MODEL.block_tokens)
     load = workloads.Traffic(engine, trace, int(working_set * CAPACITY.dram), 2 if ON_DEVICE else REQUESTS)
     load.fill()
     return load.measure()
@@ -100,7 +104,8 @@ def traffic() -> Iterator[dict[str, object]]:
     loads = [*((trace, size) for trace in (CHAT, DOCUMENTS) for size in WORKING_SETS), (NO_REUSE, 0)]
     cases = [(*load, store) for load in loads for store in (Store.NONE, Store.KVKEEP, Store.OFFLOADING)]
     for trace, size, store in [(Trace("test", 200, 20, 2), 0.01, Store.KVKEEP)] if ON_DEVICE else cases:
-        points = _run(partial(_serve, trace, size), store, store.capacity_for(size, CAPACITY))
+        settings = store.candidates(trace, size)[0]
+        points = _run(partial(_serve, trace, size), store, store.capacity_for(size, CAPACITY), **settings)
         loaded = {f"{clients} clients": str(point) for clients, point in zip(CLIENTS, points, strict=True)}
         yield {"model": MODEL.name, "trace": trace.name, "x DRAM": size, "store": store, **loaded}
 

@@ -13,7 +13,7 @@ import signal
 import sys
 import tempfile
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future, ProcessPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -25,6 +25,7 @@ CASE_SECONDS = 900
 OFFLINE = {
     **dict.fromkeys(("VLLM_NO_USAGE_STATS", "DO_NOT_TRACK", "HF_HUB_DISABLE_TELEMETRY", "HF_HUB_OFFLINE"), "1"),
     "LMCACHE_TRACK_USAGE": "false",
+    "LMCACHE_DISABLE_BANNER": "1",
 }
 
 
@@ -33,9 +34,13 @@ class CaseFailed(Exception):
 
 
 class Cases:
-    def __init__(self, vllm: Path, bytecode: Path, jobs: int = 1) -> None:
-        """`vllm`: the folder of its source. `bytecode`: where Python keeps what it compiles."""
-        self._pool = ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), _import_vllm, (vllm, bytecode))
+    def __init__(self, vllm: Path, bytecode: Path, jobs: int = 1, modules: Sequence[str] = ()) -> None:
+        """`vllm`: the folder of its source. `bytecode`: where Python keeps what it compiles.
+
+        `modules`: further ones, which are imported once for all cases.
+        """
+        arguments = (vllm, bytecode, modules)
+        self._pool = ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), _import_vllm, arguments)
 
     def start(self, case: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         return self._pool.submit(_fork, partial(case, *args, **kwargs))
@@ -44,7 +49,7 @@ class Cases:
         self._pool.shutdown(cancel_futures=True)
 
 
-def _import_vllm(source: Path, bytecode: Path) -> None:
+def _import_vllm(source: Path, bytecode: Path, modules: Sequence[str]) -> None:
     os.environ.update(OFFLINE, VLLM_TARGET_DEVICE="cpu", OMP_NUM_THREADS="1", OPENBLAS_NUM_THREADS="1")
     for level in ("VLLM_LOGGING_LEVEL", "LMCACHE_LOG_LEVEL"):
         os.environ.setdefault(level, "ERROR")
@@ -53,6 +58,10 @@ def _import_vllm(source: Path, bytecode: Path) -> None:
     sys.dont_write_bytecode, sys.pycache_prefix = False, str(bytecode)
     gc.disable()
     importlib.import_module("pace.core").preload()
+    for module in modules:
+        importlib.import_module(module)
+    # So that `_fork` still ends its case.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     # It would print whole prompts before each traceback.
     logging.getLogger("vllm.logging_utils.dump_input").disabled = True
     gc.freeze()

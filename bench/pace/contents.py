@@ -12,8 +12,8 @@ import torch
 
 from .specs import ANSWER
 
-_FINITE = np.uint64(0x3FFF_3FFF_3FFF_3FFF)
-"""Keeps each bf16 below 2, because the connector's probe computes with the values."""
+_FINITE = np.uint64(0x3FBF_3FBF_3FBF_3FBF)
+"""Keeps each bf16 and fp8 below 2, because the connector's probe computes with the values."""
 
 
 def _mixed(numbers: Any) -> Any:

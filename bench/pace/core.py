@@ -51,6 +51,8 @@ def _config(folder: Path, model: Model, gpu_tokens: int, transfer: dict[str, Any
     config.device_config.device_type, config.scheduler_config.async_scheduling = "cuda", True
     config.parallel_config.tensor_parallel_size = config.parallel_config.world_size = model.ranks
     cache = config.cache_config
+    cache.cache_dtype = "fp8" if model.is_fp8 else "auto"
+    # The workers allocate an extensible cache themselves, without the warm-up that would measure its size.
     cache.block_size, cache.enable_extensible_kv_cache, cache.kv_cache_layout = model.block_tokens, False, None
     cache.num_gpu_blocks_override = (length // model.block_tokens + 1) * len(model.kinds)
     return config

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from random import Random
 from typing import Any, Protocol
 
 MAX_IDLE_SECONDS = 120
@@ -104,6 +105,13 @@ class Engine:
         self.drain()
         if not self.core.reset_prefix_cache():
             raise RuntimeError(f"{self.used_blocks} blocks are in use although the engine is idle")
+
+    def scatter(self, kept: int | None = None) -> None:
+        """Shuffles the free blocks, as a few thousand requests do. All but `kept` of them then stay in use."""
+        pool = self.core.scheduler.kv_cache_manager.block_pool
+        blocks = pool.get_new_blocks(pool.get_num_free_blocks())
+        Random(0).shuffle(blocks)
+        pool.free_blocks(blocks[:kept])
 
     @property
     def used_blocks(self) -> int:

@@ -9,7 +9,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from .specs import Hardware
+from .specs import DriverCosts, Hardware
 
 _SOURCES = Path(__file__).resolve().parent / "native"
 _HOST_FILE_BYTES = 1 << 16
@@ -24,8 +24,9 @@ class Way(enum.IntEnum):
 
 class _Host(ctypes.Structure):
     _fields_ = (
-        *((name, ctypes.c_double) for name in ("now", "tick", "cores", "moves_bytes")),
+        *((name, ctypes.c_double) for name in ("now", "tick", "cores", "moves_bytes", "scale", "copies")),
         *((name, ctypes.c_double * len(Way)) for name in ("seconds_per_byte", "cpu_per_byte", "bytes")),
+        ("driver", ctypes.c_double * len(DriverCosts())),
     )
 
 
@@ -55,15 +56,19 @@ class Machine:
         self._driver = ctypes.CDLL(str(_library("cuda")), mode=ctypes.RTLD_GLOBAL)
         self._driver.pace_host.restype = ctypes.POINTER(_Host)
         self._driver.pace_compute.restype = self._driver.pace_settle.restype = ctypes.c_double
+        self._driver.pace_copy.restype = ctypes.c_double
         self.host: _Host = self._driver.pace_host().contents
         self.host.tick, self.host.moves_bytes = tick, True
+        self.host.scale = scale
         self.watch(0)
 
     def set_speed(self, hardware: Hardware | None) -> None:
         """None: transfers take no time, so that a thread can wait for them while the clock stands still."""
         if hardware is None:
             self.host.seconds_per_byte[:] = self.host.cpu_per_byte[:] = [0] * len(Way)
+            self.host.driver[:] = [0] * len(DriverCosts())
             return
+        self.host.driver[:] = DriverCosts()
         rates = (hardware.to_gpu, hardware.from_gpu, hardware.disk_read, hardware.disk_write)
         self.host.cores = hardware.cores_per_gpu * self._gpus
         self.host.seconds_per_byte[:] = [self.scale / rate for rate in rates]
@@ -73,18 +78,17 @@ class Machine:
         """Returns the simulated bytes that all ranks have sent this way."""
         return float(self.host.bytes[way] * self.scale)
 
-    def count(self, way: Way, size: int) -> float:
-        """Counts real bytes that a peer moves without the driver, and returns the seconds that they take."""
-        self.host.bytes[way] += size
-        return float(size * self.host.seconds_per_byte[way])
+    def copy(self, way: Way, size: int, count: int) -> float:
+        """Charges a peer's batch of `count` copies with `size` real bytes in all, and returns its seconds."""
+        return float(self._driver.pace_copy(int(way), ctypes.c_size_t(size), ctypes.c_double(count)))
 
     def watch(self, server: int) -> None:
         """Lets `settle` wait for this process, too."""
         self._driver.pace_watch(server)
 
-    def adopt(self, address: int, size: int) -> None:
-        """Declares memory as a GPU's."""
-        self._driver.pace_adopt(ctypes.c_size_t(address), ctypes.c_size_t(size))
+    def adopt(self, address: int, size: int, layers: float = 1) -> None:
+        """Declares memory as a GPU's. A copy from or to it is charged once for each of its `layers`."""
+        self._driver.pace_adopt(ctypes.c_size_t(address), ctypes.c_size_t(size), ctypes.c_double(layers))
 
     def compute(self, earliest: float, seconds: float = 0) -> float:
         """Queues work on the engine's stream, and returns when it ends."""
@@ -93,6 +97,10 @@ class Machine:
     def use_disk(self, way: Way, size: int) -> None:
         """Blocks a background thread while the disk moves these real bytes."""
         self._driver.pace_use_disk(int(way), ctypes.c_size_t(size))
+
+    def sleep_until(self, time: float) -> None:
+        """Blocks a background thread."""
+        self._driver.pace_sleep_until(ctypes.c_double(time))
 
     def settle(self) -> float:
         """Waits until no other thread can run, and returns the time at which one can go on."""

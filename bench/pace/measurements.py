@@ -17,30 +17,29 @@ from .engine import Engine
 from .machine import Way
 from .rig import Rig
 from .specs import GPU_TOKENS, Capacity, Hardware, Model
-from .stores import Store, wait_for_saves
+from .stores import Settings, Store, wait_for_saves
 from .workloads import Point, Trace, Traffic, text
 
 
-def _start(model: Model, hardware: Hardware, store: Store, capacity: Capacity) -> tuple[Rig, Engine]:
-    from . import peer_lmcache, peers
+def _start(
+    model: Model, hardware: Hardware, store: Store, capacity: Capacity, settings: Settings
+) -> tuple[Rig, Engine]:
+    from . import peers
 
-    if store is Store.LMCACHE:
-        # One rank, with its share of the disk, stands for all.
-        read, write = hardware.disk_read / model.ranks, hardware.disk_write / model.ranks
-        model, hardware = replace(model, ranks=1), replace(hardware, disk_read=read, disk_write=write)
     rig = Rig(model, hardware, measures=True)
-    dram, disk = rig.bytes_of(capacity.dram), rig.bytes_of(capacity.disk)
     match store:
         case Store.NONE:
             return rig, rig.engine_with(None, capacity.gpu)
         case Store.FREE:
             return rig, peers.with_free_store(rig, capacity.gpu)
         case Store.OFFLOADING:
-            return rig, peers.with_offloading(rig, capacity.gpu, dram, disk > 0)
+            return rig, peers.with_offloading(rig, capacity, settings)
         case Store.LMCACHE:
-            return rig, peer_lmcache.with_lmcache(rig, capacity.gpu, dram, disk)
+            from .peer_lmcache import with_lmcache
+
+            return rig, with_lmcache(rig, capacity, settings)
         case Store.KVKEEP:
-            rig.start_server(dram, disk)
+            rig.start_server(rig.bytes_of(capacity.dram), rig.bytes_of(capacity.disk))
             return rig, rig.engine(capacity.gpu)
 
 
@@ -53,12 +52,29 @@ class Served:
     """The share of the measured prompts' tokens that were not computed."""
 
 
-def traffic(
-    model: Model, hardware: Hardware, store: Store, capacity: Capacity, trace: Trace, working_set: float, requests: int
-) -> Served:
-    """`working_set`: as a multiple of the DRAM."""
-    rig, engine = _start(model, hardware, store, store.capacity_for(working_set, capacity))
-    load = Traffic(engine, trace, int(working_set * capacity.dram), requests)
+@dataclass(frozen=True)
+class Workload:
+    model: Model
+    capacity: Capacity
+    trace: Trace
+    working_set: float
+    """As a multiple of the DRAM."""
+    requests: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.trace.name} in fp8" if self.model.is_fp8 else self.trace.name
+
+    def in_fp8(self) -> Workload:
+        """Returns the same requests on the same memory."""
+        model = replace(self.model, is_fp8=True)
+        return replace(self, model=model, capacity=self.capacity.of(model), working_set=self.working_set / 2)
+
+
+def traffic(work: Workload, hardware: Hardware, store: Store, settings: Settings, seed: int) -> Served:
+    model = work.model
+    rig, engine = _start(model, hardware, store, store.capacity_for(work.working_set, work.capacity), settings)
+    load = Traffic(engine, work.trace, int(work.working_set * work.capacity.dram), work.requests, seed)
     # Nothing is measured yet, and timing the transfers is expensive.
     rig.machine.set_speed(None)
     load.fill()
@@ -68,7 +84,7 @@ def traffic(
     points = load.measure()
     engine.drain()
     distinct = len({each for job in load.jobs for each in job.block_hashes}) * model.part_bytes * rig.model.ranks
-    measured, starts = load.jobs[-requests * len(points) :], engine.core.model_executor.starts
+    measured, starts = load.jobs[-work.requests * len(points) :], engine.core.model_executor.starts
     cached = sum(starts[job.name].cached_tokens for job in measured) / sum(len(job.prompt) for job in measured)
     return Served(points, [rig.machine.moved(way) / distinct for way in Way], cached)
 
@@ -79,6 +95,21 @@ def hits(
     rig = Rig(model, hardware, measures=True)
     rig.start_server(2 << 30)
     return workloads.hits(rig.engine(GPU_TOKENS, **options), lengths, tries)
+
+
+def copies(model: Model, tokens: int) -> float:
+    """Returns the copies and kernels with which each rank loads a prompt into scattered blocks."""
+    rig = Rig(model, measures=True, tick=0.01)
+    rig.start_server()
+    engine = rig.engine(5 * tokens, always_load=True)
+    (stored,) = engine.answer(text(Random(0), tokens + 1))
+    engine.forget()
+    engine.scatter()
+    before = rig.machine.host.copies
+    (job,) = engine.answer(stored.prompt)
+    if (cached := engine.core.model_executor.starts[job.name].cached_tokens) != tokens:
+        raise RuntimeError(f"only {cached} of {tokens} tokens were loaded")
+    return float(rig.machine.host.copies - before) / model.ranks
 
 
 def cpu_per_byte(model: Model, has_disk: bool, direct_copies: bool = True) -> tuple[float, float]:
@@ -147,7 +178,7 @@ class ConnectorTime:
 
 def decode_step(model: Model, store: Store) -> float:
     """Returns the connector's mean time in a step of 256 requests, which share 32,000 tokens."""
-    rig, engine = _start(model, Hardware(), store, Capacity(disk=0))
+    rig, engine = _start(model, Hardware(), store, Capacity(disk=0), {"block_size": 256})
     random = Random(0)
     (shared,) = engine.answer(text(random, 32_000))
     jobs = [engine.add(shared.prompt + text(random, 16 + n % 16), 1000, shared.block_hashes) for n in range(256)]
@@ -158,7 +189,7 @@ def decode_step(model: Model, store: Store) -> float:
 
 def queue_step(model: Model) -> float:
     """Returns the connector's longest time in a step while 1,000 hits of 32,000 tokens wait for 20 real seconds."""
-    rig, engine = _start(model, Hardware(), Store.KVKEEP, Capacity(gpu=40_000, disk=0))
+    rig, engine = _start(model, Hardware(), Store.KVKEEP, Capacity(gpu=40_000, disk=0), {})
     random = Random(0)
     (stored,) = engine.answer(text(random, 32_001))
     engine.forget()

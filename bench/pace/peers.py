@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -16,28 +17,33 @@ from . import stores
 from .engine import Engine
 from .machine import Way
 from .rig import Rig
+from .specs import Capacity
 
 
 class TimedCopies(OffloadingWorker):
     """Replaces the CUDA calls of one rank. As in vLLM, a copy follows the submitted steps and earlier copies."""
 
-    def __init__(self, rig: Rig) -> None:
+    def __init__(self, rig: Rig, rank: int) -> None:
+        self._is_last = rank == rig.model.ranks - 1
         self._machine, self._clock = rig.machine, rig.clock
         self._free_at = {Way.LOAD: 0.0, Way.SAVE: 0.0}
+        self._expedited_until = 0.0
         self._running: dict[int, tuple[float, Any]] = {}
 
     def submit_store(self, job_id: int, device_ptrs: Any, dst_spec: Any) -> bool:
-        return self._submit(job_id, Way.SAVE, int(device_ptrs.sizes.sum()))
+        return self._submit(job_id, Way.SAVE, device_ptrs.sizes)
 
     def submit_load(self, job_id: int, src_spec: Any, device_ptrs: Any, expedited: bool = False) -> bool:
-        return self._submit(job_id, Way.LOAD, int(device_ptrs.sizes.sum()))
+        return self._submit(job_id, Way.LOAD, device_ptrs.sizes, expedited)
 
     def get_finished(self) -> list[Any]:
         now = self._clock.now()
         return [self._running.pop(job)[1] for job, (end, _) in list(self._running.items()) if end <= now]
 
     def wait(self, job_ids: set[int]) -> None:
-        self._clock.wait_until(self._end_of(job_ids))
+        # Real ranks wait at the same time, so the first must not keep the others from submitting.
+        if self._is_last:
+            self._clock.wait_until(self._end_of(job_ids))
 
     def make_compute_wait(self, job_ids: set[int]) -> None:
         self._machine.compute(self._end_of(job_ids))
@@ -45,14 +51,18 @@ class TimedCopies(OffloadingWorker):
     def _end_of(self, jobs: set[int]) -> float:
         return max((self._running[job][0] for job in jobs & self._running.keys()), default=0)
 
-    def _submit(self, job: int, way: Way, size: int) -> bool:
-        seconds = self._machine.count(way, size)
-        self._free_at[way] = max(self._free_at[way], self._machine.compute(self._clock.now())) + seconds
-        self._running[job] = (self._free_at[way], TransferResult(job, True, size, max(seconds, 1e-9)))
+    def _submit(self, job: int, way: Way, sizes: Any, overtakes: bool = False) -> bool:
+        size = int(sizes.sum())
+        seconds = self._machine.copy(way, size, len(sizes))
+        earliest = self._machine.compute(self._clock.now())
+        self._free_at[way] = end = max(self._free_at[way], earliest) + seconds
+        if overtakes:
+            self._expedited_until = end = max(self._expedited_until, earliest) + seconds
+        self._running[job] = (end, TransferResult(job, True, size, max(seconds, 1e-9)))
         return True
 
 
-def with_offloading(rig: Rig, gpu_tokens: int, dram_bytes: int, has_disk: bool) -> Engine:
+def with_offloading(rig: Rig, capacity: Capacity, settings: stores.Settings) -> Engine:
     def on_disk(way: Way, move: Callable[..., object]) -> Callable[..., object]:
         def timed(path: str, memory: memoryview, offset: int, size: int, *more: object) -> object:
             if way is Way.READ or not Path(path).exists():
@@ -61,12 +71,15 @@ def with_offloading(rig: Rig, gpu_tokens: int, dram_bytes: int, has_disk: bool) 
 
         return timed
 
-    CPUOffloadingSpec.get_worker = lambda *_: TimedCopies(rig)
+    CPUOffloadingSpec.get_worker = lambda spec, _: TimedCopies(rig, spec.config.parallel.rank)
     io._HAS_FSIO_C = False
     io._load_block, io._store_block = on_disk(Way.READ, io._load_block), on_disk(Way.WRITE, io._store_block)
-    transfer = stores.offloading(dram_bytes, rig.folder / "files" if has_disk else None)
+    os.environ.update(stores.OFFLOADING_ENVIRONMENT)
+    scaled = {name: int(value / rig.machine.scale) for name, value in settings.items() if name.endswith("_bytes")}
+    files = rig.folder / "files" if capacity.disk else None
+    transfer = stores.offloading(rig.bytes_of(capacity.dram), files, settings | scaled)
     try:
-        return rig.engine_with(transfer | {"engine_id": rig.folder.name}, gpu_tokens)
+        return rig.engine_with(transfer | {"engine_id": rig.folder.name}, capacity.gpu)
     finally:
         # Only a clean shutdown would delete the pool, which stays mapped.
         for pool in Path("/dev/shm").glob(f"vllm_offload_{rig.folder.name}*"):

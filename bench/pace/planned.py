@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import statistics
 import subprocess
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from figures import results
+from figures import results, simulated
+from figures.curves import comparisons
 from figures.markdown import table
 from testbed import program
 
@@ -18,6 +18,8 @@ from .workloads import CHAT, CLIENTS, DOCUMENTS, NO_REUSE, REQUESTS, Requests, T
 
 SIDES = {Store.KVKEEP: "", Store.NONE: "without.", Store.OFFLOADING: "offloading."}
 TOLERANCE = 0.15
+Difference = tuple[str, str, float, float]
+"""The store, the case, and the planner's relative errors of the mean first token and of the throughput."""
 
 
 def plan(rows: list[dict[str, Any]], settings: Mapping[str, object], *flags: str) -> dict[str, float]:
@@ -59,48 +61,51 @@ def _plans(model: Model, trace: Trace, working_set: float) -> Iterator[dict[str,
     requests = Requests(trace, int(working_set * capacity.dram), REQUESTS)
     rows: list[dict[str, Any]] = [{"prompt": each, "session": n} for n, each in enumerate(requests.contexts) if each]
     for clients in CLIENTS:
+        contexts = list(requests.contexts)
         for number, question, tokens in requests.draw():
-            prompt = requests.contexts[number] + question
+            prompt = contexts[number] + question
             rows.append({"prompt": prompt, "output_length": tokens, "session": number if trace.grows else len(rows)})
             if trace.grows:
-                requests.contexts[number] = prompt + [ANSWER] * tokens
+                contexts[number] = prompt + [ANSWER] * tokens
         load = {"engine.clients": clients, "warmup": 1 - (REQUESTS - 0.5) / len(rows)}
         yield plan(rows, _settings(model, Hardware(), capacity) | load)
 
 
-def differences() -> Iterator[tuple[str, str, float, float]]:
-    """Yields the store, the case, and the planner's relative errors of the mean first token and of the throughput."""
-    recorded = results.read(results.path(results.ROOT, results.SIMULATED))["models"]
+def differences(result: results.Result) -> Iterator[Difference]:
+    """Compares the first seed of each workload in bf16."""
     traces = {trace.name: trace for trace in (CHAT, DOCUMENTS, NO_REUSE)}
-    for model, run in zip(MODELS.values(), recorded, strict=True):
-        curves = {(curve["trace"], curve["working_set"], curve["store"]): curve for curve in run["curves"]}
-        for name, size in dict.fromkeys(key[:2] for key in curves):
-            for at, figures in enumerate(_plans(model, traces[name], size)):
+    for model, run in zip(MODELS.values(), result["models"], strict=True):
+        if (result["requests"], run["clients"]) != (REQUESTS, list(CLIENTS)):
+            raise results.BenchError("the recorded run has other requests than this benchmark: run `make bench-pace`")
+        for found in comparisons(curve for curve in run["curves"] if curve["trace"] in traces):
+            for at, figures in enumerate(_plans(model, traces[found.trace], found.working_set)):
                 for store, side in SIDES.items():
                     # Beyond DRAM, vLLM's offloading has its tier `fs`, which the planner leaves out.
-                    if (curve := curves.get((name, size, store))) and (store is not Store.OFFLOADING or size < 1):
+                    if found.of(store) and (store is not Store.OFFLOADING or found.working_set < 1):
+                        curve = found.fastest(store).curves[0]
                         first_token = figures[f"{side}ttft_mean"] * 1e3 / curve["mean_ms"][at]
                         throughput = figures[f"{side}throughput"] / curve["requests_per_s"][at]
-                        yield (
-                            store,
-                            f"{model.name}, {name}, {size} x DRAM, {CLIENTS[at]} clients",
-                            first_token - 1,
-                            throughput - 1,
-                        )
+                        case = f"{model.name}, {found.name}, {CLIENTS[at]} clients"
+                        yield store, case, first_token - 1, throughput - 1
 
 
-def _summary(errors: list[float]) -> str:
-    close = sum(abs(error) <= TOLERANCE for error in errors)
-    return f"{statistics.median(errors):+.0%} ({min(errors):+.0%} to {max(errors):+.0%}), {close} of {len(errors)}"
+def _range(errors: list[float]) -> str:
+    return f"{100 * min(errors):+.0f} to {100 * max(errors):+.0f} %"
+
+
+def summary(found: list[Difference]) -> list[list[str]]:
+    """Returns the rows of `simulated.planner_errors`."""
+    rows = []
+    for store in SIDES:
+        waits = [row[2] for row in found if row[0] == store]
+        rates = [row[3] for row in found if row[0] == store]
+        close = sum(abs(error) <= TOLERANCE for error in waits)
+        rows.append([str(store), _range(waits), f"{close} of {len(waits)}", _range(rates)])
+    return rows
 
 
 def report() -> str:
-    found, head = sorted(differences()), ["mean first token", "requests per second"]
+    found = sorted(differences(results.read(results.path(results.ROOT, results.SIMULATED))))
     cases = ([store, case, *(f"{error:+.0%}" for error in errors)] for store, case, *errors in found)
-    by_store = {store: [row for row in found if row[0] == store] for store in SIDES}
-    sums = (
-        [store, _summary([row[2] for row in rows]), _summary([row[3] for row in rows])]
-        for store, rows in by_store.items()
-    )
-    title = f"Median error, its range, and the cases within {TOLERANCE:.0%}:"
-    return "\n\n".join([table(["store", "case", *head], cases), title, table(["store", *head], sums)])
+    head = ["store", "case", "mean first token", "requests per second"]
+    return f"{table(head, cases)}\n\n{simulated.planner_errors(summary(found))}"

@@ -74,6 +74,7 @@ class Rig:
 
         self.machine.set_speed(None)
         engine = Engine(core.start(self, gpu_tokens, transfer), self.clock, max(self.tick, 0.001))
+        engine.scatter()
         self.machine.settle()
         self.machine.set_speed(self.hardware)
         return engine

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 ANSWER = 7
 """The only token that a model generates."""
@@ -25,13 +26,18 @@ class Model:
     block_tokens: int = 16
     kinds: tuple[str, ...] = ("full",)
     """The attention of the layers, in turn: full, window or latent."""
+    is_fp8: bool = False
+    """The KV cache has one byte for each value, instead of the two of bf16."""
 
     HEAD_SIZE, FLOPS, MEMORY_RATE = 128, 600e12, 3e12
 
     @property
+    def value_bytes(self) -> int:
+        return 1 if self.is_fp8 else 2
+
+    @property
     def token_bytes(self) -> int:
-        """Keys and values in bf16."""
-        return 4 * self.layers * self.kv_heads * self.HEAD_SIZE
+        return 2 * self.value_bytes * self.layers * self.kv_heads * self.HEAD_SIZE
 
     @property
     def part_bytes(self) -> int:
@@ -63,8 +69,10 @@ class Model:
         return total
 
 
-LLAMA_8B = Model("8B", 1, layers=32, kv_heads=8, step_seconds=4.6e-3, token_seconds=30e-6, attention_heads=32)
-LLAMA_70B = Model("70B", 4, layers=80, kv_heads=2, step_seconds=13.2e-3, token_seconds=81e-6, attention_heads=16)
+LLAMA_8B = Model("8B", 1, layers=32, kv_heads=8, step_seconds=4.6e-3, token_seconds=22e-6, attention_heads=32)
+"""It prefills 44,000 tokens a second, as in figure 2 of https://vllm.ai/blog/2026-01-08-kv-offloading-connector."""
+LLAMA_70B = Model("70B", 4, layers=80, kv_heads=2, step_seconds=13.2e-3, token_seconds=60e-6, attention_heads=16)
+"""An estimate: a rank computes 2.45 times as much as 8B, and communication adds a tenth."""
 MODELS = {model.name: model for model in (LLAMA_8B, LLAMA_70B)}
 GPU_TOKENS, STEP_TOKENS = 432_000, 8192
 """The capacity of the KV cache, and the most tokens in a step."""
@@ -80,6 +88,28 @@ class Capacity:
 
     def divided(self, by: int) -> Capacity:
         return Capacity(self.gpu // by, self.dram // by, self.disk // by)
+
+    def of(self, model: Model) -> Capacity:
+        """The same memory holds twice as many tokens in fp8."""
+        return Capacity(*(2 * tokens // model.value_bytes for tokens in (self.gpu, self.dram, self.disk)))
+
+
+class DriverCosts(NamedTuple):
+    """In seconds. docs/benchmarks.md links the sources, and native/host.h has the same fields."""
+
+    call: float = 3.5e-6
+    """A call that submits copies or a kernel: torchcomms #2195."""
+    copy: float = 0.5e-6
+    """Each copy across the bus: vLLM #48434."""
+    small_bytes: float = 28 << 10
+    small_load_byte: float = 1 / 6.3e9
+    """Each byte in a copy to the GPU that is smaller than `small_bytes`: vLLM #42212."""
+    copy_within: float = 2.5e-6
+    """Each copy within a GPU. torchcomms #2195 has measured it between two."""
+    byte_within: float = 1 / 1.7e12
+    """NCCL #2177."""
+    locked_byte: float = 0.1e-9
+    """Page-locking: vLLM #51080."""
 
 
 @dataclass(frozen=True)

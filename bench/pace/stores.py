@@ -11,8 +11,11 @@ from typing import Any
 
 from .engine import Engine
 from .specs import Capacity
-from .workloads import text
+from .workloads import Trace, text
 
+Settings = dict[str, Any]
+OFFLOADING_ENVIRONMENT = {"VLLM_KV_CACHE_LAYOUT": "BLHNC"}
+"""With it, vLLM's offloading copies whole blocks instead of each layer's page."""
 _CONNECT_SECONDS = 120
 _RANDOM = Random("warm-up")
 
@@ -25,10 +28,30 @@ class Store(enum.StrEnum):
     FREE = "free transfers"
 
     def capacity_for(self, working_set: float, capacity: Capacity) -> Capacity:
-        """If everything fits into DRAM, the `fs` tier would only slow vLLM's offloading down."""
-        return replace(capacity, disk=0) if self is Store.OFFLOADING and working_set < 1 else capacity
+        """If everything fits into DRAM, a disk would only slow the peers down."""
+        return replace(capacity, disk=0) if self in PEERS and working_set < 1 else capacity
+
+    def candidates(self, trace: Trace, working_set: float) -> list[Settings]:
+        """Returns the documented settings that may be best. A peer saves answers only if they return."""
+        tried: list[Settings]
+        if self is Store.OFFLOADING:
+            usual, other = (64, 256) if working_set < 1 else (256, 512)
+            tried = [{"block_size": usual}, {"block_size": other}]
+            tried.append({"block_size": usual, "sync_load_budget_bytes": 2 << 30})
+            return [each | {"offload_prompt_only": not trace.grows} for each in tried]
+        if self is Store.LMCACHE:
+            common = {"nonblocking_lookup_status": False, "save_decode_cache": trace.grows}
+            if working_set < 1:
+                eviction = {"--eviction-trigger-watermark": 0.95, "--eviction-ratio": 0.05}
+                tried = [{"--chunk-size": size} | eviction for size in (256, 64)]
+            else:
+                tried = [{"--l2-prefetch-policy": policy} for policy in ("default", "retain")]
+                tried.append(tried[-1] | {"eager_prefetch": True})
+            return [each | common for each in tried]
+        return [{}]
 
 
+PEERS = (Store.OFFLOADING, Store.LMCACHE)
 HIT_OPTIONS = {"default": {}, "forced loading": {"always_load": True}, "forced computing": {"load": False}}
 
 
@@ -40,9 +63,9 @@ def connector(endpoint: str, **options: object) -> dict[str, Any]:
     }
 
 
-def offloading(dram_bytes: int, files: Path | None) -> dict[str, Any]:
+def offloading(dram_bytes: int, files: Path | None, settings: Settings) -> dict[str, Any]:
     """`files`: the folder of the `fs` tier, if there is one."""
-    options: dict[str, Any] = {"cpu_bytes_to_use": dram_bytes}
+    options: dict[str, Any] = {"cpu_bytes_to_use": dram_bytes} | settings
     if files:
         options |= {"spec_name": "TieringOffloadingSpec", "secondary_tiers": [{"type": "fs", "root_dir": str(files)}]}
     return {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": options}

@@ -15,14 +15,15 @@ from vllm.distributed.kv_transfer import kv_transfer_state
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
 from vllm.forward_context import set_forward_context
+from vllm.v1.attention.backend import AttentionBackend, MultipleOf
 from vllm.v1.core.single_type_kv_cache_manager import FullAttentionManager, SlidingWindowManager
 from vllm.v1.executor.abstract import Executor
-from vllm.v1.kv_cache_interface import AttentionSpec, MLAAttentionSpec
+from vllm.v1.kv_cache_interface import AttentionSpec, MLAAttentionSpec, get_kv_quant_mode
 from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.outputs import ModelRunnerOutput
 from vllm.v1.worker.gpu.kv_connector import ActiveKVConnector, KVConnector
-from vllm.v1.worker.utils import allocate_kv_cache
 
+from .allocation import allocate
 from .contents import Contents
 from .specs import ANSWER, PART_BYTES
 
@@ -32,8 +33,20 @@ if TYPE_CHECKING:
 _SCALED_LAYERS, _WINDOW_TOKENS = 2, 1024
 
 
-class Backend:
-    get_supported_kernel_block_sizes = list[int]
+class Backend(AttentionBackend):
+    @staticmethod
+    def get_name() -> str:
+        return "FLASH_ATTN"
+
+    @staticmethod
+    def get_supported_kernel_block_sizes(spec: object = None) -> list[Any]:
+        return [MultipleOf(16)]
+
+
+class LatentBackend(Backend):
+    @staticmethod
+    def get_name() -> str:
+        return "FLASH_ATTN_MLA"
 
 
 class Worker:
@@ -45,6 +58,10 @@ class Worker:
         own.parallel_config, own.compilation_config = map(copy.copy, (own.parallel_config, own.compilation_config))
         own.parallel_config.rank, own.compilation_config.static_forward_context = rank, {}
         self.hooks, self.connector = KVConnector(), None
+        backend = LatentBackend if "latent" in rig.model.kinds else Backend
+        for layer in self.get_kv_cache_layer_configs():
+            module = SimpleNamespace(get_attn_backend=lambda: backend, kv_cache_dtype=own.cache_config.cache_dtype)
+            own.compilation_config.static_forward_context[layer] = module
 
     def enter(self) -> None:
         """Sets what is global in a worker's own process."""
@@ -59,8 +76,11 @@ class Worker:
         if self._rig.machine.scale == 1:
             layers, heads, size = model.layers, model.kv_heads, model.HEAD_SIZE
         else:
-            layers, heads, size = _SCALED_LAYERS, 1, PART_BYTES // (4 * _SCALED_LAYERS * model.block_tokens)
+            layers, heads = _SCALED_LAYERS, 1
+            size = PART_BYTES // (2 * model.value_bytes * layers * model.block_tokens)
         shape = {"block_size": model.block_tokens, "num_kv_heads": heads, "dtype": torch.bfloat16}
+        if model.is_fp8:
+            shape |= {"dtype": torch.uint8, "kv_quant_mode": get_kv_quant_mode("fp8")}
         plain = AttentionSpec(head_size=size, **shape)
         kinds = {
             "full": FullAttentionManager.layer_config(plain),
@@ -83,27 +103,23 @@ class Worker:
         return SimpleNamespace(language_model=0.0, encoder=0.0)
 
     def notify_kv_cache_ready(self) -> None:
+        if self.connector is not None:
+            self.connector.on_kv_cache_ready()
+
+    def get_kv_connector_handshake_metadata(self) -> None:
         pass
 
-    get_kv_connector_handshake_metadata = notify_kv_cache_ready
-
     def initialize_from_config(self, plans: list[Any]) -> None:
-        config, plan = self.vllm_config, plans[self.rank]
-        sizes = [group.block_size for group in plan.kv_cache_groups]
-        self.caches = allocate_kv_cache(plan, torch.device("cpu"), self._layout, sizes, self._allocate)
+        config = self.vllm_config
+        layers = config.compilation_config.static_forward_context
+        layers_per_page = self._rig.model.layers / len(layers)
+        plan, self.caches = allocate(self._rig.machine, plans[self.rank], self._layout, layers_per_page)
         for layer, tensor in self.caches.items():
-            module = SimpleNamespace(get_attn_backend=lambda: Backend, kv_cache=tensor)
-            module.kv_cache_dtype = config.cache_config.cache_dtype
-            config.compilation_config.static_forward_context[layer] = module
+            layers[layer].kv_cache = tensor
         if config.kv_transfer_config is not None:
             self.connector = KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, plan)
             self.enter()
             self.hooks = ActiveKVConnector(config, plan, self.caches, None)
-
-    def _allocate(self, size: int) -> Any:
-        memory = torch.full((size,), 0x3F, dtype=torch.int8)
-        self._rig.machine.adopt(memory.data_ptr(), size)
-        return memory
 
     def execute_model(self, step: Any) -> None:
         """The runner's calls before it launches the step."""

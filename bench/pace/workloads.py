@@ -10,11 +10,12 @@ from random import Random
 
 from .engine import Engine, Job
 
-CLIENTS = (2, 4, 8)
-"""Each sends its next request as soon as it has an answer."""
-REQUESTS, TRIES = 30, 5
+CLIENTS = (4, 8, 16, 24)
+"""Each sends its next request as soon as it has an answer. The last two need more KV cache than the GPU has."""
+SEEDS = 3
+REQUESTS, TRIES = 60, 5
 """For each number of clients, and of each hit."""
-WORKING_SETS = (0.75, 1.5, 3)
+WORKING_SETS = (0.75, 3)
 """As multiples of the DRAM."""
 HIT_TOKENS = (64, 1024, 8192, 65_536)
 BUSY_TOKENS = 2048
@@ -32,7 +33,7 @@ def percentile(values: Iterable[float], percent: int) -> float:
 
 @dataclass(frozen=True)
 class Trace:
-    """A request is one of the contexts, drawn uniformly, and a new question. Lengths are mean numbers of tokens."""
+    """A request is one of the contexts, all equally popular, and a new question. Lengths are mean numbers of tokens."""
 
     name: str
     context: int
@@ -60,16 +61,19 @@ class Point:
 
 
 class Requests:
-    def __init__(self, trace: Trace, working_set: int, requests: int) -> None:
-        """`working_set`: the tokens of all contexts at the end. `requests`: for each number of clients."""
-        self._trace, self._requests, self._random = trace, requests, Random(trace.name)
+    def __init__(self, trace: Trace, working_set: int, requests: int, seed: int = 1) -> None:
+        """`requests`: for each number of clients. `working_set`: the tokens of all contexts after these."""
+        self._trace, self._requests, self._random = trace, requests, Random(f"{trace.name} {seed}")
         self.contexts: list[list[int]] = [] if trace.context else [[]]
-        growth = trace.grows * len(CLIENTS) * requests * (trace.question + trace.answer)
+        """Each number of clients begins with these."""
+        growth = trace.grows * requests * (trace.question + trace.answer)
         if trace.context and (left := working_set - growth) < trace.context:
             raise ValueError(f"the requests add {growth} tokens to a working set of {working_set}: send fewer")
         while trace.context and left > 0:
             self.contexts.append(text(self._random, min(left, self._about(trace.context))))
             left -= len(self.contexts[-1])
+        # All numbers of clients get the same lengths, so that their results are comparable.
+        self._lengths = [(self._about(trace.question), self._about(trace.answer)) for _ in range(requests)]
 
     def _about(self, tokens: int) -> int:
         return self._random.randint(tokens // 2, tokens * 3 // 2)
@@ -77,15 +81,18 @@ class Requests:
     def draw(self) -> list[tuple[int, list[int], int]]:
         """Returns the context, the question and the length of the answer of the requests for one number of clients."""
         trace, random, contexts = self._trace, self._random, self.contexts
+        # The turns of a chat follow each other, so one with many would leave the other clients idle.
+        most = max(2, math.ceil(self._requests / len(contexts))) if trace.grows else self._requests
+        numbers = random.sample(range(len(contexts)), self._requests, counts=[most] * len(contexts))
         return [
-            (random.randrange(len(contexts)), text(random, self._about(trace.question)), self._about(trace.answer))
-            for _ in range(self._requests)
+            (number, text(random, question), answer)
+            for number, (question, answer) in zip(numbers, self._lengths, strict=True)
         ]
 
 
 class Traffic(Requests):
-    def __init__(self, engine: Engine, trace: Trace, working_set: int, requests: int) -> None:
-        super().__init__(trace, working_set, requests)
+    def __init__(self, engine: Engine, trace: Trace, working_set: int, requests: int, seed: int = 1) -> None:
+        super().__init__(trace, working_set, requests, seed)
         self._engine = engine
         self.jobs: list[Job] = []
 
@@ -98,7 +105,7 @@ class Traffic(Requests):
         return [self._measure(clients) for clients in CLIENTS]
 
     def _measure(self, clients: int) -> Point:
-        engine, trace, contexts, waiting = self._engine, self._trace, self.contexts, self.draw()
+        engine, trace, contexts, waiting = self._engine, self._trace, list(self.contexts), self.draw()
         running: list[tuple[int, Job]] = []
         began = engine.clock.now()
         while waiting or running:

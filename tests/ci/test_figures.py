@@ -21,7 +21,7 @@ def test_the_readme_shows_the_current_chart():
     assert (ROOT / results.CHART).read_text() == simulated.chart(recorded()), "`make figures` draws the chart"
 
 
-def test_the_readme_names_no_commit_and_no_simulated_peer():
+def test_the_readme_names_no_commit_and_only_sums_up_the_simulation():
     readme = (ROOT / "README.md").read_text()
     assert not re.findall(r"\b[0-9a-f]{8,}\b", readme)
     assert {name for name in pages.MARKED.findall(readme) if name.startswith("simulated")} == {"simulated-gain"}
@@ -37,47 +37,76 @@ def bars(svg):
     return {shape[0].text: float(shape.get("width")) for shape in shapes if shape[0].text.endswith(" ms")}
 
 
-def test_the_chart_has_every_workload_of_the_run_and_no_peer():
+def test_the_chart_has_every_workload_of_the_run_in_bf16():
     result = recorded()
     svg = simulated.chart(result)
-    stores = [curve["store"] for model in result["models"] for curve in model["curves"]]
+    curves = [curve for model in result["models"] for curve in model["curves"]]
+    stores = [curve["store"] for curve in curves if curve["seed"] == 1 and "fp8" not in curve["trace"]]
     drawn = [re.search(r", ([^,]+): ", title)[1] for title in bars(svg)]
-    assert sorted(drawn) == sorted(store for store in stores if store in ("KVKeep", "no store"))
+    assert drawn.count("KVKeep") == drawn.count("no store") == stores.count("KVKeep")
     assert re.search(r"<text[^>]*>Simulated ", svg)
 
 
 @pytest.fixture
 def small_run():
-    def curve(trace, size, store, mean_ms, rates):
-        figures = {"requests_per_s": rates, "mean_ms": mean_ms, "p90_ms": mean_ms, "hits": 0, "moved": []}
-        return {"trace": trace, "working_set": size, "store": store} | figures
+    def series(trace, store, settings, *seeds):
+        """Each seed has the first token at the lighter load, and the throughput at both."""
+        for seed, (wait, *rates) in enumerate(seeds, 1):
+            figures = {"requests_per_s": rates, "mean_ms": [wait, 999], "p90_ms": [999, 999], "hits": 0, "moved": []}
+            size = int(trace == "chat")
+            yield {"trace": trace, "working_set": size, "store": store, "settings": settings, "seed": seed} | figures
 
     curves = [
-        curve("chat", 1, "KVKeep", [5, 35], [2, 6]),
-        curve("chat", 1, "no store", [50, 150], [1, 1]),
-        curve("chat", 3, "KVKeep", [50, 90], [1, 1]),
-        curve("chat", 3, "no store", [100, 100], [1, 1]),
-        curve("no reuse", 0, "KVKeep", [200, 200], [1, 1]),
-        curve("no reuse", 0, "no store", [100, 100], [2, 2]),
+        *series("chat", "KVKeep", "", (10, 2, 6), (30, 2, 4)),
+        *series("chat", "no store", "", (100, 1, 2), (100, 1, 2)),
+        *series("chat", "vLLM's offloading", "a=1", (50, 5, 1), (50, 5, 1)),
+        *series("chat", "vLLM's offloading", "dropped", (60, 1, 1)),
+        *series("chat", "LMCache", "b=1", (20, 1, 3), (20, 1, 3)),
+        *series("chat", "free transfers", "", (5, 2, 8), (5, 2, 8)),
+        *series("no reuse", "KVKeep", "", (200, 1, 1), (200, 1, 1)),
+        *series("no reuse", "no store", "", (100, 2, 2), (100, 2, 2)),
     ]
-    return recorded() | {"models": [{"name": "A & B", "setup": "", "targets": [], "clients": [2, 4], "curves": curves}]}
+    origin = {name: value for name, value in recorded().items() if name != "caveat"}
+    return origin | {"models": [{"name": "A & B", "setup": "", "targets": [], "clients": [2, 4], "curves": curves}]}
 
 
-def test_bars_are_proportional_to_the_mean_of_all_loads(small_run):
-    widths = bars(simulated.chart(small_run))
-    full = widths["A & B, chat, 1 x DRAM, no store: 100 ms"]
-    assert widths["A & B, chat, 1 x DRAM, KVKeep: 20 ms"] == pytest.approx(0.2 * full, abs=0.2)
-    assert widths["A & B, no reuse, KVKeep: 200 ms"] == pytest.approx(2 * full, abs=0.2)
+def test_bars_are_proportional_to_the_mean_of_the_seeds_and_whiskers_to_their_range(small_run):
+    svg = simulated.chart(small_run)
+    widths = bars(svg)
+    full = widths["A & B, chat, 1 x DRAM, no store: 100 (100 to 100) ms"]
+    assert widths["A & B, chat, 1 x DRAM, KVKeep: 20 (10 to 30) ms"] == pytest.approx(0.2 * full, abs=0.2)
+    assert widths["A & B, chat, 1 x DRAM, best peer: 20 (20 to 20) ms"] == pytest.approx(0.2 * full, abs=0.2)
+    assert widths["A & B, no reuse, KVKeep: 200 (200 to 200) ms"] == pytest.approx(2 * full, abs=0.2)
+    whiskers = [float(end) - float(start) for start, end in re.findall(r'd="M([\d.]+) [^"]*H([\d.]+)', svg)]
+    assert whiskers == pytest.approx([0, 0, 0.2 * full, 0, 0], abs=0.2)
 
 
-def test_the_gain_against_no_store_covers_all_loads_and_names_the_smallest(small_run):
+def test_the_gain_names_the_worst_seed(small_run):
     texts = simulated.texts(small_run)
-    assert "**10 to 90 % sooner**" in texts["simulated-gain"]
-    assert texts["simulated-no-store"].splitlines()[2:5] == [
-        "| A & B | chat, 1 x DRAM | **+200 %** (3.00 against 1.00) | **-80 %** (20 against 100) |",
-        "| A & B | chat, 3 x DRAM | **0 %** (1.00 against 1.00) | **-30 %** (70 against 100) |",
-        "| A & B | no reuse | **-50 %** (1.00 against 2.00) | **+100 %** (200 against 100) |",
+    no_store, peer = texts["simulated-gain"].splitlines()[2:]
+    assert no_store == "| no store | +100 % to +200 % | -90 % to -70 % |"
+    assert peer.endswith("| -20 % to +20 % | -50 % to +50 % |")
+    assert texts["simulated-no-store"].splitlines()[2:] == [
+        "| A & B | chat, 1 x DRAM | **+150 % (+100 % to +200 %)**: 5.00 against 2.00 | **-80 % (-90 % to -70 %)**: 20 against 100 |",
+        "| A & B | no reuse | **-50 % (-50 % to -50 %)**: 1.00 against 2.00 | **+100 % (+100 % to +100 %)**: 200 against 100 |",
     ]
+
+
+def test_each_figure_is_compared_with_the_peer_and_load_that_are_best_for_it(small_run):
+    texts = simulated.texts(small_run)
+    assert texts["simulated-peers"].splitlines()[2].strip("| ").split(" | ")[2:] == [
+        "**0 % (-20 % to +20 %)**: 5.00 against 5.00 of vLLM's offloading",
+        "**0 % (-50 % to +50 %)**: 20 against 20 of LMCache",
+        "0.62 (0.50 to 0.75)",
+    ]
+    assert "`dropped` | 1 |" in texts["simulated-run"]
+
+
+def test_a_run_with_a_caveat_says_so_and_keeps_its_peers_out_of_the_readme(small_run):
+    result = small_run | {"caveat": "Untuned."}
+    texts = simulated.texts(result)
+    assert "Untuned." in texts["simulated-source"] and "Untuned." in texts["simulated-run"]
+    assert "peer" not in texts["simulated-gain"] + simulated.chart(result)
 
 
 def test_every_part_is_published_and_every_row_is_measured():

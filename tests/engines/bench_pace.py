@@ -9,10 +9,10 @@ from testbed import ROOT
 sys.path.append(str(ROOT / "bench"))
 
 
-def cases(jobs=1):
+def cases(jobs=1, modules=()):
     from pace.cases import Cases
 
-    return Cases(source_of("vllm", versions.TESTED["vllm"][-1]), KEPT / "bytecode", jobs)
+    return Cases(source_of("vllm", versions.TESTED["vllm"][-1]), KEPT / "bytecode", jobs, modules)
 
 
 if __name__ == "__main__":

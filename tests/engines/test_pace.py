@@ -5,18 +5,23 @@ The tests count tokens, bytes and steps. `KVKEEP_SEED=N KVKEEP_ROUNDS=1` with `-
 """
 
 import atexit
+import ctypes
 import functools
 import math
+import os
 from dataclasses import replace
 from random import Random
 
 import bench_pace
 import pytest
+from pace import measurements, published
+from pace.cases import CaseFailed
+from pace.journal import Journal
 from pace.machine import Way
 from pace.rig import Rig
-from pace.specs import ANSWER, LLAMA_8B, LLAMA_70B, Hardware
-from pace.stores import wait_for_saves
-from pace.workloads import text
+from pace.specs import ANSWER, LLAMA_8B, LLAMA_70B, Capacity, Hardware
+from pace.stores import PEERS, wait_for_saves
+from pace.workloads import Trace, text
 from testbed import seeds
 
 new_text = functools.partial(text, Random(0))
@@ -121,8 +126,8 @@ def test_prompts_are_saved_although_each_takes_the_blocks_of_the_one_before():
 
 @forked
 def test_four_ranks_load_from_a_disk_that_is_faster_than_computing():
-    """The server measures its disk in real time, so disk and GPU are five times slower than real ones."""
-    model = replace(LLAMA_70B, token_seconds=5 * LLAMA_70B.token_seconds)
+    """The server measures its disk in real time, so disk and GPU are several times slower than real ones."""
+    model = replace(LLAMA_70B, token_seconds=405e-6)
     rig = start(model, disk_bytes=512 << 20, hardware=Hardware(disk_read=2.8e9), piece_blocks=32)
     prompts = [new_text(4097) for _ in range(3)]
     store(rig.engine(20_000, durability="durable"), prompts)
@@ -291,6 +296,60 @@ def test_vllms_cache_can_be_emptied_while_requests_load_and_run(is_aborted):
     engine.abort(running)
     check_end(engine, [running, loading])
     assert is_aborted or cached(engine, [loading]) == [2000]
+
+
+@forked
+def test_the_simulated_gpu_reproduces_vllms_measurements_on_an_h100():
+    """No real time counts here, so a load lacks the CPU time that the published one includes."""
+    for what, real, simulated in published.repeat(charges_cpu=False):
+        assert simulated == pytest.approx(real, rel=0.2 if "offloading" in what else 0.1), what
+
+
+@forked
+def test_a_scaled_page_is_charged_as_a_small_copy_for_each_layer_that_it_stands_for():
+    machine = Rig(LLAMA_70B).machine
+    machine.set_speed(Hardware())
+    driver = ctypes.CDLL("libcuda.so.1")
+    page, source, event = (ctypes.create_string_buffer(4096) for _ in range(3))
+    machine.adopt(ctypes.addressof(page), 4096, layers=40)
+    driver.cuMemcpyAsync(page, source, ctypes.c_size_t(4096), None)
+    driver.cuEventRecord(event, None)
+    assert machine.host.copies == 40
+    assert machine.compute(0) - machine.host.now == pytest.approx(3.5e-6 + 40 * 16384 / 6.3e9, rel=1e-3)
+
+
+@forked
+def test_page_locking_delays_the_next_step():
+    machine = Rig().machine
+    machine.set_speed(Hardware())
+    ctypes.CDLL("libcuda.so.1").cuMemHostRegister_v2(None, ctypes.c_size_t(10**9), 0)
+    assert machine.compute(machine.host.now, 0.005) - machine.host.now == pytest.approx(0.105)
+
+
+@pytest.mark.parametrize("model", [replace(LLAMA_8B, is_fp8=True), LLAMA_70B], ids=["8B in fp8", "70B"])
+@forked
+def test_a_prompt_is_loaded_into_scattered_blocks_with_about_one_copy_for_each(model):
+    assert 490 <= (count := measurements.copies(model, 8000)) <= 1000, f"{count} copies"
+
+
+@pytest.mark.parametrize("peer", PEERS)
+@forked
+def test_a_tuned_peer_serves_documents_from_its_disk(peer):
+    trace = Trace("short", context=2048, question=10, answer=2)
+    work = measurements.Workload(LLAMA_8B, Capacity(4000, 16_384, 1 << 20), trace, working_set=2, requests=2)
+    served = measurements.traffic(work, Hardware(), peer, peer.candidates(trace, 2)[0], seed=1)
+    assert served.cached > 0.7 and served.moved[Way.READ] > 0, served
+
+
+def test_a_continued_run_repeats_only_the_cases_that_have_not_succeeded(tmp_path):
+    first, second = (Journal(cases(), tmp_path, jobs=1) for _ in range(2))
+    drawn = first.start("a", os.urandom, 16).result()
+    with pytest.raises(CaseFailed):
+        first.start("b", os.listdir, tmp_path / "later").result()
+    (tmp_path / "later").mkdir()
+    assert second.start("a", os.urandom, 16).result() == drawn
+    assert second.start("c", os.urandom, 16).result() != drawn
+    assert second.start("b", os.listdir, tmp_path / "later").result() == []
 
 
 class Scenario:

@@ -6,12 +6,13 @@
 #include <set>
 #include <utility>
 
+#include "costs.h"
 #include "host.h"
 #include "threads.h"
 
 namespace {
 
-constexpr int NOT_READY = 600, NOT_SUPPORTED = 801, HOST_MEMORY = 1, MAX_PITCH = 11, GPUS = 8;
+constexpr int NOT_READY = 600, NOT_SUPPORTED = 801, HOST_MEMORY = 1, MAX_PITCH = 11, INTEGRATED = 18, GPUS = 8;
 constexpr int POLLS_BEFORE_PARKING = 3, MAX_WAITS_FOR_POLLERS = 50;
 
 struct Run {
@@ -30,10 +31,20 @@ struct Rectangles {
   } from, to;
   size_t width, height;
 };
+// An entry in the table of the SDK's gather kernel.
+struct Series {
+  size_t to, from, bytes, rows, to_step, from_step;
+};
+struct Allocation {
+  size_t size;
+  double layers;  // a copy from or to it stands for this many
+};
 struct Stream {
   double free_at = 0;
   // The copies since the last event. They are one piece of a transfer, which one core handles.
   std::vector<Run> piece;
+  double piece_seconds = 0;
+  size_t piece_bytes[2] = {};
 };
 struct Event {
   double at = 0;
@@ -44,7 +55,8 @@ using Lock = std::unique_lock<std::mutex>;
 std::mutex mutex;
 Stream default_stream;  // shared by all ranks, which compute in lockstep
 std::multimap<double, std::vector<Run>> copies;
-std::map<const char *, size_t, std::greater<>> device_memory;
+std::map<const char *, Allocation, std::greater<>> device_memory;
+double locked_until;  // page-locking holds a lock that all ranks need to submit work
 std::set<Event *> polled;  // not reached when a background thread last asked
 std::condition_variable unparked;
 int parked;
@@ -54,9 +66,10 @@ Threads engine, server;
 
 Stream &stream_of(Stream *handle) { return size_t(handle) <= 2 ? default_stream : *handle; }
 
-bool is_on_device(const char *at) {
+// 0: host memory.
+double layers_at(const char *at) {
   const auto found = device_memory.lower_bound(at);
-  return found != device_memory.end() && at < found->first + found->second;
+  return found != device_memory.end() && at < found->first + found->second.size ? found->second.layers : 0;
 }
 
 void finish_copies(double until) {
@@ -65,24 +78,35 @@ void finish_copies(double until) {
       for (const Run &run : copies.begin()->second) memcpy(run.to, run.from, run.size);
 }
 
-int submit(const Run &run, Stream *handle) {
+// Charges one copy, which may consist of several rows like `run`.
+void charge(Stream &stream, const Run &run, size_t rows = 1) {
+  const double from = layers_at(run.from);
+  const double to = layers_at(run.to);
+  const size_t size = rows * run.size;
+  if (from && to) {
+    stream.piece_seconds += charge_within(size, std::max(from, to));
+  } else if (from || to) {
+    const Way way = to ? LOAD : SAVE;
+    stream.piece_seconds += charge_across(way, size, std::max(from, to));
+    stream.piece_bytes[way] += size;
+  }
+}
+
+// One call of the driver, which adds to the stream's open piece.
+int submit(Stream *handle, auto add) {
   Lock lock(mutex);
-  stream_of(handle).piece.push_back(run);
+  stream_of(handle).piece_seconds += host().driver.call;
+  add(stream_of(handle));
   return vain_polls = 0;
 }
 
 // Schedules the open piece, and returns when the stream has done all its work.
 double flush(Stream &stream) {
   if (stream.piece.empty()) return stream.free_at;
-  size_t sizes[2] = {};
-  for (const Run &run : stream.piece)
-    if (is_on_device(run.from) != is_on_device(run.to)) sizes[is_on_device(run.to) ? LOAD : SAVE] += run.size;
-  for (Way way : {LOAD, SAVE}) {
-    if (!sizes[way]) continue;
-    const double start = std::max(stream.free_at, host().process(way, sizes[way]));
-    stream.free_at = start + sizes[way] * host().seconds_per_byte[way];
-    occupy(host().bytes[way], 0, sizes[way]);
-  }
+  double start = std::max({stream.free_at, host().now.load(), stream.piece_seconds ? locked_until : 0});
+  for (Way way : {LOAD, SAVE})
+    if (const size_t size = std::exchange(stream.piece_bytes[way], 0)) start = std::max(start, host().process(way, size));
+  stream.free_at = start + std::exchange(stream.piece_seconds, 0);
   copies.emplace(stream.free_at, std::exchange(stream.piece, {}));
   finish_copies(host().now);
   return stream.free_at;
@@ -108,21 +132,23 @@ extern "C" {
 
 Host *pace_host() { return &host(); }
 void pace_use_disk(Way way, size_t size) { host().use_disk(way, size); }
+void pace_sleep_until(double time) { host().sleep_until(time); }
+double pace_copy(Way way, size_t size, double count) { return host().driver.call + charge_across(way, size, count); }
 
 void pace_watch(pid_t process) {
   engine.watch(getpid());
   server.watch(process);
 }
 
-void pace_adopt(const char *at, size_t size) {
+void pace_adopt(const char *at, size_t size, double layers) {
   Lock lock(mutex);
-  device_memory[at] = size;
+  device_memory[at] = {size, layers};
 }
 
 // Queues work on the default stream, and returns when it ends.
 double pace_compute(double from, double seconds) {
   Lock lock(mutex);
-  return default_stream.free_at = std::max(default_stream.free_at, from) + seconds;
+  return default_stream.free_at = std::max({default_stream.free_at, from, locked_until}) + seconds;
 }
 
 void pace_set_time(double time) {
@@ -198,19 +224,49 @@ int cuStreamSynchronize(Stream *handle) {
   return 0;
 }
 
-int cuMemcpyAsync(char *to, const char *from, size_t size, Stream *handle) { return submit({to, from, size}, handle); }
-
 int cuMemcpyBatchAsync_v2(char **to, char **from, size_t *sizes, size_t count, void *, void *, size_t, Stream *handle) {
-  for (size_t n = 0; n < count; n++) submit({to[n], from[n], sizes[n]}, handle);
-  return 0;
+  return submit(handle, [&](Stream &stream) {
+    for (size_t n = 0; n < count; n++) {
+      stream.piece.push_back({to[n], from[n], sizes[n]});
+      charge(stream, stream.piece.back());
+    }
+  });
+}
+
+int cuMemcpyAsync(char *to, char *from, size_t size, Stream *handle) {
+  return cuMemcpyBatchAsync_v2(&to, &from, &size, 1, nullptr, nullptr, 0, handle);
 }
 
 int cuMemcpy2DAsync_v2(const Rectangles *copy, Stream *handle) {
-  for (size_t n = 0; n < copy->height; n++) submit({copy->to.row(n), copy->from.row(n), copy->width}, handle);
+  return submit(handle, [&](Stream &stream) {
+    for (size_t n = 0; n < copy->height; n++) stream.piece.push_back({copy->to.row(n), copy->from.row(n), copy->width});
+    charge(stream, stream.piece.back(), copy->height);
+  });
+}
+
+int cuLaunchKernel(void *, unsigned count, unsigned, unsigned, unsigned, unsigned, unsigned, unsigned, Stream *handle,
+                   const Series **table, void **) {
+  return submit(handle, [&](Stream &stream) {
+    for (const Series *each = *table; each < *table + count; each++) {
+      for (size_t n = 0; n < each->rows; n++)
+        stream.piece.push_back({(char *)(each->to + n * each->to_step), (char *)(each->from + n * each->from_step), each->bytes});
+      stream.piece_seconds += charge_within(each->rows * each->bytes, 0);
+    }
+    occupy(host().copies, 0, 1);
+  });
+}
+
+// The SDK locks pieces of a fixed size, so these bytes are not scaled.
+int cuMemHostRegister_v2(void *, size_t size, unsigned) {
+  Lock lock(mutex);
+  if (host().driver.locked_byte == 0) return 0;
+  locked_until = std::max<double>(locked_until, host().now) + size * host().driver.locked_byte;
+  // The clock stands still if the engine's thread is waiting for this one.
+  unparked.wait_for(lock, std::chrono::milliseconds(20), [end = locked_until] { return end <= host().now; });
   return 0;
 }
 
-int cuMemAlloc_v2(char **at, size_t size) { return pace_adopt(*at = new char[size], size), 0; }
+int cuMemAlloc_v2(char **at, size_t size) { return pace_adopt(*at = new char[size], size, 1), 0; }
 
 int cuMemFree_v2(char *at) {
   Lock lock(mutex);
@@ -226,10 +282,13 @@ int cuStreamIsCapturing(Stream *, unsigned *status) { return *status = 0; }
 int cuDriverGetVersion(int *version) { return *version = 13000, 0; }
 int cuDeviceGetCount(int *count) { return *count = GPUS, 0; }
 int cuDeviceGet(int *device, int number) { return *device = number, 0; }
-int cuDeviceGetAttribute(int *value, int which, int) { return *value = which == MAX_PITCH ? INT_MAX : 1, 0; }
+int cuDeviceGetAttribute(int *value, int which, int) { return *value = which == MAX_PITCH ? INT_MAX : which != INTEGRATED, 0; }
 int cuDeviceGetName(char *name, int size, int) { return strncpy(name, "simulated H100", size), 0; }
 int cuDeviceGetUuid_v2(char *uuid, int device) { return memset(uuid, 1 + device, 16), 0; }
 int cuDeviceTotalMem_v2(size_t *size, int) { return *size = 80ul << 30, 0; }
+int cuMemGetInfo_v2(size_t *free, size_t *total) { return *free = 8ul << 30, cuDeviceTotalMem_v2(total, 0); }
+int cuModuleLoadData(size_t *module, const char *) { return *module = 1, 0; }
+int cuModuleGetFunction(size_t *function, size_t, const char *) { return *function = 1, 0; }
 int cuDevicePrimaryCtxRetain(size_t *context, int device) { return *context = 1 + device, 0; }
 int cuGetErrorName(int, const char **name) { return *name = "CUDA_ERROR_NOT_SUPPORTED", 0; }
 
@@ -240,7 +299,7 @@ RETURNS(0, cuDevicePrimaryCtxRelease_v2)
 RETURNS(0, cuCtxPushCurrent_v2)
 RETURNS(0, cuCtxPopCurrent_v2)
 RETURNS(0, cuThreadExchangeStreamCaptureMode)
-RETURNS(0, cuMemHostRegister_v2)
+RETURNS(0, cuModuleUnload)
 RETURNS(0, cuMemHostUnregister)
 // Only kvkeep-agent and its tier need these.
 RETURNS(NOT_SUPPORTED, cuMemsetD8Async)

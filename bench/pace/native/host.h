@@ -27,8 +27,11 @@ enum Way { LOAD, SAVE, READ, WRITE, WAYS };
 
 struct Host {
   // machine.py declares these fields, too.
-  Number now, tick, cores, moves_bytes;
+  Number now, tick, cores, moves_bytes, scale, copies;
   Number seconds_per_byte[WAYS], cpu_per_byte[WAYS], bytes[WAYS];
+  struct {
+    Number call, copy, small_bytes, small_load_byte, copy_within, byte_within, locked_byte;
+  } driver;
 
   Number disk_free_at, core_free_at[256];
   struct Sleeper {

@@ -98,10 +98,13 @@ def hits(
 
 
 def copies(model: Model, tokens: int) -> float:
-    """Returns the copies and kernels with which each rank loads a prompt into scattered blocks."""
-    rig = Rig(model, measures=True, tick=0.01)
-    rig.start_server()
-    engine = rig.engine(5 * tokens, always_load=True)
+    """Returns the copies and kernels with which a rank loads a prompt into scattered blocks.
+
+    These have their real size, because the SDK gathers scaled ones with its kernel, in fewer copies.
+    """
+    rig = Rig(replace(model, ranks=1), measures=True, tick=0.01, part_bytes=model.part_bytes)
+    rig.start_server(2 * rig.bytes_of(tokens) + (256 << 20))
+    engine = rig.engine(tokens + 100, always_load=True)
     (stored,) = engine.answer(text(Random(0), tokens + 1))
     engine.forget()
     engine.scatter()
@@ -109,7 +112,7 @@ def copies(model: Model, tokens: int) -> float:
     (job,) = engine.answer(stored.prompt)
     if (cached := engine.core.model_executor.starts[job.name].cached_tokens) != tokens:
         raise RuntimeError(f"only {cached} of {tokens} tokens were loaded")
-    return float(rig.machine.host.copies - before) / model.ranks
+    return float(rig.machine.host.copies - before)
 
 
 def cpu_per_byte(model: Model, has_disk: bool, direct_copies: bool = True) -> tuple[float, float]:

@@ -45,8 +45,9 @@ class Store(enum.StrEnum):
                 eviction = {"--eviction-trigger-watermark": 0.95, "--eviction-ratio": 0.05}
                 tried = [{"--chunk-size": size} | eviction for size in (256, 64)]
             else:
-                tried = [{"--l2-prefetch-policy": policy} for policy in ("default", "retain")]
-                tried.append(tried[-1] | {"eager_prefetch": True})
+                retain: Settings = {"--l2-prefetch-policy": "retain"}
+                eviction = {"--eviction-trigger-watermark": 0.9, "--eviction-ratio": 0.1}
+                tried = [{}, retain | eviction, retain | {"eager_prefetch": True}]
             return [each | common for each in tried]
         return [{}]
 

@@ -329,7 +329,7 @@ def test_page_locking_delays_the_next_step():
 @pytest.mark.parametrize("model", [replace(LLAMA_8B, is_fp8=True), LLAMA_70B], ids=["8B in fp8", "70B"])
 @forked
 def test_a_prompt_is_loaded_into_scattered_blocks_with_about_one_copy_for_each(model):
-    assert 490 <= (count := measurements.copies(model, 8000)) <= 1000, f"{count} copies"
+    assert 35 <= (count := measurements.copies(model, 800)) <= 100, f"{count} copies"
 
 
 @pytest.mark.parametrize("peer", PEERS)

@@ -1,36 +1,38 @@
 //! [`Lane`]: submits the runs of one direction to the driver, in as few pieces as possible.
 //!
-//! One strided copy (`cuMemcpy2DAsync`) moves all layers of a block, and `regroup` serves those that it cannot reach.
-//! Layers with 32 KiB or more of a block skip that buffer unless it halves the number of pieces. Drivers for CUDA 12.8
-//! or later take many pieces in one call (`cuMemcpyBatchAsync`).
+//! A contiguous block is one copy, and so is one whose layers a strided copy (`cuMemcpy2DAsync`) can reach. Other blocks pass through
+//! the buffer of `regroup`, and a kernel moves their layers within the GPU. Drivers for CUDA 12.8 or later take many pieces in one call
+//! (`cuMemcpyBatchAsync`).
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use kvkeep_client::region::device::{CopyRun, Direction, StridedRun};
 use kvkeep_core::Result;
 
-use crate::cuda::{CudaStream, Entered, GpuMemory};
-use crate::regroup::Regrouped;
+use crate::cuda::{CudaStream, Entered, GatherKernel, GpuMemory};
+use crate::regroup::{Regrouped, joined};
 
 /// Smaller runs are several times slower per byte on a GPU.
 const SMALL_RUN_BYTES: usize = 32 << 10;
 /// Fewer rows join a batch, instead of costing a call of their own.
 const MIN_STRIDED_ROWS: usize = 4;
-/// Runs of this size are fast enough without the buffer.
-const LARGE_RUN_BYTES: usize = 1 << 20;
+/// Runs of this size are fast enough without the kernel, which competes with those of the model.
+const LARGE_RUN_BYTES: usize = 256 << 10;
 const BUFFER_BYTES: usize = 32 << 20;
 
 pub(crate) struct Lane {
     pub(crate) stream: CudaStream,
     direction: Direction,
+    kernel: Option<Arc<GatherKernel>>,
     /// Allocated when a layout first needs it. One is enough, because the stream runs its copies in order.
     buffer: OnceCell<Option<GpuMemory>>,
 }
 
 impl Lane {
-    pub(crate) fn new(entered: &Entered, direction: Direction) -> Result<Self> {
-        Ok(Self { stream: CudaStream::new(entered)?, direction, buffer: OnceCell::new() })
+    pub(crate) fn new(entered: &Entered, direction: Direction, kernel: Option<Arc<GatherKernel>>) -> Result<Self> {
+        Ok(Self { stream: CudaStream::new(entered)?, direction, kernel, buffer: OnceCell::new() })
     }
 
     /// Returns the number of small runs that it could not avoid.
@@ -41,6 +43,7 @@ impl Lane {
         // SAFETY: the caller promises it.
         let rows = unsafe { self.submit_strided(entered, strided) }?;
         let (mut single, mut rest) = (Vec::new(), &rows[..]);
+        let mut small = 0;
         while !rest.is_empty() {
             let sums = rest.iter().scan(0, |sum, run| {
                 *sum += run.bytes;
@@ -50,15 +53,37 @@ impl Lane {
             (share, rest) = rest.split_at(sums.take_while(|sum| *sum <= BUFFER_BYTES).count().max(1));
             // The driver refuses a copy that spans two allocations, and these can be neighbours. Copying again does no harm.
             // SAFETY: the caller promises it, and the plan adds only the buffer, which lives as long as the stream.
-            if self.regroup(entered, share).is_none_or(|plan| unsafe { self.submit_plan(entered, &plan) }.is_err()) {
-                single.extend(share);
+            match self.regroup(entered, share).map(|plan| unsafe { self.submit_plan(entered, plan) }) {
+                Some(Ok(of_plan)) => small += of_plan,
+                _ => single.extend(share),
             }
         }
         single.extend(runs);
         let single = joined(single);
         // SAFETY: the caller promises it.
         unsafe { self.submit_batches(entered, &single) }?;
-        Ok(single.iter().filter(|run| run.bytes < SMALL_RUN_BYTES).count() as u64)
+        Ok(small + count_small(&single))
+    }
+
+    /// Submits runs within the GPU in any order. Returns the number of small ones that the kernel could not take.
+    ///
+    /// # Safety
+    /// See [`kvkeep_client::region::device::Device::copy_parts`].
+    pub(crate) unsafe fn submit_within(&self, entered: &Entered, runs: Vec<CopyRun>) -> Result<u64> {
+        let (gathered, mut single): (Vec<_>, Vec<_>) =
+            joined(runs).into_iter().partition(|run| self.is_for_kernel(run));
+        // SAFETY: the caller promises it, and the kernel can copy these runs.
+        let launched = self.kernel.as_ref().map(|kernel| unsafe { kernel.copy(entered, &self.stream, &gathered) });
+        if launched.transpose()? == Some(false) {
+            single.extend(gathered);
+        }
+        // SAFETY: the caller promises it.
+        unsafe { self.submit_batches(entered, &single) }?;
+        Ok(count_small(&single))
+    }
+
+    fn is_for_kernel(&self, run: &CopyRun) -> bool {
+        self.kernel.is_some() && run.bytes < LARGE_RUN_BYTES && GatherKernel::can_copy(run)
     }
 
     /// `None`: the detour through the buffer would not pay.
@@ -67,8 +92,7 @@ impl Lane {
         if mean >= LARGE_RUN_BYTES {
             return None;
         }
-        let pays =
-            |plan: &Regrouped| mean < SMALL_RUN_BYTES || 2 * (plan.across.len() + plan.within.len()) <= rows.len();
+        let pays = |plan: &Regrouped| mean < SMALL_RUN_BYTES || plan.within.iter().all(|run| self.is_for_kernel(run));
         let plan = |buffer| Regrouped::plan(self.direction, rows, buffer).filter(pays);
         if self.buffer.get().is_none() {
             plan(0)?;
@@ -83,14 +107,14 @@ impl Lane {
 
     /// # Safety
     /// As for [`Self::submit`].
-    unsafe fn submit_plan(&self, entered: &Entered, plan: &Regrouped) -> Result<()> {
+    unsafe fn submit_plan(&self, entered: &Entered, plan: Regrouped) -> Result<u64> {
         // SAFETY: the caller promises it.
-        let across = || unsafe { self.submit_batches(entered, &self.submit_strided(entered, &plan.across)?) };
+        let across = || unsafe { self.submit_batches(entered, &plan.across) };
         // SAFETY: as above.
-        let within = || unsafe { self.submit_batches(entered, &plan.within) };
+        let within = || unsafe { self.submit_within(entered, plan.within) };
         match self.direction {
             Direction::Load => across().and_then(|()| within()),
-            Direction::Save => within().and_then(|()| across()),
+            Direction::Save => within().and_then(|small| across().map(|()| small)),
         }
     }
 
@@ -117,18 +141,8 @@ impl Lane {
     }
 }
 
-/// Joins runs that continue each other on both sides.
-fn joined(runs: Vec<CopyRun>) -> Vec<CopyRun> {
-    let mut joined: Vec<CopyRun> = Vec::with_capacity(runs.len());
-    for run in runs {
-        match joined.last_mut() {
-            Some(last) if last.to + last.bytes as u64 == run.to && last.from + last.bytes as u64 == run.from => {
-                last.bytes += run.bytes;
-            }
-            _ => joined.push(run),
-        }
-    }
-    joined
+fn count_small(runs: &[CopyRun]) -> u64 {
+    runs.iter().filter(|run| run.bytes < SMALL_RUN_BYTES).count() as u64
 }
 
 /// Cuts the runs into batches in which no two of them use the same memory, because the driver copies a batch in any order. For

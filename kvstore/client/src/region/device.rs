@@ -138,7 +138,8 @@ pub trait Device: Send + Sync + fmt::Debug {
     /// `Io` if the driver refuses; `Unavailable` if the device has failed.
     fn map(&self, memory: &OwnedFd, bytes: usize) -> Result<MappedMemory>;
 
-    /// Registers host memory until the result is dropped. Without this, copies work too, but are slower.
+    /// Registers host memory until the result is dropped. Without this, copies work too, but are slower. A device that supports
+    /// direct copies accepts runs that span neighbouring registrations.
     ///
     /// # Errors
     /// `Io` if the driver refuses; `Unavailable` if the device has failed.
@@ -150,6 +151,11 @@ pub trait Device: Send + Sync + fmt::Debug {
     /// As [`Self::register`]. By default, this is not supported.
     fn register_read_only(&self, _base: NonNull<u8>, _bytes: usize) -> Result<Box<dyn Any + Send + Sync>> {
         Err(Error::new(ErrorKind::Io, "this device cannot register read-only memory"))
+    }
+
+    /// Returns the free bytes of the device's own memory, of which registrations need some. `None`: unknown, or it has none of its own.
+    fn free_bytes(&self) -> Option<u64> {
+        None
     }
 
     /// Checks with a few copies that the device can use the server's memory, and waits for them.
@@ -190,6 +196,21 @@ pub trait Device: Send + Sync + fmt::Debug {
         let runs = strided.into_iter().flat_map(|run| run.each_row(copy.direction)).chain(copy.runs).collect();
         // SAFETY: the caller promises it.
         unsafe { self.copy(DeviceCopy { runs, ..copy }) }
+    }
+
+    /// [`Self::copy_strided`], which finally copies `within` in any order.
+    ///
+    /// # Safety
+    /// As for [`Self::copy`]. Both sides of each run in `within` are on the device, and none writes to memory that another one uses.
+    unsafe fn copy_parts(
+        &self,
+        strided: Vec<StridedRun>,
+        within: Vec<CopyRun>,
+        mut copy: DeviceCopy,
+    ) -> oneshot::Receiver<Result<CopyEnd>> {
+        copy.runs.extend(within);
+        // SAFETY: the caller promises it.
+        unsafe { self.copy_strided(strided, copy) }
     }
 
     /// Closes a gate, and lets the engine's stream wait on the GPU for the copies that have passed it. Does nothing on the GPU if they have

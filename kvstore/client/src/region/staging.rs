@@ -32,7 +32,7 @@ use crate::process;
 pub const STAGING_BYTES: usize = 256 << 20;
 /// Size of a chunk of it.
 pub const CHUNK_BYTES: usize = 16 << 20;
-/// Maximum number of chunks of one call that are in use at the same time.
+/// Number of chunks that one call can use at the same time, unless [`window`] allows more.
 pub(crate) const MAX_CHUNKS: usize = 8;
 /// Time between two checks whether the GPU has reached a call.
 const DUE_POLL: Duration = Duration::from_millis(1);
@@ -42,6 +42,11 @@ const DUE_POLL: Duration = Duration::from_millis(1);
 pub fn default_pinned_bytes() -> u64 {
     let host = rustix::system::sysinfo();
     (u128::from(host.totalram) * u128::from(host.mem_unit) / 4 * 3) as u64
+}
+
+/// Returns how many of these chunks one call uses at the same time. One processor checksums each, so a fast link needs many.
+fn window(chunks: usize) -> usize {
+    MAX_CHUNKS.max(chunks / 2)
 }
 
 /// The memory of a GPU, with host memory through which its blocks pass.
@@ -190,7 +195,7 @@ impl StagedDevice {
             pinned: pinned.and_then(Result::ok),
             direct_bytes: AtomicU64::new(0),
             reserving: RwLock::new(()),
-            fills: Semaphore::new(process::processors().min(MAX_CHUNKS)),
+            fills: Semaphore::new(process::processors().min(window(count))),
         }))
     }
 
@@ -234,6 +239,11 @@ impl StagedDevice {
         BorrowedSlots::within(self.pinned_files().map(|files| files.usable(direction)).unwrap_or_default())
     }
 
+    /// Returns how many chunks one call uses at the same time.
+    pub(crate) fn window(&self) -> usize {
+        window(self.chunks.region.len() / self.chunks.chunk_bytes)
+    }
+
     /// Returns the largest part that can be copied.
     pub fn max_part_bytes(&self) -> usize {
         self.chunks.chunk_bytes
@@ -258,22 +268,28 @@ impl StagedDevice {
     /// Submits copies, and waits for their end.
     ///
     /// # Safety
-    /// See [`Device::copy`].
+    /// See [`Device::copy_parts`].
     pub(crate) async unsafe fn copy(
         &self,
         direction: Direction,
         strided: Vec<StridedRun>,
-        runs: Vec<CopyRun>,
+        within: Vec<CopyRun>,
         order: &DeviceOrder,
         owner: MemoryOwner,
         until: Instant,
     ) -> kvkeep_core::Result<CopyEnd> {
-        if strided.is_empty() && runs.is_empty() {
+        if strided.is_empty() && within.is_empty() {
             return Ok(CopyEnd::Copied);
         }
-        let copy = DeviceCopy { direction, runs, after: order.after.clone(), gate: Arc::clone(&order.gate), owner };
+        let copy = DeviceCopy {
+            direction,
+            runs: Vec::new(),
+            after: order.after.clone(),
+            gate: Arc::clone(&order.gate),
+            owner,
+        };
         // SAFETY: the caller promises it.
-        let mut end = unsafe { self.device.copy_strided(strided, copy) };
+        let mut end = unsafe { self.device.copy_parts(strided, within, copy) };
         let ended = match tokio::time::timeout_at(until, &mut end).await {
             Ok(ended) => ended,
             Err(_) => {
@@ -307,16 +323,12 @@ impl StagedDevice {
         tier: Option<&Arc<Reservation>>,
         until: Instant,
     ) -> kvkeep_core::Result<CopyEnd> {
-        let mut strided: Vec<_> = parts.iter().flat_map(StagedPart::strided_runs).collect();
-        let mut contiguous = Vec::new();
-        if !self.has_direct_copies() {
-            contiguous.extend(strided.drain(..).flat_map(|run| run.each_row(direction)));
-        }
+        let strided = parts.iter().flat_map(StagedPart::strided_runs).collect();
         let slots = parts.iter().filter_map(|part| Some((part, part.slot?)));
-        contiguous.extend(slots.flat_map(|(part, slot)| runs(Direction::Save, part.on_device, slot, part.bytes)));
+        let within = slots.flat_map(|(part, slot)| runs(Direction::Save, part.on_device, slot, part.bytes)).collect();
         let owner = Box::new((Arc::clone(chunk), Arc::clone(borrowed), Arc::clone(self), tier.cloned()));
         // SAFETY: the creator of a slice promises that nobody else uses its memory during a call. `owner` keeps the chunk and the slots.
-        let end = unsafe { self.copy(direction, strided, contiguous, order, owner, until).await }?;
+        let end = unsafe { self.copy(direction, strided, within, order, owner, until).await }?;
         if end == CopyEnd::Copied {
             let bytes = parts.iter().filter(|part| part.lent.is_some()).map(|part| part.bytes).sum();
             self.direct_bytes.fetch_add(bytes, Ordering::Relaxed);

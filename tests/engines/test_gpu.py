@@ -3,6 +3,7 @@
 KVKEEP_TEST_GPU=1 tests/run tests/engines/test_gpu.py
 """
 
+import contextlib
 import importlib.util
 import os
 import subprocess
@@ -11,7 +12,7 @@ from pathlib import Path
 
 import pytest
 from conftest import NEW_TOKENS, PROMPTS
-from harness import BLOCK, KVKEEPD, ON_DEVICE, Engine, connector, prompt, wait_until
+from harness import BLOCK, KVKEEPD, ON_DEVICE, Engine, Server, connector, prompt, wait_until
 from test_suites import run_with_vllm
 
 if ON_DEVICE:
@@ -77,6 +78,12 @@ def test_deployments_that_need_a_gpu_get_every_byte_back(server, tmp_path, monke
     # A copy must be able to outlast a step.
     monkeypatch.setenv("FAKE_CUDA_DELAY_US", "30000" if suite == "gpu_deployments" else "200")
     run_with_vllm("0.35.0", ROOT / f"tests/engines/suites/{suite}.py", "fake_gpu", tmp_path, server)
+
+
+def test_vllms_default_allocation_takes_few_copies(folder, tmp_path, monkeypatch):
+    monkeypatch.setenv("FAKE_CUDA_DELAY_US", "0")
+    with contextlib.closing(Server(folder / "copies", dram="6GiB", nvme="off").start()) as server:
+        run_with_vllm("0.35.0", ROOT / "tests/engines/suites/gpu_copies.py", "fake_gpu", tmp_path, server)
 
 
 def test_all_steps_of_the_benchmark_run_without_a_wrong_byte(folder):

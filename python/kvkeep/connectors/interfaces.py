@@ -37,7 +37,7 @@ _VLLM_ENGINE = {
     "vllm.config.ParallelConfig": "rank tensor_parallel_size pipeline_parallel_size prefill_context_parallel_size decode_context_parallel_size "
     "enable_eplb distributed_executor_backend world_size",
     "vllm.lora.request.LoRARequest": "lora_name lora_int_id lora_path load_inplace",
-    "vllm.multimodal.inputs.MultiModalFeatureSpec": "identifier",
+    "vllm.multimodal.inputs.MultiModalFeatureSpec": "identifier mm_hash data mm_position",
     "vllm.sampling_params.SamplingParams": "detokenize skip_reading_prefix_cache",
     "vllm.v1.attention.backend.AttentionBackend": "get_supported_kernel_block_sizes",
     "vllm.v1.core.sched.scheduler.Scheduler": "requests add_request",
@@ -120,7 +120,8 @@ WAYS = {
             "vllm.v1.kv_offload.base.OffloadingSpec": "config kv_events_config",
             "vllm.v1.kv_offload.base.ReqContext": "req_id kv_transfer_params kv_hints get_offload_key_position "
             "get_prefix_keys|_offload_key_positions",
-            "vllm.v1.kv_offload.config.OffloadingConfig": "groups model cache parallel replicated_layout canonical_layout kv_cache_layout",
+            "vllm.v1.kv_offload.config.OffloadingConfig": "groups model cache parallel replicated_layout canonical_layout kv_cache_layout "
+            "worker_kv_bytes_per_block",
             "vllm.v1.kv_offload.config.OffloadingParallelConfig": "world_size tp_size pp_size pcp_size dcp_size is_parallelism_agnostic",
             "vllm.v1.kv_offload.tiering.base.JobResult": "job_id success successful_keys transfer_time transfer_bytes",
             "vllm.v1.kv_offload.tiering.base.SecondaryTierManager": "block_size_bytes locality",

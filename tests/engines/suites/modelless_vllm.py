@@ -76,11 +76,9 @@ class Worker:
 
     def initialize_from_config(self, kv_cache_configs: list[KVCacheConfig]) -> None:
         self.config = config = kv_cache_configs[self.vllm_config.parallel_config.rank]
-        self.connector = KVConnectorFactory.create_connector(self.vllm_config, KVConnectorRole.WORKER, config)
         kernel_sizes = [group.block_size // self.engine.split for group in config.kv_cache_groups]
-        self.caches = allocate_kv_cache(config, torch.device("cpu"), KVCacheLayout[self.engine.layout], kernel_sizes)
-        if self.engine.has_segments:
-            self.caches = {layer: tensor.clone() for layer, tensor in self.caches.items()}
+        self.caches = self._allocate(kernel_sizes)
+        self.connector = KVConnectorFactory.create_connector(self.vllm_config, KVConnectorRole.WORKER, config)
         for layer, tensor in self.caches.items():
             # The probe takes the type of the values from the modules of the model.
             module = SimpleNamespace(get_attn_backend=lambda: Backend, kv_cache=tensor)
@@ -88,6 +86,10 @@ class Worker:
             self.vllm_config.compilation_config.static_forward_context[layer] = module
         kv_transfer_state._KV_CONNECTOR_AGENT = self.connector
         self.hooks = ActiveKVConnector(self.vllm_config, self.caches)
+
+    def _allocate(self, kernel_sizes: list[int]) -> dict[str, torch.Tensor]:
+        caches = allocate_kv_cache(self.config, torch.device("cpu"), KVCacheLayout[self.engine.layout], kernel_sizes)
+        return {layer: tensor.clone() for layer, tensor in caches.items()} if self.engine.has_segments else caches
 
     def execute_model(self, step: SchedulerOutput) -> ModelRunnerOutput:
         """Writes to the KV cache and calls the connector in the order of vLLM's runner."""
@@ -165,7 +167,8 @@ class Backend:
 class WorkersInProcess(Executor):
     def _init_executor(self):
         engine = self.vllm_config.modelless_engine
-        self.workers = [Worker(engine, self.vllm_config, rank) for rank in range(self.parallel_config.world_size)]
+        ranks = range(self.parallel_config.world_size)
+        self.workers = [engine.worker_class(engine, self.vllm_config, rank) for rank in ranks]
 
     def collective_rpc(self, method, timeout=None, args=(), kwargs=None, non_block=False):
         results = []
@@ -194,6 +197,8 @@ class WorkersInProcess(Executor):
 
 
 class ModellessEngine:
+    worker_class = Worker
+
     def __init__(
         self,
         transfer: dict,
@@ -209,14 +214,15 @@ class ModellessEngine:
         cache_dtype: str = "auto",
         prefix_match_unit: int | None = None,
         has_hybrid_manager: bool = True,
+        length: int = 1280,
     ):
         """`stages`: vLLM's configurations of the layers, by name, for each pipeline stage. `split`: blocks of the
         kernel in one block. `has_segments`: each layer has its own allocation, as in vLLM's extensible KV cache."""
         self.stages, self.layout, self.split, self.has_segments = stages, layout, split, has_segments
         self.cached, self.compared_bytes = {}, 0
         config = configs.VllmConfig(
-            model_config=configs.ModelConfig(str(MODELS / "small"), max_model_len=1280, skip_tokenizer_init=True),
-            scheduler_config=configs.SchedulerConfig(1280, False, max_num_batched_tokens=512, max_num_seqs=2),
+            model_config=configs.ModelConfig(str(MODELS / "small"), max_model_len=length, skip_tokenizer_init=True),
+            scheduler_config=configs.SchedulerConfig(length, False, max_num_batched_tokens=512, max_num_seqs=2),
             kv_transfer_config=configs.KVTransferConfig(**transfer),
             device_config=configs.DeviceConfig("cpu"),
         )

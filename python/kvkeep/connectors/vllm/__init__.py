@@ -14,12 +14,13 @@ vLLM creates one `KVKeepConnector` in its scheduler process and one in each work
 * `connector`: vLLM's interface. It raises no exceptions on the engine's threads.
 * `options`: the options in `kv_connector_extra_config`.
 * `layout`: the layout of vLLM's KV cache. `placement`: its memory. `workers`: the start of the workers. `releases`: the differences between releases of vLLM.
+* `layout_request`: asks vLLM for contiguous blocks.
 * `identity`, `settings`: the identity of the engine. `contact`: finds its namespace.
 * `sharing`: the keys of each request, after resets and with `adapters`. `engine`: notices new weights. `probe`, `values`: the comparison.
 * `scheduler`, `worker`: the two sides of the connector. `lookups`: running lookups and their results.
 * `request_state`: what the scheduler knows of a request. `saver`: which blocks to save. `saves`: the blocks that are being saved. `holes`: those that are saved again. `handover`: prefill and decode on different engines.
 * `announcer`: tells routers what is stored, through `publisher`, with the token ids in `segments`.
-* `metrics`: counters and histograms.
+* `limits`: what a request forbids. `metrics`: counters and histograms. `prompt_report`: the server's hit rate.
 
 docs/engines/vllm.md has the options, and docs/engines/README.md the tested releases.
 """

@@ -22,7 +22,7 @@ from .. import guard, versions
 from ..binding import unknown_weights
 from ..identity import Unknown
 from . import contact, layout, placement, values
-from .engine import Engine
+from .engine import Engine, layout_for
 from .identity import former_id_of, identity_of
 from .messages import Step, WorkerReport
 from .metrics import PromMetrics, Stats
@@ -132,6 +132,16 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
                     "if its blocks cannot be loaded. In a MultiConnector, set it yourself, next to the connectors"
                 )
 
+    @classmethod
+    def get_required_kvcache_layout(cls, vllm_config) -> str | None:
+        """vLLM asks before it allocates the KV cache, unless `VLLM_KV_CACHE_LAYOUT` is set."""
+        try:
+            # What else depends on the layout is known only for the tested releases.
+            return None if versions.untested(cls._way.name) else layout_for(vllm_config)
+        except Exception:
+            log.exception("kvkeep: the workers could not be asked, so vLLM chooses the layout of its KV cache")
+            return None
+
     @property
     def requires_kv_delivery(self) -> bool:
         """False: a save that fails only causes a miss later."""
@@ -218,7 +228,7 @@ class KVKeepConnector(KVConnectorBase_V1, SupportsHMA, metaclass=guard.Guarded):
             self._side.close()
             log.warning("kvkeep: this worker neither loads nor saves: %s", e)
             return
-        self._side.register(placed, functools.partial(values.pages, *config))
+        self._side.register(placed, functools.partial(values.pages, *config), values.layouts_of(*config[:2]))
         geometries = [each for each in placed.geometries if each is not None]
         if placed.memory is not None and placed.memory.direct_copies:
             path = "that trusts this user lends its own memory, from and to which the GPU copies it"

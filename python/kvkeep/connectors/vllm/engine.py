@@ -11,7 +11,7 @@ import inspect
 import logging
 import socket
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
 import torch
@@ -25,6 +25,7 @@ from ..comparison import sample_of
 from ..identity import Identity, Unknown, digest_of
 from ..speed import Speed
 from .identity import identity_of
+from .layout_request import request_layout
 from .positions import PositionProbe, probe_positions
 from .values import value_types_of
 from .workers import Workers
@@ -66,6 +67,24 @@ class Listener(Protocol):
         """The workers have dropped the adapter with this `lora_int_id`."""
 
 
+def _being_constructed() -> Iterator[object]:
+    """Yields the objects whose constructors are on the stack, innermost first."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_name == "__init__":
+            yield frame.f_locals.get("self")
+        frame = frame.f_back
+
+
+def layout_for(vllm_config: Any) -> str | None:
+    """Returns the layout that a connector with this configuration requests from the engine that is starting."""
+    core = next((each for each in _being_constructed() if isinstance(each, EngineCore)), None)
+    # A MultiConnector gives each connector its own configuration, and fails if they request different layouts.
+    if core is None or core.vllm_config.kv_transfer_config is not vllm_config.kv_transfer_config:
+        return None
+    return request_layout(vllm_config, core.model_executor.collective_rpc)
+
+
 class Engine:
     """vLLM's `EngineCore`, in the process of the scheduler."""
 
@@ -82,14 +101,12 @@ class Engine:
     @classmethod
     def find(cls) -> Engine | None:
         """Returns the engine whose constructor is running. None: the caller is not part of one."""
-        frame, scheduler = inspect.currentframe(), None
-        while frame is not None:
-            constructed = frame.f_locals.get("self") if frame.f_code.co_name == "__init__" else None
+        scheduler = None
+        for constructed in _being_constructed():
             if isinstance(constructed, SchedulerInterface):
                 scheduler = constructed
             elif isinstance(constructed, EngineCore) and scheduler is not None:
                 return cls(constructed, scheduler)
-            frame = frame.f_back
         return None
 
     def identity(self, weights_id: str | None) -> Identity:

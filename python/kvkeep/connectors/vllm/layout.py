@@ -25,6 +25,7 @@ from vllm.v1.core.kv_cache_utils import resolve_kv_cache_block_sizes, resolve_no
 import kvkeep
 
 from ..identity import digest_of
+from .layout_request import stored_name_of
 from .releases import Unsupported, layer_specs, rule_of, sizing_of
 
 NULL_BLOCK = 0
@@ -202,7 +203,7 @@ def shape_of(vllm_config, kv_cache_config, stages: Sequence[Stage], name: str, p
         )
     algorithm = cache.prefix_caching_hash_algo
     dtype = vllm_config.model_config.dtype if cache.cache_dtype == "auto" else cache.cache_dtype
-    order = kv_cache_config.kv_cache_layout or cache.kv_cache_layout or "unknown"
+    order = stored_name_of(vllm_config, kv_cache_config.kv_cache_layout or cache.kv_cache_layout or "unknown")
     # Only the largest part of a group is declared, which does not tell how the layers are divided.
     division = f"-{digest_of([list(group.stage_bytes) for group in groups])[:16]}" if len(stages) > 1 else ""
     if near and (len(stages) > 1 or "state" in rules.values() or kv_cache_config.needs_kv_cache_zeroing):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core import single_type_kv_cache_manager as managers
@@ -37,6 +39,23 @@ def layer_specs(group) -> list:
     if isinstance(spec, kv_cache_interface.UniformTypeKVCacheSpecs):
         return [spec.kv_cache_specs[layer] for layer in group.layer_names]
     return [spec] * len(group.layer_names)
+
+
+def specs_of_worker(worker: Any) -> dict[str, Any]:
+    """Returns the spec of each layer of a worker, before vLLM has grouped them."""
+    if hasattr(worker, "get_kv_cache_layer_configs"):
+        return {name: layer.spec for name, layer in worker.get_kv_cache_layer_configs().items()}
+    # Until 0.34.
+    return worker.get_kv_cache_spec()
+
+
+def splits_blocks(backend: Any, spec: Any, layer: str) -> bool:
+    """Returns whether the kernels of a layer need smaller blocks than its spec has."""
+    if hasattr(backend, "get_supported_kernel_block_sizes_for_layers"):
+        sizes = backend.get_supported_kernel_block_sizes_for_layers(spec, [layer])
+    else:
+        sizes = backend.get_supported_kernel_block_sizes(spec)
+    return not any(spec.block_size == size if isinstance(size, int) else spec.block_size % size.base == 0 for size in sizes)
 
 
 def sizing_of(group):

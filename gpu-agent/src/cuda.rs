@@ -6,7 +6,10 @@
 //! - Functions that need a current context take an [`Entered`], which exists only while the context is current on this thread.
 //! - The driver allows calls from several threads at the same time.
 
+mod borders;
 mod driver;
+mod fast_calls;
+mod gather;
 mod stream;
 
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
@@ -18,7 +21,10 @@ use std::sync::{Arc, OnceLock};
 
 use kvkeep_core::{Error, ErrorKind, Result};
 
+use self::borders::BORDERS;
 use self::driver::{self as sys, CudaCode, FUNCTIONS, PERMANENT_ERRORS};
+pub(crate) use self::fast_calls::{FastCall, FastCalls};
+pub(crate) use self::gather::GatherKernel;
 pub use self::stream::{CudaEvent, CudaStream, StreamHandle};
 
 /// Longest name of a GPU.
@@ -80,13 +86,10 @@ pub fn load() -> Result<()> {
 
 fn load_once() -> Result<()> {
     let failed = |message| Error::new(ErrorKind::Unavailable, message);
-    // SAFETY: the driver's library can be loaded at any time.
-    if !unsafe { sys::is_culib_present() } {
+    if sys::library().is_none() {
         return Err(failed("there is no CUDA driver on this host: the library libcuda.so.1 is missing"));
     }
-    // SAFETY: the symbols are only searched, not used.
-    let is_missing = |name: &&&str| unsafe { sys::culib().get::<*const c_void>(name.as_bytes()) }.is_err();
-    if let Some(name) = FUNCTIONS.iter().find(is_missing) {
+    if let Some(name) = FUNCTIONS.iter().find(|name| sys::symbol(name).is_none()) {
         return Err(failed("the CUDA driver is too old: install version 525 or later").with("missing_function", name));
     }
     // SAFETY: the function exists, and takes no pointers.
@@ -114,10 +117,10 @@ pub fn planned_failures() -> Result<impl Fn(u64) + Send + Sync> {
         (c"cuEventRecord", 1),
     ];
     load()?;
-    // SAFETY: only the driver of the tests has a function of this name, with this type.
-    let fail = unsafe { sys::culib().get::<Fail>(b"fake_cuda_fail") };
     let message = "planned failures need the driver of KVKeep's tests: LD_PRELOAD=target/debug/libfake_cuda.so";
-    let fail = *fail.map_err(|_| Error::new(ErrorKind::Unavailable, message))?;
+    let fail = sys::symbol("fake_cuda_fail").ok_or_else(|| Error::new(ErrorKind::Unavailable, message))?;
+    // SAFETY: only the driver of the tests has a function of this name, with this type.
+    let fail = unsafe { std::mem::transmute::<NonNull<c_void>, Fail>(fail) };
     Ok(move |nth: u64| {
         let (call, code) = CALLS[nth as usize % CALLS.len()];
         // SAFETY: the name is a static text.
@@ -148,6 +151,8 @@ pub struct Gpu {
     pub uuid: String,
     /// Size of its memory.
     pub memory_bytes: u64,
+    /// Whether that memory is the host's, as in a DGX Spark.
+    pub integrated: bool,
 }
 
 /// Returns the GPUs that this process can use.
@@ -178,7 +183,18 @@ pub fn gpu(number: u32) -> Result<Gpu> {
         CStr::from_ptr(name.as_ptr()).to_string_lossy().into_owned()
     };
     let uuid = uuid.bytes.iter().map(|byte| format!("{:02x}", *byte as u8)).collect();
-    Ok(Gpu { number, name, uuid, memory_bytes: memory as u64 })
+    Ok(Gpu { number, name, uuid, memory_bytes: memory as u64, integrated: is_integrated(device) })
+}
+
+fn attribute(device: sys::CUdevice, attribute: c_uint) -> Option<usize> {
+    let mut value: c_int = 0;
+    // SAFETY: see the module.
+    let code = unsafe { sys::cuDeviceGetAttribute(&mut value, attribute, device) };
+    usize::try_from(value).ok().filter(|_| code == sys::SUCCESS)
+}
+
+fn is_integrated(device: sys::CUdevice) -> bool {
+    attribute(device, sys::ATTRIBUTE_INTEGRATED) == Some(1)
 }
 
 fn device(number: u32) -> Result<sys::CUdevice> {
@@ -199,6 +215,7 @@ fn device(number: u32) -> Result<sys::CUdevice> {
 pub struct PrimaryContext {
     device: sys::CUdevice,
     context: sys::CUcontext,
+    fast_calls: FastCalls,
 }
 
 // SAFETY: the driver allows the use of a context on several threads.
@@ -210,20 +227,18 @@ impl PrimaryContext {
     /// Opens the context of a GPU.
     ///
     /// # Errors
-    /// See [`load`]. `Io` if there is no such GPU, or its memory is full.
+    /// See [`load`]. `Io` if there is no such GPU, or its memory is full; `Config` if `KVKEEP_CUDA_AVOID` is wrong.
     pub fn open(gpu: u32) -> Result<Arc<Self>> {
         load()?;
         let (device, mut context) = (device(gpu)?, null_mut());
+        let fast_calls = FastCalls::from_env()?;
+        // In a batch, the GPU may access registered memory by its address on the host, which some platforms do not support.
+        if version()? < (12, 8) || attribute(device, sys::ATTRIBUTE_CAN_USE_HOST_POINTER) == Some(0) {
+            fast_calls.turn_off(FastCall::Batch);
+        }
         // SAFETY: see the module.
         check("cuDevicePrimaryCtxRetain", unsafe { sys::cuDevicePrimaryCtxRetain(&mut context, device) })?;
-        Ok(Arc::new(Self { device, context }))
-    }
-
-    fn attribute(&self, attribute: c_uint) -> Option<usize> {
-        let mut value: c_int = 0;
-        // SAFETY: see the module.
-        let code = unsafe { sys::cuDeviceGetAttribute(&mut value, attribute, self.device) };
-        usize::try_from(value).ok().filter(|_| code == sys::SUCCESS)
+        Ok(Arc::new(Self { device, context, fast_calls }))
     }
 
     /// Makes the context current on this thread, until the result is dropped. Meanwhile, another thread can capture a graph. Otherwise, some
@@ -262,6 +277,21 @@ pub struct Entered {
     capture_mode: c_uint,
     /// It must not be sent to another thread.
     _this_thread: PhantomData<*const ()>,
+}
+
+impl Entered {
+    pub(crate) fn fast_calls(&self) -> &FastCalls {
+        &self.context.fast_calls
+    }
+
+    /// `None`: unknown. The driver of an integrated GPU counts the page cache as used, so its answer means nothing.
+    pub(crate) fn free_bytes(&self) -> Option<u64> {
+        let mut free = 0;
+        let mut total = 0;
+        // SAFETY: see the module.
+        let code = unsafe { sys::cuMemGetInfo_v2(&mut free, &mut total) };
+        (code == sys::SUCCESS && !is_integrated(self.context.device)).then_some(free as u64)
+    }
 }
 
 impl Drop for Entered {
@@ -307,12 +337,14 @@ impl HostRegistration {
         // SAFETY: the driver checks that the range is mapped, and does not change it.
         check("cuMemHostRegister_v2", unsafe { sys::cuMemHostRegister_v2(base.as_ptr().cast(), bytes, flags) })
             .map_err(|error| error.with("bytes", bytes))?;
+        BORDERS.write().0.insert(base.addr().get() as u64);
         Ok(Self { base, context: Arc::clone(&entered.context), _counted: Counted::new() })
     }
 }
 
 impl Drop for HostRegistration {
     fn drop(&mut self) {
+        BORDERS.write().0.remove(&(self.base.addr().get() as u64));
         if let Ok(_entered) = self.context.enter() {
             // SAFETY: see the module. This value has registered the memory.
             let _ = unsafe { sys::cuMemHostUnregister(self.base.as_ptr().cast()) };

@@ -20,12 +20,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use kvkeep_client::region::device::{
-    CopyEnd, Device, DeviceCopy, DeviceEvent, Direction, Gate, MappedMemory, StridedRun,
+    CopyEnd, CopyRun, Device, DeviceCopy, DeviceEvent, Direction, Gate, MappedMemory, StridedRun,
 };
 use kvkeep_core::{Error, ErrorKind, Result};
 use tokio::sync::oneshot;
 
-use crate::cuda::{self, CudaEvent, Entered, HostRegistration, PrimaryContext, SharedGpuMemory, StreamHandle};
+use crate::cuda::{
+    self, CudaEvent, Entered, GatherKernel, HostRegistration, PrimaryContext, SharedGpuMemory, StreamHandle,
+};
 use crate::lane::Lane;
 
 /// Time between two queries of the events of running copies.
@@ -52,22 +54,26 @@ struct Shared {
 
 struct Job {
     strided: Vec<StridedRun>,
+    within: Vec<CopyRun>,
     copy: DeviceCopy,
     done: oneshot::Sender<Result<CopyEnd>>,
 }
 
 impl CudaDevice {
-    /// Opens a GPU, and starts its thread.
+    /// Opens a GPU, tries the driver's calls, and starts its thread.
     ///
     /// # Errors
-    /// `Unavailable` with the reason if this process has no such GPU.
+    /// `Unavailable` with the reason if this process has no such GPU; `Io` if its events do not work.
     pub fn open(gpu: u32) -> Result<Self> {
         let (context, uuid) = (PrimaryContext::open(gpu)?, cuda::gpu(gpu)?.uuid);
+        crate::trial::events(&context.enter()?)?;
+        crate::trial::fast_calls(&context.enter()?)?;
+        let kernel = crate::kernel_trial::working_kernel(&context.enter()?)?.map(Arc::new);
         let (jobs, arriving) = channel();
         let (ready, started) = channel();
         let (shared, theirs) = (Arc::<Shared>::default(), Arc::clone(&context));
         let thread_shared = Arc::clone(&shared);
-        let run = move || match Copier::new(&theirs, thread_shared) {
+        let run = move || match Copier::new(&theirs, kernel, thread_shared) {
             Ok(copier) => {
                 // The opener waits for it.
                 let _ = ready.send(Ok(()));
@@ -121,6 +127,11 @@ impl Device for CudaDevice {
         Ok(Box::new(HostRegistration::read_only(&self.context.enter()?, base, bytes)?))
     }
 
+    fn free_bytes(&self) -> Option<u64> {
+        self.check().ok()?;
+        self.context.enter().ok()?.free_bytes()
+    }
+
     fn try_direct_copies(&self) -> Result<()> {
         self.check()?;
         crate::trial::direct_copies(&self.context.enter()?)
@@ -150,13 +161,23 @@ impl Device for CudaDevice {
     }
 
     unsafe fn copy_strided(&self, strided: Vec<StridedRun>, copy: DeviceCopy) -> oneshot::Receiver<Result<CopyEnd>> {
+        // SAFETY: the caller promises it.
+        unsafe { self.copy_parts(strided, Vec::new(), copy) }
+    }
+
+    unsafe fn copy_parts(
+        &self,
+        strided: Vec<StridedRun>,
+        within: Vec<CopyRun>,
+        copy: DeviceCopy,
+    ) -> oneshot::Receiver<Result<CopyEnd>> {
         let (done, end) = oneshot::channel();
         if let Err(error) = self.check() {
             // The receiver exists until this function returns it.
             let _ = done.send(Err(error));
         } else {
             // If the thread has ended, the receiver reports that.
-            let _ = self.jobs.send(Job { strided, copy, done });
+            let _ = self.jobs.send(Job { strided, within, copy, done });
         }
         end
     }
@@ -201,9 +222,10 @@ struct Copier {
 }
 
 impl Copier {
-    fn new(context: &Arc<PrimaryContext>, shared: Arc<Shared>) -> Result<Self> {
+    fn new(context: &Arc<PrimaryContext>, kernel: Option<Arc<GatherKernel>>, shared: Arc<Shared>) -> Result<Self> {
         let entered = context.enter()?;
-        let lanes = [Lane::new(&entered, Direction::Load)?, Lane::new(&entered, Direction::Save)?];
+        let lanes =
+            [Lane::new(&entered, Direction::Load, kernel.clone())?, Lane::new(&entered, Direction::Save, kernel)?];
         Ok(Self { entered, lanes, running: Default::default(), shared })
     }
 
@@ -226,7 +248,7 @@ impl Copier {
     }
 
     fn submit(&mut self, job: Job) {
-        let Job { strided, copy: DeviceCopy { direction, runs, after, gate, owner }, done } = job;
+        let Job { strided, within, copy: DeviceCopy { direction, runs, after, gate, owner }, done } = job;
         if let Some(failure) = self.shared.failure.get() {
             let _ = done.send(Err(failure.clone()));
             return;
@@ -241,9 +263,10 @@ impl Copier {
             }
             is_submitted = true;
             // SAFETY: the caller of `Device::copy` promises it, and `owner` is kept until the event.
-            result = unsafe { lane.submit(entered, &strided, runs) }.map(|small| {
-                self.count_small(small);
-                CopyEnd::Copied
+            result = unsafe { lane.submit(entered, &strided, runs) }.and_then(|small| {
+                // SAFETY: as above.
+                self.count_small(small + unsafe { lane.submit_within(entered, within) }?);
+                Ok(CopyEnd::Copied)
             });
             // Without an event, this thread waits for the end.
             end.record(stream.handle()).or_else(|_| stream.synchronize(entered))?;
@@ -306,7 +329,7 @@ impl Copier {
     fn count_small(&self, small: u64) {
         if small > 0 && self.shared.small_runs.fetch_add(small, Ordering::Relaxed) == 0 {
             tracing::warn!(
-                "blocks are copied in pieces below 32 KiB, which is slow: use a layout in which each block is contiguous (vLLM: BLHNC)"
+                "blocks are copied in pieces below 32 KiB, which is slow: use a layout in which each block is contiguous (vLLM: VLLM_KV_CACHE_LAYOUT=BLHNC)"
             );
         }
     }

@@ -6,6 +6,8 @@ mod seeds;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
+const NO_TRIALS: (&str, &str) = ("KVKEEP_CUDA_AVOID", "batch,strided,kernel");
+
 /// The library that cargo has built for this test. It is in the folder of the test's program.
 fn fake_driver() -> PathBuf {
     let program = std::env::current_exe().expect("a test has a program");
@@ -45,6 +47,26 @@ fn a_host_without_a_gpu_is_no_failure_and_gets_the_reason() {
     // The stub of the CUDA toolkit fails in this way.
     let (output, text) = agent(&fake_driver(), &["probe"], &[("FAKE_CUDA_FAIL", "cuInit:1:34")]);
     assert!(output.status.success() && text.contains("LD_LIBRARY_PATH"), "{text}");
+}
+
+#[test]
+fn the_stub_of_the_toolkit_does_not_hide_the_driver() {
+    let stubs = tempfile::tempdir().unwrap();
+    std::fs::write(stubs.path().join("stub.c"), "int cuInit(unsigned flags) { return 34; }\n").unwrap();
+    let flags = ["-shared", "-fPIC", "-Wl,-soname,libcuda.so.1", "-o", "libcuda.so", "stub.c"];
+    assert!(Command::new("cc").args(flags).current_dir(&stubs).status().unwrap().success());
+    let (_, text) = agent(&fake_driver(), &["probe"], &[("LD_LIBRARY_PATH", stubs.path().to_str().unwrap())]);
+    assert!(text.contains("fake CUDA device"), "{text}");
+}
+
+#[test]
+fn a_call_that_ends_the_gpu_in_its_trial_can_be_avoided() {
+    let crash = ("FAKE_CUDA_FAIL", "cuMemcpyBatchAsync_v2:1:700");
+    let arguments = ["selftest", "--operations", "50"];
+    let (output, text) = agent(&fake_driver(), &arguments, &[crash]);
+    assert!(!output.status.success() && text.contains("KVKEEP_CUDA_AVOID=batch"), "{text}");
+    let (output, text) = agent(&fake_driver(), &arguments, &[crash, ("KVKEEP_CUDA_AVOID", "batch")]);
+    assert!(output.status.success(), "{text}");
 }
 
 #[test]
@@ -113,7 +135,7 @@ fn only_the_fatal_errors_of_cuda_end_the_use_of_a_gpu() {
     for (code, is_fatal) in [(226, true), (721, true), (810, true), (911, true), (712, false), (4242, false)] {
         let failure = format!("cuMemHostRegister_v2:1:{code}");
         let (output, text) =
-            agent(&fake_driver(), &["selftest", "--operations", "10"], &[("FAKE_CUDA_FAIL", &failure)]);
+            agent(&fake_driver(), &["selftest", "--operations", "10"], &[("FAKE_CUDA_FAIL", &failure), NO_TRIALS]);
         assert!(!output.status.success() && text.contains(&format!("code={code}")), "{text}");
         assert_eq!(text.contains("the GPU has failed"), is_fatal, "{text}");
     }

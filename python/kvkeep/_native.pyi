@@ -83,6 +83,7 @@ __all__ = [
     "SessionInfo",
     "Sessions",
     "Tokens",
+    "ValueLayout",
     "_RouterFeed",
     "__version__",
     "_choose_namespace",
@@ -286,6 +287,8 @@ class Call:
     def request_id(self) -> bytes: ...
     @property
     def deadline(self) -> float | None: ...
+    def reported(self) -> Call:
+        """Returns a copy without the label, whose lookup enters the hit rate only through `Namespace.report_prompt`."""
     def uncounted(self) -> Call:
         """Returns a copy without the label, whose tokens do not count as looked up, found or loaded. Use it for a lookup or get
         that saves the engine no work, such as the lookup before a put."""
@@ -352,6 +355,10 @@ class Gpu:
     @property
     def direct_bytes(self) -> int:
         """The bytes that the GPU has copied straight from and to the server's memory."""
+    def pin(self, client: Client, *, timeout: Time = 30.0) -> bool:
+        """Page-locks the server's memory at full speed, which stalls CUDA calls, so call it before the engine serves. False: some is left,
+        for example because the time is over, the server is unreachable, or an open GPU of that server has loaded or saved already. Later
+        transfers have the rest page-locked in the background."""
     def region(self, address: int, bytes: int) -> Region:
         """Memory on this GPU, for example a tensor (`tensor.data_ptr()`, `tensor.nbytes`). Keep it allocated as long as the region and its
         slices. The region has no buffer protocol, because the CPU cannot access the memory."""
@@ -521,6 +528,17 @@ class GetResult:
         """The tier from which each item was read, as an index of TIERS."""
 
 @final
+class ValueLayout:
+    """Where a part has floating-point values. A put refuses the part if one of them is NaN or infinite."""
+
+    def __new__(cls, runs: Sequence[tuple[int, int, str]]) -> ValueLayout:
+        """`runs`: offset, length in bytes and type of at most 4,096 ascending runs. The types are float64, float32, float16, bfloat16,
+        float8_e4m3fn, float8_e5m2, float8_e4m3fnuz and float8_e5m2fnuz. Leave out padding and quantized values."""
+    @property
+    def runs(self) -> list[tuple[int, int, str]]:
+        """The runs, in which neighbours of one type are joined."""
+
+@final
 class PutResult:
     """The result of a put, with a code per part."""
 
@@ -535,6 +553,9 @@ class PutResult:
     @property
     def outcomes(self) -> bytes:
         """A code per part: STORED, ALREADY_PRESENT, IN_PROGRESS or REFUSED."""
+    @property
+    def not_finite(self) -> list[int]:
+        """The indices of the parts that were refused because they contain NaN or infinity."""
     @property
     def error(self) -> Error | None:
         """Why the first refused part was refused. `unreachable`: the server does not answer."""
@@ -839,6 +860,10 @@ class Namespace:
         """Renews a lease in the background, until it is released or reaches the server's `limits.max_lease_life_ms`."""
     def release(self, leases: int | Sequence[int] = (), *, requests: Sequence[bytes | str] = ()) -> None:
         """Ends leases, by lease id or by request id. Returns at once and does not fail if the server is unreachable."""
+    def report_prompt(self, prefix: CachedPrefix | None, *, blocks: int, own: int, requested: int = 0, loaded: int = 0) -> None:
+        """Adds a prompt to the hit rate, and returns at once. `prefix` is the result of its lookup with `statuses` and `Call.reported`, or
+        None if that came too late. The others count blocks from the prompt's beginning: all that were looked up, those in the engine's
+        own cache, and the ends of its load and of what has arrived."""
     def touch(self, keys: Keys, *, key_len: int | None = None, call: Call | None = None) -> int:
         """Counts as a use of the blocks for the eviction policy. Returns how many of them are cached."""
     def get_into(
@@ -869,13 +894,14 @@ class Namespace:
         ttl: Time | None = None,
         priority: int = 0,
         token_ids: Sequence[Sequence[int]] | None = None,
+        values: ValueLayout | Sequence[ValueLayout | None] | None = None,
         call: Call | None = None,
     ) -> PutResult:
         """Stores blocks from buffers. `parent`: key of the block before the first one; None: the prefix starts here.
         `first_block`: index of the first block in its prefix. `durability`: "durable" returns after the blocks are flushed to
         NVMe; None: "cached". `keep`: under load, wait instead of dropping blocks that are not on NVMe yet. `unordered`: the
         blocks do not belong to one prefix. `ttl`: remove the blocks after this many seconds. `token_ids`: one list per key,
-        sent to watchers of events."""
+        sent to watchers of events. `values`: those that must be finite, for all parts or for each."""
 
     # These calls do not wait. They return a ticket, or None if the queue is full; then nothing was done.
     def submit_get(
@@ -907,6 +933,7 @@ class Namespace:
         ttl: Time | None = None,
         priority: int = 0,
         token_ids: Sequence[Sequence[int]] | None = None,
+        values: ValueLayout | Sequence[ValueLayout | None] | None = None,
         call: Call | None = None,
     ) -> int | None: ...
     def submit_lookup(
@@ -1158,11 +1185,15 @@ class Sessions:
         key_len: int | None = None,
         durability: SessionDurability | None = None,
         replace: bool = False,
+        implicit: bool = False,
         call: Call | None = None,
     ) -> Saved:
         """Stores a whole conversation: all its token ids, and the keys of its first blocks. Opens the session, and appends what it
         does not have yet. If the conversation diverges from a durable or persistent session, the former one is kept as a branch, unless `replace`
-        is set. Several clients can save to one session at the same time. After an error, repeat the call."""
+        is set. Several clients can save to one session at the same time. After an error, repeat the call.
+
+        A connector sets `implicit` if its request merely had this id. Without a `durability`, the server can then evict a new session
+        until somebody asks to keep it."""
     def branches(self, id: str, *, call: Call | None = None) -> builtins.list[SessionInfo]:
         """The former branches of a session, the newest one first."""
     def get(self, id: str, *, call: Call | None = None) -> SessionInfo: ...

@@ -8,10 +8,12 @@ use kvkeep_client as sdk;
 use kvkeep_client::region::staging::{CHUNK_BYTES, DeviceOrder, STAGING_BYTES, StagedDevice, default_pinned_bytes};
 use pyo3::prelude::*;
 
+use crate::args::seconds;
+use crate::client::Client;
 use crate::error::{invalid, raise, raise_core};
 use crate::logging::forward_warnings;
 use crate::region::Region;
-use crate::text::size;
+use crate::text::{size, time};
 
 /// A GPU of this process.
 #[pyclass(frozen, module = "kvkeep")]
@@ -53,6 +55,14 @@ impl Gpu {
     #[getter]
     fn direct_bytes(&self) -> u64 {
         self.staged.direct_bytes()
+    }
+
+    #[pyo3(signature = (client, *, timeout = 30.0))]
+    fn pin(&self, py: Python<'_>, client: &Client, #[pyo3(from_py_with = time)] timeout: f64) -> PyResult<bool> {
+        let timeout = seconds(timeout)?;
+        let is_complete = py.detach(|| sdk::engine::pin_before_serving(&client.0, &self.staged, timeout));
+        forward_warnings(py);
+        Ok(is_complete)
     }
 
     fn region(&self, address: usize, bytes: usize) -> PyResult<Region> {

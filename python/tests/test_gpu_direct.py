@@ -123,13 +123,16 @@ def test_a_part_can_end_within_a_row_of_its_slice(store: Store) -> None:
 
 
 def test_the_option_forces_the_staged_path(store: Store) -> None:
-    before, engine = strided_copies(), Engine(store.endpoint, direct_copies=False)
+    engine = Engine(store.endpoint, direct_copies=False)
     engine.check_both_directions()
-    assert (engine.gpu.direct_copies, engine.gpu.pinned_bytes, strided_copies()) == (False, 0, before)
+    assert (engine.gpu.direct_copies, engine.gpu.pinned_bytes, engine.gpu.direct_bytes) == (False, 0, 0)
 
 
-def test_a_failed_trial_is_logged_and_selects_the_staged_path(store: Store, caplog: pytest.LogCaptureFixture) -> None:
-    driver().fake_cuda_fail(b"cuMemcpy2DAsync_v2", ctypes.c_uint64(1), 801)
+def test_a_failed_trial_is_logged_and_selects_the_staged_path(
+    store: Store, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KVKEEP_CUDA_AVOID", "batch,strided,kernel")
+    driver().fake_cuda_fail(b"cuMemcpyAsync", ctypes.c_uint64(1), 801)
     engine = Engine(store.endpoint)
     engine.check_both_directions()
     assert (engine.gpu.direct_copies, engine.gpu.direct_bytes) == (False, 0)
@@ -137,7 +140,7 @@ def test_a_failed_trial_is_logged_and_selects_the_staged_path(store: Store, capl
 
 
 @pytest.mark.parametrize("host_pointer", ["0", "1"])
-def test_layers_beyond_the_largest_pitch_are_copied_singly(
+def test_layers_beyond_the_largest_pitch_take_no_strided_copy(
     store: Store, monkeypatch: pytest.MonkeyPatch, host_pointer: str
 ) -> None:
     monkeypatch.setenv("FAKE_CUDA_MAX_PITCH", str(BLOCKS * ROW - 1))
@@ -147,19 +150,20 @@ def test_layers_beyond_the_largest_pitch_are_copied_singly(
     assert (engine.gpu.direct_bytes, strided_copies()) == (2 * BYTES, before)
 
 
-@pytest.mark.parametrize(("refused", "copies"), [(None, 2), (b"cuMemcpyBatchAsync_v2", 2), (b"cuMemAlloc_v2", 1)])
-def test_distant_layers_cross_the_bus_in_one_copy_for_each_block(
-    store: Store, monkeypatch: pytest.MonkeyPatch, refused: bytes | None, copies: int
+@pytest.mark.parametrize(("refused", "launches"), [(None, 2), (b"cuLaunchKernel", 2), (b"cuMemAlloc_v2", 1)])
+def test_distant_layers_pass_through_a_buffer_if_the_gpu_has_room(
+    store: Store, monkeypatch: pytest.MonkeyPatch, refused: bytes | None, launches: int
 ) -> None:
     monkeypatch.setenv("FAKE_CUDA_MAX_PITCH", str(BLOCKS * ROW - 1))
-    engine, before = Engine(store.endpoint).pinned(), strided_copies()
+    engine = Engine(store.endpoint).pinned()
+    before = driver().fake_cuda_calls(b"cuLaunchKernel")
     (keys, parts), slices = engine.put_random(3), engine.slices[:3][::-1]
     if refused:
         driver().fake_cuda_fail(refused, ctypes.c_uint64(1), 2)
     assert engine.ns.get_into(keys, slices).all_hit
     assert engine.parts()[:3] == parts[::-1]
     assert engine.ns.put_from(keys := prefix(3), slices).all_kept
-    assert (engine.stored(keys), strided_copies() - before) == (parts, 3 * copies)
+    assert (engine.stored(keys), driver().fake_cuda_calls(b"cuLaunchKernel") - before) == (parts, launches)
 
 
 def test_pinned_memory_is_bounded_and_ends_with_its_files(store: Store, caplog: pytest.LogCaptureFixture) -> None:

@@ -53,6 +53,7 @@ assert ns.put_from([b"gpu"], [bytes(4096)]).all_kept
 assert not ns.get_into([b"gpu"], [region.slice(0, 4096)]).all_hit
 """
     driver = str(Path(os.environ["KVKEEP_KVKEEPD"]).with_name("libfake_cuda.so"))
-    lines = logged(server, program, LD_PRELOAD=driver, FAKE_CUDA_FAIL="cuMemHostRegister_v2:1:1,copy:1:700")
+    faults = {"FAKE_CUDA_FAIL": "cuMemHostRegister_v2:1:1,copy:1:700", "KVKEEP_CUDA_AVOID": "batch,strided,kernel"}
+    lines = logged(server, program, LD_PRELOAD=driver, **faults)
     beginnings = ["WARNING host memory is not registered", "WARNING blocks are copied in pieces", "ERROR the GPU has"]
     assert all(line.startswith(f"kvkeep {b}") for line, b in zip(lines[:3], beginnings, strict=True))

@@ -27,6 +27,7 @@ class Gpu:
     def __init__(self, *args, **more):
         self._gpu = _Gpu(*args, **more)
         self.order = self._gpu.order
+        self.pin = self._gpu.pin
         self.direct_copies = self._gpu.direct_copies
 
     def region(self, address: int, size: int) -> kvkeep.Region:

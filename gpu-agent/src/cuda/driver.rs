@@ -5,35 +5,52 @@
 
 #![expect(non_snake_case, clippy::too_many_arguments, reason = "names and arguments are those of the CUDA driver")]
 
-use std::ffi::{c_char, c_int, c_uint, c_void};
+use std::ffi::{CString, c_char, c_int, c_uint, c_void};
+use std::ptr::NonNull;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicPtr, Ordering};
 
 pub(super) use cudarc::driver::sys::{
     CUDA_MEMCPY2D, CUcontext, CUdevice, CUevent, CUmemAccess_flags, CUmemAccessDesc, CUmemAllocationHandleType,
     CUmemAllocationProp, CUmemAllocationType, CUmemLocation, CUmemLocationType, CUmemcpyAttributes,
-    CUmemcpySrcAccessOrder, CUmemorytype, CUstream, CUuuid_st, culib, is_culib_present,
+    CUmemcpySrcAccessOrder, CUmemorytype, CUstream, CUuuid_st,
 };
 
 /// `CUresult` of `cuda.h`.
 pub(super) type CudaCode = c_uint;
 
 pub(super) const SUCCESS: CudaCode = 0;
-pub(super) const INVALID_VALUE: CudaCode = 1;
 pub(super) const STUB_LIBRARY: CudaCode = 34;
 pub(super) const NO_DEVICE: CudaCode = 100;
 pub(super) const INVALID_DEVICE: CudaCode = 101;
 const NOT_FOUND: CudaCode = 500;
 pub(super) const NOT_READY: CudaCode = 600;
-/// The driver has a function, but the GPU or the module in the kernel does not support it.
-pub(super) const UNSUPPORTED: [CudaCode; 3] = [36, NOT_FOUND, 801];
 /// The errors after which, according to `cuda.h`, the process cannot use the GPU any more.
 pub(super) const PERMANENT_ERRORS: [CudaCode; 13] = [226, 700, 702, 710, 714, 715, 716, 717, 718, 719, 721, 810, 911];
 
 pub(super) const ATTRIBUTE_MAX_PITCH: c_uint = 11;
+pub(super) const ATTRIBUTE_INTEGRATED: c_uint = 18;
 pub(super) const ATTRIBUTE_CAN_USE_HOST_POINTER: c_uint = 91;
 pub(super) const HOST_REGISTER_READ_ONLY: c_uint = 8;
+pub(super) const COPY_OVERLAPS_WITH_COMPUTE: c_uint = 1;
 pub(super) const CAPTURE_MODE_RELAXED: c_uint = 2;
 pub(super) const CAPTURE_STATUS_NONE: c_uint = 0;
+
+/// Returns the driver's library, which is never unloaded. `libcuda.so`, which cudarc prefers, can be the stub of the CUDA toolkit.
+pub(super) fn library() -> Option<NonNull<c_void>> {
+    static LIBRARY: LazyLock<AtomicPtr<c_void>> = LazyLock::new(|| {
+        // SAFETY: the driver's library can be loaded at any time.
+        AtomicPtr::new(unsafe { libc::dlopen(c"libcuda.so.1".as_ptr(), libc::RTLD_LAZY) })
+    });
+    NonNull::new(LIBRARY.load(Ordering::Relaxed))
+}
+
+/// Returns the address of a function of the driver.
+pub(super) fn symbol(name: &str) -> Option<NonNull<c_void>> {
+    let name = CString::new(name).ok()?;
+    // SAFETY: the library is loaded, and the name ends with 0.
+    NonNull::new(unsafe { libc::dlsym(library()?.as_ptr(), name.as_ptr()) })
+}
 
 /// Declares functions, and a list of the names in the first group. A function that the driver lacks returns [`NOT_FOUND`].
 macro_rules! functions {
@@ -47,7 +64,7 @@ macro_rules! functions {
             type Function = unsafe extern "C" fn($($type),*) -> CudaCode;
             static FUNCTION: LazyLock<Option<Function>> = LazyLock::new(|| {
                 // SAFETY: the type is that of `cuda.h`, and the library is never unloaded.
-                unsafe { culib().get::<Function>(stringify!($name).as_bytes()) }.ok().map(|symbol| *symbol)
+                symbol(stringify!($name)).map(|at| unsafe { std::mem::transmute::<NonNull<c_void>, Function>(at) })
             });
             // SAFETY: the caller follows the rules of the function.
             FUNCTION.map_or(NOT_FOUND, |function| unsafe { function($($argument),*) })
@@ -96,9 +113,16 @@ functions! {
         cuMemUnmap(address: u64, bytes: usize);
     }
     optional {
-        // Only direct copies depend on these, and their trial notices if one is missing.
+        cuMemGetInfo_v2(free: *mut usize, total: *mut usize);
         cuDeviceGetAttribute(value: *mut c_int, attribute: c_uint, device: CUdevice);
         cuMemcpy2DAsync_v2(copy: *const CUDA_MEMCPY2D, stream: CUstream);
+        cuModuleLoadData(module: *mut *mut c_void, image: *const c_char);
+        cuModuleGetFunction(function: *mut *mut c_void, module: *mut c_void, name: *const c_char);
+        cuModuleUnload(module: *mut c_void);
+        cuLaunchKernel(
+            function: *mut c_void, grid_x: c_uint, grid_y: c_uint, grid_z: c_uint, block_x: c_uint, block_y: c_uint,
+            block_z: c_uint, shared_bytes: c_uint, stream: CUstream, parameters: *mut *mut c_void, extra: *mut *mut c_void
+        );
         // From CUDA 12.8 on.
         cuMemcpyBatchAsync(
             to: *mut u64, from: *mut u64, bytes: *mut usize, count: usize, attributes: *mut CUmemcpyAttributes,

@@ -3,18 +3,20 @@
 use std::ffi::c_void;
 use std::ptr::null_mut;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use kvkeep_client::region::device::{CopyRun, Direction, StridedRun};
 use kvkeep_core::Result;
 
+use super::borders::BORDERS;
 use super::driver::{self as sys, CudaCode};
-use super::{Counted, Entered, GpuMemory, PrimaryContext, check, version};
+use super::{Counted, Entered, FastCall, GpuMemory, PrimaryContext, attribute, check, version};
 
 /// A stream that does not wait for the default stream.
 const NON_BLOCKING: u32 = 1;
 /// An event without timing, which is faster.
 const WITHOUT_TIMING: u32 = 2;
+/// Drivers have crashed with far larger batches.
+const MAX_BATCH: usize = 4096;
 
 /// The number of a stream of the engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,11 +53,9 @@ impl StreamHandle {
 pub struct CudaStream {
     handle: StreamHandle,
     driver_version: (u32, u32),
-    /// Whether the driver can submit several copies with one call.
-    has_batches: AtomicBool,
     /// The largest distance between the rows of a strided copy.
     max_pitch: usize,
-    _context: Arc<PrimaryContext>,
+    context: Arc<PrimaryContext>,
     _counted: Counted,
 }
 
@@ -71,12 +71,8 @@ impl CudaStream {
         Ok(Self {
             handle: StreamHandle(stream as u64),
             driver_version,
-            // In a batch, the GPU may access registered memory by its address on the host, which some platforms do not support.
-            has_batches: AtomicBool::new(
-                driver_version >= (12, 8) && entered.context.attribute(sys::ATTRIBUTE_CAN_USE_HOST_POINTER) != Some(0),
-            ),
-            max_pitch: entered.context.attribute(sys::ATTRIBUTE_MAX_PITCH).unwrap_or(0),
-            _context: Arc::clone(&entered.context),
+            max_pitch: attribute(entered.context.device, sys::ATTRIBUTE_MAX_PITCH).unwrap_or(0),
+            context: Arc::clone(&entered.context),
             _counted: Counted::new(),
         })
     }
@@ -94,21 +90,44 @@ impl CudaStream {
     /// # Errors
     /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
     pub unsafe fn copy(&self, _entered: &Entered, run: &CopyRun) -> Result<()> {
-        // SAFETY: the caller promises it.
-        check("cuMemcpyAsync", unsafe { sys::cuMemcpyAsync(run.to, run.from, run.bytes, self.handle.raw()) })
+        let pieces = BORDERS.read().cut(&[*run]);
+        pieces.iter().try_for_each(|run| {
+            // SAFETY: the caller promises it.
+            check("cuMemcpyAsync", unsafe { sys::cuMemcpyAsync(run.to, run.from, run.bytes, self.handle.raw()) })
+        })
     }
 
-    /// Submits all rows as one copy. `false`: nothing was submitted, because the driver does not support their distance or their memory.
+    /// Submits the rows of each registration as one copy. `false`: the caller must copy all rows in another way, because strided copies
+    /// are off, or the driver does not support their distance or their memory.
     ///
     /// # Safety
     /// As for [`Self::copy`].
     ///
     /// # Errors
-    /// `Io` if the driver refuses for another reason; `Unavailable` if the GPU has failed.
-    pub unsafe fn copy_strided(&self, _entered: &Entered, direction: Direction, run: &StridedRun) -> Result<bool> {
-        if run.stride > self.max_pitch {
+    /// `Io` if the driver refuses a plain copy; `Unavailable` if the GPU has failed.
+    pub unsafe fn copy_strided(&self, entered: &Entered, direction: Direction, run: &StridedRun) -> Result<bool> {
+        if !self.context.fast_calls.is_on(FastCall::Strided) || run.stride > self.max_pitch {
             return Ok(false);
         }
+        let pieces = BORDERS.read().cut_rows(run);
+        for piece in pieces {
+            if piece.rows == 1 {
+                // SAFETY: the caller promises it.
+                piece.each_row(direction).try_for_each(|row| unsafe { self.copy(entered, &row) })?;
+                continue;
+            }
+            // SAFETY: the caller promises it.
+            let answer = check("cuMemcpy2DAsync_v2", unsafe { self.submit_strided(direction, &piece) });
+            if !self.context.fast_calls.is_accepted(FastCall::Strided, answer)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// # Safety
+    /// As for [`Self::copy`].
+    unsafe fn submit_strided(&self, direction: Direction, run: &StridedRun) -> CudaCode {
         let host = (sys::CUmemorytype::CU_MEMORYTYPE_HOST, run.host as *mut c_void, 0, run.row_bytes);
         let device = (sys::CUmemorytype::CU_MEMORYTYPE_DEVICE, null_mut(), run.device, run.stride);
         let (to, from) = if direction == Direction::Load { (device, host) } else { (host, device) };
@@ -131,13 +150,10 @@ impl CudaStream {
             Height: run.rows,
         };
         // SAFETY: the driver reads the description before it returns. The caller promises the rest.
-        match unsafe { sys::cuMemcpy2DAsync_v2(&copy, self.handle.raw()) } {
-            code if code == sys::INVALID_VALUE || sys::UNSUPPORTED.contains(&code) => Ok(false),
-            code => check("cuMemcpy2DAsync_v2", code).map(|()| true),
-        }
+        unsafe { sys::cuMemcpy2DAsync_v2(&copy, self.handle.raw()) }
     }
 
-    /// Submits copies that can run in any order: with one call if the driver supports that, else with one call each.
+    /// Submits copies that can run in any order: with one call if the driver accepts that, else with one call each.
     ///
     /// # Safety
     /// As for [`Self::copy`]. No run writes to memory that another one reads or writes.
@@ -145,15 +161,18 @@ impl CudaStream {
     /// # Errors
     /// `Io` if the driver refuses; `Unavailable` if the GPU has failed.
     pub unsafe fn copy_batch(&self, entered: &Entered, runs: &[CopyRun]) -> Result<()> {
-        if runs.len() > 1 && self.has_batches.load(Ordering::Relaxed) {
+        let calls = &self.context.fast_calls;
+        let pieces = BORDERS.read().cut(runs);
+        for batch in pieces.chunks(MAX_BATCH) {
             // SAFETY: the caller promises it.
-            match unsafe { self.submit_batch(runs) } {
-                code if sys::UNSUPPORTED.contains(&code) => self.has_batches.store(false, Ordering::Relaxed),
-                code => return check("cuMemcpyBatchAsync", code),
+            let submit = || check("cuMemcpyBatchAsync", unsafe { self.submit_batch(batch) });
+            if batch.len() > 1 && calls.is_on(FastCall::Batch) && calls.is_accepted(FastCall::Batch, submit())? {
+                continue;
             }
+            // SAFETY: the caller promises it. If a refused batch has copied some runs, copying them again does no harm.
+            batch.iter().try_for_each(|run| unsafe { self.copy(entered, run) })?;
         }
-        // SAFETY: the caller promises it.
-        runs.iter().try_for_each(|run| unsafe { self.copy(entered, run) })
+        Ok(())
     }
 
     /// # Safety
@@ -165,6 +184,8 @@ impl CudaStream {
         // SAFETY: all fields are numbers, and 0 is valid for each of them.
         let mut attributes: sys::CUmemcpyAttributes = unsafe { std::mem::zeroed() };
         attributes.srcAccessOrder = sys::CUmemcpySrcAccessOrder::CU_MEMCPY_SRC_ACCESS_ORDER_STREAM;
+        // Otherwise, the driver may copy with kernels that compete with the model's.
+        attributes.flags = sys::COPY_OVERLAPS_WITH_COMPUTE;
         let (mut first_copy, mut failed_copy, stream) = (0, 0, self.handle.raw());
         // SAFETY: the three lists have `count` entries, and the driver reads them before it returns. The caller promises the rest.
         unsafe {

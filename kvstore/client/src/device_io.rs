@@ -23,13 +23,13 @@ use crate::device_save::save_chunk;
 use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
 use crate::namespace::Namespace;
-use crate::pinning::pin_new_files;
+use crate::pinning::{note_transfer, pin_new_files};
 use crate::put::{PartOutcome, Put, PutBlock};
 use crate::region::MemorySlice;
 use crate::region::chunks::divide;
 use crate::region::device::{CopyEnd, Direction};
 use crate::region::gpu_tier::{GpuTierClient, Reservation, Slot};
-use crate::region::staging::{FencedAtEnd, MAX_CHUNKS, StagedDevice, StagedPart, runs};
+use crate::region::staging::{FencedAtEnd, StagedDevice, StagedPart, runs};
 
 /// A part that a get reads into the memory of a GPU.
 #[derive(Clone, Copy)]
@@ -55,6 +55,7 @@ impl Namespace {
     ) -> BoxFuture<'a, Result<Vec<GetResult>>> {
         Box::pin(async move {
             let Some(staged) = device_of(buffers.iter())? else { return Ok(Vec::new()) };
+            note_transfer(&self.client, staged);
             let until = Instant::now() + self.client.shared.within(call);
             let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
             let parts =
@@ -77,7 +78,7 @@ impl Namespace {
                 chunks.into_iter().map(|chunk| self.load_chunk(&state, &others[chunk], lease)).collect();
             // All copies end before this returns, even after an error.
             let (from_tier, loaded): (_, Vec<Result<Vec<GetResult>>>) =
-                tokio::join!(load_from_tier(&state, &stored), stream::iter(loads).buffered(MAX_CHUNKS).collect());
+                tokio::join!(load_from_tier(&state, &stored), stream::iter(loads).buffered(staged.window()).collect());
             let loaded = loaded.into_iter().collect::<Result<Vec<_>>>()?.into_iter().flatten();
             let mut got = vec![GetResult::miss(MissReason::Io); items.len()];
             for (item, result) in stored.iter().zip(from_tier).chain(others.iter().zip(loaded)) {
@@ -179,6 +180,7 @@ impl Namespace {
     ) -> BoxFuture<'a, Result<Vec<PartOutcome>>> {
         Box::pin(async move {
             let Some(staged) = device_of(put.parts().map(|part| &part.data))? else { return Ok(Vec::new()) };
+            note_transfer(&self.client, staged);
             let until = Instant::now() + self.client.shared.within(call);
             let fenced = FencedAtEnd(call.order.clone().unwrap_or_default());
             let chunks = chunks(put.blocks.iter().map(PutBlock::byte_count), staged)?;
@@ -196,7 +198,7 @@ impl Namespace {
             };
             let state = DeviceCall { staged, order: &fenced.0, tier, until, call };
             let saves: Vec<_> = chunks.iter().map(|chunk| save_chunk(self, &state, put, chunk.clone())).collect();
-            let saved: Vec<Result<Vec<PartOutcome>>> = stream::iter(saves).buffered(MAX_CHUNKS).collect().await;
+            let saved: Vec<Result<Vec<PartOutcome>>> = stream::iter(saves).buffered(staged.window()).collect().await;
             if saved.iter().all(Result::is_err) {
                 return saved.into_iter().collect::<Result<Vec<_>>>().map(|_| Vec::new());
             }

@@ -46,8 +46,16 @@ const ABANDONED_EVERY: Duration = Duration::from_secs(60);
 /// Start of the name of every environment variable of KVKeep.
 const VARIABLE_PREFIX: &str = "KVKEEP_";
 /// Variables that are no flags: the level of the log, and those of clients, which may run in the same environment.
-const OTHER_VARIABLES: [&str; 7] =
-    ["KVKEEP_LOG", "KVKEEP_ENDPOINT", "KVKEEP_TOKEN", "KVKEEP_TENANT", "KVKEEP_CA", "KVKEEP_KVKEEPD", "KVKEEP_TRACES"];
+const OTHER_VARIABLES: [&str; 8] = [
+    "KVKEEP_LOG",
+    "KVKEEP_ENDPOINT",
+    "KVKEEP_TOKEN",
+    "KVKEEP_TENANT",
+    "KVKEEP_CA",
+    "KVKEEP_KVKEEPD",
+    "KVKEEP_TRACES",
+    "KVKEEP_CUDA_AVOID",
+];
 /// Similarity from which on a name counts as misspelt, from 0 (nothing in common) to 1 (equal).
 const MISSPELT: f64 = 0.8;
 const EXAMPLES: &[&str] = &[

@@ -9,7 +9,9 @@ import torch
 
 import kvkeep
 
-STAGING_BYTES = 256 << 20
+from .._hardware import may_have_fast_link
+
+STAGING_BYTES = (1024 if may_have_fast_link() else 256) << 20
 """Host memory for each GPU. It stays allocated until the process ends."""
 _CHUNK_BYTES = 16 << 20
 
@@ -40,6 +42,10 @@ class GpuMemory:
         self.direct_copies: bool = self._gpu.direct_copies
         # Slices of this memory find their region by its address, as long as it exists.
         self.regions = [self._gpu.region(address, size) for address, size in allocations]
+
+    def pin(self, client: kvkeep.Client) -> None:
+        """Page-locks the server's memory within a time limit. For an engine that does not serve yet."""
+        self._gpu.pin(client)
 
     def order(self) -> kvkeep.GpuOrder:
         """Returns the order of a call whose copies start after all work that PyTorch has submitted so far."""

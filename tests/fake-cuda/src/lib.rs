@@ -13,16 +13,16 @@
 //! | environment variable | meaning |
 //! |---|---|
 //! | `FAKE_CUDA_REPORT=FILE` | At exit, the driver appends a JSON object with calls, copied bytes, copies of unregistered memory, and leaks |
-//! | `FAKE_CUDA_FAIL=function:n:code,...` | The n-th call of a function fails with this code. The function `copy` is a copy on its stream |
+//! | `FAKE_CUDA_FAIL=function:n:code,...` | The n-th call of a function fails with this code, or with 0 silently does nothing. The function `copy` is a copy on its stream |
 //! | `FAKE_CUDA_DELAY_US=200` | The longest pause before a copy |
 //! | `FAKE_CUDA_VERSION=13000` | The version that the driver reports |
-//! | `FAKE_CUDA_MAX_PITCH=2147483647`, `FAKE_CUDA_READ_ONLY=1`, `FAKE_CUDA_HOST_POINTER=1` | The device attributes 11, 113 and 91 |
+//! | `FAKE_CUDA_MAX_PITCH=2147483647`, `FAKE_CUDA_INTEGRATED=0`, `FAKE_CUDA_READ_ONLY=1`, `FAKE_CUDA_HOST_POINTER=1` | The device attributes 11, 18, 113 and 91 |
 //! | `FAKE_CUDA_SEED=1` | The seed of the pauses |
 //! | `FAKE_CUDA_MBPS=0` | The speed of copies between host and device, in MB/s. 0 is the speed of the memory |
 //! | `FAKE_CUDA_JOURNAL=FILE` | The driver lists copies to shared memory that have not ended in this file, see [`journal`] |
 //! | `FAKE_CUDA_DEVICES=1`, `FAKE_CUDA_MEM=8589934592` | The number of devices, and the bytes of each |
 //!
-//! The times of this driver say nothing about a GPU. It has no kernels, and its default stream does not wait for other streams.
+//! The times of this driver say nothing about a GPU. It imitates only KVKeep's own kernel, and its default stream does not wait for other streams.
 
 #![allow(non_snake_case, reason = "the functions have the names of the CUDA driver")]
 #![allow(
@@ -32,6 +32,7 @@
 )]
 
 pub mod journal;
+mod kernel;
 mod memory;
 mod stream;
 
@@ -250,7 +251,7 @@ pub extern "C" fn fake_cuda_discard(on: c_int) {
     DRIVER.is_discarding.store(on != 0, SeqCst);
 }
 
-/// For tests: the number of calls of a function so far.
+/// For tests: the number of calls of a function so far. `batched copy` counts the entries of all batches.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fake_cuda_calls(name: *const c_char) -> u64 {
     DRIVER.calls.lock().get(&*unsafe { CStr::from_ptr(name) }.to_string_lossy()).copied().unwrap_or(0)
@@ -263,12 +264,14 @@ pub extern "C" fn fake_cuda_to_host_bytes() -> u64 {
 }
 
 pub(crate) const MAX_PITCH: c_uint = 11;
+const INTEGRATED: c_uint = 18;
 pub(crate) const CAN_USE_HOST_POINTER: c_uint = 91;
 pub(crate) const READ_ONLY_SUPPORTED: c_uint = 113;
 
 pub(crate) fn attribute(number: c_uint) -> CudaResult<u64> {
     match number {
         MAX_PITCH => Ok(env("FAKE_CUDA_MAX_PITCH", c_int::MAX as u64)),
+        INTEGRATED => Ok(env("FAKE_CUDA_INTEGRATED", 0)),
         CAN_USE_HOST_POINTER => Ok(env("FAKE_CUDA_HOST_POINTER", 1)),
         READ_ONLY_SUPPORTED => Ok(env("FAKE_CUDA_READ_ONLY", 1)),
         _ => Err(INVALID_VALUE),

@@ -121,6 +121,12 @@ pub extern "C" fn fake_cuda_adopt(at: usize, bytes: usize) {
     addresses.device.insert(at, DeviceMemory { bytes, readable: at, kind: Kind::Adopted });
 }
 
+/// For tests: the size of the registration that begins at this address, or 0.
+#[unsafe(no_mangle)]
+pub extern "C" fn fake_cuda_registered_bytes(at: usize) -> usize {
+    ADDRESSES.lock().host.get(&at).map_or(0, |(bytes, _)| *bytes)
+}
+
 unsafe fn map(at: usize, bytes: usize, protection: c_int, file: c_int) -> CudaResult<usize> {
     let flags = libc::MAP_SHARED | if at == 0 { 0 } else { libc::MAP_FIXED };
     let mapped = unsafe { libc::mmap(at as *mut c_void, bytes, protection, flags, file, 0) };
@@ -147,10 +153,15 @@ impl Addresses {
         self.device.retain(|start, old| old.kind != Kind::Adopted || start + old.bytes <= at || at + bytes <= *start);
     }
 
-    fn check_free(&self, bytes: usize) -> CudaResult {
+    fn free_bytes(&self) -> usize {
         let allocated = self.device.values().filter(|memory| memory.kind == Kind::Allocated).map(|memory| memory.bytes);
         let used: usize = allocated.chain(self.shareable.values().map(|memory| memory.bytes)).sum();
-        if used + bytes > env("FAKE_CUDA_MEM", 8 << 30) as usize { Err(OUT_OF_MEMORY) } else { Ok(()) }
+        let page_tables: usize = self.host.values().map(|(bytes, _)| bytes / 512).sum();
+        (env("FAKE_CUDA_MEM", 8 << 30) as usize).saturating_sub(used + page_tables)
+    }
+
+    fn check_free(&self, bytes: usize) -> CudaResult {
+        if bytes > self.free_bytes() { Err(OUT_OF_MEMORY) } else { Ok(()) }
     }
 
     unsafe fn add(&mut self, at: usize, bytes: usize, file: c_int, kind: Kind) -> CudaResult {
@@ -202,6 +213,12 @@ api! {
         addresses.add(start, bytes, file, Kind::Allocated)?;
         libc::close(file);
         *at = start;
+        Ok(())
+    }
+    cuMemGetInfo_v2(free: *mut usize, total: *mut usize) {
+        need_context()?;
+        *free = ADDRESSES.lock().free_bytes();
+        *total = env("FAKE_CUDA_MEM", 8 << 30) as usize;
         Ok(())
     }
     cuMemFree_v2(at: usize) {

@@ -238,7 +238,7 @@ fn copy(to: usize, from: usize, bytes: usize) -> CudaResult {
     Ok(())
 }
 
-fn submit(to: usize, from: usize, bytes: usize, stream: usize) -> CudaResult {
+pub(crate) fn submit(to: usize, from: usize, bytes: usize, stream: usize) -> CudaResult {
     if DRIVER.is_discarding.load(SeqCst) {
         return Ok(());
     }
@@ -275,6 +275,7 @@ unsafe fn submit_batch(
     if attribute(CAN_USE_HOST_POINTER)? == 0 && to.iter().chain(from).any(|at| is_registered(*at, 1)) {
         return Err(ILLEGAL_ADDRESS);
     }
+    *DRIVER.calls.lock().entry("batched copy").or_default() += count as u64;
     (0..count).rev().try_for_each(|n| submit(to[n], from[n], bytes[n], stream))
 }
 

@@ -53,14 +53,22 @@ fn with_private_sessions(config: &ClientConfig, within: Duration) -> Result<Vec<
         all.retain(|n| n.tenant == hello.tenant && !n.name.starts_with(SYSTEM_PREFIX));
         Ok(all)
     };
+    on_own_thread("kvkeep-list", bounded("list_namespaces", within, listing))
+}
+
+/// Runs calls for a thread that has no engine, and waits for them.
+pub(super) fn on_own_thread<T: Send + 'static>(
+    name: &str,
+    calls: impl Future<Output = Result<T>> + Send + 'static,
+) -> Result<T> {
     let no_thread = |e| Error::config("this process cannot start a thread, or has no free descriptors").caused_by(e);
     let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(no_thread)?;
-        let listed = runtime.block_on(bounded("list_namespaces", within, listing));
+        let result = runtime.block_on(calls);
         // A DNS lookup that hangs must not delay the caller.
         runtime.shutdown_background();
-        listed
+        result
     };
-    let thread = std::thread::Builder::new().name("kvkeep-list".into()).spawn(run).map_err(no_thread)?;
-    thread.join().unwrap_or_else(|_| Err(Error::config("the thread that lists the namespaces has panicked")))
+    let thread = std::thread::Builder::new().name(name.into()).spawn(run).map_err(no_thread)?;
+    thread.join().unwrap_or_else(|_| Err(Error::config("a thread has panicked").with("thread", name)))
 }

@@ -174,7 +174,7 @@ impl<'a> TransferCall<'a> {
 /// Cuts a transfer as suits the memory of its first part.
 fn cut(sizes: impl Iterator<Item = u64>, first: Option<&MemorySlice>) -> Pieces {
     match first.and_then(|slice| slice.regions().next()?.device()) {
-        Some(staged) => Pieces::cut(sizes, staged.max_part_bytes() as u64, MAX_CHUNKS),
+        Some(staged) => Pieces::cut(sizes, staged.max_part_bytes() as u64, staged.window()),
         None => Pieces::cut(sizes, HOST_PIECE_BYTES, processors().clamp(2, MAX_CHUNKS)),
     }
 }

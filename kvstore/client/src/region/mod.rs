@@ -30,6 +30,7 @@ pub(crate) mod loan;
 pub mod mapped;
 pub mod maps;
 pub(crate) mod memory;
+pub(crate) mod pacing;
 pub(crate) mod pinned_files;
 pub mod staging;
 pub(crate) mod unshared;
@@ -45,6 +46,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use kvkeep_core::InstanceId;
 use kvkeep_core::checksum::RunningSums;
+use kvkeep_memory::values::ValueLayout;
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 
@@ -96,6 +98,7 @@ enum Registration {
 pub struct MemorySlice {
     runs: Vec<(Region, Runs)>,
     bytes: u64,
+    pub(crate) values: Option<ValueLayout>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -229,7 +232,7 @@ impl Region {
     pub unsafe fn strided(&self, offset: usize, bytes: usize, stride: usize, count: u32) -> MemorySlice {
         let runs = Runs { offset: offset as u64, bytes: bytes as u64, stride: stride as u64, count };
         let bytes = self.check(runs);
-        MemorySlice { runs: vec![(self.clone(), runs)], bytes }
+        MemorySlice { runs: vec![(self.clone(), runs)], bytes, values: None }
     }
 
     /// Copies bytes out of the region. Waits for other copies of this process, but not for the server: if a call is
@@ -322,6 +325,12 @@ impl MemorySlice {
         self.bytes += other.bytes;
         self.runs.extend(other.runs);
         self
+    }
+
+    /// Says where the whole part has floating-point values. A put refuses the part if one of them is NaN or infinite.
+    #[must_use]
+    pub fn with_values(self, values: Option<ValueLayout>) -> Self {
+        Self { values, ..self }
     }
 
     /// Returns the size of the part, in bytes.

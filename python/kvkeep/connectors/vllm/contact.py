@@ -9,6 +9,7 @@ from typing import Any
 
 import kvkeep
 
+from ..._hardware import may_have_fast_link
 from ..binding import Binding
 from ..identity import Identity
 from .options import Options
@@ -38,7 +39,12 @@ def bind(
 ) -> Binding:
     """Starts to look for the namespace. `more`: further arguments of `Binding`."""
     client = kvkeep.Client(
-        options.endpoint, name=f"vllm {role}", instance=instance_of(engine_id), liveness_timeout=_LIVENESS_TIMEOUT[role]
+        options.endpoint,
+        name=f"vllm {role}",
+        instance=instance_of(engine_id),
+        liveness_timeout=_LIVENESS_TIMEOUT[role],
+        # Loads get half of them, one for each piece in flight.
+        block_connections=64 if may_have_fast_link() else 16,
     )
     return Binding(
         client,

@@ -8,10 +8,9 @@ import os
 import platform
 import re
 import subprocess
-from pathlib import Path
 from typing import TextIO
 
-from . import _native, _programs
+from . import _hardware, _native, _programs
 
 
 def _driver_cuda() -> tuple[int, int] | None:
@@ -26,12 +25,7 @@ def _driver_cuda() -> tuple[int, int] | None:
 
 def _torch_cuda() -> tuple[int, int] | None:
     """Returns the version of CUDA for which PyTorch was built. Importing it would take seconds."""
-    try:
-        spec = importlib.util.find_spec("torch")
-        text = Path(spec.origin).with_name("version.py").read_text() if spec and spec.origin else ""
-    except (OSError, ValueError):
-        return None
-    found = re.search(r"""^cuda\b[^=\n]*= *["'](\d+)\.(\d+)""", text, re.MULTILINE)
+    found = re.match(r"(\d+)\.(\d+)", _hardware.torch_build("cuda"))
     return (int(found[1]), int(found[2])) if found else None
 
 

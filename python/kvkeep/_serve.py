@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
-from . import _native, _programs, _running, _vllm
+from . import _hardware, _native, _offloading, _programs, _running, _vllm
 
 ABOUT = """\
 Starts vLLM with KVKeep as its external KV cache. The model and all other flags go to `vllm serve`.
@@ -33,6 +33,12 @@ _SESSION_KINDS = {
 _TRANSFER = "--kv-transfer-config"
 _GIB = 1 << 30
 _START_SECONDS = 120.0
+_PREPARE_SECONDS = 30.0
+_INTEGRATED_SHARE = 16
+"""By default, the cache gets this fraction of the memory that a GPU shares with the host."""
+_MIN_DRAM = 64 << 20
+_MAX_INTEGRATED_DRAM = 4 * _GIB
+_AS_TIER = "KVKeep is a tier of vLLM's OffloadingConnector"
 _CPU_CACHE = "VLLM_CPU_KVCACHE_SPACE"
 _ALLOCATOR = "PYTORCH_CUDA_ALLOC_CONF"
 _EXPANDABLE = "expandable_segments:True"
@@ -83,16 +89,22 @@ def say(name: str, what: str) -> None:
         print(f"kvkeep: {name:<9} {_native._printable(what)}", flush=True)
 
 
-def check_vllm(for_vllm: Sequence[str]) -> None:
+def check_vllm(flags: argparse.Namespace, for_vllm: Sequence[str]) -> None:
     if not for_vllm:
         raise ServeError("name a model, as in: kvkeep serve Qwen/Qwen3-0.6B")
     if importlib.util.find_spec("vllm") is None:
         raise ServeError(f"vLLM is not installed for {sys.executable}. Install it there: pip install vllm")
+    if flags.sessions and (platform := _tier_platform()):
+        raise ServeError(f"on {platform}, {_AS_TIER}, which has no sessions. Leave out --{flags.sessions}")
+
+
+def _tier_platform() -> str | None:
+    return None if _is_for_cpus() else _hardware.platform_without_cuda()
 
 
 def serve(flags: argparse.Namespace, for_vllm: Sequence[str]) -> NoReturn:
     """Raises ServeError."""
-    check_vllm(for_vllm)
+    check_vllm(flags, for_vllm)
     plain = Launch(list(for_vllm))
     if _is_for_cpus():
         _limit_cpu_cache(plain)
@@ -124,11 +136,12 @@ def _serve_with_cache(flags: argparse.Namespace, for_vllm: Sequence[str], variab
     if replaced := _fix_segments(launch):
         why = f"vLLM refuses connectors with {_EXPANDABLE}, so it is off. --enable-cumem-allocator keeps it on"
         lines += [("allocator", why)]
-    sessions = flags.sessions or "cached (with --persistent, their KV cache survives a power cut)"
-    lines += [
-        ("sessions", f"{sessions}. A request names its own in the header X-Session-ID"),
-        ("engine", str(Launch(masked(launch.arguments), launch.environment))),
-    ]
+    if platform := _tier_platform():
+        lines += [("tier", f"on {platform}, {_AS_TIER}, which has no sessions and finds prompts by their prefix")]
+    else:
+        sessions = flags.sessions or "cached (with --persistent, their KV cache survives a power cut)"
+        lines += [("sessions", f"{sessions}. A request names its own in the header X-Session-ID")]
+    lines += [("engine", str(Launch(masked(launch.arguments), launch.environment)))]
     if has_flag(for_vllm, "--kv-events-config") and not has_flag(for_vllm, "--enable-scale-out"):
         lines += [("routers", "vllm-router routes chats by their prefix only if you add --enable-scale-out")]
     for name, what in lines:
@@ -179,16 +192,19 @@ def endpoint_of(flags: argparse.Namespace) -> str:
     folder = Path(flags.data_dir or default_folder()).expanduser().absolute()
     if "?" in str(folder):
         raise ServeError(f"the path of the data folder cannot contain a question mark: {folder}")
+    if _hardware.has_integrated_gpu():
+        # An engine takes the memory that is free at its start, so the arena must not grow afterwards.
+        small = max(_hardware.memory_share(_INTEGRATED_SHARE, _MAX_INTEGRATED_DRAM), _MIN_DRAM)
+        sizes["ready"] = sizes.setdefault("dram", f"{small >> 20}MiB")
     return f"local:{folder}?{urllib.parse.urlencode(sizes)}".removesuffix("?")
 
 
 def launch_of(flags: argparse.Namespace, endpoint: str, for_vllm: Sequence[str]) -> Launch:
-    sessions = {f"{flags.sessions}_sessions": True} if flags.sessions else {}
-    options = {"endpoint": endpoint} | sessions | _options(flags.option)
     common = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
-    transfer: dict[str, Any] = {"kv_connector": "KVKeepConnector", "kv_connector_module_path": "kvkeep.connectors.vllm"}
-    transfer |= common | {"kv_connector_extra_config": options}
+    transfer = _connector_of(flags, endpoint) | common
     arguments, theirs = _without_transfer(for_vllm)
+    if transfer["kv_connector"] == _offloading.CONNECTOR and f'"{_offloading.CONNECTOR}"' in json.dumps(theirs):
+        raise NoCache(f"here, {_AS_TIER}, and {_TRANSFER} has one already. Add KVKeepTier to its secondary_tiers")
     if theirs is not None:
         # The first connector that finds a prompt loads it, and theirs may have been promised it.
         outer = {name: theirs.pop(name) for name in ("engine_id",) if name in theirs}
@@ -201,9 +217,24 @@ def launch_of(flags: argparse.Namespace, endpoint: str, for_vllm: Sequence[str])
     return Launch([*arguments, _TRANSFER, json.dumps(transfer)])
 
 
+def _connector_of(flags: argparse.Namespace, endpoint: str) -> dict[str, Any]:
+    options = _options(flags.option)
+    if platform := _tier_platform():
+        _check_options({name: value for name, value in options.items() if name in _offloading.SHARED_OPTIONS})
+        try:
+            return _offloading.transfer_config(endpoint, options)
+        except ValueError as e:
+            raise ServeError(f"on {platform}, {_AS_TIER}, which {e}") from None
+    _check_options(options)
+    sessions = {f"{flags.sessions}_sessions": True} if flags.sessions else {}
+    return {
+        "kv_connector": "KVKeepConnector",
+        "kv_connector_module_path": "kvkeep.connectors.vllm",
+        "kv_connector_extra_config": {"endpoint": endpoint} | sessions | options,
+    }
+
+
 def _options(given: Sequence[str]) -> dict[str, Any]:
-    if not given:
-        return {}
     found: dict[str, Any] = {}
     for text in given:
         name, is_pair, value = text.partition("=")
@@ -213,17 +244,22 @@ def _options(given: Sequence[str]) -> dict[str, Any]:
         if name not in ("namespace", "weights_id"):
             with contextlib.suppress(ValueError):
                 found[name] = json.loads(value)
+    return found
+
+
+def _check_options(options: dict[str, Any]) -> None:
+    if not options:
+        return
     try:
         # This imports vLLM, which takes seconds.
         from .connectors.vllm.options import Options
     except (ImportError, AttributeError):
         # The connector will say why it cannot run with this release.
-        return found
+        return
     try:
-        Options.of(found)
+        Options.of(options)
     except ValueError as e:
         raise ServeError(str(e)) from None
-    return found
 
 
 def name_of(argument: str) -> str:
@@ -285,10 +321,9 @@ def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
             kind = ServeError if flags.sessions or _names_server(flags) else NoCache
             raise kind(f"the KVKeep server does not start: {e}") from None
         return f"none at the moment, so the engine computes all prompts until the server answers: {e}"
+    folder, _, query = client.endpoint.removeprefix("local:").partition("?")
     if is_private:
-        _running.announce(
-            "server", f"local:{Path(client.endpoint.removeprefix('local:').partition('?')[0]).absolute()}"
-        )
+        _running.announce("server", f"local:{Path(folder).absolute()}")
     command = [_programs.find("kvkeepctl") or "kvkeepctl", "--json", "status"]
     try:
         environment = os.environ | {"KVKEEP_ENDPOINT": client.endpoint}
@@ -298,7 +333,34 @@ def start_server(client: _native.Client, flags: argparse.Namespace) -> str:
     sizes = {tier["tier"]: tier["capacity_bytes"] for tier in json.loads(status.stdout)["tiers"]}
     if flags.sessions and not sizes.get("nvme"):
         raise ServeError(f"--{flags.sessions} needs a server with disk space, and this one has none")
-    return ", ".join(f"{_size(size)} of {tier}" for tier, size in sizes.items() if size)
+    tiers = ", ".join(f"{_size(size)} of {tier}" for tier, size in sizes.items() if size)
+    asked = urllib.parse.parse_qs(query)
+    if not is_private or "ready" not in asked or asked["ready"] != asked.get("dram"):
+        return tiers
+    if _wait_for_arena(client, server_folder(Path(folder)) / "dram", sizes["dram"]):
+        return f"{tiers}. The dram is allocated before the engine measures the free memory"
+    return f"{tiers}. The dram can still grow, so leave room for it with --gpu-memory-utilization"
+
+
+def server_folder(named: Path) -> Path:
+    """A server takes a subfolder if other users can write to the named one."""
+    own = named / f"kvkeep-{os.geteuid()}"
+    return own if own.is_dir() else named
+
+
+def _wait_for_arena(client: _native.Client, folder: Path, capacity: int) -> bool:
+    """Returns whether all of its memory was allocated in time."""
+    until = time.monotonic() + _PREPARE_SECONDS
+    while time.monotonic() < until:
+        with contextlib.suppress(OSError, _native.Error):
+            # Without a client, the server would end meanwhile.
+            client.namespaces()
+            allocated = [file.stat().st_blocks * 512 for file in folder.iterdir()]
+            # The server makes no file for a rest below a quarter of the others.
+            if capacity - sum(allocated) <= max(allocated, default=0) // 4:
+                return True
+        time.sleep(0.1)
+    return False
 
 
 def _size(size: int) -> str:

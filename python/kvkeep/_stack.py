@@ -89,10 +89,7 @@ class _Server:
         except _serve.NoCache as e:
             sizes = f"none, because {e}"
         self.lines = {"server": self._client.public_endpoint, "cache": sizes}
-        folder = Path(named) if self._is_private else _serve.default_folder()
-        # A server takes this subfolder if other users can write to the named one.
-        own = folder / f"kvkeep-{os.geteuid()}"
-        self.folder = own if own.is_dir() else folder
+        self.folder = _serve.server_folder(Path(named) if self._is_private else _serve.default_folder())
         self._asked = time.monotonic()
 
     def tend(self) -> None:
@@ -137,7 +134,7 @@ class _Engine:
             self.name, self.command = "llama-server", [*_llama.command(given), "--slot-save-path", slots]
             self.gateway_flags += [f"--slot-dir={slots}", *kind]
         else:
-            _serve.check_vllm(given.arguments)
+            _serve.check_vllm(flags, given.arguments)
             if _serve.names_kvkeep(given.arguments):
                 raise ServeError("with --conversations, configure KVKeep by --endpoint and --option instead of JSON")
             own = [*kind, *(f"--option={option}" for option in flags.option)]

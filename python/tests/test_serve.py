@@ -1,7 +1,10 @@
 """`kvkeep serve`, with a program in vLLM's place that reports how it was started. tests/engines runs the real one."""
 
+import argparse
+import ast
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -28,6 +31,8 @@ def main():
         found = {"arguments": sys.argv[1:-2], "transfer": json.loads(sys.argv[-1])}
     if allocator := os.environ.get("PYTORCH_CUDA_ALLOC_CONF"):
         found["allocator"] = allocator
+    if arena := os.environ.get("ARENA"):
+        found["allocated"] = sum(file.stat().st_blocks * 512 for file in os.scandir(arena))
     print(json.dumps(found))
     if "--crash" in sys.argv:
         raise RuntimeError("while serving")
@@ -70,6 +75,81 @@ def test_one_command_starts_a_server_and_an_engine_and_prints_their_settings(ser
     printed = "\n".join(done.stdout.splitlines()[:-1])
     assert "128 MiB of dram, 256 MiB of nvme" in printed and "vllm serve model --port 8001" in printed
     assert "s3cret" not in printed
+
+
+def install_torch(folder, build):
+    (folder / "torch").mkdir()
+    (folder / "torch/__init__.py").touch()
+    lines = (f"{kind}: Optional[str] = {'7.1' if kind == build else None!r}" for kind in ("cuda", "hip", "xpu"))
+    (folder / "torch/version.py").write_text("\n".join(lines))
+
+
+@pytest.mark.parametrize(("build", "platform"), [("hip", "ROCm"), ("xpu", "XPU")])
+def test_gpus_without_cuda_get_the_tier(serve, tmp_path, build, platform):
+    install_torch(tmp_path, build)
+    endpoint = f"unix:{tmp_path}/none"
+    done = serve("model", "--endpoint", endpoint, "--option=namespace=chat", "--option=block_size=64")
+    transfer = started(done)["transfer"]
+    extra = transfer["kv_connector_extra_config"]
+    assert transfer["kv_connector"] == "OffloadingConnector" and 0 < extra.pop("cpu_bytes_to_use") <= 64 << 30
+    tier = {"type": "KVKeepTier", "module_path": "kvkeep.connectors.vllm_tier", "endpoint": endpoint}
+    tier |= {"namespace": "chat"}
+    assert extra == {"spec_name": "TieringOffloadingSpec", "block_size": 64, "secondary_tiers": [tier]}
+    assert f"on {platform}, KVKeep is a tier" in done.stdout and "X-Session-ID" not in done.stdout
+    done = serve("model", "--endpoint", endpoint, "--kv-transfer-config.kv_connector=OffloadingConnector")
+    assert "transfer" not in started(done) and "Add KVKeepTier" in done.stdout
+
+
+def test_cuda_gets_the_connector(serve, tmp_path):
+    install_torch(tmp_path, "cuda")
+    done = serve("model", "--endpoint", f"unix:{tmp_path}/none", "--durable")
+    assert started(done)["transfer"]["kv_connector"] == "KVKeepConnector"
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["--persistent"], "no sessions. Leave out --persistent"),
+        (["--durable", "--conversations"], "no sessions. Leave out --durable"),
+        (["--option=durable_sessions=true"], "no option durable_sessions"),
+        (["--option=cpu_bytes_to_use=much"], "whole number"),
+    ],
+)
+def test_what_the_tier_lacks_is_refused_before_a_server_starts(serve, tmp_path, arguments, message):
+    install_torch(tmp_path, "hip")
+    done = serve("model", *arguments)
+    assert done.returncode == 1 and message in done.stderr and not (tmp_path / "kvkeep").exists()
+
+
+def test_every_option_of_the_tier_can_be_given():
+    from kvkeep._offloading import TIER_OPTIONS
+
+    module = ast.parse((Path(kvkeep.__file__).parent / "connectors/vllm_tier/tier.py").read_text())
+    tier = next(each for each in module.body if getattr(each, "name", "") == "KVKeepTier")
+    constructor = next(each for each in tier.body if getattr(each, "name", "") == "__init__")
+    names = {each.arg for each in constructor.args.kwonlyargs}
+    assert names - {"endpoint", "backpressure_detector", "parent_ctx"} == TIER_OPTIONS
+
+
+def integrated_gpu():
+    driver = Path(os.environ["KVKEEP_KVKEEPD"]).with_name("libfake_cuda.so")
+    return {"LD_PRELOAD": str(driver), "FAKE_CUDA_INTEGRATED": "1"}
+
+
+def test_beside_an_integrated_gpu_the_arena_is_allocated_before_the_engine_starts(serve, tmp_path):
+    done = serve("model", "--dram=128MiB", "--nvme=256MiB", ARENA=str(tmp_path / "kvkeep/dram"), **integrated_gpu())
+    assert started(done)["allocated"] >= 120 << 20 and "allocated before the engine" in done.stdout
+
+
+def test_only_an_integrated_gpu_makes_the_default_arena_small(monkeypatch):
+    from kvkeep._serve import endpoint_of
+
+    flags = argparse.Namespace(dram=None, nvme=None, endpoint=None, data_dir="/data")
+    for name, value in integrated_gpu().items():
+        monkeypatch.setenv(name, value)
+    assert 64 <= int(re.fullmatch(r"local:/data\?dram=(\d+)MiB&ready=\1MiB", endpoint_of(flags))[1]) <= 4096
+    monkeypatch.setenv("FAKE_CUDA_INTEGRATED", "0")
+    assert endpoint_of(flags) == "local:/data"
 
 
 def test_the_users_own_connector_and_flags_are_kept(serve, tmp_path):

@@ -57,6 +57,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(5);
 /// | parameter | meaning | where it is left out |
 /// |---|---|---|
 /// | `dram` | memory for blocks | what `kvkeepd` chooses: a quarter of what is available |
+/// | `ready` | how much of `dram` is allocated in advance | the default of `dram.ready_bytes` |
 /// | `nvme` | disk for blocks; `off`: none | what `kvkeepd` chooses: half of what is free, at most 64 GiB |
 /// | `idle` | time without a connection after which the server ends, in seconds or as in `5min`; 0: never | 30 |
 ///
@@ -66,6 +67,7 @@ const RESTART_PAUSE: Duration = Duration::from_secs(5);
 pub struct LocalEndpoint {
     folder: ServerFolder,
     dram: Option<ByteSize>,
+    ready: Option<ByteSize>,
     nvme: Option<Nvme>,
     idle: Option<Duration>,
     /// Time and error of the last failed start. All connections of a client share it.
@@ -105,8 +107,14 @@ impl LocalEndpoint {
             Error::config("the path of the folder is relative, but there is no current folder: write the complete path")
                 .caused_by(e)
         })?;
-        let mut endpoint =
-            Self { folder: ServerFolder::choose(folder), dram: None, nvme: None, idle: None, failed: Arc::default() };
+        let mut endpoint = Self {
+            folder: ServerFolder::choose(folder),
+            dram: None,
+            ready: None,
+            nvme: None,
+            idle: None,
+            failed: Arc::default(),
+        };
         unix_socket::fits(&endpoint.socket())?;
         let mut seen = Vec::new();
         for (name, value) in form_urlencoded::parse(parameters.trim().as_bytes()) {
@@ -136,6 +144,7 @@ impl LocalEndpoint {
         };
         match name {
             "dram" => self.dram = Some(size()?),
+            "ready" => self.ready = Some(size()?),
             "nvme" if value.eq_ignore_ascii_case("off") => self.nvme = Some(Nvme::Off),
             "nvme" => self.nvme = Some(Nvme::Bytes(size()?)),
             "idle" => {
@@ -148,9 +157,8 @@ impl LocalEndpoint {
                 self.idle = Some(idle);
             }
             _ => {
-                return Err(
-                    Error::config("unknown parameter: a local endpoint has dram, nvme and idle").with("unknown", name)
-                );
+                return Err(Error::config("unknown parameter: a local endpoint has dram, ready, nvme and idle")
+                    .with("unknown", name));
             }
         }
         Ok(())
@@ -184,6 +192,7 @@ impl LocalEndpoint {
     fn settings(&self) -> Vec<(&'static str, Option<String>)> {
         let mut settings: Vec<_> = self.idle.map(idle_flag).into_iter().collect();
         settings.extend(self.dram.map(|bytes| ("--dram-bytes", Some(bytes.0.to_string()))));
+        settings.extend(self.ready.map(|bytes| ("--dram-ready-bytes", Some(bytes.0.to_string()))));
         settings.extend(self.nvme.map(|nvme| match nvme {
             Nvme::Off => ("--no-nvme", None),
             Nvme::Bytes(bytes) => ("--nvme-bytes", Some(bytes.0.to_string())),

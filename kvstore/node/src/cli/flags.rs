@@ -65,6 +65,10 @@ pub(super) struct Flags {
     /// Folder on tmpfs or hugetlbfs for the memory of --dram-bytes [default: /dev/shm].
     #[arg(long, env = "KVKEEP_DRAM_DIR", global = true, value_name = "DIR", help_heading = STORAGE)]
     dram_dir: Option<PathBuf>,
+    /// How much of --dram-bytes is allocated in advance [default: up to 4GiB].
+    #[arg(long, env = "KVKEEP_DRAM_READY_BYTES", global = true, help_heading = STORAGE)]
+    #[arg(value_name = "SIZE", value_parser = FlagValue(ByteSize::from_str))]
+    dram_ready_bytes: Option<ByteSize>,
     /// Eviction policy: `sage` learns which blocks are used again, `lru` evicts the least recently used block [default:
     /// sage].
     #[arg(long, env = "KVKEEP_POLICY", global = true)]
@@ -199,6 +203,7 @@ impl Flags {
             policy => policy,
             policy_clock => policy_clock,
         );
+        c.dram.ready_bytes = self.dram_ready_bytes.or(c.dram.ready_bytes);
         c.listen.unix = self.unix_socket.map(PathBuf::from).unwrap_or(c.listen.unix);
         c.listen.metrics = self.metrics_listen.or(c.listen.metrics);
         c.traces.otlp_endpoint = self.otlp_endpoint.or(c.traces.otlp_endpoint);

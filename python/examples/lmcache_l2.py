@@ -40,7 +40,7 @@ def main() -> None:
         content = {}
         reserved = manager.reserve_write(keys, layout)
         for key, obj in reserved.items():
-            obj.raw_data.random_()
+            obj.tensor.normal_()
             content[key] = bytes(obj.byte_array)
         manager.finish_write(list(reserved), l1_owners_of(reserved))
         l2 = manager.l2_adapters()[0][1]

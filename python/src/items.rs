@@ -6,6 +6,7 @@ use pyo3::prelude::*;
 use crate::args::{self, Parts, opt_seconds};
 use crate::buffer::buffers;
 use crate::error::invalid_with;
+use crate::values::value_layouts;
 
 /// Returns the items of a get and their memory.
 pub(crate) fn get_items(
@@ -34,6 +35,7 @@ pub(crate) struct PutOptions<'a, 'py> {
     pub(crate) ttl: Option<f64>,
     pub(crate) priority: i32,
     pub(crate) token_ids: Option<Vec<Vec<u32>>>,
+    pub(crate) values: Option<&'a Bound<'py, PyAny>>,
 }
 
 /// Returns the blocks of a put with their options.
@@ -47,7 +49,9 @@ pub(crate) fn put_blocks(
 ) -> PyResult<Put<MemorySlice>> {
     let keys = args::keys(value, key_len)?;
     let parts = Parts::of(parts, keys.len())?;
-    let mut buffers = buffers(from, block_ids, parts.items(keys.len()), false)?.into_iter();
+    let buffers = buffers(from, block_ids, parts.items(keys.len()), false)?;
+    let layouts = value_layouts(options.values, buffers.len())?;
+    let mut buffers = buffers.into_iter().zip(layouts).map(|(buffer, values)| buffer.with_values(values));
     let mut token_ids = options.token_ids.unwrap_or_default();
     if !token_ids.is_empty() && token_ids.len() != keys.len() {
         return Err(invalid_with("token_ids must have one list per key", "lists", token_ids.len()));

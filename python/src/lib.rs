@@ -51,6 +51,7 @@ mod session_info;
 mod sessions;
 mod submit;
 mod text;
+mod values;
 
 use pyo3::prelude::*;
 
@@ -81,6 +82,7 @@ mod _native {
         session_info::{Restored, Saved, SessionInfo, Tokens},
         sessions::Sessions,
         text::{_duration, _printable},
+        values::ValueLayout,
     };
 
     /// Returns the names of codes. The name of code n is at index n. Index 0 is `None`.

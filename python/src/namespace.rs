@@ -216,7 +216,8 @@ impl Namespace {
 
     #[pyo3(signature = (
         keys, buffers, blocks = None, *, key_len = None, parts = None, parent = None, first_block = 0, durability = None,
-        keep = false, unordered = false, ttl = None, priority = 0, token_ids = None, call = None,
+        keep = false, unordered = false, ttl = None, priority = 0, token_ids = None,
+        values = None, call = None,
     ))]
     fn put_from(
         &self,
@@ -233,9 +234,10 @@ impl Namespace {
         #[pyo3(from_py_with = opt_time)] ttl: Option<f64>,
         priority: i32,
         token_ids: Option<Vec<Vec<u32>>>,
+        values: Option<&Bound<'_, PyAny>>,
         call: Option<&Call>,
     ) -> PyResult<PutResult> {
-        let options = PutOptions { parent, first_block, durability, keep, unordered, ttl, priority, token_ids };
+        let options = PutOptions { parent, first_block, durability, keep, unordered, ttl, priority, token_ids, values };
         let put = put_blocks(keys, key_len, parts, buffers, blocks, options)?;
         let (call, deadline) = (args::call(call), args::deadline_kind(call));
         Ok(PutResult(self.call(|engine| engine.transfers(deadline).put(put, &call))?))

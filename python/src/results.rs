@@ -244,6 +244,11 @@ impl PutResult {
     }
 
     #[getter]
+    fn not_finite(&self) -> Vec<usize> {
+        (0..self.0.len()).filter(|part| self.0[*part].is_not_finite()).collect()
+    }
+
+    #[getter]
     fn error(&self, py: Python<'_>) -> Option<Py<PyAny>> {
         self.0.iter().find_map(|o| match o {
             PartOutcome::Refused(e) => Some(as_object(py, e)),

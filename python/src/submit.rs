@@ -25,6 +25,21 @@ impl Namespace {
         self.engine()?.keep_renewed(lease.into()).map_err(|e| raise(&e))
     }
 
+    #[pyo3(signature = (prefix, *, blocks, own, requested = 0, loaded = 0))]
+    fn report_prompt(
+        &self,
+        prefix: Option<&crate::results::CachedPrefix>,
+        blocks: u32,
+        own: u32,
+        requested: u32,
+        loaded: u32,
+    ) -> PyResult<()> {
+        // A query that the server has refused as invalid does not count.
+        let Ok(prefix) = prefix.map(|prefix| prefix.0.as_ref()).transpose() else { return Ok(()) };
+        let outcome = kvkeep_client::PromptOutcome { blocks, own, requested, loaded };
+        self.engine()?.report_prompt(prefix, outcome).map_err(|e| raise(&e))
+    }
+
     #[pyo3(signature = (leases = None, *, requests = Vec::new()))]
     fn release(&self, leases: Option<&Bound<'_, PyAny>>, requests: Vec<Bound<'_, PyAny>>) -> PyResult<()> {
         let leases: Vec<u64> = match leases {
@@ -60,7 +75,8 @@ impl Namespace {
 
     #[pyo3(signature = (
         keys, buffers, blocks = None, *, queue = 0, key_len = None, parts = None, parent = None, first_block = 0,
-        durability = None, keep = false, unordered = false, ttl = None, priority = 0, token_ids = None, call = None,
+        durability = None, keep = false, unordered = false, ttl = None, priority = 0, token_ids = None,
+        values = None, call = None,
     ))]
     fn submit_put(
         &self,
@@ -79,10 +95,11 @@ impl Namespace {
         #[pyo3(from_py_with = opt_time)] ttl: Option<f64>,
         priority: i32,
         token_ids: Option<Vec<Vec<u32>>>,
+        values: Option<&Bound<'_, PyAny>>,
         call: Option<&Call>,
     ) -> PyResult<Option<u64>> {
         let engine = self.engine()?;
-        let options = PutOptions { parent, first_block, durability, keep, unordered, ttl, priority, token_ids };
+        let options = PutOptions { parent, first_block, durability, keep, unordered, ttl, priority, token_ids, values };
         let put = put_blocks(keys, key_len, parts, buffers, blocks, options)?;
         let transfers = engine.transfers(args::deadline_kind(call));
         let submitted = transfers.submit_put(queue, put, args::call(call));

@@ -75,6 +75,8 @@ def memory(seed: int | None = None, shape=SHAPE, dtype=torch.bfloat16) -> Tensor
     raw = torch.zeros(size, dtype=torch.uint8)
     if seed is not None:
         raw.random_(generator=torch.Generator().manual_seed(seed))
+        # Without this bit, values of every type are finite.
+        raw &= 0xBF
     return TensorMemoryObj(raw, MemoryObjMetadata(shape, dtype, 0, size, 1, 0, MemoryFormat.KV_2LTD), None)
 
 

@@ -105,6 +105,8 @@ def fill(pool, seed: int) -> None:
     for buffer in pool.kv_buffer if isinstance(pool.kv_buffer, (list, tuple)) else [pool.kv_buffer]:
         as_bytes = buffer.view(-1).view(torch.int16)
         as_bytes.copy_(torch.randint(-30000, 30000, as_bytes.shape, dtype=torch.int16, generator=source))
+        # Without these bits, values of every type are finite.
+        as_bytes &= ~0x4040
 
 
 def page_of(pool, page: int) -> bytes:

@@ -401,3 +401,11 @@ def test_without_known_weights_objects_are_for_one_adapter_alone(made):
 def test_wrong_configurations_are_refused(server):
     with pytest.raises(ValueError, match="no option leese"):
         create_l2_adapter(plugin(server.endpoint, leese=1))
+
+
+def test_a_chunk_with_nan_is_not_stored(made):
+    adapter, keys, source = made(), object_keys(3), [memory(n) for n in range(3)]
+    stored(adapter, keys[:1], source[:1])
+    source[1].tensor.view(-1)[-1] = torch.nan
+    assert not store(adapter, keys, source).is_successful()
+    assert lookup(adapter, keys) == [True, False, True]

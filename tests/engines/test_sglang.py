@@ -404,3 +404,20 @@ def test_wrong_configurations_are_refused(server):
     for message, how in (("no option leese", {"leese": 1}), ("interface_v1", {"interface": 0})):
         with pytest.raises(ValueError, match=message):
             StorageBackendFactory.create_backend("dynamic", config(server.endpoint, **how), pool)
+
+
+def test_pages_and_states_with_nan_are_not_stored(made, caplog):
+    pool, states, keys = mha_pool("page_first"), mamba_pool(), page_keys(3)
+    store = made(pool)
+    store.register_mem_host_pool_v2(states, PoolName.MAMBA)
+    ready(store)
+    fill(pool, 1)
+    pool.kv_buffer[1, 2 * PAGE - 1, -1, -1, -1] = torch.nan
+    assert store.batch_set_v1(keys, indices(pool, range(3))) == [True, False, True]
+    assert store.batch_exists(keys) == 1 and "NaN or infinity" in caplog.text
+    fill(states, 1)
+    # The lower half of this float32 would be NaN in the type of the convolution.
+    states.temporal_buffer.view(torch.int32).fill_(0x3F80FFFF)
+    states.temporal_buffer[1].view(-1)[-1] = states.conv_buffer[0][2].view(-1)[-1] = torch.inf
+    put = PoolTransfer(name=PoolName.MAMBA, host_indices=torch.arange(3), keys=keys)
+    assert store.batch_set_v2([put]) == {"mamba": [True, False, False]}

@@ -13,6 +13,7 @@ from harness import ON_DEVICE, Server, wait_until
 from kvkeep.connectors.transformers import prefix_store as connector
 from kvkeep.connectors.transformers import PrefixStore, Unsupported, of_parameters
 from transformers import DynamicCache, Gemma3TextConfig, LlamaConfig, LlamaForCausalLM, Qwen3Config, Qwen3ForCausalLM
+from transformers.cache_utils import Cache, QuantizedLayer
 
 if ON_DEVICE:
     import fake_gpu  # noqa: F401  (tensors count as memory of a GPU)
@@ -270,3 +271,23 @@ def test_a_killed_server_is_a_miss(tmp_path, made):
         wait_until(lambda: store.restore(ids)[1] == 256, 30, "hits again")
     finally:
         server.close()
+
+
+def test_a_cache_is_saved_only_up_to_its_first_nan(made, caplog):
+    model, ids = model_of(seed=31), prompt(31, 200)
+    store, (_, cache) = made(model), cold(model, ids)
+    cache.layers[-1].values.data[0, -1, 127, -1] = torch.nan
+    assert store.save(ids, cache, session="spoiled") == 64 and "NaN or infinity" in caplog.text
+    session = store.namespace.sessions.get("spoiled")
+    assert (store.restore(ids)[1], session.blocks, session.tokens) == (64, 1, 200)
+    assert store.save(ids, cold(model, ids)[1]) == 192
+
+
+def test_a_quantized_cache_is_refused_with_the_reason(made):
+    class Rounding(QuantizedLayer):
+        _quantize = _dequantize = staticmethod(lambda tensor, axis=0: tensor.round())
+
+    model, ids = model_of(seed=31), prompt(32, 70)
+    store, (_, cache) = made(model), run(model, ids, Cache(layers=[Rounding() for _ in range(4)]))
+    with pytest.raises(Unsupported, match="a quantized cache cannot be saved, because"):
+        store.save(ids, cache)

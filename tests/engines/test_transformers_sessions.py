@@ -40,6 +40,7 @@ def cache_of(model, tokens):
     cache = DynamicCache(config=model.config)
     for layer in range(4):
         states = torch.randint(-30000, 30000, (2, 1, 4, tokens, 32), dtype=torch.int16)
+        states[states.view(torch.bfloat16).isfinite().logical_not()] = 0
         cache.update(*states.view(torch.bfloat16), layer)
     return cache
 

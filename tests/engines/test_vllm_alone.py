@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import itertools
 
 import pytest
 from harness import connector, prompt
@@ -27,6 +28,37 @@ def test_a_random_sequence_is_answered_as_by_vllm_alone(pair, seed):
     kind, settings = generator.engine_of(seed)
     steps = generator.steps_of(seed, kinds.KINDS[kind][1] | dict(settings))
     sequences.check(seed, settings, steps, functools.partial(pair.run, seed, kind))
+
+
+def _serve(seed, image=None, **limits):
+    request = {"follows": (0, 0), "text": (seed, 300), "params": {"extra_args": {"kv_transfer_params": limits}}}
+    return "serve", [request | ({"mm_features": image} if image else {})]
+
+
+def _images(colour):
+    namings = itertools.product(options.IMAGE_IDS, options.IMAGE_OPTIONS[:2])
+    return [_serve(seed, (colour, *naming)) for seed, naming in enumerate(namings, 1)]
+
+
+_FORGET = ("control", "reset_prefix_cache", {})
+_LIMITED = [_serve(1, max_offload_tokens=100), _FORGET, _serve(1), _serve(1), _FORGET, _serve(1, max_load_tokens=70)]
+_CONSUMED = [("restart", "kv_consumer"), _serve(1), _serve(2), _FORGET, _serve(2), _serve(1, kv_load_tiers=[])]
+_FAULT = [("fault", {"follows": (0, 0), "text": (3, 300)}, "output", 70), _FORGET, _serve(3)]
+
+
+@pytest.mark.parametrize(
+    ("kind", "steps", "loaded"),
+    [
+        # Five kinds share the text before the image, and four find their own image again.
+        ("images", [*_images("red"), ("restart",), *_images("blue"), *_images("red")], 5 * 32 + 4 * 320),
+        ("full", [*_FAULT, *_LIMITED, *_CONSUMED], (64 + 288) + (96 + 64) + 288),
+    ],
+    ids=["images", "faults, limits and roles"],
+)
+def test_a_rare_sequence_is_answered_as_by_vllm_alone_and_keeps_its_hits(pair, kind, steps, loaded):
+    before = pair.totals["loaded"]
+    pair.run(0, kind, [], steps)
+    assert pair.totals["loaded"] - before == loaded
 
 
 @pytest.mark.parametrize("kind", ["window", "gated delta"])
@@ -60,6 +92,8 @@ _LIKELIEST = {token: -token for token in range(1, 6)}
         ("no hit on another tenant's prompt", {"spans": [(3, 4)], "reported": 3}),
         ("no shorter hits", {"spans": [(1, 4)], "reported": 1}),
         ("no more tokens computed", {"spans": [(2, 3), (0, 4)]}),
+        ("no load beyond a limit", {"loads": [0, 3]}),
+        ("no save beyond a limit", {"loads": [2]}),
     ],
 )
 def test_each_rule_can_fail(rule, wrong):
@@ -70,6 +104,7 @@ def test_each_rule_can_fail(rule, wrong):
         rules.true_cached_tokens([kept])
         rules.own_hit(kept, [[5, 6]])
         rules.no_more_work([(kept, alone)], is_whole=True)
+        rules.within_limits(kept, {"max_load_tokens": 2}, [dataclasses.replace(alone, may_store=1)])
 
 
 def test_what_the_cpu_kernel_for_rope_has_spoiled_does_not_reach_a_right_engine(folder, server):

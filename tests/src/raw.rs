@@ -117,7 +117,7 @@ impl Raw {
         bytes: u64,
         durability: Durability,
     ) -> Result<v1::ReserveReply, tonic::Status> {
-        let part = v1::PutPart { group: 0, rank: 0, length: bytes };
+        let part = v1::PutPart { group: 0, rank: 0, length: bytes, value_layout: 0 };
         let blocks = keys.iter().map(|key| v1::PutBlock { key: key.clone(), parts: vec![part], token_ids: Vec::new() });
         let request = v1::ReserveRequest {
             handle: Some(convert::handle_to_proto(handle)),

@@ -114,7 +114,7 @@ impl Stock {
     async fn put_prefix(&mut self, parts: &[(Bytes, Bytes)]) -> anyhow::Result<usize> {
         let block = |(key, data): &(Bytes, Bytes)| proto::PutBlock {
             key: key.clone(),
-            parts: vec![proto::PutPart { group: 0, rank: 0, length: data.len() as u64 }],
+            parts: vec![proto::PutPart { group: 0, rank: 0, length: data.len() as u64, value_layout: 0 }],
             token_ids: Vec::new(),
         };
         let reserve = proto::ReserveRequest {

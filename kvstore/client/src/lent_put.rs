@@ -7,7 +7,7 @@
 use std::collections::hash_map::Entry;
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::Relaxed};
 
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::{ChunkSums, SUM_CHUNK_BYTES};
@@ -84,17 +84,24 @@ struct SlotCopy {
     file: Arc<PinnedFile>,
     offset: usize,
     sums: Vec<AtomicU32>,
+    /// A value may not be finite. The commit then omits the checksums, so that the server reads the part and decides.
+    is_suspect: AtomicBool,
 }
 
 impl SlotCopy {
     /// Copies a range that begins at a chunk of the checksums.
     fn copy(&self, Range { start, end }: Range<u64>) {
-        let (file, mut sums) = (self.file.memory(), RunningSums::default());
+        let file = self.file.memory();
+        let mut sums = RunningSums::with_peaks(self.from.values.is_some());
         // With small pages, the fault of a read maps 16 of them, and that of a write only one.
         for at in (start..end).step_by(SUM_CHUNK_BYTES) {
             file.copy_out(self.offset + at as usize, std::hint::black_box(&mut [0]));
         }
         self.from.drain(start, end - start, (file, self.offset + start as usize), Some(&mut sums));
+        // The file is mapped at the start of a page, so the offset has the alignment of the address.
+        if let (Some(values), Some(peaks)) = (&self.from.values, &sums.peaks) {
+            self.is_suspect.fetch_or(!values.is_cleared_by(peaks, self.offset), Relaxed);
+        }
         for (kept, sum) in self.sums[start as usize / SUM_CHUNK_BYTES..].iter().zip(sums.finish().as_slice()) {
             kept.store(*sum, Relaxed);
         }
@@ -168,7 +175,14 @@ impl LentPut<'_> {
             let item = slot.item as usize;
             let from = parts.get(item).ok_or_else(|| Error::protocol("a lent slot belongs to no part"))?.data.clone();
             let sums = (0..ChunkSums::count_for(from.len() as usize)).map(|_| AtomicU32::new(0)).collect();
-            copies.push(SlotCopy { item, from, file, offset: slot.offset as usize, sums });
+            copies.push(SlotCopy {
+                item,
+                from,
+                file,
+                offset: slot.offset as usize,
+                sums,
+                is_suspect: AtomicBool::new(false),
+            });
         }
         let mut borrowed = BorrowedSlots::within(files);
         borrowed.add(&loan, socket, 0, |item| Some(parts[item].data.len()))?;
@@ -182,7 +196,8 @@ impl LentPut<'_> {
         let request = |ctx| {
             let mut copies = slots.copies.iter();
             let parts = reserved.iter().map(|part| {
-                let sums = part.data.and_then(|_| copies.next()).map_or(&[][..], |copy| &copy.sums);
+                let cleared = part.data.and_then(|_| copies.next()).filter(|copy| !copy.is_suspect.load(Relaxed));
+                let sums = cleared.map_or(&[][..], |copy| &copy.sums);
                 v1::CommitPart {
                     reservation_id: part.reservation_id,
                     crc32: sums.iter().map(|sum| sum.load(Relaxed)).collect(),

@@ -60,6 +60,7 @@ pub mod lookup;
 pub mod namespace;
 mod pinning;
 mod process;
+mod prompt_report;
 pub mod put;
 pub mod region;
 mod region_io;
@@ -71,6 +72,7 @@ pub mod sessions;
 mod transport;
 mod unix_socket;
 mod unshared_io;
+mod value_layouts;
 
 /// Compiles the Rust examples of `docs/embedding.md` with the tests.
 #[cfg(doctest)]
@@ -91,12 +93,14 @@ pub use engine::{Engine, EngineConfig};
 pub use error::{Error, ErrorKind, Result};
 pub use events::{EventStream, Watch};
 pub use get::item::{GetItem, GetResult};
+pub use kvkeep_memory::values::ValueLayout;
 /// The generated types of the protocol. Like the protocol, they gain fields, variants and calls in later releases: build messages with
 /// `..Default::default()`, and end each `match` with `_`.
 pub use kvkeep_proto::v1 as proto;
 pub use kvkeep_wire::convert::{self, Retention, SessionHint, SessionState};
 pub use lookup::{CachedPrefix, LookupQuery};
 pub use namespace::{Lease, Namespace};
+pub use prompt_report::PromptOutcome;
 pub use put::{PartOutcome, Put, PutBlock, PutPart};
 pub use region::geometry::Geometry;
 pub use region::mapped::{MappedBytes, MappedPart};

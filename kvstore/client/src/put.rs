@@ -13,6 +13,7 @@ use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::ids::{GroupId, RankId, Version};
 use kvkeep_core::{ChunkSums, Durability, ErrorKind as CoreKind, Tier};
 use kvkeep_memory::cold_sums::{add_cold, cold_sums};
+use kvkeep_memory::values::{self, ValueLayout};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::part_answer::Answer;
@@ -26,6 +27,7 @@ use crate::error::{Error, Result};
 use crate::namespace::Namespace;
 use crate::region::MemorySlice;
 use crate::transport::{BlockRequest as _, Safety, Tries, bounded};
+use crate::value_layouts::ValueLayouts;
 
 /// Size of a chunk, in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -40,6 +42,10 @@ pub trait PutData: Send + Sync {
     fn bytes(&self) -> Bytes;
     /// Returns the memory if the server can read it.
     fn shared_slice(&self) -> Option<&MemorySlice>;
+    /// Returns the values that must be finite.
+    fn value_layout(&self) -> Option<&ValueLayout> {
+        None
+    }
 }
 
 impl PutData for Bytes {
@@ -67,6 +73,10 @@ impl PutData for MemorySlice {
 
     fn shared_slice(&self) -> Option<&MemorySlice> {
         Some(self).filter(|place| place.is_shared())
+    }
+
+    fn value_layout(&self) -> Option<&ValueLayout> {
+        self.values.as_ref()
     }
 }
 
@@ -126,9 +136,13 @@ impl Put<MemorySlice> {
     /// Returns a put of some of the blocks, whose parts were copied to `places`.
     pub(crate) fn staged(&self, blocks: Range<usize>, places: Vec<MemorySlice>) -> Self {
         let mut places = places.into_iter();
+        let moved = |(part, place): (&PutPart<MemorySlice>, MemorySlice)| PutPart {
+            data: place.with_values(part.data.values.clone()),
+            ..*part
+        };
         let staged = |block: &PutBlock<MemorySlice>| PutBlock {
             key: block.key.clone(),
-            parts: block.parts.iter().zip(&mut places).map(|(part, data)| PutPart { data, ..*part }).collect(),
+            parts: block.parts.iter().zip(&mut places).map(moved).collect(),
             token_ids: block.token_ids.clone(),
         };
         Self {
@@ -179,7 +193,7 @@ impl<D: PutData> PutBlock<D> {
         self.parts.iter().map(|part| part.data.byte_count()).sum()
     }
 
-    fn to_proto(&self) -> v1::PutBlock {
+    fn to_proto<'a>(&'a self, layouts: &mut ValueLayouts<'a>) -> v1::PutBlock {
         v1::PutBlock {
             key: self.key.clone(),
             parts: self
@@ -189,6 +203,7 @@ impl<D: PutData> PutBlock<D> {
                     group: u32::from(p.group.0),
                     rank: u32::from(p.rank.0),
                     length: p.data.byte_count(),
+                    value_layout: layouts.add(p.data.value_layout()),
                 })
                 .collect(),
             token_ids: self.token_ids.clone(),
@@ -228,6 +243,11 @@ impl PartOutcome {
     /// Whether the store has the part at the requested durability.
     pub fn is_kept(&self) -> bool {
         matches!(self, Self::Stored { .. } | Self::AlreadyPresent { .. })
+    }
+
+    /// Whether the part was refused because it contains NaN or infinity, see [`MemorySlice::with_values`].
+    pub fn is_not_finite(&self) -> bool {
+        matches!(self, Self::Refused(error) if error.context().any(|(name, _)| name == values::NOT_FINITE_FIELD))
     }
 }
 
@@ -451,12 +471,24 @@ impl Namespace {
         asked: &Range<usize>,
         ctx: v1::CallContext,
     ) -> v1::ReserveRequest {
+        let shared = &self.client.shared;
+        let mut layouts = ValueLayouts::default();
+        let blocks = put.blocks[asked.clone()].iter().map(|block| block.to_proto(&mut layouts)).collect();
+        if layouts.runs() > 0
+            && !shared.hello().has(values::FEATURE)
+            && !shared.warned_of_unchecked_values.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                "this server also stores blocks that contain NaN or infinity: upgrade it to have them refused"
+            );
+        }
         v1::ReserveRequest {
             ctx: Some(ctx),
             handle: self.wire_handle(),
             parent_key: put.parent_of(asked.start).unwrap_or_default(),
             first_block: put.first_block.saturating_add(asked.start as u32),
-            blocks: put.blocks[asked.clone()].iter().map(PutBlock::to_proto).collect(),
+            blocks,
+            value_layouts: layouts.to_proto(),
             unordered: put.unordered,
             durability: convert::durability_to_proto(put.durability.unwrap_or(Durability::Cached)),
             retention: convert::retention_to_proto(put.retention),
@@ -528,13 +560,19 @@ pub(crate) fn blocks_of_call<D: PutData>(blocks: &[PutBlock<D>], hello: &Greetin
     /// Upper bound for a token id.
     const TOKEN_BYTES: usize = 5;
     let (mut parts, mut runs, mut bytes) = (0, 0, 0);
-    let fit = blocks.iter().take_while(|block| {
+    let mut layouts = ValueLayouts::default();
+    let fit = blocks.iter().take_while(|&block| {
+        for part in &block.parts {
+            layouts.add(part.data.value_layout());
+        }
         let own_runs: u64 = block.parts.iter().filter_map(|p| p.data.shared_slice()).map(MemorySlice::run_count).sum();
         parts += block.parts.len().max(1);
         runs += own_runs;
         bytes += block.key.len() + TOKEN_BYTES * block.token_ids.len();
         bytes += ENTRY_BYTES * (1 + block.parts.len() + own_runs as usize);
-        parts <= hello.limits.max_batch_keys && runs <= u64::from(hello.limits.max_runs) && bytes <= hello.list_bytes()
+        parts <= hello.limits.max_batch_keys
+            && runs <= u64::from(hello.limits.max_runs)
+            && bytes + ENTRY_BYTES * layouts.runs() <= hello.list_bytes()
     });
     fit.count().max(1)
 }

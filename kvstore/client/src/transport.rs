@@ -82,6 +82,7 @@ pub(crate) struct ClientInner {
     pub(crate) reserve_first: AtomicBool,
     pub(crate) warned_of_long_prompt: AtomicBool,
     pub(crate) warned_of_refused_region: AtomicBool,
+    pub(crate) warned_of_unchecked_values: AtomicBool,
     pub(crate) hello: RwLock<Arc<Greeting>>,
     bucket: Bucket,
     pub(crate) counts: Mutex<Counters>,
@@ -119,6 +120,7 @@ impl ClientInner {
             reserve_first: AtomicBool::new(false),
             warned_of_long_prompt: AtomicBool::new(false),
             warned_of_refused_region: AtomicBool::new(false),
+            warned_of_unchecked_values: AtomicBool::new(false),
             hello: RwLock::new(Arc::new(Greeting::unknown())),
             counts: Mutex::default(),
         })

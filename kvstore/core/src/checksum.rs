@@ -58,6 +58,16 @@ impl ChunkSums {
     }
 }
 
+/// The largest bytes of some memory, without their sign bits. They show whether it can contain a floating-point value that is not
+/// finite, whatever its type.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct BytePeaks {
+    /// For each address modulo 8.
+    pub largest: [u8; 8],
+    /// The number of bytes that were examined.
+    pub bytes: usize,
+}
+
 /// Computes the checksums of a part that arrives in pieces.
 #[derive(Clone, Debug, Default)]
 pub struct RunningSums {
@@ -65,9 +75,16 @@ pub struct RunningSums {
     open: u32,
     /// Bytes in `open`.
     open_bytes: usize,
+    /// If set, the functions of `kvkeep_memory` also collect these in the same pass. [`Self::add`] does not.
+    pub peaks: Option<BytePeaks>,
 }
 
 impl RunningSums {
+    /// Begins a part, with or without [`Self::peaks`].
+    pub fn with_peaks(is_wanted: bool) -> Self {
+        Self { peaks: is_wanted.then(BytePeaks::default), ..Self::default() }
+    }
+
     /// Adds the next bytes.
     pub fn add(&mut self, bytes: &[u8]) {
         self.add_with(bytes.len(), |range, crc| {

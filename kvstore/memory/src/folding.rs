@@ -4,14 +4,17 @@
 //! remainder, so a whole range folds into 128 bytes with the same CRC.
 
 use std::arch::x86_64::{
-    __m128i, __m256i, _MM_HINT_T1, _mm_clmulepi64_si128, _mm_prefetch, _mm_sfence, _mm_stream_si128, _mm_xor_si128,
-    _mm256_clmulepi64_epi128, _mm256_stream_si256, _mm256_xor_si256,
+    __m128i, __m256i, _MM_HINT_T1, _mm_and_si128, _mm_clmulepi64_si128, _mm_max_epu8, _mm_prefetch, _mm_sfence,
+    _mm_stream_si128, _mm_xor_si128, _mm256_and_si256, _mm256_clmulepi64_epi128, _mm256_max_epu8, _mm256_stream_si256,
+    _mm256_xor_si256,
 };
 use std::mem::transmute;
 
 use kvkeep_core::SUM_CHUNK_BYTES;
+use kvkeep_core::checksum::BytePeaks;
 
 use crate::copy::prefetch_step;
+use crate::peaks::{MAGNITUDE, add_lanes};
 
 pub(crate) const STEP_BYTES: usize = 128;
 /// The hardware prefetcher stops at the end of each page of 4 KiB. Several ranges side by side hide that pause by themselves.
@@ -38,20 +41,22 @@ pub(crate) fn crc_of(folded: &[u8]) -> u32 {
 }
 
 macro_rules! folding_copy {
-    ($name:ident, $features:literal, $vector:ty, $stream:ident, $multiply:ident, $xor:ident) => {
+    ($name:ident, $features:literal, $vector:ty, $stream:ident, $multiply:ident, $xor:ident; $and:ident, $max:ident) => {
         /// Copies the first `len` bytes of `N` consecutive chunks side by side, and continues the CRC of each. `STREAMS`: with
-        /// non-temporal stores.
+        /// non-temporal stores. `PEAKS`: also collects those.
         ///
         /// # Safety
         /// As [`crate::copy::copy_cold_raw`] for each range. `to` is aligned to 32 bytes, and `len` is a positive multiple of
         /// [`STEP_BYTES`].
         #[target_feature(enable = $features)]
-        pub(crate) unsafe fn $name<const N: usize, const STREAMS: bool>(
+        pub(crate) unsafe fn $name<const N: usize, const STREAMS: bool, const PEAKS: bool>(
             to: *mut u8,
             from: *const u8,
             len: usize,
             crcs: [u32; N],
+            peaks: &mut Option<BytePeaks>,
         ) -> [u32; N] {
+            type Lanes = [u8; size_of::<$vector>()];
             type Step = [$vector; STEP_BYTES / size_of::<$vector>()];
             // SAFETY: any bits are valid vectors and bytes. The caller promises the rest.
             unsafe {
@@ -60,7 +65,9 @@ macro_rules! folding_copy {
                 let mut carried = crcs.map(|crc| {
                     transmute::<[u32; STEP_BYTES / 4], Step>(std::array::from_fn(|n| if n == 0 { !crc } else { 0 }))
                 });
-                let copy = |at: usize, n: usize| {
+                let magnitude = transmute::<Lanes, $vector>([MAGNITUDE; _]);
+                let mut largest = transmute::<Lanes, $vector>([0; _]);
+                let mut copy = |at: usize, n: usize| {
                     let bytes = from.add(at).cast::<$vector>().add(n).read_unaligned();
                     let to = to.add(at).cast::<$vector>().add(n);
                     if STREAMS {
@@ -68,6 +75,9 @@ macro_rules! folding_copy {
                     } else {
                         // Otherwise the compiler may turn the copy into a second read of the source.
                         to.write_volatile(bytes)
+                    }
+                    if PEAKS {
+                        largest = $max(largest, $and(bytes, magnitude));
                     }
                     bytes
                 };
@@ -92,11 +102,16 @@ macro_rules! folding_copy {
                     }
                 }
                 _mm_sfence();
+                if PEAKS && let Some(peaks) = peaks {
+                    add_lanes(peaks, to.addr(), &transmute::<$vector, Lanes>(largest), N * len);
+                }
                 carried.map(|folded| crc_of(&transmute::<Step, [u8; STEP_BYTES]>(folded)))
             }
         }
     };
 }
 
-folding_copy!(copy_wide, "avx2,vpclmulqdq", __m256i, _mm256_stream_si256, _mm256_clmulepi64_epi128, _mm256_xor_si256);
-folding_copy!(copy_narrow, "pclmulqdq", __m128i, _mm_stream_si128, _mm_clmulepi64_si128, _mm_xor_si128);
+folding_copy!(copy_wide, "avx2,vpclmulqdq", __m256i, _mm256_stream_si256, _mm256_clmulepi64_epi128, _mm256_xor_si256;
+    _mm256_and_si256, _mm256_max_epu8);
+folding_copy!(copy_narrow, "pclmulqdq", __m128i, _mm_stream_si128, _mm_clmulepi64_si128, _mm_xor_si128;
+    _mm_and_si128, _mm_max_epu8);

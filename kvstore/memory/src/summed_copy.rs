@@ -5,11 +5,12 @@
 //! memory anyway. Without it, the bytes pass through a buffer in the cache.
 
 use kvkeep_core::SUM_CHUNK_BYTES;
-use kvkeep_core::checksum::RunningSums;
+use kvkeep_core::checksum::{BytePeaks, RunningSums};
 
 use crate::copy::{Access, RANGES, copy_cold_raw};
 #[cfg(target_arch = "x86_64")]
 use crate::folding;
+use crate::peaks::add_cached;
 
 const BUFFER_BYTES: usize = 4096;
 
@@ -54,20 +55,22 @@ impl SummingLoop {
     unsafe fn copy(self, access: Access, to: *mut u8, from: *const u8, len: usize, sums: &mut RunningSums) {
         // The checksums of the chunks that were copied ahead.
         let (mut ahead, mut next) = ([0; RANGES], RANGES);
+        let mut peaks = sums.peaks;
         sums.add_with(len, |range, crc| {
             let (to, from) = (to.wrapping_add(range.start), from.wrapping_add(range.start));
             if next == RANGES {
                 let is_short = range.len() < SUM_CHUNK_BYTES || len - range.start < RANGES * SUM_CHUNK_BYTES;
                 if is_short || access != Access::SideBySide {
                     // SAFETY: the range is within `len`, and the caller promises the rest.
-                    return unsafe { self.chunks(access, to, from, range.len(), [crc]) }[0];
+                    return unsafe { self.chunks(access, to, from, range.len(), [crc], &mut peaks) }[0];
                 }
                 // SAFETY: the same for all these chunks.
-                (ahead, next) = (unsafe { self.chunks(access, to, from, SUM_CHUNK_BYTES, [0; RANGES]) }, 0);
+                (ahead, next) = (unsafe { self.chunks(access, to, from, SUM_CHUNK_BYTES, [0; RANGES], &mut peaks) }, 0);
             }
             next += 1;
             ahead[next - 1]
         });
+        sums.peaks = peaks;
     }
 
     /// Copies the first `len` bytes of `N` consecutive chunks, and continues the CRC-32 of each.
@@ -82,35 +85,39 @@ impl SummingLoop {
         from: *const u8,
         len: usize,
         crcs: [u32; N],
+        peaks: &mut Option<BytePeaks>,
     ) -> [u32; N] {
-        let buffered = |start: usize, end: usize, crcs: [u32; N]| {
+        let buffered = |start: usize, end: usize, crcs: [u32; N], peaks: &mut Option<BytePeaks>| {
             std::array::from_fn(|chunk| {
                 let at = chunk * SUM_CHUNK_BYTES + start;
                 // SAFETY: `start` and `end` are within `len`.
-                unsafe { through_buffer(to.add(at), from.add(at), end - start, crcs[chunk]) }
+                unsafe { through_buffer(to.add(at), from.add(at), end - start, crcs[chunk], peaks) }
             })
         };
         #[cfg(target_arch = "x86_64")]
         if len >= BUFFER_BYTES && self != Self::Buffered {
             let head = to.align_offset(64);
             let end = len - (len - head) % folding::STEP_BYTES;
-            let copy = match (self, access) {
-                (_, Access::Prefetched) => folding::copy_narrow::<N, false>,
-                (Self::Wide, _) => folding::copy_wide::<N, true>,
-                _ => folding::copy_narrow::<N, true>,
+            let copy = match (self, access, peaks.is_some()) {
+                (_, Access::Prefetched, false) => folding::copy_narrow::<N, false, false>,
+                (_, Access::Prefetched, true) => folding::copy_narrow::<N, false, true>,
+                (Self::Wide, _, false) => folding::copy_wide::<N, true, false>,
+                (Self::Wide, _, true) => folding::copy_wide::<N, true, true>,
+                (_, _, false) => folding::copy_narrow::<N, true, false>,
+                (_, _, true) => folding::copy_narrow::<N, true, true>,
             };
+            let crcs = buffered(0, head, crcs, peaks);
             // SAFETY: the range is aligned and has whole steps, and the caller promises the rest.
-            return buffered(end, len, unsafe {
-                copy(to.add(head), from.add(head), end - head, buffered(0, head, crcs))
-            });
+            let crcs = unsafe { copy(to.add(head), from.add(head), end - head, crcs, peaks) };
+            return buffered(end, len, crcs, peaks);
         }
-        buffered(0, len, crcs)
+        buffered(0, len, crcs, peaks)
     }
 }
 
 /// # Safety
 /// As [`copy_cold_raw`].
-unsafe fn through_buffer(to: *mut u8, from: *const u8, len: usize, crc: u32) -> u32 {
+unsafe fn through_buffer(to: *mut u8, from: *const u8, len: usize, crc: u32, peaks: &mut Option<BytePeaks>) -> u32 {
     if len == 0 {
         return crc;
     }
@@ -123,6 +130,7 @@ unsafe fn through_buffer(to: *mut u8, from: *const u8, len: usize, crc: u32) -> 
             copy_cold_raw(to.add(at), piece.as_ptr(), piece.len());
         }
         hasher.update(piece);
+        add_cached(peaks, to.addr() + at, piece);
     }
     hasher.finalize()
 }
@@ -132,6 +140,22 @@ mod tests {
     use kvkeep_core::ChunkSums;
 
     use super::*;
+    use crate::peaks::{expected, parts_with_one_peak};
+
+    #[test]
+    fn every_loop_finds_a_peak_anywhere() {
+        for (kind, access) in SummingLoop::available().flat_map(|kind| Access::ALL.map(|access| (kind, access))) {
+            for (shift, from) in parts_with_one_peak().enumerate() {
+                let to = &mut vec![0_u8; shift + from.len()][shift..];
+                let mut sums = RunningSums::with_peaks(true);
+                // SAFETY: both slices have the same length.
+                unsafe { kind.copy(access, to.as_mut_ptr(), from.as_ptr(), from.len(), &mut sums) };
+                assert!(*to == *from);
+                assert_eq!(sums.peaks, expected(to), "{kind:?} {access:?} {shift}");
+                assert_eq!(sums.finish(), ChunkSums::of(&from));
+            }
+        }
+    }
 
     #[test]
     fn copy_and_checksums_are_right_for_any_loop_any_alignment_and_any_pieces() {

@@ -106,7 +106,7 @@ fn wish(handle: Handle, prefix: u8, index: u8, len: usize, durability: Durabilit
         first_block: u32::from(index),
         blocks: vec![NewBlock {
             key: key(prefix, index),
-            parts: vec![NewPart { group: GroupId(0), rank: RankId(0), len: len as u32 }],
+            parts: vec![NewPart { group: GroupId(0), rank: RankId(0), len: len as u32, values: None }],
             token_ids: Arc::default(),
         }],
         unordered: false,
@@ -553,7 +553,7 @@ async fn a_put_that_needs_room_drops_no_only_copy_that_is_being_read() {
 async fn put_and_get_as_rank(client: &Client, rank: RankId, prefix: u8) -> usize {
     let (blocks, len) = (&client.node.blocks, client.part_bytes);
     let data = |prefix, index| [prefix, index, rank.0 as u8, 0].repeat(len / 4);
-    let parts = vec![NewPart { group: GroupId(0), rank, len: len as u32 }];
+    let parts = vec![NewPart { group: GroupId(0), rank, len: len as u32, values: None }];
     let block = |index| NewBlock { key: key(prefix, index), parts: parts.clone(), token_ids: Arc::default() };
     let first = wish(client.handle, prefix, 0, len, Durability::Cached);
     let wish = PutRequest { blocks: (0..CHAIN_LEN).map(block).collect(), keep: true, ..first };

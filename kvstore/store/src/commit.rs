@@ -124,6 +124,7 @@ impl Commit<'_> {
         let (store, PartMeta { durability, retained_by, .. }) = (self.store, &reservation.meta);
         let promise = store.promises.promise_now(*durability, *retained_by, reservation.ttl);
         let mut meta = reservation.meta.clone().promised(promise);
+        let peaks = reservation.sums.peaks;
         // The checksums were computed while the bytes were written into the slot. Since then, only the writer of this
         // reservation could have changed it.
         meta.sums = std::mem::take(&mut reservation.sums).finish();
@@ -131,6 +132,9 @@ impl Commit<'_> {
             let what =
                 "the checksums of the client do not match the received bytes; put again, with the CRC-32 of zlib";
             return Err(Error::new(ErrorKind::Checksum, what));
+        }
+        if let Some(values) = &reservation.values {
+            values.check(slot.bytes()?, peaks)?;
         }
         let namespace = store.views.get(self.caller.tenant, meta.handle.namespace).ok();
         let namespace = namespace.filter(|n| n.weights_version == meta.handle.weights_version).ok_or_else(|| {

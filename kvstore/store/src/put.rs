@@ -14,13 +14,14 @@ use kvkeep_core::{
     ChunkSums, Digest, Durability, Error, ErrorKind, GroupId, Handle, Instant, Key, LeaseId, Lifetime, PartId,
     PartMeta, RankId, RequestId, RequestInfo, Result, RetainedBy, Tier, Version,
 };
+use kvkeep_memory::values::ValueLayout;
 
 use super::put_search::PutSearch;
 use super::reservations::{NotReserved, Reservation, ReservationId};
 use super::{BlockStore, Caller, NO_ROOM_RETRY};
 
 /// One part of a put.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct NewPart {
     /// Group in the layout.
     pub group: GroupId,
@@ -28,6 +29,8 @@ pub struct NewPart {
     pub rank: RankId,
     /// Size in bytes.
     pub len: u32,
+    /// The values that must be finite.
+    pub values: Option<ValueLayout>,
 }
 
 /// One block of a put.
@@ -320,7 +323,8 @@ impl BlockStore {
             slot,
             written: 0,
             lent: None,
-            sums: RunningSums::default(),
+            sums: RunningSums::with_peaks(part.values.is_some()),
+            values: part.values.clone(),
         };
         let ends = self.clock.monotonic().after(self.config.limits.reservation_term());
         let reservation_id = ReservationId(rand::random());

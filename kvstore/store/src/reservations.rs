@@ -19,7 +19,8 @@ use kvkeep_core::ids::PartId;
 use kvkeep_core::{
     Durability, Error, ErrorKind, InstanceId, Instant, PartMeta, Priority, RequestId, Result, SUM_CHUNK_BYTES, TenantId,
 };
-use kvkeep_memory::cold_sums::cold_sums;
+use kvkeep_memory::cold_sums::add_cold;
+use kvkeep_memory::values::ValueLayout;
 use kvkeep_tiers::dram::Reserved;
 use kvkeep_tiers::io::IoBuf;
 use parking_lot::Mutex;
@@ -56,6 +57,8 @@ pub struct Reservation<S = Reserved> {
     pub written: u32,
     /// Their checksums.
     pub sums: RunningSums,
+    /// The values that the commit must check.
+    pub values: Option<ValueLayout>,
     /// Set if the client fills the slot itself.
     pub lent: Option<LentMemory>,
 }
@@ -65,16 +68,19 @@ pub type LentMemory = Arc<Mutex<Option<IoBuf>>>;
 
 impl Reservation {
     /// Takes a lent slot back from the client that has filled it, and computes its checksums. A client that may write to the arena is
-    /// trusted with those of a `cached` part, which saves a pass over the memory: if they are wrong, the part is a miss.
+    /// trusted with those of a `cached` part, which saves a pass over the memory: if they are wrong, the part is a miss. It has
+    /// then also checked the values.
     pub(super) fn accept_lent(&mut self, client_sums: &[u32]) {
         let Some(lent) = self.lent.take() else { return };
         if let Some(memory) = lent.lock().take() {
             let len = self.meta.len as usize;
             if self.meta.durability == Durability::Cached && client_sums.len() == len.div_ceil(SUM_CHUNK_BYTES) {
+                self.values = None;
                 self.sums = RunningSums::default();
                 self.sums.add_with(len, |chunk, _| client_sums[chunk.start / SUM_CHUNK_BYTES]);
             } else {
-                self.sums = cold_sums(&memory.as_slice()[..len]);
+                self.sums = RunningSums::with_peaks(self.values.is_some());
+                add_cold(&mut self.sums, &memory.as_slice()[..len]);
             }
             self.written = self.meta.len;
         }

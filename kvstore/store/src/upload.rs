@@ -180,7 +180,7 @@ impl BlockStore {
         let filled = (|| {
             let slot = reservation.slot.as_mut().filter(|_| reservation.written == 0);
             let slot = slot.ok_or_else(|| Error::new(ErrorKind::Conflict, "the reservation takes no bytes"))?;
-            let mut sums = RunningSums::default();
+            let mut sums = RunningSums::with_peaks(reservation.values.is_some());
             let copied = copy(slot.bytes_mut()?, &mut sums)?;
             reservation.sums = sums;
             reservation.written = reservation.meta.len;

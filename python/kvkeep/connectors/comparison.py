@@ -52,6 +52,7 @@ class Sketch:
     """Stands for the values of a KV cache in a comparison: `Sketch` of the Rust SDK, as the text of its note."""
 
     text: str
+    is_finite: bool = True
 
     @classmethod
     def of(cls, layers: Sequence[torch.Tensor], rank: int = 0) -> Sketch:
@@ -59,11 +60,13 @@ class Sketch:
         groups = np.array_split(np.arange(len(layers)), min(len(layers), MAX_BANDS))
         bands = [torch.cat([layers[n].detach().cpu().float().flatten() for n in group]).numpy() for group in groups]
         signs = hashlib.shake_128(b"kvkeep %d" % rank).digest(max(map(len, bands)) // 8 + 1)
-        return cls(_native._sketch([band.data for band in bands], signs))
+        return cls(
+            _native._sketch([band.data for band in bands], signs), all(np.isfinite(band).all() for band in bands)
+        )
 
     def __add__(self, other: Sketch) -> Sketch:
         """Returns the sketch of the values of two ranks."""
-        return Sketch(_native._merge_sketches(self.text, other.text))
+        return Sketch(_native._merge_sketches(self.text, other.text), self.is_finite and other.is_finite)
 
     def distance(self, other: Sketch) -> float:
         """Estimates the relative difference (L2) of the band that differs most."""
@@ -91,7 +94,12 @@ class Comparison:
 
         `late`: sketches of the ends of long prompts, by length. Raises kvkeep.Error if the server does not answer.
         """
-        texts = [(length, sketch.text) for length, sketch in (late or {}).items()]
+        if not computed.is_finite:
+            self._log.warning("kvkeep: the engine has computed NaN or infinity for the probe. Restart it")
+            # As the reference, this sketch would lock out every sound engine.
+            if namespace.note(note, call=call) is None:
+                return True
+        texts = [(length, sketch.text) for length, sketch in (late or {}).items() if sketch.is_finite]
         tolerances = self._tolerance, LATE_FACTOR * self._tolerance
         results = _native._compare_probe(namespace, note, computed.text, texts, *tolerances, call)
         return all(

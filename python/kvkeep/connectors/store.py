@@ -12,6 +12,7 @@ from typing import Any
 import kvkeep
 
 from .binding import Binding
+from .finite import NotFiniteWarning
 from .identity import Identity
 from .leases import Leases
 from .option_values import time_limit
@@ -44,6 +45,7 @@ class Store:
     ):
         """`former_id`, `is_named`: see `Binding`. `values`: None if blocks cannot be compared."""
         self.leases, self._log = Leases(), log
+        self.not_finite = NotFiniteWarning(log)
         if values is not None and options.tolerance is not None:
             values = values._replace(tolerance=options.tolerance)
         self.checks = values and SpotChecks(values, log)

@@ -47,7 +47,28 @@ def steps_of(seed, arguments):
             steps.append((action,))
         else:
             steps.append(("control", *(_control(random) if action == "control" else ("reset_prefix_cache", {}))))
-    return [("serve", [{"follows": (0, 0), "text": (random.getrandbits(32), random.randrange(200, 500))}]), *steps]
+    first = ("serve", [{"follows": (0, 0), "text": (random.getrandbits(32), random.randrange(200, 500))}])
+    return [first, *_varied(random, steps)]
+
+
+def _varied(random, steps):
+    """Adds passing faults, roles, limits, and the ids and options of images."""
+    for action, *arguments in steps:
+        if action == "restart":
+            arguments = [random.choice(options.ROLES)]
+        for request in {"serve": arguments[0], "interrupt": arguments[:1]}.get(action, ()):
+            if colour := request.get("mm_features"):
+                request["mm_features"] = colour, random.choice(options.IMAGE_IDS), random.choice(options.IMAGE_OPTIONS)
+            if "max_tokens" in request["params"] and (limits := _some(random, options.LIMITS, 0.07)):
+                request["params"]["extra_args"] = {"kv_transfer_params": transfer_params(request) | limits}
+        yield action, *arguments
+        if random.random() < 0.04:
+            request = {"follows": (-1, random.choice([0, 300])), "text": (random.getrandbits(32), 300)}
+            yield "fault", request, random.choice(["input", "output"]), random.randrange(300)
+
+
+def transfer_params(request):
+    return request.get("params", {}).get("extra_args", {}).get("kv_transfer_params", {})
 
 
 def resolve(drawn, history):

@@ -1,5 +1,6 @@
 """What runs inside of an engine. Functions with the argument `llm` are for `QuickEngine.call`."""
 
+import contextlib
 import copy
 import dataclasses
 import inspect
@@ -32,6 +33,14 @@ class Answer:
     """The pooled output, or the logprobs of the prompt."""
     end: str | None = None
     was_preempted: bool = False
+    loads: list = dataclasses.field(default_factory=list)
+    """The tokens that vLLM took from its connector each time that it admitted the request."""
+    may_store: float = math.inf
+    """The tokens that its role and its limits allow it to save."""
+
+    @property
+    def loaded(self):
+        return self.loads[0] if self.loads else 0
 
     @property
     def cached(self):
@@ -52,15 +61,18 @@ def wait_for_the_server():
     from kvkeep.connectors.vllm import lookups, scheduler
     from kvkeep.connectors.vllm.adapters import Adapters
     from kvkeep.connectors.vllm.lookups import Lookups
+    from kvkeep.connectors.vllm.media import Media
     from kvkeep.connectors.vllm.worker import LOADS, SAVES, WorkerSide
 
     ask, results, client = Lookups.ask, WorkerSide.results, kvkeep.Client
-    is_reading = Adapters.is_worth_waiting
 
-    def wait_for_digest(*arguments):
-        while is_reading(*arguments):
-            time.sleep(0.001)
-        return False
+    def waiting_for(is_reading):
+        def wait_for_digest(*arguments):
+            while is_reading(*arguments):
+                time.sleep(0.001)
+            return False
+
+        return wait_for_digest
 
     def ask_and_wait(lookups, request_id, *arguments):
         is_asked = ask(lookups, request_id, *arguments)
@@ -75,7 +87,9 @@ def wait_for_the_server():
             worker._collect_puts(worker._wait(SAVES, True))
         return results(worker, *arguments)
 
-    Lookups.ask, WorkerSide.results, Adapters.is_worth_waiting = ask_and_wait, wait_for_results, wait_for_digest
+    Lookups.ask, WorkerSide.results = ask_and_wait, wait_for_results
+    Adapters.is_worth_waiting = waiting_for(Adapters.is_worth_waiting)
+    Media.is_pending = property(waiting_for(Media.is_pending.fget))
     # Clocks would decide in which step a lookup begins, and for how many steps a request waits for an idle session.
     scheduler._ASKING_SECONDS, lookups.REFRESH, lookups.ANSWER_KEPT = math.inf, math.inf, 60
     lookups.Recalls.begin = lambda *_: None
@@ -87,12 +101,13 @@ def _scheduler(llm):
 
 
 def warm_up(llm):
-    """Lets the connector compare its probe."""
+    """Lets the connector compare its probe. Returns the answers."""
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
     if (connector := _scheduler(llm).connector) and connector._side:
         assert all(each._side._binding.wait(_SECONDS) for each in (connector, get_kv_transfer_group()))
-        serve(llm, [{"tokens": prompt(0, _scheduler(llm).block_size + BLOCK)}])
+        return serve(llm, [{"tokens": prompt(0, _scheduler(llm).block_size + BLOCK)}])[0][0]
+    return []
 
 
 def block_tokens(llm):
@@ -118,6 +133,31 @@ def load_too_little(llm):
         return tuple(ids)
 
     Shape.ids_to_load = wrong
+
+
+def spoil_once(llm, place, row):
+    """Puts NaN into one row of the next forward pass, at the "input" or the "output" of the first layer."""
+
+    def spoil(module, inputs, output):
+        rows = output[0] if isinstance(output, tuple) else output
+        rows[row % len(rows)] = math.nan
+        handle.remove()
+
+    (model,) = llm.apply_model(lambda model: getattr(model, "language_model", model))
+    layer = model.model.layers[0]
+    norm = getattr(layer, "input_layernorm", None) or layer.operator_norm
+    handle = (norm if place == "input" else layer).register_forward_hook(spoil)
+
+
+def wipe(llm):
+    """Clears the KV cache and its memory, as a restart does."""
+    import torch
+
+    assert llm.reset_prefix_cache()
+    for layer in llm.llm_engine.vllm_config.compilation_config.static_forward_context.values():
+        cache = getattr(layer, "kv_cache", ())
+        for tensor in [cache] if isinstance(cache, torch.Tensor) else cache:
+            tensor.untyped_storage().fill_(0)
 
 
 def logprobs_of_transformers(llm, tokens):
@@ -169,7 +209,7 @@ def serve(llm, requests, interruption=None, steps=0, position=0):
         by_id |= {key: Answer(list(each.prompt_token_ids or request["tokens"])) for key, each in new.items()}
         by_client[name] = [by_id[key] for key in new]
     until = time.monotonic() + _SECONDS
-    with _recording(scheduler, by_id):
+    with _recording(scheduler, by_id), _recording_loads(scheduler.connector, by_id):
         while scheduler.has_requests() or engine.engine_core.engine_core.batch_queue:
             assert time.monotonic() < until, f"the engine is stuck with {list(scheduler.requests)}"
             reached = max((answer.position for answer in by_id.values()), default=0)
@@ -183,6 +223,19 @@ def serve(llm, requests, interruption=None, steps=0, position=0):
                     answer.reported = output.num_cached_tokens
             steps -= 1
     return list(by_client.values()), interrupted
+
+
+def _recording_loads(connector, answers):
+    if connector is None:
+        return contextlib.nullcontext()
+    allocated = connector.update_state_after_alloc
+
+    def record(request, blocks, tokens):
+        if request.request_id in answers:
+            answers[request.request_id].loads.append(tokens)
+        return allocated(request, blocks, tokens)
+
+    return mock.patch.object(connector, "update_state_after_alloc", record)
 
 
 def _recording(scheduler, answers):
@@ -249,8 +302,10 @@ def _prompt(llm, tokens, cache_salt=None, mm_features=None, prompt_embeds=0, pro
 
     given = {"prompt_token_ids": tokens} | ({"cache_salt": cache_salt} if cache_salt else {})
     if mm_features:
+        colour, image_id, given["mm_processor_kwargs"] = mm_features
         tokens.insert(IMAGE_AT, IMAGE_TOKEN)
-        given["multi_modal_data"] = {"image": Image.new("RGB", (64, 64), mm_features)}
+        given["multi_modal_data"] = {"image": Image.new("RGB", (64, 64), colour)}
+        given["multi_modal_uuids"] = {"image": [image_id]}
     elif prompt_embeds:
         model, numbers = llm.model_config, torch.Generator().manual_seed(prompt_embeds)
         given["prompt_embeds"] = torch.randn(VOCABULARY, model.get_hidden_size(), generator=numbers)[tokens].to(

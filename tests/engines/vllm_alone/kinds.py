@@ -38,12 +38,17 @@ KINDS = {
 
 def start(kind, folder, transfer=None, config=None, **arguments):
     """Returns an engine that is connected, and whose steps wait for the server. `config` changes the model."""
+    log = folder / ("kept.log" if transfer else "alone.log")
+    engine = QuickEngine(log, transfer, **arguments_of(kind, folder, config, **arguments))
+    engine.first_answers = engine.call(in_engine.warm_up)
+    return engine
+
+
+def arguments_of(kind, folder, config=None, **arguments):
+    """Returns those of a `QuickEngine`."""
     architecture, needed = KINDS[kind]
     arguments = {"model": str(folder / architecture.replace(" ", "-"))} | needed | arguments
-    before = functools.partial(_prepare, architecture, config or {}, folder, arguments)
-    engine = QuickEngine(folder / ("kept.log" if transfer else "alone.log"), transfer, before=before, **arguments)
-    engine.call(in_engine.warm_up)
-    return engine
+    return arguments | {"before": functools.partial(_prepare, architecture, config or {}, folder, arguments)}
 
 
 def _prepare(architecture, config, folder, arguments):

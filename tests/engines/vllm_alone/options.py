@@ -72,6 +72,15 @@ REQUEST = {
     "session_id": ["ada", "eve"],
 }
 """Adapters and embeddings by number, an image by colour, the tokens before the embeddings, and those that follow later."""
+IMAGE_IDS = [None, "unique", "counted"]
+IMAGE_OPTIONS = [{}, {"do_center_crop": True}, {"do_normalize": False}]
+LIMITS = {
+    "max_load_tokens": [0, 100, 300],
+    "max_offload_tokens": [0, 100, 300],
+    "kv_load_tiers": [[], [{"medium": "cpu"}]],
+}
+"""In `kv_transfer_params`. None of the tiers is KVKeep's."""
+ROLES = ["kv_both", "kv_consumer", "kv_producer"]
 CONTROLS = {
     "reset_prefix_cache": [{}, {"reset_running_requests": True}, {"reset_connector": True}],
     "sleep": [{"level": 0}, {"level": 1}, {"level": 1, "mode": "keep"}, {"level": 2}],

@@ -1,12 +1,14 @@
 """An engine with KVKeep and one without, which get the same steps."""
 
+import math
 import uuid
 from collections import Counter, defaultdict
 from statistics import mean
 
 from harness import connector
 
-from . import generator, in_engine, kinds, rules
+from . import generator, in_engine, kinds, options, rules
+from .hit_rate import HitRate
 
 
 class _NoReference(Exception):
@@ -23,6 +25,8 @@ class Pair:
         # Different seeds share no tokens, so only a repetition needs another namespace.
         if (kind, settings) != self._configuration or seed in self._seeds:
             self._start(kind, settings)
+        elif self._role == "kv_consumer":
+            self._restart()
         self._seeds.add(seed)
         self.totals["sequences"] += 1
         self._history, self._by_tenant = [], defaultdict(list)
@@ -59,7 +63,14 @@ class Pair:
                 del drawn[max(drawn, key=lambda name: mean(word in words for word in name.split("_")))]
         print(f"\n{kind}: {drawn}")
         self._transfer = connector(self._server.endpoint, namespace=uuid.uuid4().hex, **in_engine.PATIENT)
-        self._kept = kinds.start(kind, self._folder, self._transfer, **self._arguments)
+        self._restarts = 0
+        self._start_kept("kv_both")
+
+    def _start_kept(self, role):
+        self._role = role
+        self._hit_rate = HitRate(self._server)
+        self._kept = kinds.start(self._kind, self._folder, self._transfer | {"kv_role": role}, **self._arguments)
+        self._hit_rate.add(self._kept.first_answers)
 
     def _call_kept(self, *arguments):
         try:
@@ -70,12 +81,44 @@ class Pair:
     def _check_counters(self):
         counters = self._call_kept(in_engine.counters)
         rules.require(not counters["errors"] and not counters["load_failures"], "no error of the connector", counters)
+        self._hit_rate.check()
 
-    def _restart(self):
+    def _restart(self, role="kv_both"):
         self._check_counters()
         self._kept.kill()
-        self._kept = kinds.start(self._kind, self._folder, self._transfer, **self._arguments)
+        self._start_kept(role)
+        self._restarts += 1
+        if "limit_mm_per_prompt" in self._arguments:
+            # It must forget the ids of its images, too.
+            self._alone.kill()
+            self._alone = kinds.start(self._kind, self._folder, **self._arguments)
         self._control("reset_prefix_cache", {})
+
+    def _fault(self, drawn, place, row):
+        """The request meets a faulty kernel, and returns after vLLM has lost its own cache."""
+        request = generator.resolve(drawn, self._history)
+        self._call_kept(in_engine.spoil_once, place, row)
+        (answers,), _ = self._call_kept(in_engine.serve, [self._with_image_id(request)])
+        self._record(request, answers)
+        self._call_kept(in_engine.wipe)
+        self._alone.call(in_engine.wipe)
+        self._serve([drawn])
+
+    def _with_image_id(self, request):
+        """A counted id means the other image after each restart."""
+        if "mm_features" not in request:
+            return request
+        colour, naming, for_processor = request["mm_features"]
+        number = (options.REQUEST["mm_features"].index(colour) + self._restarts) % 2
+        ids = {"unique": str(uuid.uuid5(uuid.NAMESPACE_OID, colour)), "counted": f"image-{number}"}
+        return request | {"mm_features": (colour, ids.get(naming), for_processor)}
+
+    def _record(self, request, answers, is_interrupted=False):
+        limit = generator.transfer_params(request).get("max_offload_tokens", math.inf)
+        for answer in answers:
+            answer.may_store = 0 if self._role == "kv_consumer" else limit
+        self._by_tenant[request.get("cache_salt")] += answers
+        self._hit_rate.add(answers, is_interrupted)
 
     def _control(self, *call):
         alone, kept = self._alone.call(in_engine.control, *call), self._call_kept(in_engine.control, *call)
@@ -86,12 +129,13 @@ class Pair:
 
     def _serve(self, drawn, how=None, steps=0):
         requests = [generator.resolve(each, self._history) for each in drawn]
+        sent = list(map(self._with_image_id, requests))
         try:
-            alone, theirs = self._alone.call(in_engine.serve, requests, how, steps)
+            alone, theirs = self._alone.call(in_engine.serve, sent, how, steps)
         except AssertionError as error:
             raise _NoReference(error) from None
         # A load takes steps, so the interruption comes at the same token. An early one meets the load.
-        kept, ours = self._call_kept(in_engine.serve, requests, *((how, 1, theirs[0]) if theirs else ()))
+        kept, ours = self._call_kept(in_engine.serve, sent, *((how, 1, theirs[0]) if theirs else ()))
         if theirs and not ours and how != "abort":
             self._control(*how)
         rules.require(not ours or not isinstance(ours[1], str) or ours[1] == theirs[1], "no further failure", ours)
@@ -103,16 +147,18 @@ class Pair:
         is_cut = bool(interruption) and _aborts(interruption)
         rounding, pairs = rules.ROUNDING[self._arguments.get("dtype", "float32")], []
         for request, answers in zip(requests, kept, strict=True):
-            self._by_tenant[request.get("cache_salt")] += answers
+            self._record(request, answers, bool(interruption))
             self._history.append((request, answers[0].tokens))
         for request, answers, references in zip(requests, kept, alone, strict=True):
             rules.true_cached_tokens(answers)
             for ours, theirs in zip(answers, references, strict=True):
-                others = (each for each in self._by_tenant[request.get("cache_salt")] if each is not ours)
+                others = [each for each in self._by_tenant[request.get("cache_salt")] if each is not ours]
+                rules.within_limits(ours, generator.transfer_params(request), others)
                 rules.own_hit(ours, [each.prompt + each.tokens for each in others])
                 self.totals["same answers" if rules.same_output(ours, theirs, rounding, is_cut) else "parted"] += 1
                 self.totals["longer hits"] += ours.cached > theirs.cached
                 self.totals[theirs.end] += 1
+                self.totals["loaded"] += ours.loaded
                 self.totals.update(steps=len(ours.spans), computed=ours.computed, computed_alone=theirs.computed)
                 pairs.append((ours, theirs))
         rules.no_more_work(pairs, not interruption and all(ours.tokens == theirs.tokens for ours, theirs in pairs))

@@ -67,3 +67,12 @@ def own_hit(answer, earlier):
     """`earlier`: the tokens of all other requests of this tenant."""
     known = max((len(commonprefix([answer.prompt, each])) for each in earlier), default=0)
     require(answer.cached <= known, "no hit on another tenant's prompt", answer.cached, known)
+
+
+def within_limits(answer, limits, others):
+    """`limits`: its `kv_transfer_params`. `others`: the answers to all other requests of this tenant."""
+    allowed = 0 if "kv_load_tiers" in limits else limits.get("max_load_tokens", math.inf)
+    require(max(answer.loads, default=0) <= allowed, "no load beyond a limit", answer.loads, limits)
+    shared = (min(each.may_store, len(commonprefix([answer.prompt, each.prompt + each.tokens]))) for each in others)
+    stored = max(shared, default=0)
+    require(not answer.loaded or answer.cached <= stored, "no save beyond a limit", answer.cached, stored)

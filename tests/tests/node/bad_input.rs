@@ -53,7 +53,7 @@ async fn keys_of_0_and_of_129_bytes_are_refused_by_every_call() {
         let item = v1::GetItem { key: key.clone(), ..Default::default() };
         let get = v1::GetRequest { handle, items: vec![item], ..Default::default() };
         assert_eq!(raw.blocks.get(get).await.map(|_| ()).map_err(kind_of), Err("invalid_argument".into()));
-        let part = v1::PutPart { group: 0, rank: 0, length: 4096 };
+        let part = v1::PutPart { group: 0, rank: 0, length: 4096, value_layout: 0 };
         let block = v1::PutBlock { key: key.clone(), parts: vec![part], token_ids: Vec::new() };
         let reserve = v1::ReserveRequest { handle, blocks: vec![block], ..Default::default() };
         assert_eq!(raw.blocks.reserve(reserve).await.map_err(kind_of).err().as_deref(), Some("invalid_argument"));
@@ -183,7 +183,7 @@ async fn unknown_ids_are_refused_with_their_kind() {
     let nowhere = Handle { namespace: NamespaceId(999), weights_version: WeightsVersion(1) };
     let refused = raw.reserve(nowhere, &[payload::key(1, 0)], 4096).await.unwrap_err();
     assert_eq!(kind_of(refused), "unknown_namespace");
-    let part = v1::PutPart { group: 3, rank: 0, length: 4096 };
+    let part = v1::PutPart { group: 3, rank: 0, length: 4096, value_layout: 0 };
     let block = v1::PutBlock { key: payload::key(1, 0), parts: vec![part], token_ids: Vec::new() };
     let request = v1::ReserveRequest {
         handle: Some(convert::handle_to_proto(handle)),

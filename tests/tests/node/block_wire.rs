@@ -217,7 +217,7 @@ async fn a_region_that_is_truncated_or_closed_harms_nobody() {
     assert!(hit(block.call(get_into(ns.handle, &keys[1], whole(region.region_id), None)).await.unwrap()));
     rustix::fs::ftruncate(&cut, 4096).unwrap();
     assert!(!hit(block.call(get_into(ns.handle, &keys[1], whole(region.region_id), None)).await.unwrap()));
-    let part = v1::PutPart { group: 0, rank: 0, length: BYTES as u64 };
+    let part = v1::PutPart { group: 0, rank: 0, length: BYTES as u64, value_layout: 0 };
     let key = payload::key(5, 0);
     let reserve = v1::ReserveRequest {
         handle: Some(convert::handle_to_proto(ns.handle)),
@@ -248,7 +248,7 @@ async fn a_put_in_one_frame_stores_the_parts_whose_checksums_are_right() {
     let keys = payload::prefix(3, 3);
     super::store(&ns, &keys[..1], LEN, Durability::Cached).await;
     let mut block = RawBlock::tcp(&node).await.greeted(instance(1)).await;
-    let part = v1::PutPart { group: 0, rank: 0, length: LEN as u64 };
+    let part = v1::PutPart { group: 0, rank: 0, length: LEN as u64, value_layout: 0 };
     let contents: Vec<_> = keys.iter().map(|key| payload::block(key, LEN)).collect();
     let sums = contents.iter().map(|part| kvkeep_core::ChunkSums::of(part).to_le_bytes());
     let mut payload = contents.iter().map(|part| part.to_vec()).chain(sums).collect::<Vec<_>>().concat();
@@ -287,7 +287,7 @@ async fn a_writer_that_stops_in_the_middle_of_a_frame_holds_nothing_for_long() {
     let client = node.client().await;
     let ns = super::namespace(&client, &layouts::plain(BYTES as u64)).await;
     let mut block = RawBlock::tcp(&node).await.greeted(instance(1)).await;
-    let part = v1::PutPart { group: 0, rank: 0, length: BYTES as u64 };
+    let part = v1::PutPart { group: 0, rank: 0, length: BYTES as u64, value_layout: 0 };
     let key = payload::key(5, 0);
     let reserve = v1::ReserveRequest {
         handle: Some(convert::handle_to_proto(ns.handle)),

@@ -19,7 +19,7 @@ async fn of_8192_reserves_of_1_mib_on_a_small_arena_a_prefix_is_granted_and_noth
     let handle = raw.namespace("test", &layouts::plain(MIB)).await;
     let keys = payload::prefix(1, 8192);
     let reserve = async |raw: &mut Raw| {
-        let part = v1::PutPart { group: 0, rank: 0, length: MIB };
+        let part = v1::PutPart { group: 0, rank: 0, length: MIB, value_layout: 0 };
         let blocks = keys.iter().map(|key| v1::PutBlock { key: key.clone(), parts: vec![part], token_ids: Vec::new() });
         let request = v1::ReserveRequest {
             ctx: Some(v1::CallContext { deadline_ms: 2000, ..Default::default() }),
@@ -94,7 +94,7 @@ async fn a_reserve_beyond_the_limit_of_reserved_bytes_is_never_called_in_progres
         let mut raw = Raw::connect(&node).await;
         let handle = convert::handle_to_proto(ns.handle);
         reserves.spawn(async move {
-            let part = v1::PutPart { group: 0, rank: 0, length: MIB };
+            let part = v1::PutPart { group: 0, rank: 0, length: MIB, value_layout: 0 };
             let block = v1::PutBlock { key: payload::key(1000 + n, 0), parts: vec![part], token_ids: Vec::new() };
             let request = v1::ReserveRequest {
                 ctx: Some(v1::CallContext { deadline_ms: 10_000, ..Default::default() }),

@@ -95,7 +95,7 @@ impl Geometry {
             let ahead = u64::from(block) * stride;
             base.runs.iter().map(move |(region, r)| (region.clone(), Runs { offset: r.offset + ahead, ..*r }))
         });
-        Ok(MemorySlice { runs: runs.collect(), bytes: self.part_bytes })
+        Ok(MemorySlice { runs: runs.collect(), bytes: self.part_bytes, values: None })
     }
 
     /// Returns the memory of several blocks in their order.

@@ -82,6 +82,7 @@ impl Api {
                 ("backup", true),
                 ("loans", true),
                 ("loans_in_any_file", true),
+                (kvkeep_memory::values::FEATURE, true),
                 (kvkeep_wire::session_kind::PERSISTENT_FEATURE, true),
                 ("archive", self.archive.is_some()),
                 ("encryption", self.namespaces.keys.is_some()),

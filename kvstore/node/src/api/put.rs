@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvkeep_core::{Durability, Error, ErrorKind, GroupId, Key, Priority, RankId, Result, RetainedBy};
+use kvkeep_memory::values::ValueLayout;
 use kvkeep_proto::v1;
 use kvkeep_store::commit::CommittedPart;
 use kvkeep_store::failpoint;
@@ -21,7 +22,7 @@ impl Api {
     pub async fn reserve(&self, call: &ApiCall, request: v1::ReserveRequest) -> Result<v1::ReserveReply> {
         let mut meter = CallMeter::start(&self.telemetry, call, "reserve");
         let parts: usize = request.blocks.iter().map(|p| p.parts.len().max(1)).sum();
-        self.config.limits.keys_within(parts)?;
+        self.config.limits.keys_within(parts.max(request.value_layouts.len()))?;
         let request = put_request(call, request)?;
         meter.keys = parts;
         meter.bytes = request.blocks.iter().flat_map(|block| &block.parts).map(|part| u64::from(part.len)).sum();
@@ -89,7 +90,23 @@ pub fn write_reply(uploaded: Vec<Uploaded>) -> v1::WriteReply {
     v1::WriteReply { results: results.collect() }
 }
 
+fn value_layout(layout: &v1::ValueLayout) -> Result<ValueLayout> {
+    ValueLayout::new(layout.runs.iter().map(|run| (run.offset, run.length, run.dtype.as_str())))
+}
+
+fn values_of(part: &v1::PutPart, layouts: &[ValueLayout]) -> Result<Option<ValueLayout>> {
+    let Some(index) = part.value_layout.checked_sub(1) else { return Ok(None) };
+    let layout = layouts.get(index as usize).ok_or_else(|| {
+        Error::new(ErrorKind::InvalidArgument, "a part names a value layout that the request lacks")
+            .with("value_layout", part.value_layout)
+            .with("value_layouts", layouts.len())
+    })?;
+    layout.check_size(part.length as usize)?;
+    Ok(Some(layout.clone()))
+}
+
 fn put_request(call: &ApiCall, request: v1::ReserveRequest) -> Result<PutRequest> {
+    let layouts = request.value_layouts.iter().map(value_layout).collect::<Result<Vec<_>>>()?;
     let part = |part: &v1::PutPart| {
         let too_large = || {
             Error::new(ErrorKind::TooLarge, "the part is too large: a part has less than 4GiB")
@@ -99,6 +116,7 @@ fn put_request(call: &ApiCall, request: v1::ReserveRequest) -> Result<PutRequest
             group: GroupId(narrow("group", part.group)?),
             rank: RankId(narrow("rank", part.rank)?),
             len: u32::try_from(part.length).map_err(|_| too_large())?,
+            values: values_of(part, &layouts)?,
         })
     };
     let block = |block: v1::PutBlock| {

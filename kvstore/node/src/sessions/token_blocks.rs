@@ -136,7 +136,7 @@ impl TokenStore {
             first_block: 0,
             blocks: vec![NewBlock {
                 key: key.clone(),
-                parts: vec![NewPart { group: GroupId(0), rank: RankId(0), len: bytes.len() as u32 }],
+                parts: vec![NewPart { group: GroupId(0), rank: RankId(0), len: bytes.len() as u32, values: None }],
                 token_ids: Arc::default(),
             }],
             unordered: true,

@@ -95,8 +95,8 @@ impl Engine {
 
     /// Returns the number of blocks that the store has granted.
     async fn put_from(&self, keys: &[Key], first: usize, rank: RankId) -> Result<usize> {
-        let part = NewPart { group: GroupId(0), rank, len: PART_BYTES };
-        let block = |key: &Key| NewBlock { key: key.clone(), parts: vec![part], token_ids: Arc::default() };
+        let part = NewPart { group: GroupId(0), rank, len: PART_BYTES, values: None };
+        let block = |key: &Key| NewBlock { key: key.clone(), parts: vec![part.clone()], token_ids: Arc::default() };
         let put = PutRequest {
             handle: self.namespace.handle(),
             request: RequestId::default(),

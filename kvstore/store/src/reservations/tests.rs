@@ -112,6 +112,7 @@ fn reservation<S>(instance: InstanceId, tenant: TenantId, id: PartId, slot: S) -
         slot: Some(slot),
         written: 0,
         lent: None,
+        values: None,
         sums: RunningSums::default(),
     }
 }

@@ -22,6 +22,7 @@ use std::sync::Arc;
 use kvkeep_core::cancel_flag::CANCEL_FLAG_BYTES;
 use kvkeep_core::checksum::{RunningSums, SUM_CHUNK_BYTES};
 use kvkeep_core::{Error, ErrorKind, Result};
+use kvkeep_memory::cold_sums::add_cold;
 use kvkeep_memory::mapping::{HUGETLBFS_MAGIC, TMPFS_MAGIC};
 use rustix::fs::{FileType, OFlags, SealFlags};
 
@@ -209,7 +210,7 @@ impl ClientRegion {
                 let mut at = self.start + offset;
                 for to in to.chunks_mut(SUM_CHUNK_BYTES) {
                     self.file.read_exact_at(to, at).map_err(|e| gone(&e))?;
-                    sums.add(to);
+                    add_cold(sums, to);
                     at += to.len() as u64;
                 }
             }

@@ -175,8 +175,10 @@ class KVKeepAdapter(L2AdapterInterface, metaclass=guard.Guarded):
                 unordered=True,
                 # No process can find private objects after the end of this one.
                 durability="cached" if space.is_private else self._options.durability,
+                values=self._spaces.value_layout(keys[items[0]], space),
                 call=self._call(self._options.max_save_seconds, keys[items[0]]),
             )
+            space.not_finite.after(stored)
             for n, outcome in zip(order, stored.outcomes):
                 if outcome == kvkeep.STORED:
                     fresh.append(n)

@@ -33,6 +33,7 @@ import kvkeep
 
 from .. import versions
 from ..comparison import tolerance_of
+from ..finite import Run, value_layout
 from ..identity import Identity, Named, digest_of
 from ..options import StoreOptions
 from ..spot_checks import Values
@@ -249,6 +250,11 @@ class Spaces:
     def of_lookups(self, keys: Sequence[ObjectKey], layouts: Mapping[int, MemoryLayoutDesc]) -> list[Space | None]:
         """`of_lookup` for each key."""
         return _for_each(map(_kind_fields, keys), lambda n: self.of_lookup(keys[n], layouts))
+
+    def value_layout(self, key: ObjectKey, space: Space) -> kvkeep.ValueLayout | None:
+        """The values that must be finite. LMCache also declares recurrent state and padding as floats, so a type is not enough."""
+        values = self._values(Kind.of(key), space.layout)
+        return values and value_layout([Run(0, space.layout.max_bytes, values.dtype)])
 
     def _named(self) -> Layout | None:
         return Layout(self._options.layout, MAX_OBJECT_BYTES, is_fixed=False) if self._options.layout else None

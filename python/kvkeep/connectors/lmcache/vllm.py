@@ -8,6 +8,7 @@ It does not talk to KVKeep itself, and takes all options of LMCache's connector.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import functools
 import logging
@@ -226,7 +227,7 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
     def build_connector_meta(self, scheduler_output: Any) -> Any:
         for request_id in scheduler_output.num_scheduled_tokens:
             state, tracker = self._requests[request_id], self.request_trackers[request_id]
-            if state.share.adapter is not None and tracker.max_offload_tokens != 0:
+            if (state.share.adapter is not None or state.share.media.items) and tracker.max_offload_tokens != 0:
                 stores_answer = getattr(self, "_save_decode_cache", True)
                 end = len(tracker.all_token_ids) if stores_answer else state.prompt_tokens
                 if tracker.num_stored_tokens + self._chunk_tokens <= end and not self._may_share(state):
@@ -249,8 +250,11 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
         super().shutdown()
 
     def _get_or_create_request_tracker(self, request: Any) -> Any:
-        tracker = super()._get_or_create_request_tracker(request)
         state = self._requests[request.request_id]
+        if not state.share.media.is_known:
+            # LMCache reads the ids only once, so digests that come later cannot reach its keys.
+            state.share.salt = None
+        tracker = super()._get_or_create_request_tracker(_with_digests(request, state.share.media.digests()))
         # Without a salt, the request neither loads nor stores, but LMCache still checks the text.
         tracker.cache_salt = state.salt or ""
         tracker.request_configs = {**(tracker.request_configs or {}), SPEED_SETTING: self._speed.for_call()}
@@ -270,6 +274,18 @@ class KVKeepLMCacheConnector(LMCacheMPConnector, metaclass=guard.Guarded):
     def _stop_stores(self) -> None:
         for tracker in self.request_trackers.values():
             tracker.max_offload_tokens = 0
+
+
+def _with_digests(request: Any, digests: Mapping[int, bytes]) -> Any:
+    """Returns the request as LMCache should see it, which derives its keys from the ids of images."""
+    if not digests:
+        return request
+    shown = copy.copy(request)
+    shown.mm_features = list(request.mm_features)
+    for number, digest in digests.items():
+        feature = request.mm_features[number]
+        shown.mm_features[number] = dataclasses.replace(feature, identifier=digest_of([feature.identifier, digest]))
+    return shown
 
 
 def _configuration_of_workers(vllm_config: Any) -> str:

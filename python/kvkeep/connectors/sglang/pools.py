@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import ctypes
 import hashlib
+import itertools
 import logging
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -27,6 +28,7 @@ import kvkeep
 
 from .. import versions
 from ..comparison import tolerance_of
+from ..finite import Run, value_layout
 from ..identity import Identity
 from ..options import StoreOptions
 from ..spot_checks import Block, Values
@@ -117,6 +119,7 @@ class Pool(Store):
         begin = options.namespace or f"sglang/{model[-120:]}"
         full = versions.name_for_release("sglang", f"{begin}/{self.name}/{fmt.fingerprint[:12]}")
         values = self._values(dtype, page_tokens, computed_in)
+        self._value_layout = value_layout(self._runs(dtype))
         super().__init__(
             client,
             full,
@@ -139,14 +142,33 @@ class Pool(Store):
             or pool.layout not in _PLAIN_LAYOUTS
         ):
             return None
-        # The 8-bit pages of MLA models contain their scales.
-        value_type = _EIGHT_BITS.get(dtype) if isinstance(pool, MHATokenToKVPoolHost) else None
-        value_type = pool.dtype if pool.dtype.is_floating_point and pool.dtype.itemsize > 1 else value_type
+        value_type = self._value_type(dtype)
         if value_type is None or has_draft_layers(pool):
             return None
         tolerance = tolerance_of(value_type, computed_in or value_type, quantized=computed_in is None)
         rows = len(self._sizes) * self._rows if pool.layout == "page_first" else 1
         return Values(value_type, tolerance, page_tokens, rows)
+
+    def _value_type(self, dtype: str) -> torch.dtype | None:
+        pool = self.host_pool
+        # The 8-bit pages of MLA models contain their scales.
+        value_type = _EIGHT_BITS.get(dtype) if isinstance(pool, MHATokenToKVPoolHost) else None
+        return pool.dtype if pool.dtype.is_floating_point and pool.dtype.itemsize > 1 else value_type
+
+    def _runs(self, dtype: str) -> list[Run]:
+        """Returns the values of a page that must be finite."""
+        pool = self.host_pool
+        if type(pool).__name__ == "MambaPoolHost":
+            types = [pool.temporal_dtype] * (pool.temporal_state_elem_size > 0) + [pool.conv_dtype] * len(pool.conv_buffer)
+            offsets = itertools.accumulate(self._sizes, initial=0)
+            return list(map(Run, offsets, self._sizes, types)) if len(types) == len(self._sizes) else []
+        if type(pool).__name__ not in _PLAIN_POOLS or pool.layout not in (*_PLAIN_LAYOUTS, "page_head"):
+            return []
+        # AMD's GPUs differ in their 8-bit types, and a draft model can have its own.
+        is_draft = self.name.startswith(PoolName.DRAFT.value) or has_draft_layers(pool)
+        if pool.dtype.itemsize == 1 and (torch.version.hip or is_draft):
+            return []
+        return [Run(0, self.page_bytes, self._value_type(dtype))]
 
     @property
     def is_shared(self) -> bool:
@@ -195,8 +217,10 @@ class Pool(Store):
             parent=parent,
             first_block=len(before or ()),
             durability=durability,
+            values=self._value_layout,
             call=call,
         )
+        self.not_finite.after(stored)
         if self.checks is not None:
             present = [n for n, outcome in enumerate(stored.outcomes) if outcome == kvkeep.ALREADY_PRESENT]
             # Later tokens depend more on the model's settings.

@@ -34,6 +34,7 @@ from ... import _deprecated
 from .. import gpu, guard
 from ..comparison import Sketch, tolerance_of
 from ..conversations import SessionNotSaved, session_durability
+from ..finite import NotFiniteWarning, Run, value_layout
 from ..idle_sessions import stored_blocks
 from ..option_values import microseconds, seconds
 from ..store import Calls
@@ -122,6 +123,8 @@ class PrefixStore(metaclass=guard.Guarded):
         self._session_durability = session_durability(durability, durable_sessions, persistent_sessions)
         self._layers, self._heads, self._dim = _shape(self._config)
         self._block_bytes = self._layers * 2 * self._heads * block_tokens * self._dim * dtype.itemsize
+        self._values = value_layout([Run(0, self._block_bytes, dtype)])
+        self._not_finite = NotFiniteWarning(log)
         self._seed = hashlib.sha256(b"kvkeep-transformers" + salt.encode()).digest()
         self._lease_seconds, self._deadline, self._direct_copies = lease_seconds, deadline, direct_copies
         name = (self._config.name_or_path or self._config.model_type).strip("/")[-120:]
@@ -340,8 +343,10 @@ class PrefixStore(metaclass=guard.Guarded):
                 durability=self._durability,
                 # The blocks must last until the session names them, which writes them to disk.
                 keep=bool(session) and self._session_durability is not None,
+                values=self._values,
                 call=self._call(session, staging.order()),
             )
+            self._not_finite.after(stored)
             here += stored.kept
             if stored.kept < count:
                 break
@@ -419,6 +424,11 @@ class PrefixStore(metaclass=guard.Guarded):
     def _check(self, cache: Cache, known: int | None = None) -> int:
         """Returns the number of tokens in the cache. `known`: this many are the right ones in every row and layer."""
         layers = getattr(cache, "layers", ())
+        if any(hasattr(layer, "_quantize") for layer in layers):
+            raise Unsupported(
+                "a quantized cache cannot be saved, because it rounds all its tokens again as it grows, so that a "
+                "block depends on the tokens after it: use a DynamicCache"
+            )
         if len(layers) != self._layers or any(type(layer) is not DynamicLayer for layer in layers):
             raise Unsupported(f"the cache must have {self._layers} layers with all tokens, as this model has")
         lengths = {layer.get_seq_length() for layer in layers}

@@ -93,6 +93,8 @@ class Saved:
     """Number of blocks before the first failure that are stored now."""
     abandoned: bool
     """The save was cancelled, because the engine reused its blocks."""
+    not_finite: bool = False
+    """A block contains NaN or infinity, so another attempt would fail too."""
 
 
 @dataclass(slots=True)

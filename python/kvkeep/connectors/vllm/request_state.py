@@ -12,7 +12,9 @@ import kvkeep
 from ..hints import SessionHints
 from .handover import Promise
 from .layout import Shape
+from .limits import RequestLimits
 from .messages import Blocks
+from .prompt_report import PromptReport
 from .sharing import Share, Sharing
 
 
@@ -24,8 +26,7 @@ class RequestState:
     share: Share
     hints: SessionHints
     key_len: int
-    max_load_tokens: int | None = None
-    """Maximum number of tokens to load, as for vLLM's OffloadingConnector."""
+    limits: RequestLimits
     traceparent: str = ""
     """The trace of the request. Empty: the client has sent none, or vLLM has no `--otlp-traces-endpoint`."""
     keys: bytearray = field(default_factory=bytearray)
@@ -39,6 +40,8 @@ class RequestState:
     hit_tokens: int = 0
     is_advised_to_compute: bool = False
     is_looked_up: bool = False
+    report: PromptReport | None = None
+    """None before its first lookup, and once it is sent."""
     is_counted: bool = False
     """vLLM has given it blocks before. It asks again after a load and after a preemption."""
     known_at: float = field(default_factory=lambda: time.monotonic())
@@ -77,6 +80,9 @@ class RequestKeys:
             return False
         have, every = len(state.keys) // state.key_len if state.key_len else 0, self._shape.hashes_per_block
         if hashes := state.request.block_hashes[(have + 1) * every - 1 :: every]:
+            if (media := state.share.media).items:
+                size = self._shape.tokens_per_block
+                hashes = [media.key(each, blocks * size) for blocks, each in enumerate(hashes, have + 1)]
             state.keys += suffix.join(hashes) + suffix
             state.key_len = len(hashes[0]) + len(suffix)
         return True

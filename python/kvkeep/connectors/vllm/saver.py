@@ -7,6 +7,7 @@ a model with only full attention, answers without a session are saved eight bloc
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 from ..binding import Binding
@@ -59,10 +60,13 @@ class Saver:
         shared = hit + (found.prefix.tiers[hit:] + b"\0").index(0)
         shared += self._saved_by_others(state, shared, len(state.keys) // state.key_len)
         state.branches = (shared * self._shape.tokens_per_block, state.request.shared_prefix_boundary)
+        if (limit := state.limits.save_tokens) and limit < state.request.num_prompt_tokens:
+            # Without a checkpoint at the limit, no hit could use the blocks before it.
+            state.branches += (self._checkpoints.within(limit) * self._shape.tokens_per_block,)
         self._checkpoints.ask_for_state(state, hit_tokens)
 
     def save(self, state: RequestState, tokens: int, block_ids: Tables) -> None:
-        full = self._keys.whole_blocks(state, state.request.num_computed_tokens + tokens)
+        full = self._keys.whole_blocks(state, state.limits.savable(state.request.num_computed_tokens + tokens))
         if full <= state.saved or not self._keys.extend(state):
             return
         first, state.saved, tables = state.saved, full, block_ids(state.request.request_id)
@@ -107,7 +111,8 @@ class Saver:
         if request.status.name in ("FINISHED_LENGTH_CAPPED", "FINISHED_STOPPED"):
             # The key of a block that the last step has filled was unknown when that step was built.
             state.filled = (request.num_tokens - 1) // self._shape.tokens_per_block
-        end = min(max(state.saved, state.filled), self._keys.whole_blocks(state, request.num_computed_tokens))
+        savable = self._keys.whole_blocks(state, state.limits.savable(request.num_computed_tokens))
+        end = min(max(state.saved, state.filled), savable)
         if not end or not self._keys.extend(state):
             return
         tables = block_ids(request.request_id)
@@ -127,7 +132,7 @@ class Saver:
         if not self._keys.extend(state):
             return
         for tokens in sorted({tokens for _, _, tokens in offers}):
-            end = self._keys.whole_blocks(state, tokens)
+            end = self._keys.whole_blocks(state, state.limits.savable(tokens))
             # vLLM also offers the state that was just loaded.
             if end * shape.tokens_per_block == tokens and end != state.with_state:
                 blocks = {group: block for group, block, at in offers if at == tokens}
@@ -161,6 +166,13 @@ class Saver:
         ):
             self._handovers.protect(self._keys.between(state, 0, blocks), state.key_len)
 
+    def _stop_at(self, state: RequestState, blocks: int) -> None:
+        """The request saves nothing further, and neither its session nor a decode engine waits for later blocks."""
+        state.limits = replace(state.limits, save_tokens=state.limits.savable(blocks * self._shape.tokens_per_block))
+        state.saved = min(state.saved, blocks)
+        if state.with_state > blocks:
+            state.with_state = 0
+
     def end(self, ended: Ended) -> None:
         save, state = ended.save, ended.request
         self._stats.count("save_blocks", 0 if save.is_checkpoint else ended.stored)
@@ -172,6 +184,8 @@ class Saver:
                 "save_abandoned_blocks" if ended.abandoned else "save_refused_blocks", len(save.blocks) - ended.stored
             )
         if isinstance(state, RequestState):
+            if ended.not_finite:
+                self._stop_at(state, save.first + ended.stored)
             state.saving -= 1
             if state.all_saved is not None and not state.saving:
                 state.all_saved.set()

@@ -36,6 +36,7 @@ class _Job:
     attempts: int
     claim: _Claim = field(default_factory=_Claim)
     abandoned: bool = False
+    not_finite: bool = False
     held: list = field(default_factory=list)
     """Blocks of vLLM's pool that are not reused before the job has ended."""
 
@@ -50,6 +51,7 @@ class Ended:
     stored: int
     abandoned: bool
     is_repeated: bool
+    not_finite: bool = False
 
 
 class Saves:
@@ -148,20 +150,21 @@ class Saves:
                 job.workers -= 1
                 job.stored = min(job.stored, end.stored)
                 job.abandoned |= end.abandoned
+                job.not_finite |= end.not_finite
             if job.workers <= 0:
                 del self._jobs[number]
                 self._release(job)
                 job.claim.ended = time.monotonic()
                 if job.stored < len(job.save.blocks):
                     self._leave_hole(job)
-                over.append(Ended(job.save, job.request, job.stored, job.abandoned, job.attempts > 0))
+                over.append(Ended(job.save, job.request, job.stored, job.abandoned, job.attempts > 0, job.not_finite))
         return over
 
     def _leave_hole(self, job: _Job) -> None:
         for key in map(job.save.blocks.key, range(job.stored, len(job.save.blocks))):
             self._claims.pop(key, None)
             self._older_claims.pop(key, None)
-        if self._holes is not None:
+        if self._holes is not None and not job.not_finite:
             self._holes.add(job.save, job.contents, job.stored, job.attempts + 1, job.claim.ended)
 
     @staticmethod

@@ -4,7 +4,8 @@ A request is admitted under the identity that the engine has at that moment. It 
 save, so that a change reaches waiting and running requests, too.
 
 A key is vLLM's block hash, which covers the prefix, the adapter's name, `cache_salt` and images. 8 bytes of the
-adapter's digest follow, and 8 random bytes after a reset, which first waits for running loads.
+adapter's digest follow, and 8 random bytes after a reset, which first waits for running loads. `media` mixes the
+content of images into the hash.
 
 vLLM 0.32 on a CPU wrongly applies an adapter to the other requests of its step. After such a step, the connector
 warns and shares only requests with an adapter.
@@ -14,19 +15,16 @@ from __future__ import annotations
 
 import logging
 import os
-import re
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from .adapters import Adapter, Adapters
+from .media import Media, MediaDigests
 from .probe import Probe
 
 log = logging.getLogger("vllm.kvkeep")
-
-_UNIQUE = re.compile(r"[0-9a-f]{32}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
-"""A digest or a UUID. Other ids of images, such as `image-1`, can mean another image in another engine."""
 
 
 @dataclass(slots=True, eq=False)
@@ -37,6 +35,7 @@ class Share:
     """That of the engine at the time. None: the request is never shared."""
     adapter: Adapter | None = None
     admitted: float = 0.0
+    media: Media = field(default_factory=Media)
 
 
 class Sharing:
@@ -52,25 +51,26 @@ class Sharing:
         *,
         has_host_cache: bool = False,
     ):
-        """`max_wait`: seconds for which a request waits for the digest of its adapter. `count`: increments a counter.
+        """`max_wait`: seconds for which a request waits for the digests of its adapter and media. `count`: increments a counter.
         `has_host_cache`: vLLM keeps blocks under its own keys even after its prefix cache was emptied."""
         self._adapters, self._probe, self._max_wait = adapters, probe, max_wait
         self._count, self._on_reset, self._has_host_cache = count, on_reset, has_host_cache
         self._salt = b""
         """Random after a reset, so that no other engine finds the new blocks, and this one finds no old ones."""
         self._with_adapter: set[Share] = set()
-        self._has_warned_of_images = False
+        self._media = MediaDigests()
         self._needs_adapter = False
 
     def admit(self, request: Any) -> Share:
         """Call this when vLLM adds a request, and `finish` when it has ended."""
         if self._probe.is_request(request.request_id):
             return Share(None)
-        share = Share(self._salt, None, time.monotonic())
+        media = self._media.of(request.mm_features)
+        share = Share(self._salt, None, time.monotonic(), media or Media())
         if request.lora_request is not None:
             share.adapter = self._adapters.use(request.lora_request)
             self._with_adapter.add(share)
-        if not self._are_images_known(request) or (share.adapter is not None and not share.adapter.is_valid):
+        if media is None or (share.adapter is not None and not share.adapter.is_valid):
             self._count("unshared_requests")
             share.salt = None
         elif request.num_tokens + request.max_tokens > self._probe.block_tokens:
@@ -89,11 +89,12 @@ class Sharing:
         if not self.is_current(share):
             return False
         is_pending = share.adapter is not None and self._adapters.is_worth_waiting(share.adapter)
+        is_pending = is_pending or share.media.is_pending
         return (is_pending and time.monotonic() - share.admitted < self._max_wait) or self._probe.is_worth_waiting()
 
     def suffix(self, share: Share) -> bytes | None:
         """Returns what follows vLLM's hash in the keys of a request. None: neither load nor save at the moment."""
-        if not self.is_current(share) or not (self._salt or self._probe.has_passed):
+        if not self.is_current(share) or not (self._salt or self._probe.has_passed) or not share.media.is_known:
             return None
         if share.adapter is None:
             return None if self._needs_adapter else self._salt
@@ -123,6 +124,7 @@ class Sharing:
 
     def close(self) -> None:
         self._adapters.close()
+        self._media.close()
         self._probe.cancel()
 
     # The engine reports these events: see `engine.Listener`.
@@ -147,14 +149,3 @@ class Sharing:
 
     def on_adapter_removed(self, number: int) -> None:
         self._adapters.remove(number)
-
-    def _are_images_known(self, request: Any) -> bool:
-        if all(_UNIQUE.search(feature.identifier) for feature in request.mm_features):
-            return True
-        if not self._has_warned_of_images:
-            self._has_warned_of_images = True
-            log.warning(
-                "kvkeep: requests whose images, audio or video have ids other than digests or UUIDs are not shared. "
-                "Send no `uuid` or a unique one, and start vLLM with --enable-prefix-caching"
-            )
-        return False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -14,6 +14,7 @@ import kvkeep
 
 from ..binding import Binding
 from ..comparison import Sketch
+from ..finite import NotFiniteWarning
 from ..gpu import GpuMemory
 from ..option_values import time_limit
 from .layout import Shape
@@ -90,6 +91,8 @@ class WorkerSide:
         """Without those whose bytes another worker has, too, and stores."""
         self.stats = Stats()
         self._geometries: list[kvkeep.Geometry | None] = []
+        self._values: list[kvkeep.ValueLayout | None] = []
+        self._not_finite = NotFiniteWarning(log)
         self._memory: GpuMemory | None = None
         self._load_orders: dict[str, kvkeep.GpuOrder] = {}
         self._gets: dict[int, _Get] = {}
@@ -106,15 +109,24 @@ class WorkerSide:
         self._doubtful: Counter[int] = Counter()
         self._looked = 0.0
 
-    def register(self, placement: Placement, pages: Callable[[Mapping[int, int]], list[torch.Tensor]] | None = None) -> None:
+    def register(
+        self,
+        placement: Placement,
+        pages: Callable[[Mapping[int, int]], list[torch.Tensor]] | None = None,
+        values: Sequence[kvkeep.ValueLayout | None] = (),
+    ) -> None:
         """Sets the memory of the blocks. A thread registers it, which can take a second per gigabyte. Until then, nothing is loaded or saved, because
-        each transfer would register it again. `pages`: returns the values of a block of some groups, layer by layer."""
+        each transfer would register it again. `pages`: returns the values of a block of some groups, layer by layer.
+        `values`: those that must be finite, by vLLM's number of the group."""
         if self._binding is not None:
             self.end_transfers()
             self._binding.close()
         self._geometries, self._memory, self._pages = placement.geometries, placement.memory, pages
+        self._values = [values[group.number] if values else None for group in self._shape.groups]
         # The scheduler writes the log.
         self._binding = self._bind(regions=placement.regions, speaks=False, queues=QUEUES)
+        if self._memory is not None:
+            self._memory.pin(self._binding.client)
 
     def close(self) -> None:
         """No further transfer begins."""
@@ -296,6 +308,7 @@ class WorkerSide:
         skipped, key_len = self._leading_empty(save.blocks, self._saved_lanes), save.blocks.key_len
         keys, parts, buffers, _ = self._items(save.blocks, self._saved_lanes, skipped)
         order = self._memory.order() if self._memory is not None else None
+        values = [self._values[group] for row in parts for group, _ in row] if isinstance(parts[0], list) else self._values[parts[0][0]]
         ticket = self._namespace.submit_put(
             keys,
             *buffers,
@@ -305,6 +318,7 @@ class WorkerSide:
             parent=save.blocks.keys[(skipped - 1) * key_len : skipped * key_len] if skipped else save.parent,
             first_block=save.first + skipped,
             durability=self._options.durability,
+            values=values,
             call=kvkeep.Call(
                 request_name(save.request_id),
                 **time_limit(self._options.max_save_seconds),
@@ -419,10 +433,10 @@ class WorkerSide:
                     self._binding.check_again()
                 log.info("kvkeep: %d of %d blocks were saved: %s", stored, len(put.save.blocks), why)
                 log.debug("kvkeep: %s", self._namespace.describe()["text"])
-            self._saved(put.save, stored, done.cancelled or put.is_fenced)
+            self._saved(put.save, stored, done.cancelled or put.is_fenced, self._not_finite.after(done.put_result))
 
-    def _saved(self, save: Save, stored: int, abandoned: bool) -> None:
-        self._report.saved.setdefault(save.job, []).append(Saved(stored, abandoned))
+    def _saved(self, save: Save, stored: int, abandoned: bool, not_finite: bool = False) -> None:
+        self._report.saved.setdefault(save.job, []).append(Saved(stored, abandoned, not_finite))
 
     # Arguments of calls.
 

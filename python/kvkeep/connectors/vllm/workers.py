@@ -11,6 +11,7 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 from .layout import Stage
 from .messages import Step
 from .releases import Unsupported
+from .values import PageValues, page_values_of
 
 
 class Workers:
@@ -39,6 +40,14 @@ class Workers:
     def finish_loads(self) -> bool:
         """Returns whether nothing but the steps writes to the KV cache any more."""
         return all(self._call(_finish_loads_in_worker, args=(self._options,)))
+
+    def page_values(self) -> list[list[list[PageValues]]]:
+        """Returns the pages by worker and group, whichever connector the workers have."""
+        return self._call(_page_values_of_worker)
+
+
+def _page_values_of_worker(worker: Any) -> list[list[PageValues]]:
+    return page_values_of(worker.vllm_config, get_kv_transfer_group()._kv_cache_config)
 
 
 def _finish_loads_in_worker(worker: Any, options: dict[str, Any]) -> bool:

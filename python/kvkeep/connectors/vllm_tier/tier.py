@@ -58,6 +58,7 @@ try:
     )
     from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
 
+    from ..finite import NotFiniteWarning
     from ..vllm.adapters import Adapters
     from ..vllm.announcer import Announcer
     from ..vllm.engine import Engine
@@ -71,6 +72,7 @@ try:
     from ..vllm.settings import adapter_settings_of
     from ..vllm.sharing import Share, Sharing
     from .releases import CAN_RELEASE_LATER, AsyncLookupManager, TierRequestContext, has_memory, keys_of, origin_of_event
+    from .values import chunk_layouts
 except Exception as e:
     # The end of this module replaces the class.
     _import_error = e
@@ -99,6 +101,8 @@ class _Request:
     suffix: bytes | None = None
     """What follows vLLM's key in KVKeep. None: no block of the request was shared so far."""
     request: object | None = None
+    with_media: dict[bytes, bytes] = field(default_factory=dict)
+    """What takes the place of each of vLLM's keys that was looked up, if the request has images."""
 
 
 @dataclass(slots=True)
@@ -106,6 +110,13 @@ class _Job:
     job: TransferJob
     keys: list[bytes]
     started: float
+
+
+def _stored_keys(keys: Iterable[bytes], state: _Request, req_context) -> list[bytes]:
+    """Returns KVKeep's keys for those of vLLM. The request must have a suffix."""
+    if (media := state.share.media).items:
+        keys = (media.key(key, req_context.get_offload_key_position(key)) for key in keys)
+    return [key + state.suffix for key in keys]
 
 
 def _safely(otherwise: Callable[..., object]) -> Callable:
@@ -196,6 +207,8 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         self._counts: Counter[str] = Counter()
         self._memory, self._group = primary_kv_view, config.groups[0].group_id
         self._probe = self._sharing = self._announcer = None
+        self._values: dict[int, kvkeep.ValueLayout | None] = {}
+        self._not_finite = NotFiniteWarning(log)
         self._residence = residence_of(self.locality and self.locality.value)
         if self._binding is not None:
             self._start_sharing(self._binding, config, adapters, tolerance, access_mode)
@@ -233,6 +246,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         known = Adapters(binding, engine and adapter_settings_of(engine.config), named, "adapters", lambda *_: b"")
         self._sharing = Sharing(known, self._probe, _MAX_LOOKUP, count, has_host_cache=True)
         if engine is not None:
+            self._values = chunk_layouts(config, self.block_size_bytes, engine.workers({}).page_values())
             engine.watch(self._sharing)
             engine.time_steps(self._speed)
             if engine.publishes_events and access_mode != "write":
@@ -286,7 +300,9 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         is_known = state.suffix is not None and self._sharing.is_current(state.share)
         if not is_known and self._suffix(req_context) is None:
             return LookupResult.MISS
-        self._remember(key, req_context)
+        end = self._remember(key, req_context)
+        if state.share.media.items and key not in state.with_media:
+            state.with_media[key] = state.share.media.key(key, end)
         # The state goes along as the context, because other requests can wait for this lookup after its own has finished.
         found = self._lookups.lookup(key, state)
         return LookupResult.RETRY if found is None else LookupResult.HIT if found else LookupResult.MISS
@@ -320,7 +336,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         state.request = None
         # The server does not see which blocks vLLM had in its own memory.
         if suffix is not None and self._touches.qsize() < _MAX_TOUCHES_WAITING:
-            self._touches.put((state.req_id, [key + suffix for key in keys_of(req_context)], state.hints))
+            self._touches.put((state.req_id, _stored_keys(keys_of(req_context), state, req_context), state.hints))
 
     @_safely(lambda *_, **__: None)
     def on_schedule_end(self, context) -> None:
@@ -338,13 +354,15 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         keys = list(job_metadata.keys)
 
         def submit(common: tuple, suffix: bytes) -> int | None:
-            parent, ordered = self._parent(keys, job_metadata.req_context)
+            context = job_metadata.req_context
+            parent, ordered = self._parent(keys, context)
             return self._namespace.submit_put(
                 *common,
                 queue=STORES,
                 key_len=len(keys[0] + suffix),
-                parent=parent and parent + suffix,
+                parent=parent and _stored_keys([parent], self._state(context), context)[0],
                 unordered=not ordered,
+                values=[self._values.get(get_offload_group_idx(key)) for key in keys],
                 call=self._call(job_metadata),
             )
 
@@ -373,7 +391,8 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
         if keys and (suffix := self._suffix(job.req_context)) is not None:
             try:
                 buffers = self._chunks.buffers([int(chunk) for chunk in job.chunk_ids])
-                ticket = submit((b"".join(key + suffix for key in keys), *buffers), suffix)
+                stored = _stored_keys(keys, self._state(job.req_context), job.req_context)
+                ticket = submit((b"".join(stored), *buffers), suffix)
             except (kvkeep.Error, TypeError, ValueError):
                 log.exception("kvkeep: a transfer failed")
         if ticket is None:
@@ -425,6 +444,7 @@ class KVKeepTier(SecondaryTierManager, metaclass=guard.Guarded):
                     result.deferred_release = threading.Event()
                     self._unsettled.append(result.deferred_release.set)
             else:
+                self._not_finite.after(done.put_result)
                 kept = done.put_result.kept if done.put_result is not None else 0
                 if why := done.error if done.put_result is None else done.put_result.error:
                     log.info("kvkeep: %d of %d chunks were stored: %s", kept, len(running.keys), why)
@@ -532,7 +552,7 @@ class _Lookups(AsyncLookupManager):
         super().__init__("kvkeep")
 
     def batch_lookup(self, keys: list[bytes], state: _Request) -> Iterable[bool]:
-        return self._tier.are_there([key + state.suffix for key in keys], state.req_id, state.hints)
+        return self._tier.are_there([state.with_media.get(key, key) + state.suffix for key in keys], state.req_id, state.hints)
 
     def mark_stored(self, keys: list[bytes]) -> None:
         """Corrects results of lookups that were made before these keys were stored. vLLM can do this since 0.34."""

@@ -167,6 +167,13 @@ class Store:
         assert got.all_hit, f"{got.hits} of {len(keys)} blocks were loaded: {got.reason}"
         return got
 
+    def wait_for_pinning(self) -> None:
+        """A transfer has the server's new memory page-locked in the background. Until then, its copies are staged."""
+        seen = None
+        while seen != self.gpu.pinned_bytes:
+            seen = self.gpu.pinned_bytes
+            time.sleep(0.01 if IS_TEST else 0.5)
+
     def cpu_seconds(self) -> float:
         return self.server.cpu_seconds() + time.process_time()
 
@@ -273,6 +280,7 @@ def measure_blocks(store: Store, expected: torch.Tensor, tier: str, durability: 
     sets, results = [random_keys(len(expected)) for _ in range(TRIES)], defaultdict(list)
 
     def measure(what: str, work: Callable[[], object]) -> None:
+        store.wait_for_pinning()
         cpu = store.cpu_seconds()
         results[what].append(expected.nbytes / seconds(work))
         results[f"{what} CPU"].append((store.cpu_seconds() - cpu) / (expected.nbytes / GB))
@@ -315,6 +323,7 @@ def tier() -> None:
     with Store(expected.clone(), dram="4GiB", nvme="off") as store:
         keys = random_keys(len(expected))
         store.save(keys)
+        store.wait_for_pinning()
         from_dram = median_seconds(lambda: store.load(keys))
         # An engine can use half of the memory in one call.
         with Agent(store.server, "64MiB" if IS_TEST else "4GiB"):
@@ -341,6 +350,7 @@ def calls() -> None:
         if IS_TEST:
             # The link becomes as fast as the node.
             os.environ["FAKE_CUDA_MBPS"] = str(int(expected.nbytes / median_seconds(in_turns) / 1e6))
+        store.wait_for_pinning()
         pairs = [(seconds(lambda: store.load(keys)), seconds(in_turns)) for _ in range(5)]
         at_once, turns = (statistics.median(times) for times in zip(*pairs))
 

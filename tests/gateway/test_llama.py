@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import gguf
 import pytest
 from llama_stack import ANSWER_TOKENS, ONE_SLOT, Stack, ask, computed_by, continued, opening, text
 from programs import LlamaServer, Server, eventually, http
@@ -55,6 +56,19 @@ def test_after_a_restart_the_engine_answers_as_from_its_own_cache(tmp_path, kind
         if "--cache-type-k" not in flags:
             answer.assert_computed_like(branch)
         assert (stack.stop_gateway(), stack.slot_files()) == ([], [])
+
+
+@pytest.mark.parametrize(("kind", "flags"), [("plain", "--flash-attn off"), ("window", "")])
+def test_a_kv_cache_with_nan_is_not_stored(tmp_path, kind, flags):
+    model = write_model(tmp_path / "model.gguf", kind)
+    embeddings = next(each for each in gguf.GGUFReader(model, "r+").tensors if each.name == "token_embd.weight")
+    embeddings.data[ord("\t")] = float("nan")
+    body = {"messages": opening("\t" + SYSTEM, "Who is there?"), "max_tokens": 1, "temperature": 0}
+    with Stack(model, (*ONE_SLOT, *flags.split())) as stack:
+        stack.wait_for_log("the KV cache is in namespace")
+        http(f"{stack.gateway.url.removesuffix('/v1')}/v1/chat/completions", body)
+        assert any("NaN or infinity" in line for line in stack.stop_gateway())
+        assert list(stack.namespaces().values()) == [0]
 
 
 def test_a_template_that_rewrites_the_answer_continues_from_the_state_before_it(tmp_path):
@@ -183,3 +197,18 @@ def test_an_engine_continues_a_conversation_from_another_node_of_a_cluster(tmp_p
         eventually(lambda: other.ctl("node", "show", 1)["advertised_prefixes"] == stack.namespaces()["model"])
         answer = ask(stack.add_gateway(endpoint=other.tcp), continued(QUESTION, first))
         assert answer.cached_tokens == first.slot_tokens
+
+
+def test_the_hit_rate_leaves_out_what_the_slot_has(plain):
+    with Stack(plain, gateway_flags=("--lookup-timeout", "20s")) as stack:
+        stack.wait_for_log("the KV cache is in namespace")
+        ask(stack.gateway, QUESTION)
+        stack.restart_engine()
+        stack.wait_for_log("the KV cache is in namespace")
+        restored = ask(stack.gateway, QUESTION).cached_tokens // 32 * 32
+        for _ in range(3):
+            ask(stack.gateway, QUESTION)
+        ask(stack.gateway, opening(text(2, 100), "And now?"))
+        eventually(lambda: stack.server.ctl("status")["benefit"]["lookups"] >= 3)
+        benefit = stack.server.ctl("status")["benefit"]
+        assert restored > 0 and (benefit["lookups"], benefit["found_tokens"]) == (3, restored)

@@ -16,6 +16,7 @@ pub mod spread;
 pub mod state;
 #[cfg(test)]
 mod tests;
+pub mod values;
 
 use std::fs::File;
 use std::ops::Range;

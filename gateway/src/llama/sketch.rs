@@ -5,6 +5,7 @@ use half::{bf16, f16};
 use kvkeep_client::identity::Sketch;
 
 use super::format::spread::{Caches, Excerpt};
+use super::format::values::ValueCheck;
 use super::format::{Geometry, SlotFile};
 
 /// Bytes of a state that enter the sketch of a model without attention layers.
@@ -64,7 +65,9 @@ pub fn sketch_from(caches: &Caches, position: usize) -> Result<Sketch> {
 
 pub fn sketch_of(file: &SlotFile, geometry: &Geometry) -> Result<Sketch> {
     let count = file.tokens.len();
-    let mut planes = planes_of((geometry.planes(), count, file.read_blocks(0..count, count)?.concat()))?;
+    // As the reference of a namespace, a spoiled probe would lock out every sound engine.
+    let block = ValueCheck::of_blocks(geometry).finite(file.read_blocks(0..count, count)?)?.concat();
+    let mut planes = planes_of((geometry.planes(), count, block))?;
     if planes.is_empty() {
         // A recurrent state consists of `f32` values, and of small integers that are almost 0 if they are read as such.
         planes.push(values_of(0, &file.read_state(0, MAX_STATE_BYTES)?)?);

@@ -34,7 +34,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use bytes::Bytes;
-use kvkeep_client::{Call, Namespace};
+use kvkeep_client::{CachedPrefix, Call, Namespace, PromptOutcome};
 use kvkeep_core::{KvLayout, SizeRule};
 use tokio::task::spawn_blocking;
 
@@ -44,6 +44,7 @@ use self::parts::{Parts, QUERIES_PER_LOOKUP, aside};
 use super::content::common_length;
 use super::format::Geometry;
 use super::format::state::Dissection;
+use super::format::values::ValueCheck;
 use super::identity::Identity;
 use super::keys::{BLOCK_TOKENS, Keys};
 
@@ -79,6 +80,7 @@ pub struct Found {
     pub refusal: Option<anyhow::Error>,
     tail: Option<Tail>,
     is_doubtful: bool,
+    prefix: Option<CachedPrefix>,
 }
 
 /// The key of the part that begins with the tokens after the whole blocks.
@@ -169,7 +171,8 @@ impl Store {
 
     async fn find_under(&self, root: &str, tokens: &[u32], beyond: usize, call: &Call) -> Result<Found> {
         let (keys, began) = (Keys::new(root, tokens), Instant::now());
-        let blocks = self.in_time(self.parts.count_stored(&keys.blocks, &self.for_lookup(call))).await? * BLOCK_TOKENS;
+        let prefix = self.in_time(self.parts.stored_prefix(&keys.blocks, &self.for_lookup(call))).await?;
+        let blocks = prefix.as_ref().map_or(0, |prefix| prefix.prefix_blocks as usize * BLOCK_TOKENS);
         let usable = if self.identity.geometry.has_state { 0 } else { blocks };
         // Less than a block is not worth a lookup.
         let shortest = BLOCK_TOKENS.max(usable.max(beyond) + 1);
@@ -182,10 +185,27 @@ impl Store {
             let stored = self.in_time(self.parts.which_stored(&ends, &self.for_lookup(&aside(call)))).await?;
             if let Some(index) = stored.iter().position(|is_stored| *is_stored) {
                 let tail = Some(Tail::End(ends.swap_remove(index)));
-                return Ok(Found { tokens: lengths[index], blocks, tail, ..Found::default() });
+                return Ok(Found { tokens: lengths[index], blocks, tail, prefix, ..Found::default() });
             }
         }
-        Ok(Found { tokens: usable, blocks, ..Found::default() })
+        Ok(Found { tokens: usable, blocks, prefix, ..Found::default() })
+    }
+
+    /// Adds a prompt to the hit rate in the background. The slot had `own` of its tokens, and `restored` says whether a restore has
+    /// succeeded, if there was one.
+    pub fn report(&self, found: &Found, own: usize, restored: Option<bool>) {
+        let Some(prefix) = found.prefix.clone() else { return };
+        let requested = restored.map_or(0, |_| (found.tokens / BLOCK_TOKENS) as u32);
+        let loaded = if restored == Some(true) { requested } else { 0 };
+        let outcome =
+            PromptOutcome { blocks: prefix.tiers.len() as u32, own: (own / BLOCK_TOKENS) as u32, requested, loaded };
+        let namespace = self.namespace().clone();
+        let call = self.for_lookup(&Call::default());
+        tokio::spawn(async move {
+            if let Err(error) = namespace.report_prompt(&prefix, outcome, &call).await {
+                tracing::debug!(%error, "a prompt is missing from the hit rate");
+            }
+        });
     }
 
     /// Writes the slot file for the tokens that [`Self::find`] has found.
@@ -223,9 +243,10 @@ impl Store {
         let stored = self.parts.count_stored(&keys.blocks, &aside(call)).await?;
         ensure!(self.is_current(), "KVKeep has restarted");
         let origin = Arc::clone(saved);
+        let check = ValueCheck::of_blocks(&self.identity.geometry);
         let read_blocks = move |range: std::ops::Range<usize>| {
             let tokens = (stored + range.start) * BLOCK_TOKENS..(stored + range.end) * BLOCK_TOKENS;
-            let mut blocks = origin.file.read_blocks(tokens, BLOCK_TOKENS)?;
+            let mut blocks = check.finite(origin.file.read_blocks(tokens, BLOCK_TOKENS)?)?;
             // Without attention layers, the blocks only lead to the ends, and a part cannot be empty.
             blocks.iter_mut().filter(|block| block.is_empty()).for_each(|block| block.push(0));
             Ok(blocks)

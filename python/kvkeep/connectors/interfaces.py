@@ -58,6 +58,9 @@ _VLLM_BLOCKS = {
     "vllm.distributed.kv_events.KVEventBatch": "ts events",
     "vllm.distributed.kv_events.ZmqEventPublisher": "publish _pub",
     "vllm.distributed.kv_transfer.kv_connector.v1.base.KVConnectorBase_V1": "_kv_cache_config",
+    "vllm.v1.kv_cache_interface.AttentionSpec": "dtype kv_quant_mode num_kv_heads head_size head_size_v num_heads state_content_size_bytes "
+    "unpadded_page_size_bytes",
+    "vllm.v1.kv_cache_interface.MambaSpec": "shapes dtypes",
     "vllm.v1.kv_cache_interface.KVCacheTensor": "size",
     "vllm.v1.request.Request": "_all_token_ids",
     "vllm.v1.core.sched.scheduler.Scheduler": "kv_cache_config kv_event_publisher",

@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt as _;
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
 
+use super::values::ValueCheck;
 use super::{Attention, Geometry, Reader, SlotFile, Strip, Writer, invert, read_cells, to_bytes, write_cells};
 
 const CHECKPOINTS: [u32; 2] = [0x504b_4353, 1];
@@ -79,6 +80,10 @@ impl StateLayout {
     /// Bytes of one token of the window, if the state is one.
     pub fn window_bytes(&self) -> Option<usize> {
         self.window.as_ref().map(Attention::token_bytes)
+    }
+
+    pub fn window_check(&self) -> ValueCheck {
+        ValueCheck(self.window.clone())
     }
 
     /// Whether every build with this version leaves out the cells before the window when it saves.

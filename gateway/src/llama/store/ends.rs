@@ -10,6 +10,7 @@ use kvkeep_client::Call;
 use tokio::task::spawn_blocking;
 
 use super::super::format::state::{Dissection, State};
+use super::super::format::values::ValueCheck;
 use super::super::format::{SlotFile, to_bytes, to_numbers};
 use super::super::keys::{BLOCK_TOKENS, Keys, piece_keys};
 use super::super::traits::{Checkpoints, Files, Traits};
@@ -222,10 +223,12 @@ impl Ends<'_> {
         let header = Header { nonce: rand::random(), state_bytes, is_sorted, window_first };
         let (members, saved, whole) = (self.members(header, length), Arc::clone(saved), length / BLOCK_TOKENS);
         let of_order = members.order.len();
+        let check = ValueCheck::of_blocks(&self.files.geometry);
         let read = move |index: usize| {
             let file = &saved.file;
             let Some(piece) = index.checked_sub(1) else {
-                return Ok(header.before(&file.read_blocks(whole * BLOCK_TOKENS..length, BLOCK_TOKENS)?.concat()));
+                let rest = check.finite(file.read_blocks(whole * BLOCK_TOKENS..length, BLOCK_TOKENS)?)?;
+                return Ok(header.before(&rest.concat()));
             };
             match (piece.checked_sub(of_order).map(|piece| piece * part_bytes), &edges) {
                 (None, _) => file.cells.chunks(part_bytes / 4).nth(piece).map(to_bytes).context("no cells"),
@@ -244,7 +247,8 @@ impl Ends<'_> {
     async fn save_window(&self, saved: &Arc<Dissection>, source: Source, first: usize) -> Result<Bytes> {
         let (length, step, saved) = (source.tokens, self.slice_tokens(), Arc::clone(saved));
         let members = self.members(Header { window_first: Some(first), ..Header::default() }, length);
-        let read = move |tokens: Range<usize>| source.state(&saved).read(&saved.file, tokens, step);
+        let check = self.files.states.window_check();
+        let read = move |tokens: Range<usize>| check.finite(source.state(&saved).read(&saved.file, tokens, step)?);
         let (stored, mut index) = (self.parts.which_stored(&members.slices, &aside(self.call)).await?, 0);
         let runs: Vec<_> = stored.chunk_by(bool::eq).map(|run| (run[0], run.len())).collect();
         for (is_stored, count) in runs {

@@ -217,6 +217,10 @@ impl Call {
         self.0.deadline.map(|d| d.as_secs_f64())
     }
 
+    fn reported(&self) -> Self {
+        Self(self.0.clone().reported(), self.1)
+    }
+
     fn uncounted(&self) -> Self {
         Self(self.0.clone().uncounted(), self.1)
     }

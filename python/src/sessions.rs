@@ -106,7 +106,7 @@ impl Sessions {
         appended(py, all)
     }
 
-    #[pyo3(signature = (id, token_ids, keys = None, *, key_len = None, durability = None, replace = false, call = None))]
+    #[pyo3(signature = (id, token_ids, keys = None, *, key_len = None, durability = None, replace = false, implicit = false, call = None))]
     fn save(
         &self,
         py: Python<'_>,
@@ -116,6 +116,7 @@ impl Sessions {
         key_len: Option<usize>,
         durability: Option<&str>,
         replace: bool,
+        implicit: bool,
         call: Option<&Call>,
     ) -> PyResult<Saved> {
         let conversation = Conversation::new(
@@ -126,8 +127,9 @@ impl Sessions {
         let mut options = SaveOptions::default();
         options.open = OpenSession::default().with_kind(kind(durability)?);
         options.replace = replace;
-        let method = async move |ns: sdk::Namespace, call: sdk::Call| {
-            ns.sessions().save(&id, &conversation, &options, &call).await
+        let method = async move |ns: sdk::Namespace, call: sdk::Call| match implicit {
+            true => ns.sessions().save_implicit(&id, &conversation, &options, &call).await,
+            false => ns.sessions().save(&id, &conversation, &options, &call).await,
         };
         Saved::new(py, self.0.get().run(call, method)?)
     }

@@ -3,6 +3,7 @@
 import logging
 import os
 import socket
+import threading
 from collections import Counter
 
 import pytest
@@ -114,6 +115,34 @@ def test_every_request_that_is_not_saved_is_reported(ns, caplog, monkeypatch):
     engine.finish([1], "late")
     assert engine.counts == {"sessions_failed": 4}
     assert all(f"not appended to session {session}:" in caplog.text for session in ("waiting", "large", "late"))
+
+
+def test_each_turn_that_waits_for_the_server_is_named_before_the_engine_can_be_killed(own, caplog, monkeypatch):
+    monkeypatch.setattr(conversations, "WARNING_SECONDS", 3600.0)
+    caplog.set_level(logging.INFO)
+    engine = Engine(open_namespace(own))
+    own.kill()
+    engine.finish([1, 2])
+    engine.finish([1, 2, 3])
+    eventually(lambda: all(f"'bob' with {tokens} tokens is not saved yet" in caplog.text for tokens in (2, 3)))
+    own.start()
+    eventually(lambda: engine.counts == {"sessions_appended": 2})
+    assert (caplog.text.count("is not saved yet"), caplog.text.count("tokens is saved")) == (2, 2)
+
+
+def test_a_stop_names_a_slow_turn_before_it_waits_and_warns_later(ns, caplog, monkeypatch):
+    for limit in ("WARNING_SECONDS", "CLOSE_SECONDS", "_CLOSING_BLOCK_SECONDS"):
+        monkeypatch.setattr(conversations, limit, 120.0)
+    caplog.set_level(logging.INFO)
+    engine = Engine(ns)
+    all_saved = threading.Event()
+    engine.queue.append(SessionHints("bob"), [1, 2], b"", 0, all_saved)
+    threading.Thread(target=engine.queue.close, daemon=True).start()
+    eventually(lambda: "has yet to save a request of session 'bob'" in caplog.text)
+    monkeypatch.setattr(conversations, "WARNING_SECONDS", 0.5)
+    eventually(lambda: "is lost if the engine ends first: it has waited for 0.5 s" in caplog.text)
+    all_saved.set()
+    eventually(lambda: engine.counts == {"sessions_appended": 1})
 
 
 def test_no_turn_is_lost_while_a_node_of_a_cluster_fails(monkeypatch, tmp_path, request):

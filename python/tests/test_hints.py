@@ -19,7 +19,7 @@ from kvkeep.connectors.hints import HintReader, SessionHints
         ({"paused": True, "finished": False}, SessionHints(next="paused")),
         ({"session": "a", "replace": True}, SessionHints("a", replace=True)),
         ({"session": "a", "store": False}, SessionHints("a", store=False)),
-        ({"session": "a", "store": True, "ttl_s": 60}, SessionHints("a", ttl=60.0)),
+        ({"session": "a", "store": True, "ttl_s": 60}, SessionHints("a", ttl=60.0, is_kept=True)),
         ({"ttl_s": "2h"}, SessionHints(ttl=7200.0)),
         # The field that says most counts.
         ({"finished": True, "due_in_s": 3, "paused": True}, SessionHints(next="finished")),

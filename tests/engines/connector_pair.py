@@ -32,7 +32,7 @@ def request_of(name: str, tokens: int, keys: list[bytes], hints: dict | None = N
 
 
 class ConnectorPair:
-    def __init__(self, endpoint: str, *, part_bytes: int, tokens_per_block: int, max_blocks: int):
+    def __init__(self, endpoint: str, *, part_bytes: int, tokens_per_block: int, max_blocks: int, role: str = "kv_both"):
         """`max_blocks`: the longest prompt."""
         options = Options(endpoint=endpoint, max_lookup_seconds=_SECONDS, max_save_seconds=_SECONDS)
         layout = kvkeep.KvLayout(
@@ -47,7 +47,8 @@ class ConnectorPair:
         shape = Shape(layout, tokens_per_block, 1, (group,), tokens_per_block)
         identity = Identity(digest_of("a pair"), (Named(WEIGHTS),))
         bind = functools.partial(contact.bind, options, NAMESPACE, layout, identity, lambda: WEIGHTS, "engine")
-        config = SimpleNamespace(kv_events_config=None, lora_config=None)
+        transfer = SimpleNamespace(kv_role=role)
+        config = SimpleNamespace(kv_events_config=None, lora_config=None, kv_transfer_config=transfer)
         self.scheduler = SchedulerSide(options, shape, bind("scheduler", queues=QUEUES), None, config)
         self.worker = WorkerSide(options, shape, functools.partial(bind, "worker"), 0)
         # Block 0 is vLLM's placeholder.

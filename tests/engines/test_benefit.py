@@ -64,6 +64,7 @@ def test_the_first_hit_after_a_restart_counts_once_and_has_a_time(bench, way):
     server.lose_power()
     server.start()
     assert ASK[way](bench) == HIT
+    wait_until(lambda: server.status()["benefit"]["found_tokens"], 10, "the hit is counted")
     found = benefit(server, HIT)
     assert [found[name] for name in ("found_tokens", "loaded_tokens", "timed_tokens")] == [HIT] * 3, found
     assert found["avoided_compute_ms"] > 0 and found["timing_advice"] is None

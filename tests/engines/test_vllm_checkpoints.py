@@ -104,6 +104,19 @@ def test_a_limit_loads_up_to_the_last_checkpoint_within_it(deployments, kind):
     assert not vllm.count("load_failures")
 
 
+@pytest.mark.parametrize("kind", ["full", "window", "gated delta"])
+def test_a_request_limits_what_is_saved_and_gets_a_checkpoint_there(deployments, kind):
+    vllm = deployments(kind)
+    tokens = prompt(30, 1200)
+    before = vllm.stored_bytes()
+    own = vllm.ask(tokens, 8, transfer={"max_offload_tokens": 0})
+    assert vllm.stored_bytes() == before
+    vllm.ask(tokens, 8, transfer={"max_offload_tokens": 700})
+    assert vllm.ask(tokens, transfer={"max_offload_tokens": 0, "kv_load_tiers": []}).cached == 0
+    loaded = vllm.ask(tokens, 8)
+    assert (loaded.cached, loaded.tokens) == (vllm.whole(700), own.tokens)
+
+
 @pytest.mark.parametrize("kind", ["window", "gated delta"])
 def test_a_prompt_keeps_its_branches_in_the_store_and_in_vllms_cache(deployments, kind):
     vllm = deployments(kind)

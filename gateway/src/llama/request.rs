@@ -186,7 +186,7 @@ impl Visit {
             let saves = request.instance.ledger.stored(self.slot.owner, reusable, self.reuse.least);
             let _ = tokio::time::timeout(patience, saves).await;
             let neighbour = closest.as_ref().map_or(&[][..], |closest| &closest.tokens);
-            let found = match store.find(reusable, neighbour, &request.call()).await {
+            let found = match store.find(reusable, neighbour, &request.call().reported()).await {
                 _ if !store.is_current() => continue,
                 Ok(found) => found,
                 Err(error) => {
@@ -197,12 +197,16 @@ impl Visit {
             if let Some(cause) = &found.refusal {
                 request.warn("a stored KV cache is computed again", cause);
             }
-            if self.is_worth(&store, found.tokens, branch)
-                && let Err(error) = self.restore(&store, &found).await
-            {
+            let own = self.reuse.least;
+            let restores = self.is_worth(&store, found.tokens, branch);
+            if restores && let Err(error) = self.restore(&store, &found).await {
                 request.warn("a stored KV cache was not restored", &error);
+                if attempt > 0 {
+                    store.report(&found, own, Some(false));
+                }
                 continue;
             }
+            store.report(&found, own, restores.then_some(true));
             self.stored = self.stored.max(found.tokens);
             return Some(Landmarks {
                 stored: self.stored,

@@ -56,6 +56,14 @@ impl Call {
         self
     }
 
+    /// Leaves a lookup out of the hit rate until [`report_prompt`](crate::Namespace::report_prompt) says what became of its blocks. It
+    /// replaces the label. Servers up to 0.4 count the lookup instead of the report.
+    #[must_use]
+    pub fn reported(mut self) -> Self {
+        "system/reported".clone_into(&mut self.label);
+        self
+    }
+
     pub(crate) fn to_proto(&self, left: Duration) -> v1::CallContext {
         convert::context_to_proto(&convert::Context {
             request_id: self.request_id.clone(),

@@ -75,6 +75,7 @@ enum Opening {
     Shared,
     Private,
     Unused,
+    Implicit,
 }
 
 impl Sessions {
@@ -131,6 +132,7 @@ impl Sessions {
         let request = |ctx| v1::OpenSessionRequest {
             private: how == Opening::Private,
             unused_id: how == Opening::Unused,
+            implicit: how == Opening::Implicit,
             ctx: Some(ctx),
             name: self.name(id),
             durability: open.durability.map_or(0, convert::durability_to_proto),

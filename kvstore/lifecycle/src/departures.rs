@@ -189,6 +189,23 @@ impl Departures {
         }
     }
 
+    /// Lets these sessions leave, as far as the settings allow it and the archive has them. Returns how many have left.
+    pub async fn let_leave(&self, names: Vec<SessionName>) -> Result<u64> {
+        if !self.may_begin() || self.records_stay() {
+            return Ok(0);
+        }
+        let may_leave = |name: &SessionName| {
+            self.ports.stored(name).is_some_and(|session| self.is_ready(&session) && self.may_leave(name, &session))
+                && !self.failed.has(&self.ports.archive, name)
+        };
+        let leaving = names.into_iter().filter(may_leave).take(MAX_ROUND).map(|name| (name, false)).collect();
+        Ok(self.leave(leaving).await?.len() as u64)
+    }
+
+    fn records_stay(&self) -> bool {
+        self.config().idle_ms == 0 && self.config().max_active_sessions == 0
+    }
+
     fn may_begin(&self) -> bool {
         self.ownership.is_owner() && self.ports.has_idle_commands()
     }
@@ -281,8 +298,8 @@ impl Departures {
         let all = self.by_idleness(|name, session, _| {
             Some(name) != keep && session.replicas.iter().any(|replica| replica.node == log.member())
         });
-        let (space, records_stay) =
-            (blocks.space().unwrap_or_default(), self.config().idle_ms == 0 && self.config().max_active_sessions == 0);
+        let space = blocks.space().unwrap_or_default();
+        let records_stay = self.records_stay();
         for only_blocks in [true, false] {
             let mut coming = Shortage::new();
             for (_, name, session) in &all {

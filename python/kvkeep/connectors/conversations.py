@@ -3,6 +3,7 @@ server. The requests of one session are saved in their order, and a session that
 
 from __future__ import annotations
 
+import itertools
 import logging
 import threading
 import time
@@ -22,6 +23,10 @@ RETRY_SECONDS = 300.0
 """A request is repeated for this time after its end."""
 CLOSE_SECONDS = 10.0
 """An engine that stops waits this long for its requests to be saved."""
+WARNING_SECONDS = 5.0
+"""The log names a request that is unsaved for this long, or while the server is unreachable. That cannot wait for the
+stop, because vLLM kills its engine after a timeout, by default at once."""
+_WATCH_SECONDS = 0.1
 _THREADS = 4
 _REQUEST_BYTES = 1024
 """Memory of a waiting request without its token ids and keys."""
@@ -62,6 +67,8 @@ class _Turn:
     problem: str = "it was still waiting"
     saved: kvkeep.Saved | None = None
     """The last result. If there is one, the session has all token ids."""
+    is_named: bool = False
+    """A warning has said that it is not saved yet."""
 
     @property
     def size(self) -> int:
@@ -89,6 +96,8 @@ class Conversations:
         self._running: set[str] = set()
         self._bytes = self._threads = 0
         self._is_closed = False
+        self._watched: dict[int, _Turn] = {}
+        """The waiting requests that no warning has named, by their `id`, the oldest first."""
 
     def append(
         self,
@@ -113,7 +122,10 @@ class Conversations:
             else:
                 self._bytes += turn.size
                 self._waiting.setdefault(hints.session, deque()).append(turn)
+                self._watched[id(turn)] = turn
                 self._changed.notify_all()
+                if not self._threads:
+                    threading.Thread(target=self._watch, name="kvkeep-unsaved", daemon=True).start()
                 if self._threads < min(_THREADS, len(self._waiting)):
                     threading.Thread(target=self._run, name="kvkeep-sessions", daemon=True).start()
                     self._threads += 1
@@ -122,12 +134,53 @@ class Conversations:
         """Waits until all requests are saved, for at most `CLOSE_SECONDS`."""
         with self._changed:
             self._is_closed, self._block_seconds = True, min(self._block_seconds, _CLOSING_BLOCK_SECONDS)
+            for turn in self._watched.values():
+                self._log.info(
+                    "kvkeep: the engine stops, and has yet to save a request of session %r", turn.hints.session
+                )
             self._changed.wait_for(lambda: not self._waiting, CLOSE_SECONDS)
             for turns in self._waiting.values():
                 for turn in turns:
                     self._report(turn, f"the engine has stopped, and {turn.problem}")
             self._waiting.clear()
             self._changed.notify_all()
+
+    def _watch(self) -> None:
+        while True:
+            with self._changed:
+                self._changed.wait_for(lambda: self._watched or self._is_closed)
+                if not self._watched:
+                    return
+                oldest = next(iter(self._watched.values()))
+            if time.monotonic() - oldest.ended >= _WATCH_SECONDS:
+                is_reachable = self._is_reachable()
+                with self._changed:
+                    self._name_overdue(is_reachable)
+            time.sleep(_WATCH_SECONDS)
+
+    def _is_reachable(self) -> bool:
+        """Asks with a lookup, because a call for a session waits for a lost server until its deadline."""
+        if (namespace := self._namespace()) is None:
+            return False
+        try:
+            return namespace.lookup([], call=kvkeep.Call(deadline=_MAX_PAUSE).uncounted()).reason != "unreachable"
+        except kvkeep.Error:
+            return False
+
+    def _name_overdue(self, is_reachable: bool) -> None:
+        latest = time.monotonic() - (WARNING_SECONDS if is_reachable else 0.0)
+        for turn in list(itertools.takewhile(lambda turn: turn.ended <= latest, self._watched.values())):
+            del self._watched[id(turn)]
+            if turn.saved is None:
+                turn.is_named = True
+                self._log.warning(
+                    "kvkeep: a request of session %r with %d tokens is not saved yet, and is lost if the engine ends first: %s",
+                    turn.hints.session,
+                    len(turn.token_ids),
+                    f"it has waited for {WARNING_SECONDS:g} s"
+                    if is_reachable
+                    else "the engine is not connected to the server",
+                )
 
     def _run(self) -> None:
         while (turn := self._next()) is not None:
@@ -204,6 +257,7 @@ class Conversations:
             key_len=turn.key_len,
             durability=self._durability,
             replace=turn.hints.replace,
+            implicit=self._durability is None and turn.hints.ttl is None and not turn.hints.is_kept,
             call=call,
         )
         turn.problem = "the server does not have them"
@@ -224,10 +278,13 @@ class Conversations:
     def _report(self, turn: _Turn, problem: str) -> None:
         """Counts the end of a request. `problem` explains what it lacks."""
         session = turn.hints.session
+        self._watched.pop(id(turn), None)
         if turn.saved is None:
             self._count("sessions_failed")
             self._log.warning("kvkeep: a request was not appended to session %s: %s", session, problem)
             return
+        if turn.is_named:
+            self._log.info("kvkeep: the request of session %r with %d tokens is saved", session, len(turn.token_ids))
         self._count("sessions_appended")
         if missing := turn.saved.missing_blocks:
             self._count("sessions_incomplete")

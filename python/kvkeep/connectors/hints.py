@@ -45,6 +45,8 @@ class SessionHints:
     """False: the session only names the request for the eviction policy, and is not stored."""
     ttl: float | None = None
     """The stored session is deleted this many seconds after its last change. None: it keeps its time to live."""
+    is_kept: bool = False
+    """The client has expressly asked to store the session, so it is not an implicit one."""
 
     def info(self, input_tokens: int = 0) -> kvkeep.RequestInfo:
         return kvkeep.RequestInfo(self.kind, input_tokens=input_tokens, session=self.session, hint=self.next)
@@ -90,8 +92,10 @@ def _parsed(field: str, value: Any) -> dict[str, Any]:
             return {"session": value}
         case "kind", str() if value in KINDS:
             return {"kind": value}
-        case "replace" | "store", bool():
+        case "replace", bool():
             return {field: value}
+        case "store", bool():
+            return {"store": value, "is_kept": value}
         case "paused" | "finished", bool():
             return {"next": field} if value else {}
         case "due_in_s" | "ttl_s", str():

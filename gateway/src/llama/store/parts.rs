@@ -48,6 +48,14 @@ impl Parts {
         Ok(self.look_up(&[LookupQuery::of(keys.to_vec())], call).await?[0].prefix_blocks as usize)
     }
 
+    /// Returns the stored prefix with its tiers. `None`: there are no keys.
+    pub async fn stored_prefix(&self, keys: &[Bytes], call: &Call) -> Result<Option<CachedPrefix>> {
+        if keys.is_empty() {
+            return Ok(None);
+        }
+        Ok(self.look_up(&[LookupQuery { statuses: true, ..LookupQuery::of(keys.to_vec()) }], call).await?.pop())
+    }
+
     async fn look_up(&self, queries: &[LookupQuery], call: &Call) -> Result<Vec<CachedPrefix>> {
         let checked = |found: kvkeep_client::Result<CachedPrefix>| {
             let found = found?;

@@ -18,6 +18,7 @@ use crate::get::item::{GetItem, GetResult};
 use crate::lookup::{CachedPrefix, LookupQuery};
 use crate::namespace::{Lease, Namespace};
 use crate::process::lock;
+use crate::prompt_report::PromptOutcome;
 use crate::put::{PartOutcome, Put};
 use crate::region::MemorySlice;
 use crate::region_io::MappedPrefix;
@@ -113,6 +114,17 @@ impl Engine {
         let releases = leases.into_iter().map(Release::Lease).chain(requests.into_iter().map(Release::Request));
         if n > 0 && !state.release(releases) {
             lock(&state.io.counts).releases_dropped += n as u64;
+        }
+        Ok(())
+    }
+
+    /// Adds a prompt to the hit rate in the background, see [`Namespace::report_prompt`]. Without `prefix`, the lookup came too late.
+    ///
+    /// # Errors
+    /// `config` if no engine can run in this process.
+    pub fn report_prompt(&self, prefix: Option<&CachedPrefix>, outcome: PromptOutcome) -> Result<()> {
+        if let Some(report) = outcome.report(prefix.unwrap_or(&CachedPrefix::miss(0, MissReason::Late))) {
+            self.state()?.release(std::iter::once(Release::Report(Box::new(report))));
         }
         Ok(())
     }

@@ -8,8 +8,10 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use kvkeep_core::ids::LeaseId;
 use kvkeep_core::{MissReason, PartStatus, RequestId};
+use kvkeep_proto::v1;
 use serde::Serialize;
 
 use super::config::EngineConfig;
@@ -72,6 +74,8 @@ pub struct EngineCounters {
 pub(super) enum Release {
     Lease(LeaseId),
     Request(RequestId),
+    /// It usually follows the release of its lease, and then shares that call.
+    Report(Box<v1::PromptReport>),
 }
 
 impl Io {
@@ -221,16 +225,24 @@ impl Io {
 
     /// Ends leases with one call. If the server is unreachable, they end by themselves.
     pub(super) async fn release(&self, releases: Vec<Release>) {
-        let (mut leases, mut requests) = (Vec::new(), Vec::new());
+        let mut request = v1::ReleaseRequest::default();
         for release in releases {
             match release {
-                Release::Lease(id) => leases.push(id),
-                Release::Request(id) => requests.push(id),
+                Release::Lease(id) => request.lease_ids.push(id.0),
+                Release::Request(id) => request.request_ids.push(Bytes::copy_from_slice(id.as_bytes())),
+                Release::Report(report) => request.prompts.push(*report),
             }
         }
-        leases.iter().for_each(|lease| self.renewals.stop(*lease));
+        request.lease_ids.iter().for_each(|lease| self.renewals.stop(LeaseId(*lease)));
         let until = Instant::now() + self.config.client.liveness_timeout * 2;
-        let method = async |ns: Namespace, call: Call| ns.release(&leases, &requests, &call).await;
+        let method = async |ns: Namespace, call: Call| {
+            let with_context = |ctx| {
+                let mut request = v1::ReleaseRequest { ctx: Some(ctx), ..request.clone() };
+                request.prompts.iter_mut().for_each(|report| report.handle = ns.wire_handle());
+                request
+            };
+            ns.client.shared.call(&call, with_context).await
+        };
         let _ = self.run(&Call::default(), until, method).await; // no caller waits for the result
     }
 }

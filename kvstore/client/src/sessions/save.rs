@@ -8,7 +8,7 @@ use kvkeep_wire::sessions::{
 
 use crate::call::Call;
 use crate::error::{Error, ErrorKind, Result};
-use crate::sessions::{ListSessions, OpenSession, SessionHint, Sessions};
+use crate::sessions::{ListSessions, OpenSession, Opening, SessionHint, Sessions};
 
 /// Options of [`Sessions::save`]. Begin with the default, and set the fields that differ.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -33,7 +33,31 @@ impl Sessions {
         options: &SaveOptions,
         call: &Call,
     ) -> Result<Saved> {
-        save(&SdkSave { sessions: self, open: &options.open, call }, id, conversation, options.replace).await
+        save(
+            &SdkSave { sessions: self, open: &options.open, how: Opening::Shared, call },
+            id,
+            conversation,
+            options.replace,
+        )
+        .await
+    }
+
+    /// As [`Self::save`], for a connector whose request merely had this id. Unless the options have a property, a new session is
+    /// implicit: the server can evict it until somebody asks to keep it. Servers up to 0.4 keep every session.
+    pub async fn save_implicit(
+        &self,
+        id: &str,
+        conversation: &Conversation,
+        options: &SaveOptions,
+        call: &Call,
+    ) -> Result<Saved> {
+        save(
+            &SdkSave { sessions: self, open: &options.open, how: Opening::Implicit, call },
+            id,
+            conversation,
+            options.replace,
+        )
+        .await
     }
 
     /// Returns the former branches that [`Self::save`] has kept of a session, the newest one first.
@@ -47,6 +71,7 @@ impl Sessions {
 struct SdkSave<'a> {
     sessions: &'a Sessions,
     open: &'a OpenSession,
+    how: Opening,
     call: &'a Call,
 }
 
@@ -66,7 +91,7 @@ impl SavePort for SdkSave<'_> {
     }
 
     async fn open(&self, id: &str) -> Result<SessionInfo> {
-        Ok(self.sessions.open(id, self.open, self.call).await?.0)
+        Ok(self.sessions.open_as(id, self.open, self.how, self.call).await?.0)
     }
 
     async fn get(&self, id: &str) -> Result<SessionInfo> {

@@ -296,6 +296,7 @@ impl ClientInner {
             lease_ids: lease_ids.clone(),
             reservation_ids: reservation_ids.clone(),
             request_ids: request_ids.clone(),
+            prompts: Vec::new(),
         };
         let reply = self.call(call, request).await;
         match reply {

@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::command::{ReplicaAck, SessionChange, SessionCommand, SessionCut, SessionOutcome, SessionRevision};
+use super::implicit::IMPLICIT_ATTRIBUTE;
 use super::stored::{self, Piece};
 use super::table::{SessionTable, Write};
 use super::{
@@ -100,6 +101,10 @@ impl SessionTable {
                 self.observe(seen, now_ms, writes);
                 Ok(SessionOutcome::Changed)
             }
+            SessionCommand::OpenImplicit { name, tenant, weights_version, uid } => {
+                self.open_implicit(name, tenant, weights_version, uid, now_ms, writes)
+            }
+            SessionCommand::Evict(unused) => Ok(self.evict(&unused, writes)),
             SessionCommand::BeginGc { node } => {
                 let epoch = self.gc_epochs.entry(node).or_default();
                 *epoch += 1;
@@ -115,7 +120,7 @@ impl SessionTable {
     }
 
     /// Changes a session, and stores its head and everything else that has changed.
-    fn change(
+    pub(super) fn change(
         &mut self,
         name: &SessionName,
         now_ms: u64,
@@ -139,7 +144,7 @@ impl SessionTable {
     }
 
     #[expect(clippy::too_many_arguments, reason = "the fields of one command")]
-    fn open(
+    pub(super) fn open(
         &mut self,
         name: SessionName,
         tenant: TenantId,
@@ -175,6 +180,7 @@ impl SessionTable {
             let mut next = (**there).clone();
             next.open = true;
             next.declare(&declared);
+            next.keep();
             if next != **there {
                 self.change(&name, now_ms, writes, |s| *s = next)?;
             }
@@ -236,6 +242,11 @@ impl SessionTable {
         }
         session.declare(&declared);
         self.room(session.blocks())?;
+        let parent = session.parent.as_ref().map(|(id, _)| SessionName { namespace: name.namespace, id: id.clone() });
+        if let Some(parent) = parent.filter(|parent| self.get(parent).is_some_and(|parent| parent.is_implicit())) {
+            self.change(&parent, now_ms, writes, Session::keep)?;
+            session.attributes.remove(IMPLICIT_ATTRIBUTE);
+        }
         store(&name, &session, 0, 0, writes);
         self.uids.insert(uid);
         self.enter(&name, Arc::new(session));
@@ -446,11 +457,16 @@ impl SessionTable {
                     .with("asked", s.blocks()));
             }
         }
-        self.change(name, now_ms, writes, |s| match change {
-            SessionChange::Open(open) => s.open = open,
-            SessionChange::Pinned { tier, .. } => s.pinned = tier,
-            SessionChange::Finished(finished) => s.finished = finished,
-            SessionChange::Priority(priority) => s.priority = priority,
+        self.change(name, now_ms, writes, |s| {
+            if matches!(change, SessionChange::Pinned { tier: Some(_), .. } | SessionChange::Priority(1..)) {
+                s.keep();
+            }
+            match change {
+                SessionChange::Open(open) => s.open = open,
+                SessionChange::Pinned { tier, .. } => s.pinned = tier,
+                SessionChange::Finished(finished) => s.finished = finished,
+                SessionChange::Priority(priority) => s.priority = priority,
+            }
         })?;
         Ok(SessionOutcome::Changed)
     }
@@ -458,6 +474,7 @@ impl SessionTable {
     pub(super) fn delete(&mut self, name: &SessionName, writes: &mut Vec<Write>) -> bool {
         let Some(s) = self.all.remove(name) else { return false };
         self.count(name, &s, false);
+        self.implicit.count_removed(&s);
         self.uids.remove(&s.uid);
         writes.push(Write::Delete(stored::key(name, s.uid, Piece::Head)));
         delete_pieces(name, s.uid, 0..s.manifest.runs(), 0..s.token_blocks.len(), writes);

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::implicit::UnusedSession;
 use super::{Declared, Residence, Session, SessionId, SessionName, TokenBlock};
 use crate::error::{Error, ErrorKind, Result};
 use crate::ids::{Digest, MemberId, TenantId, WeightsVersion};
@@ -163,6 +164,20 @@ pub enum SessionCommand {
     },
     /// Records facts about sessions that are no changes of them.
     Observe(Vec<(SessionName, Observation)>),
+    /// As [`Self::Open`] without properties, but a new session is [implicit](super::implicit), and an implicit one stays so. This
+    /// command and the next one need version 7.
+    OpenImplicit {
+        /// The session.
+        name: SessionName,
+        /// The tenant that owns it.
+        tenant: TenantId,
+        /// The weights version of a new session.
+        weights_version: WeightsVersion,
+        /// The unique number of a new session, never 0.
+        uid: u64,
+    },
+    /// Deletes those of these sessions that are still implicit, and have not been used since they were chosen.
+    Evict(Vec<UnusedSession>),
 }
 
 /// A session in [`SessionCommand::Leave`].
@@ -287,6 +302,8 @@ pub enum SessionOutcome {
     GcEpoch(u64),
     /// The reply to [`SessionCommand::Leave`]: the sessions that have left, or whose blocks have.
     Left(Vec<SessionName>),
+    /// The reply to [`SessionCommand::Evict`]: the number of deleted sessions.
+    Evicted(u64),
     /// Nothing was changed, because the session may have moved between cluster and archive. The proposer looks it up again.
     Moved,
 }
@@ -302,7 +319,7 @@ impl SessionCommand {
     /// Returns the name of the session that an [`Self::Open`] or a [`Self::Rename`] can create.
     pub(super) fn created_name(&self) -> Option<SessionName> {
         match self {
-            Self::Open { name, .. } => Some(name.clone()),
+            Self::Open { name, .. } | Self::OpenImplicit { name, .. } => Some(name.clone()),
             Self::Rename { name, id, .. } => Some(SessionName { namespace: name.namespace, id: id.clone() }),
             _ => None,
         }

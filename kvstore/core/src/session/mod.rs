@@ -8,6 +8,7 @@
 //!  ├ stored.rs    the format of the stored keys and values
 //!  ├ table.rs     SessionTable: the state
 //!  ├ apply.rs     applies commands to the state
+//!  ├ implicit.rs  sessions that nobody asked to keep, and their eviction
 //!  └ departures.rs  idle sessions leave for the archive, and return (with `residence` and `departure_log`)
 //! ```
 //! All replicas apply the same commands and must get the same state. So this module reads no clock and creates no random
@@ -22,6 +23,9 @@ mod departure_log;
 #[cfg(test)]
 mod departure_tests;
 mod departures;
+pub mod implicit;
+#[cfg(test)]
+mod implicit_tests;
 pub mod manifest;
 pub mod release_0_1;
 #[cfg(test)]

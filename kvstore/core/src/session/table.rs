@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use super::departure_log::DepartureLog;
+use super::implicit::ImplicitUsage;
 use super::stored::{self, Lengths, Piece, corrupt};
 use super::{RUN_BLOCKS, Session, SessionId, SessionName};
 use crate::error::Result;
@@ -37,6 +38,7 @@ pub struct SessionTable {
     /// Epoch of the last garbage collection that each node has begun.
     pub(crate) gc_epochs: BTreeMap<MemberId, u64>,
     pub(super) departures: DepartureLog,
+    pub(super) implicit: ImplicitUsage,
     /// The session that is being loaded. Its head was read, its lists follow.
     loading: Option<(SessionName, Session, Lengths)>,
 }
@@ -182,6 +184,7 @@ impl SessionTable {
 
     /// Updates the totals before a session is removed, or after it was added (`comes`).
     pub(super) fn count(&mut self, name: &SessionName, session: &Session, comes: bool) {
+        self.implicit.count(session, comes);
         let blocks = session.blocks();
         let pinned = if session.pinned.is_some() { blocks } else { 0 };
         let of_tenant = self.pinned.entry(session.tenant).or_default();

@@ -98,7 +98,7 @@ impl Machine {
     }
 }
 
-fn text(first: u64, count: u32) -> TokenBlock {
+pub(super) fn text(first: u64, count: u32) -> TokenBlock {
     TokenBlock { digest: digest(first << 20 | u64::from(count)), first, in_block: count, count }
 }
 

@@ -143,7 +143,7 @@ impl IdleSessions {
         call: &ApiCall,
         name: &SessionName,
         parent: Option<&SessionId>,
-        declared: &Declared,
+        declared: Option<&Declared>,
         is_unused: bool,
     ) -> Result<(u64, bool)> {
         let mut since = self.sessions.group.stored().last_departure();
@@ -152,10 +152,13 @@ impl IdleSessions {
             return self.check_without_archive(call, name).await.map(|()| (since, false));
         };
         self.blocks.views.of_client(call.caller.tenant, name.namespace)?;
+        let keeps = declared.is_some();
+        let declared = declared.cloned().unwrap_or_default();
         let (deadline, changes_ttl) =
             (call.deadline.into_std(), |session: &Session| ![0, session.ttl_ms].contains(&declared.ttl_ms));
         let changes = |session: &Session| {
             !session.open
+                || (keeps && session.is_implicit())
                 || changes_ttl(session)
                 || ![0, session.priority].contains(&declared.priority)
                 || !(declared.attributes.is_empty() || declared.attributes == session.attributes)
@@ -174,7 +177,10 @@ impl IdleSessions {
             return Ok((since, false));
         };
         departures.note_use(&parent);
-        Ok((since, Box::pin(calls.prepare_open(&parent, |_| false, deadline)).await?.session.is_some()))
+        Ok((
+            since,
+            Box::pin(calls.prepare_open(&parent, |parent| parent.is_implicit(), deadline)).await?.session.is_some(),
+        ))
     }
 
     /// Brings back the branches whose ids have this prefix. Returns `false` if it is not the prefix of a session's branches.

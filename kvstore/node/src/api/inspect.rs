@@ -199,6 +199,7 @@ impl InspectApi {
             self.archive.iter().flat_map(|tier| tier.lifecycle.problems()).map(|problem| format!("archive: {problem}")),
         );
         warnings.extend(self.idle.forgotten_archive().map(str::to_owned));
+        warnings.extend(self.sessions.implicit.warning());
         let figures = self.figures(call).await?;
         let member = self.cluster.as_ref().filter(|_| figures.state != "removed");
         let refusals = member.map(|cluster| cluster.connections.refusals()).unwrap_or_default();

@@ -28,6 +28,9 @@ use crate::telemetry::traffic::split;
 /// it.
 pub const MAX_INLINE_KEYS: usize = 1024;
 
+/// The label of a lookup whose tokens count only with the engine's [`v1::PromptReport`].
+const REPORTED_LABEL: &str = "system/reported";
+
 /// The number of blocks in a query.
 pub fn block_count(query: &v1::LookupQuery) -> usize {
     query.keys.len() + query.packed_keys.len() / query.key_bytes.max(1) as usize + query.digests.len() / 16
@@ -189,7 +192,7 @@ impl Api {
             let (namespace, _) = self.blocks.namespace_of(call.caller, handle)?;
             let tokens = blocks as u64 * u64::from(namespace.layout.tokens_per_block);
             let missed = [(MissReason::Throttled, tokens), (MissReason::Throttled, 0)];
-            if call.context.is_counted() {
+            if call.context.is_counted() && call.context.label != REPORTED_LABEL {
                 self.telemetry.traffic.of(&namespace).looked_up(ByTier::default(), missed);
             }
             self.telemetry.counters.throttled_lookups.one();
@@ -206,7 +209,12 @@ impl Api {
         prefix: FoundPrefix,
     ) -> Result<v1::LookupResult> {
         let FoundPrefix { found, local_blocks, further, .. } = prefix;
-        self.count_tokens(call, lookup, &found, &further);
+        let blocks_with_reason = if call.context.label == REPORTED_LABEL {
+            self.miss_of(lookup, &found).1 as u32
+        } else {
+            self.count_tokens(call, lookup, &found, &further);
+            0
+        };
         self.log_lookup(call, query, lookup, &found)?;
         // Blocks from elsewhere are not in this node's memory yet, so the client then reads all parts with a get.
         let mapped = match found.lease.filter(|_| query.map && further.is_empty()) {
@@ -225,7 +233,7 @@ impl Api {
                 Some(mapped_to_proto(parts))
             }
         };
-        Ok(v1::LookupResult { mapped, ..lookup_to_proto(found, &further) })
+        Ok(v1::LookupResult { mapped, ..lookup_to_proto(found, &further, blocks_with_reason) })
     }
 
     /// Counts each token of a lookup once: in the tier that has it, or with the reason of its miss. `further`: the blocks that only
@@ -248,17 +256,39 @@ impl Api {
             );
         }
         let (prefix, missing) = lookup.digests.split_at(lookup.digests.len().min(outcome.prefix_blocks as usize));
-        // The first missing block ends the prefix. It is also the reason for all later blocks that are or were stored.
-        let (reason, known) = match (outcome.reason.unwrap_or(MissReason::NeverStored), missing) {
-            (MissReason::NeverStored, _) | (_, []) => (MissReason::NeverStored, 0),
-            (reason @ (MissReason::Weights | MissReason::Late), _) => (reason, missing.len()),
-            (reason, [_, later @ ..]) => (reason, 1 + self.blocks.inventory.known_blocks(later)),
-        };
+        let (reason, known) = self.miss_of(lookup, found);
         let mut by_tier: ByTier = further.iter().map(|(tier, found)| (*tier, tokens(found.blocks as usize))).collect();
         [by_tier[Tier::Dram], by_tier[Tier::Nvme]] =
             split(tokens(prefix.len()).saturating_sub(by_tier.sum()), outcome.upper_bytes, outcome.lower_bytes);
         let unknown = tokens(missing.len() - known);
         model.looked_up(by_tier, [(reason, tokens(known)), (MissReason::NeverStored, unknown)]);
+    }
+
+    /// Returns why the prefix ends, and how many blocks miss for this reason.
+    fn miss_of(&self, lookup: &Lookup, found: &LookupResult) -> (MissReason, usize) {
+        let missing = lookup.digests.get(found.outcome.prefix_blocks as usize..).unwrap_or_default();
+        // The first missing block ends the prefix. It is also the reason for all later blocks that are or were stored.
+        match (found.outcome.reason.unwrap_or(MissReason::NeverStored), missing) {
+            (MissReason::NeverStored, _) | (_, []) => (MissReason::NeverStored, 0),
+            (reason @ (MissReason::Weights | MissReason::Late), _) => (reason, missing.len()),
+            (reason, [_, later @ ..]) => (reason, 1 + self.blocks.inventory.known_blocks(later)),
+        }
+    }
+
+    /// Counts a prompt as its engine reports it. Tiers and reasons of a newer release are left out.
+    fn count_report(&self, call: &ApiCall, report: &v1::PromptReport) -> Result<()> {
+        let (namespace, _) = self.blocks.namespace_of(call.caller, convert::handle_from_proto(report.handle)?)?;
+        let most = self.config.limits.longest_prompt();
+        let tokens = |blocks: u32| u64::from(blocks.min(most)) * u64::from(namespace.layout.tokens_per_block);
+        let loaded = report
+            .loaded_blocks
+            .iter()
+            .filter_map(|(tier, blocks)| Some((convert::tier_opt_from_proto(tier.cast_signed())?, tokens(*blocks))));
+        let missed = report.missed_blocks.iter().filter_map(|(reason, blocks)| {
+            Some((convert::reason_opt_from_proto(reason.cast_signed())?, tokens(*blocks)))
+        });
+        self.telemetry.traffic.of(&namespace).looked_up(loaded.collect(), missed);
+        Ok(())
     }
 
     fn log_lookup(&self, call: &ApiCall, query: &v1::LookupQuery, lookup: &Lookup, found: &LookupResult) -> Result<()> {
@@ -329,16 +359,18 @@ impl Api {
         })
     }
 
-    /// Ends leases and reservations.
+    /// Ends leases and reservations, and counts the reported prompts.
     pub async fn release(&self, call: &ApiCall, request: v1::ReleaseRequest) -> Result<v1::ReleaseReply> {
         failpoint::at("release.asked");
         self.config
             .limits
             .keys_within(request.lease_ids.len() + request.reservation_ids.len() + request.request_ids.len())?;
+        self.config.limits.keys_within(request.prompts.len())?;
         let requests: Vec<_> = request.request_ids.iter().map(|r| RequestId::new(r)).collect::<Result<_>>()?;
         let leases: Vec<_> = request.lease_ids.into_iter().map(LeaseId).collect();
         let mut released = self.end_leases(call, &leases, &requests);
         released += self.blocks.abandon(call.caller, request.reservation_ids.into_iter().map(ReservationId));
+        request.prompts.iter().try_for_each(|report| self.count_report(call, report))?;
         Ok(v1::ReleaseReply { released })
     }
 
@@ -440,7 +472,11 @@ fn tier_code(level: Option<Level>) -> u8 {
     }
 }
 
-fn lookup_to_proto(found: LookupResult, further: &[(Tier, FurtherBlocks)]) -> v1::LookupResult {
+fn lookup_to_proto(
+    found: LookupResult,
+    further: &[(Tier, FurtherBlocks)],
+    blocks_with_reason: u32,
+) -> v1::LookupResult {
     let outcome = found.outcome;
     let mut tiers: Vec<u8> = outcome.levels.into_iter().map(tier_code).collect();
     let mut end = outcome.prefix_blocks as usize;
@@ -469,6 +505,7 @@ fn lookup_to_proto(found: LookupResult, further: &[(Tier, FurtherBlocks)]) -> v1
             load_us: found.load_us.unwrap_or(0),
             recompute_us: found.recompute_us,
             verdict: verdict as i32,
+            blocks_with_reason,
         }),
         reason: convert::reason_opt_to_proto(outcome.reason),
         statuses: Bytes::from(outcome.statuses),

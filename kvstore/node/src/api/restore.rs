@@ -39,6 +39,7 @@ impl SessionApi {
         if let Some(tier) = &self.archive {
             tier.find_blocks(&name, &session).await;
         }
+        self.sessions.implicit.note_use(&name, &session).await;
         if session.priority != 0 {
             self.sessions.hints.apply_priority(&name, &session, 0).await;
         }

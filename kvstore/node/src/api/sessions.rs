@@ -86,9 +86,10 @@ impl SessionApi {
             handle = self.private_handle(call.caller, handle, &name.id).await?;
             name.namespace = handle.namespace;
         }
+        let declared = (!request.implicit || declared != Declared::default()).then_some(&declared);
         let mut opens = 1;
         loop {
-            let created = self.open(call, handle, &name, &declared, &from, request.unused_id).await?;
+            let created = self.open(call, handle, &name, declared, &from, request.unused_id).await?;
             match self.session_info(call, &name).await {
                 // Another client has deleted the session in between.
                 Err(error) if error.kind() == ErrorKind::UnknownSession && opens < MAX_OPENS => opens += 1,
@@ -118,13 +119,13 @@ impl SessionApi {
         self.removals.update_weights(caller, own.namespace.handle(), weights_id.clone()).await
     }
 
-    /// Opens or forks a session, and returns whether it is new.
+    /// Opens or forks a session, and returns whether it is new. Without `declared`, nobody asks to keep it.
     async fn open(
         &self,
         call: &ApiCall,
         handle: Handle,
         name: &SessionName,
-        declared: &Declared,
+        declared: Option<&Declared>,
         from: &Option<(SessionId, Option<u64>)>,
         is_unused: bool,
     ) -> Result<bool> {
@@ -135,7 +136,7 @@ impl SessionApi {
                 .await?;
             match self
                 .sessions
-                .open_session(call.caller, handle, name.id.clone(), declared.clone(), from.clone(), since)
+                .open_session(call.caller, handle, name.id.clone(), declared.cloned(), from.clone(), since)
                 .await
             {
                 Ok(Some(created)) => return Ok(created),
@@ -309,7 +310,7 @@ impl SessionApi {
         let (handle, parent) = named(request.from)?;
         let name = SessionName { namespace: handle.namespace, id: SessionId::new(&request.session_id)? };
         let from = Some((parent.id, (!request.whole).then_some(request.at_block)));
-        let created = self.open(call, handle, &name, &Declared::default(), &from, false).await?;
+        let created = self.open(call, handle, &name, Some(&Declared::default()), &from, false).await?;
         Ok(v1::ForkSessionReply { session: self.session_info(call, &name).await?, created })
     }
 

@@ -235,6 +235,11 @@ impl SessionExpiry for Removals {
             .map_or_else(|| self.blocks.clock.trusted_unix_ms(), |lifecycle| lifecycle.ownership.passed_ms())
     }
 
+    async fn let_leave(&self, names: Vec<SessionName>) -> Result<u64> {
+        let Some(lifecycle) = &self.lifecycle else { return Ok(0) };
+        lifecycle.departures.let_leave(names).await
+    }
+
     async fn expired(&self, name: &SessionName, revision: Option<SessionRevision>) -> Result<()> {
         let Some(namespace) = self.blocks.views.any(name.namespace) else { return Ok(()) };
         let owns_namespace = is_owner(&namespace.name, &name.id);

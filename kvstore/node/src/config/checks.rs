@@ -130,6 +130,11 @@ impl Config {
             sessions.gc_interval_ms
         );
         require!(
+            sessions.implicit_percent <= 75,
+            "sessions.implicit_percent must be 1 to 75, or 0 to keep all sessions",
+            sessions.implicit_percent
+        );
+        require!(
             listen.exit_when_idle_ms == 0
                 || (MIN_EXIT_WHEN_IDLE_MS..=MAX_EXIT_WHEN_IDLE_MS).contains(&listen.exit_when_idle_ms),
             "listen.exit_when_idle_ms must be 0 (never), or 100 ms to 30 days",

@@ -148,6 +148,10 @@ pub struct SessionsSection {
     /// Time between two garbage collections, in milliseconds, from 1 second to 1 day. A garbage collection looks for
     /// durable blocks that no session refers to, and releases them.
     pub gc_interval_ms: u64,
+    /// Share of NVMe, of a quota and of the limits for sessions that implicit sessions may take, in percent, at most 75. A connector
+    /// creates these only because a request has an id. Beyond the share, the longest unused are deleted, or leave for the archive.
+    /// 0: all sessions are kept.
+    pub implicit_percent: u32,
 }
 
 /// The other nodes of the cluster. See docs/cluster.md.
@@ -246,7 +250,7 @@ impl Default for Listen {
 
 impl Default for SessionsSection {
     fn default() -> Self {
-        Self { gc_interval_ms: 600_000 }
+        Self { gc_interval_ms: 600_000, implicit_percent: 10 }
     }
 }
 

@@ -48,6 +48,7 @@ impl Sessions {
 
     /// Opens a session, and returns whether it is new. With `from`, a new session begins with the blocks of another one: this
     /// many, or all of them. `since` is the last departure before the caller has looked for it in the archive. `None`: it must look again.
+    /// Without `declared`, nobody asks to keep the session.
     ///
     /// # Errors
     /// `Conflict` if the session exists with other properties, `StaleWeights`, and errors of `SessionTable::apply`.
@@ -56,11 +57,14 @@ impl Sessions {
         caller: Caller,
         handle: Handle,
         id: SessionId,
-        mut declared: Declared,
+        declared: Option<Declared>,
         from: Option<(SessionId, Option<u64>)>,
         since: u64,
     ) -> Result<Option<bool>> {
         let namespace = self.namespaces.current_namespace(caller, handle)?;
+        let is_implicit =
+            declared.is_none() && from.is_none() && !is_private(&namespace.name) && self.implicit.are_enabled();
+        let mut declared = declared.unwrap_or_default();
         if declared.durability == Some(Durability::Durable) && !self.replicas.has_disks() {
             let message = "durable sessions need an NVMe tier, and this node has none";
             return Err(Error::new(ErrorKind::InvalidArgument, message));
@@ -78,13 +82,12 @@ impl Sessions {
         let (name, ttl_ms) = (SessionName { namespace: handle.namespace, id }, declared.ttl_ms);
         let parent = from.as_ref().map(|(parent, _)| parent);
         declare_kind(&self.group, || self.replicas.has_disks(), &name, parent, &mut declared).await?;
-        let open = SessionCommand::Open {
-            name: name.clone(),
-            tenant: caller.tenant,
-            weights_version: handle.weights_version,
-            uid: rand::random::<u64>().max(1),
-            declared,
-            from,
+        let tenant = caller.tenant;
+        let weights_version = handle.weights_version;
+        let uid = rand::random::<u64>().max(1);
+        let open = match is_implicit {
+            true => SessionCommand::OpenImplicit { name: name.clone(), tenant, weights_version, uid },
+            false => SessionCommand::Open { name: name.clone(), tenant, weights_version, uid, declared, from },
         };
         let created = match self.group.change(&open.entering_since(since)).await? {
             SessionOutcome::Opened { created } => created,

@@ -25,6 +25,8 @@ pub(crate) trait SessionExpiry: Send + Sync {
     fn passed_ms(&self) -> u64;
     /// Deletes what else belongs to a session that has expired. It gets its last revision, if that is known.
     async fn expired(&self, name: &SessionName, revision: Option<SessionRevision>) -> Result<()>;
+    /// Lets sessions leave for the archive before their time, and returns how many have left.
+    async fn let_leave(&self, names: Vec<SessionName>) -> Result<u64>;
 }
 
 impl Sessions {

@@ -14,6 +14,7 @@
 //! | `TokenStore` | `token_blocks` | the token ids |
 //! | `Replicas` | `replicate`, `gc` | the durable blocks on this node and on others |
 //! | `Erasures` | `erasures` | removes the cached blocks of deleted sessions |
+//! | `ImplicitSessions` | `implicit` | limits the sessions that nobody asked to keep |
 //! | `Pins` | `pins` | keeps blocks in a tier |
 //! | `SessionHints` | `priority`, `due`, `prompts` | tells the eviction policy what to expect |
 //! | `SessionChecks` | `health`, `fsck`, `repair_rate` | finds promises that are not kept |
@@ -32,6 +33,7 @@ mod fsck;
 mod gc;
 pub(crate) mod group;
 pub(crate) mod health;
+mod implicit;
 mod lifecycle;
 mod machine;
 mod maintenance;
@@ -61,6 +63,7 @@ use crate::telemetry::counters::NodeCounters;
 use erasures::Erasures;
 use group::SessionGroup;
 use health::SessionChecks;
+use implicit::ImplicitSessions;
 
 use pins::Pins;
 use priority::SessionHints;
@@ -80,6 +83,7 @@ pub struct Sessions {
     pub(crate) hints: SessionHints,
     pub(crate) checks: Arc<SessionChecks>,
     pub(crate) erasures: Arc<Erasures>,
+    pub(crate) implicit: Arc<ImplicitSessions>,
     pins: Pins,
     blocks: Arc<BlockStore>,
     catalogue: Arc<Registry>,
@@ -112,6 +116,7 @@ impl Sessions {
         Arc::new(Self {
             hints: SessionHints::new(&group, blocks, config.policy_clock),
             checks: SessionChecks::new(&group, blocks, catalogue, &replicas, cluster, counters, has_archive),
+            implicit: ImplicitSessions::new(config, &group, &replicas),
             pins: Pins::new(&group, blocks),
             erasures: Arc::clone(&replicas.erasures),
             group,
@@ -130,6 +135,7 @@ impl Sessions {
     /// Starts the background work.
     pub(crate) fn start(self: &Arc<Self>, expiry: Arc<dyn SessionExpiry>) {
         self.blocks.spawn(Arc::clone(self).delete_orphaned_sessions());
+        self.blocks.spawn(Arc::clone(&self.implicit).keep_within_shares(Arc::clone(&expiry)));
         self.blocks.spawn(Arc::clone(self).maintain_sessions(expiry));
         self.replicas.start();
         self.checks.start();

@@ -20,6 +20,8 @@ kvkeep_store::counters! {
     session_appends => "kvkeep_session_appends_total",
     /// Restores of sessions that ended, complete or not.
     session_restores => "kvkeep_session_restores_total",
+    /// Implicit sessions that this node has deleted because they exceeded their share.
+    sessions_evicted => "kvkeep_sessions_evicted_total",
     /// Sessions that were deleted at the end of their time to live.
     sessions_expired => "kvkeep_sessions_expired_total",
     /// Durable blocks that the garbage collection released because no session refers to them.

@@ -94,7 +94,7 @@ pub fn split(tokens: u64, dram_bytes: u64, nvme_bytes: u64) -> [u64; 2] {
 
 impl ModelCounters {
     /// Counts a lookup: the tokens that it has found in each tier, and those that it has missed.
-    pub fn looked_up(&self, found: ByTier, missed: [(MissReason, u64); 2]) {
+    pub fn looked_up(&self, found: ByTier, missed: impl IntoIterator<Item = (MissReason, u64)>) {
         self.lookups.one();
         found.iter().for_each(|(tier, tokens)| self.found[tier].add(*tokens));
         missed.into_iter().for_each(|(reason, tokens)| self.missed.add(reason, tokens));

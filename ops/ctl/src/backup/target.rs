@@ -128,7 +128,7 @@ fn has_settings(there: &SessionInfo, saved: &Session) -> bool {
         && there.durability == saved.durability
         && there.priority == saved.priority
         && there.pinned == saved.pinned
-        && there.attributes == saved.attributes
+        && describe(there).attributes == saved.attributes
 }
 
 /// Whether a session has all properties that a restore sets.

@@ -134,7 +134,7 @@ class Lookups:
         )
         # A prefetch would compete with the load for the disk, and evict other hits from DRAM.
         query = kvkeep.Query(keys, key_len=key_len, lease=self._lease, statuses=True)
-        ticket = self._namespace.submit_lookup(query, queue=_QUEUE, call=call if is_counted else call.uncounted())
+        ticket = self._namespace.submit_lookup(query, queue=_QUEUE, call=call.reported() if is_counted else call.uncounted())
         if ticket is None:
             self._stats.count("lookup_busy", int(is_counted))
             return False

@@ -6,6 +6,7 @@ that have arrived and computes the rest. With other models, vLLM computes the wh
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import logging
 import operator
@@ -26,11 +27,13 @@ from .checkpoints import ComingStates
 from .engine import Engine
 from .handover import Handovers
 from .layout import Shape
+from .limits import RequestLimits
 from .lookups import Found, Lookups, answer_within, worth_waiting
 from .messages import Load, Step, WorkerReport
 from .metrics import Stats
 from .options import Options
 from .probe import Probe
+from .prompt_report import PromptReport
 from .publisher import residence_of
 from .releases import may_load, mixes_up_adapters
 from .request_state import RequestKeys, RequestState
@@ -56,6 +59,11 @@ class SchedulerSide:
 
     def __init__(self, options: Options, shape: Shape, binding: Binding, engine: Engine | None, vllm_config):
         durability = session_durability(options.durability, options.durable_sessions, options.persistent_sessions)
+        # The role is about KV cache. Behind a prefill engine, only the consumer knows the token ids of an answer.
+        self._saves_turns = options.save
+        if vllm_config.kv_transfer_config.kv_role == "kv_consumer":
+            log.info('kvkeep: this engine saves no blocks, because its kv_role is "kv_consumer"')
+            options = dataclasses.replace(options, save=False)
         self._options, self._shape, self._binding = options, shape, binding
         self.stats = Stats()
         self._lookups = Lookups(binding, self.stats, options.lease_seconds)
@@ -115,14 +123,13 @@ class SchedulerSide:
     def on_new_request(self, request) -> None:
         params = request.kv_transfer_params if isinstance(request.kv_transfer_params, dict) else {}
         hints = self._hints.read(params.get("kvkeep", in_envelope(request.kv_hints)), request.session_id)
-        limit = params.get("max_load_tokens")
-        limit = limit if isinstance(limit, int) and limit >= 0 else None
+        limits = RequestLimits.of(params, self._options.locality)
         traceparent = (request.trace_headers or {}).get("traceparent", "")
-        state = RequestState(request, self._sharing.admit(request), hints, 0, limit, traceparent)
+        state = RequestState(request, self._sharing.admit(request), hints, 0, limits, traceparent)
         self._requests[request.request_id] = state
         state.info = hints.info(request.num_tokens)
         state.hands_over = self._may_hand_over and params.get("do_remote_decode") is True
-        if self._options.load and may_load(request):
+        if self._may_load(state):
             state.promise = self._handovers.expect(request.request_id, params, lambda tokens: self._promised(state, tokens))
             if state.promise is None and self._binding.usable is not None:
                 self._unasked[request.request_id] = state
@@ -136,7 +143,7 @@ class SchedulerSide:
         # A request that only saves waits too, because it could end before it may save.
         if self._sharing.must_wait(state.share):
             return None, False
-        if not self._options.load or state.has_failed or not may_load(request):
+        if state.has_failed or not self._may_load(state):
             return 0, False
         if self._binding.usable is None or self._sharing.suffix(state.share) is None:
             self._count_unshared(state)
@@ -149,6 +156,8 @@ class SchedulerSide:
             if self._lookups.is_pending(request.request_id) or self._ask(state):
                 return None, False
             return 0, False
+        if state.report is not None:
+            state.report.note(found.prefix)
         tokens, is_async = self._promise(state, found)
         if tokens is None or self._coming.serve(request, local_tokens + tokens):
             return None, False
@@ -172,11 +181,15 @@ class SchedulerSide:
             self.stats.count("lookup_hit_tokens", state.hit_tokens)
             self.stats.count("recomputed_by_advice", int(state.is_advised_to_compute))
             self.stats.count("loads", int(is_loaded))
+            if state.report is not None:
+                state.report.own = state.local_tokens // self._shape.tokens_per_block
         self._coming.add(state)
         if is_loaded:
             self._loading.add(request.request_id)
             first, allocated = state.load_from, (state.local_tokens + external_tokens) // self._shape.tokens_per_block
             tiers = state.load_tiers[: allocated - first]
+            if state.report is not None:
+                state.report.requested = first + len(tiers)
             end, may_cut = first + len(tiers), isinstance(self._options.max_load_seconds, Default) and not self._must_load(state)
             self._loads.begin(request.request_id, self._keys.between(state, first, first + 1), first, tiers, time.monotonic(), may_cut)
             self._step.loads.append(
@@ -192,6 +205,7 @@ class SchedulerSide:
         else:
             self._loading.discard(request.request_id)
             self._lookups.forget(request.request_id)
+            self._report(state)
         state.load_from = None
 
     def build_step(self, out) -> Step:
@@ -258,6 +272,7 @@ class SchedulerSide:
             return None
         self._unasked.pop(request.request_id, None)
         self._lookups.forget(request.request_id)
+        self._report(state)
         self._handovers.end(request.request_id)
         if self._saves_rest:
             self._saver.save_rest(state, self._engine.block_tables)
@@ -265,7 +280,7 @@ class SchedulerSide:
         if self._announcer is not None and (suffix := self._sharing.suffix(state.share)) is not None:
             self._announcer.add(request, suffix)
         blocks = self._saver.usable_blocks(state) if self._sharing.is_public(state.share) else 0
-        if state.hints.session and (self._options.save or state.saved):
+        if state.hints.session and (self._saves_turns or state.saved):
             if state.saving and self._shape.checkpoint_blocks:
                 state.all_saved = threading.Event()
             # If no other engine can find the blocks, the session still gets the token ids.
@@ -313,6 +328,15 @@ class SchedulerSide:
 
     # Loading.
 
+    def _may_load(self, state: RequestState) -> bool:
+        return self._options.load and state.limits.may_load and may_load(state.request)
+
+    def _report(self, state: RequestState, valid: int | None = None) -> None:
+        report = state.report
+        state.report = None
+        if report is not None and (namespace := self._binding.usable) is not None:
+            report.send(namespace, valid)
+
     def _ask_ahead(self) -> None:
         while self._unasked and self._lookups.requests < _AHEAD and self._asking <= _ASKING_SECONDS:
             self._ask(next(iter(self._unasked.values())))
@@ -331,6 +355,8 @@ class SchedulerSide:
         session = state.hints.session if state.hints.store else ""
         recall = worth_waiting(tokens, us_per_token, self._options.max_lookup_seconds)
         is_first, state.is_looked_up = not state.is_looked_up, True
+        if is_first:
+            state.report = PromptReport(blocks)
         is_asked = self._lookups.ask(request_id, keys, state.key_len, state.info, within, state.traceparent, session, recall, is_first)
         self._asking += time.thread_time() - began
         return is_asked
@@ -359,8 +385,8 @@ class SchedulerSide:
     def _promise(self, state: RequestState, found: Found) -> tuple[int | None, bool]:
         prefix, per_block = found.prefix, self._shape.tokens_per_block
         end = prefix.prefix_tokens
-        if state.max_load_tokens is not None:
-            end = min(end, state.local_tokens + state.max_load_tokens)
+        if state.limits.load_tokens is not None:
+            end = min(end, state.local_tokens + state.limits.load_tokens)
         end -= end % self._shape.aligned_to
         tokens = max(0, end - state.local_tokens)
         state.saved, state.known_at = max(state.saved if state.is_counted else 0, prefix.prefix_blocks), found.asked_at
@@ -408,6 +434,8 @@ class SchedulerSide:
             if tokens and request.prefill_stats and not request.num_preemptions:
                 # The answer's `cached_tokens` would include the tokens that did not arrive.
                 request.prefill_stats.set(request.num_prompt_tokens, state.local_tokens, tokens - state.local_tokens)
+        if state:
+            self._report(state, valid)
 
     # The probe, and memory in doubt.
 

@@ -5,6 +5,7 @@ use std::fs::File;
 use kvkeep_client::convert::layout_from_proto;
 use kvkeep_client::sessions::{ContentPart, ManifestBlock, Restore, Tokens};
 use kvkeep_client::{Call, GetItem, GetResult, Namespace, SessionInfo, SessionState, Sessions, proto};
+use kvkeep_core::session::implicit::{IMPLICIT_ATTRIBUTE, is_implicit};
 use kvkeep_core::{Durability, Error, ErrorKind, MissReason, PartStatus};
 use kvkeep_crypto::MasterKeys;
 
@@ -180,6 +181,11 @@ async fn begins_with(sessions: &Sessions, id: &str, before: &[ManifestBlock], ca
 
 /// Returns what a file records of a session.
 pub fn describe(session: &SessionInfo) -> Session {
+    // Whoever imports a session asks to keep it.
+    let mut attributes = session.attributes.clone();
+    if is_implicit(&attributes, session.uid) {
+        attributes.remove(IMPLICIT_ATTRIBUTE);
+    }
     Session {
         id: session.id.clone(),
         durability: session.durability,
@@ -188,7 +194,7 @@ pub fn describe(session: &SessionInfo) -> Session {
         priority: session.priority,
         pinned: session.pinned,
         finished: session.finished,
-        attributes: session.attributes.clone(),
+        attributes,
         tokens: session.tokens,
         created_unix_ms: session.created_unix_ms,
         changed_unix_ms: session.changed_unix_ms,

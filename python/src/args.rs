@@ -13,7 +13,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyInt, PyString};
 
 use crate::error::{invalid, invalid_with, raise_core};
-use crate::gpu::GpuOrder;
+use crate::gpu_order::GpuOrder;
 use crate::text::{opt_time, time};
 
 /// Converts seconds into a duration.

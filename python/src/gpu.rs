@@ -5,12 +5,13 @@ use std::sync::Arc;
 
 use kvkeep_agent::device::CudaDevice;
 use kvkeep_client as sdk;
-use kvkeep_client::region::staging::{CHUNK_BYTES, DeviceOrder, STAGING_BYTES, StagedDevice, default_pinned_bytes};
+use kvkeep_client::region::staging::{CHUNK_BYTES, STAGING_BYTES, StagedDevice, default_pinned_bytes};
 use pyo3::prelude::*;
 
 use crate::args::seconds;
 use crate::client::Client;
 use crate::error::{invalid, raise, raise_core};
+use crate::gpu_order::GpuOrder;
 use crate::logging::forward_warnings;
 use crate::region::Region;
 use crate::text::{size, time};
@@ -81,24 +82,5 @@ impl Gpu {
 
     fn __repr__(&self) -> String {
         format!("Gpu({})", self.number)
-    }
-}
-
-/// The place of a call in the work of a GPU.
-#[pyclass(frozen, module = "kvkeep")]
-pub(crate) struct GpuOrder(pub(crate) DeviceOrder);
-
-#[pymethods]
-impl GpuOrder {
-    fn at_once(&self) -> Self {
-        Self(self.0.clone().at_once())
-    }
-
-    fn is_due(&self) -> bool {
-        self.0.is_due()
-    }
-
-    fn fence(&self) -> PyResult<()> {
-        self.0.fence().map_err(raise_core)
     }
 }

@@ -36,6 +36,7 @@ mod describe;
 mod error;
 mod events;
 mod gpu;
+mod gpu_order;
 mod held;
 mod identity;
 mod items;
@@ -69,7 +70,8 @@ mod _native {
         client::Client,
         error::Error,
         events::{Event, EventBatch, Events},
-        gpu::{Gpu, GpuOrder},
+        gpu::Gpu,
+        gpu_order::GpuOrder,
         identity::{
             _choose_namespace, _compare_probe, _late_lengths, _merge_sketches, _sha256, _sketch, _sketch_distance,
         },

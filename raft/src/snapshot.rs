@@ -150,6 +150,23 @@ impl SnapshotReceiver {
         Ok(())
     }
 
+    /// Makes the snapshot durable, and passes its area to raft.
+    pub(crate) fn hand_over(&mut self) -> Result<()> {
+        let first = self.first.take().filter(|_| self.complete);
+        let Some((clock_ms, mut message)) = first else {
+            return Err(Error::new(ErrorKind::Corrupt, "a snapshot has ended before its last piece"));
+        };
+        message.mut_snapshot().data = ReceivedState { area: self.area, clock_ms }.encode();
+        self.inbox.journal()?.sync()?;
+        self.as_newest(|incoming| {
+            self.inbox.send(self.group, GroupEvent::Snapshot(Box::new(message)))?;
+            incoming.installing = true;
+            // The area can be the current state by the time this receiver is dropped, so it loses its right to clear it.
+            incoming.number += 1;
+            Ok(())
+        })
+    }
+
     /// Runs a function that only the newest receiver may run.
     fn as_newest<T>(&self, run: impl FnOnce(&mut IncomingSnapshot) -> Result<T>) -> Result<T> {
         let mut incoming = self.status.incoming.lock();
@@ -183,17 +200,7 @@ impl SnapshotSink for SnapshotReceiver {
 
     /// `Ok` if the whole snapshot is durable and was passed to raft.
     fn finish(mut self: Box<Self>) -> Result<()> {
-        let first = self.first.take().filter(|_| self.complete);
-        let Some((clock_ms, mut message)) = first else {
-            return Err(Error::new(ErrorKind::Corrupt, "a snapshot has ended before its last piece"));
-        };
-        message.mut_snapshot().data = ReceivedState { area: self.area, clock_ms }.encode();
-        self.inbox.journal()?.sync()?;
-        self.as_newest(|incoming| {
-            self.inbox.send(self.group, GroupEvent::Snapshot(Box::new(message)))?;
-            incoming.installing = true;
-            Ok(())
-        })
+        self.hand_over()
     }
 }
 

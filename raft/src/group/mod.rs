@@ -470,6 +470,11 @@ impl RaftGroup {
                         .map_err(|err| unreadable(self.id, &e, &err))?
                         .map_err(|e| broken("change members", self.id, &e))?;
                     self.node.mut_store().set_members(members)?;
+                    // A leader can inherit its own removal from the one before it. Raft would let it go on, and then panic.
+                    if self.leads() && !self.node.raft.promotable() {
+                        let term = self.node.raft.term;
+                        self.node.raft.become_follower(term, raft::INVALID_ID);
+                    }
                 }
                 // The first entry in the term of a leader.
                 EntryType::EntryNormal if e.data.is_empty() => {}

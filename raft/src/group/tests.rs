@@ -168,6 +168,20 @@ fn the_newest_snapshot_counts_and_half_a_one_leaves_nothing() {
     assert_eq!(states(&rig.store), theirs.len());
 }
 
+#[test]
+fn a_receiver_that_ends_after_its_snapshot_was_installed_leaves_the_state() {
+    let (_, pieces, theirs) = snapshot_of(&[b"a", b"b", b"c"]);
+    let mut rig = follower_with_one_command();
+    let mut receiver = rig.handle.receive_snapshot().unwrap();
+    pieces.iter().for_each(|piece| receiver.write(piece).unwrap());
+    receiver.hand_over().unwrap();
+    rig.settle();
+    assert_eq!(rig.run_snapshots(), 1);
+    drop(receiver);
+    assert_eq!(states(&rig.store), theirs.len());
+    assert_eq!(*rig.again().seen.lock(), theirs);
+}
+
 /// Trap 3: if a batch changes the applied index, the same batch must have a commit index that is not lower.
 #[test]
 fn commit_is_never_behind_what_is_applied() {
@@ -277,6 +291,27 @@ fn a_place_taken_by_another_leader_is_no_answer() {
     // The replaced entries were also removed from the disk.
     let rig = rig.again();
     assert!(rig.seen.lock().iter().all(|(_, c)| c != b"mine" && c != b"mine, too"));
+}
+
+#[test]
+fn a_leader_that_applies_its_own_removal_steps_down() {
+    let mut rig = TestNode::new(&[1, 2]);
+    let term = elect(&mut rig);
+    let mut remove = ConfChangeSingle { node_id: 1, ..ConfChangeSingle::default() };
+    remove.set_change_type(ConfChangeType::RemoveNode);
+    let change = ConfChangeV2 { changes: vec![remove], ..ConfChangeV2::default() };
+    rig.group().node.propose_conf_change(Vec::new(), change).unwrap();
+    let removal = rig.group().node.raft.raft_log.last_index();
+    rig.propose(b"later");
+    rig.settle();
+    for index in [removal, removal + 1] {
+        let mut answer = Message { term, index, ..Message::default() };
+        answer.set_msg_type(MessageType::MsgAppendResponse);
+        rig.second_says(answer);
+        rig.settle();
+    }
+    assert_eq!(rig.group().node.raft.state, StateRole::Follower);
+    assert_eq!(rig.group().node.store().applied().members.voters, [2]);
 }
 
 #[test]

@@ -312,6 +312,9 @@ impl SessionLog for SimNode {
 
     async fn change(&self, command: &SessionCommand) -> Result<SessionOutcome> {
         self.cluster.promises.lock().removal_proposed(command, |node| !self.peers.is_verified(node));
+        if matches!(command, SessionCommand::RemoveReplica { node, .. } if self.members().get(*node).is_none()) {
+            self.cluster.promises.lock().give_up(command);
+        }
         self.group.change(command.encode()).await
     }
 

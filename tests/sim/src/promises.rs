@@ -36,6 +36,8 @@ pub struct Promises {
     pub lost_disks: BTreeSet<MemberId>,
     /// Removals of replicas that were proposed when no disk was known to be lost.
     excused: BTreeSet<Vec<u8>>,
+    /// Removals of replicas whose node the admin had removed.
+    given_up: BTreeSet<Vec<u8>>,
     /// The moments at which copies were lost with a disk.
     losses: Vec<u64>,
     /// The moment of the last truncation of each session.
@@ -159,6 +161,12 @@ impl Promises {
             (SessionCommand::Report { complete, .. }, _) => {
                 complete.iter().for_each(|(name, ..)| self.completed(name));
             }
+            // The admin has given up this copy, but never the last one.
+            (SessionCommand::RemoveReplica { name, complete, .. }, _)
+                if self.given_up.remove(command_bytes) && !complete.is_empty() =>
+            {
+                self.lower(&name, disks);
+            }
             // Nobody can know of a disk that is lost at the same time.
             (SessionCommand::RemoveReplica { name, complete, .. }, _)
                 if self.excused.remove(command_bytes) && complete.iter().any(|node| self.lost_disks.contains(node)) =>
@@ -236,6 +244,11 @@ impl Promises {
         {
             self.excused.insert(command.encode());
         }
+    }
+
+    /// A node proposes to remove the replica on a node that is no longer a member.
+    pub fn give_up(&mut self, removal: &SessionCommand) {
+        self.given_up.insert(removal.encode());
     }
 
     /// Whether another disk can be lost: all blocks have enough copies.

@@ -52,6 +52,22 @@ async fn with_one_node_dead_the_server_removes_only_that_one() {
 }
 
 #[tokio::test]
+async fn a_node_that_started_while_another_was_dead_can_set_a_quota() {
+    let mut cluster = Cluster::start(3, Options::default());
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    cluster.nodes[2].kill();
+    cluster.nodes[1].kill();
+    cluster.nodes[1].restart();
+    // This waits for a leader.
+    namespace_on(&cluster.nodes[1]).await;
+    let second = cluster.nodes[1].client().await;
+    let call = Call::default();
+    second.admin().set_quota("acme", Some(1 << 30), None, &call).await.unwrap();
+    let tenants = second.admin().tenants(&call).await.unwrap();
+    assert!(tenants.iter().any(|tenant| tenant.name == "acme" && tenant.dram_quota_bytes == 1 << 30));
+}
+
+#[tokio::test]
 async fn of_two_removals_that_rely_on_each_other_one_is_refused() {
     let (cluster, first) = sessions_on_two_and_three().await;
     let admin = first.admin();

@@ -45,10 +45,8 @@ impl RemovalCost {
     /// An incomplete replica counts too, because it can hold the last copy of the blocks that it did not miss.
     fn add_session(&mut self, node: MemberId, session: &Session, members: &Members, copies: usize) {
         let holders: Vec<_> = session.complete_replicas().filter_map(|holder| members.get(holder)).collect();
-        let was_given_up = holders.is_empty() && session.complete_replicas().next().is_some();
         let others = || holders.iter().filter(|holder| holder.node != node);
         match others().filter(|holder| holder.is_verified()).count() {
-            0 if was_given_up => {}
             0 => {
                 self.last_copies += 1;
                 self.absent_nodes.extend(others().map(|holder| holder.node));

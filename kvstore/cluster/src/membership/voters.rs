@@ -288,7 +288,8 @@ mod tests {
     #[test]
     fn voters_spread_evenly_over_three_zones_in_whatever_order_seven_nodes_join() {
         for order in 0..3usize.pow(7) {
-            let (mut members, mut zones) = (first(), String::new());
+            let mut members = first();
+            let mut zones = String::new();
             for place in 0..7 {
                 zones.push(['a', 'b', 'c'][order / 3usize.pow(place) % 3]);
                 let voters = settle(&mut members, &zones);

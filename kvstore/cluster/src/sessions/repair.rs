@@ -57,7 +57,9 @@ fn next_change(
     }
     let others = replicas.iter().filter(|replica| !kept.contains(replica));
     // The last replicas are the least useful ones.
-    let other = others.rev().min_by_key(|replica| (replica.is_complete(), members.is_verified(replica.node)))?;
+    let other = others.rev().min_by_key(|replica| {
+        (members.get(replica.node).is_some(), replica.is_complete(), members.is_verified(replica.node))
+    })?;
     let is_safe = !kept.is_empty() && kept.iter().all(|kept| kept.is_complete() && members.is_verified(kept.node));
     is_safe.then(|| ReplicaChange::Remove(*other, nodes(&kept)))
 }

@@ -15,7 +15,7 @@ impl Namespaces {
     /// Sets or removes the quota of a tenant, for all nodes of the cluster.
     ///
     /// # Errors
-    /// `Unavailable` if another node is too old for quotas or does not answer; as `Registry::apply`.
+    /// `Unavailable` if another node is too old for quotas; as `Registry::apply`.
     pub(crate) async fn set_quota(&self, quota: TenantQuota) -> Result<()> {
         if let Some(cluster) = &self.cluster {
             cluster.check_commands(1)?;

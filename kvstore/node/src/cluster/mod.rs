@@ -71,6 +71,9 @@ pub(crate) use replicas::{parts_from_proto, session_from_proto};
 pub(crate) use search::PrefixSearch;
 pub(crate) use transfer::{RemoteGet, stored_part, whole};
 
+/// Every release that can form a cluster applies the commands of this version, so an absent node does not hold them up.
+const FIRST_CLUSTER_VERSION: u32 = 2;
+
 /// Number of changes that are kept for nodes that receive them late. Beyond it, they get the whole list again.
 const MAX_ADVERTISEMENT_LOG: usize = 65_536;
 /// Number of tenants for which connections are made in advance: those whose clients have connected last.
@@ -132,7 +135,7 @@ struct RemoteNode {
     starts: Mutex<Vec<u32>>,
     /// Why it refuses this node, or this node does not trust it.
     refusal: Mutex<Option<String>>,
-    /// It can apply the commands of the catalogue up to this version. 0 until it has connected.
+    /// It can apply the commands of the catalogue up to this version, as far as it has announced that.
     catalogue_version: AtomicU32,
     /// The last change of the catalogue that it had applied when it connected.
     catalogue_index: AtomicU64,
@@ -258,7 +261,7 @@ impl Cluster {
             policy: Mutex::default(),
             starts: Mutex::default(),
             refusal: Mutex::default(),
-            catalogue_version: AtomicU32::new(0),
+            catalogue_version: AtomicU32::new(FIRST_CLUSTER_VERSION),
             catalogue_index: AtomicU64::new(0),
             known_since: Instant::now(),
             forgotten: CancellationToken::new(),

@@ -140,6 +140,8 @@ async fn too_few_copies_and_different_settings_are_reported() {
     cluster.nodes.push(second);
     let differs = "cluster.copies is 1 on node 2, but 2 on this one";
     wait_for(&cluster.nodes[0], "cluster status", differs);
+    assert_eq!(wait_for(&cluster.nodes[0], "cluster status", "OK: "), 0);
+    assert_says(&cluster.nodes[0], "cluster status", 0, differs);
     assert_says(&cluster.nodes[0], "status", 0, differs);
 }
 

@@ -246,11 +246,14 @@ async fn changes_without_the_archive_never_replace_the_newer_copy() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_is_recovered_from_an_outdated_node_gets_the_archived_state_of_its_sessions() {
     let vault = Vault::new();
-    let mut cluster = Cluster::start(3, vault.small_options());
-    cluster.wait_for_voters(&[1, 2, 3]).await;
-    session(&engine(&cluster.nodes[2]).await, "behind", 1, 5).await;
+    let mut cluster = Cluster::start(2, vault.small_options());
+    cluster.wait_until_serving(2).await;
+    // Both copies of this session are on the nodes that will be lost.
     let ns = engine(&cluster.nodes[0]).await;
     session(&ns, "unchanged", 2, 5).await;
+    cluster.add();
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    session(&engine(&cluster.nodes[2]).await, "behind", 1, 5).await;
     engine(&cluster.nodes[2]).await.sessions().get("unchanged", &Call::default()).await.unwrap();
     archived(&cluster.nodes[2]).await;
     cluster.nodes[2].terminate().await;
@@ -262,8 +265,11 @@ async fn a_cluster_that_is_recovered_from_an_outdated_node_gets_the_archived_sta
     assert!(last.second(&["recover", "--yes"]).0.success());
     last.restart();
     reported(&last, "behind their archived copy").await;
+    let client = last.client().await;
+    let unforced = client.admin().remove_node(1, &Call::default()).await;
+    assert!(is_refused(&unforced, Refusal::Conflict), "{unforced:?}");
     for lost in [1, 2] {
-        last.client().await.admin().remove_node(lost, &Call::default()).await.unwrap();
+        client.admin().force_remove_node(lost, &Call::default()).await.unwrap();
     }
     eventually(&last, "both are whole", async || copies(&last) == ["behind current 10", "unchanged current 5"]).await;
     let ns = engine(&last).await;

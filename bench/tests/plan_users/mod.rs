@@ -45,6 +45,21 @@ fn the_busy_hour_sets_the_load_and_the_whole_day_the_cost() {
 }
 
 #[test]
+fn the_verdict_names_what_distorts_it() {
+    let folder = workload("turns = 1\nfirst_tokens = 16384\nadded_tokens = 1\npause_seconds = 1\nblock_tokens = 8192");
+    let common = "plan --users 400 --workload own.toml --model llama-3.1-8b --policy lru --set dram=8G --set nvme=1T";
+    let distorted = json(folder.path(), &format!("{common} --set engine.cache=1G")).to_string();
+    let fair = json(folder.path(), &format!("{common} --set engines=1 --set offloading.dram=64G")).to_string();
+    for caveat in [
+        "has 16,384 tokens, but the KV cache of an engine holds 8,192",
+        "Offloading has the same 8 GiB",
+        "These GPUs suffice without KVKeep",
+    ] {
+        assert!(distorted.contains(caveat) && !fair.contains(caveat), "{caveat}");
+    }
+}
+
+#[test]
 fn a_sample_of_the_hosts_has_the_hits_and_the_costs_of_all() {
     let folder = workload(
         "turns = { p50 = 3, p90 = 6 }\nfirst_tokens = { p50 = 2500, p90 = 5000 }\nadded_tokens = 700\n\

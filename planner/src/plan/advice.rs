@@ -3,12 +3,13 @@
 use kvkeep_core::PolicyKind;
 
 use super::figures::{DAY_SECONDS, Side};
-use super::settings::Setting;
+use super::settings::{Setting, Setup};
 use super::sheet::Sheet;
 use super::units::Unit;
 use super::variations::Variations;
 use super::{Plan, answer, daily_users};
 use crate::trace::merge;
+use crate::trace::prepared::Prepared;
 
 /// A change of the time to first token below this share is not worth a sentence.
 const NOTICEABLE: f64 = 0.05;
@@ -25,6 +26,20 @@ pub fn findings(plan: &Plan, variations: &Variations) -> Vec<String> {
     findings.extend((plan.chosen().setup[Setting::EngineCache] > 0.0).then(|| gpu_memory(plan, variations)));
     findings.extend(limits(plan));
     findings
+}
+
+/// Warns of a prompt that a real engine would refuse, because one such request can decide the whole plan.
+pub fn oversized_prompt(trace: &Prepared, setup: &Setup) -> Option<String> {
+    let longest = f64::from(trace.requests.iter().map(|request| request.info.input_tokens).max()?);
+    let room = setup[Setting::EngineCache] / setup[Setting::TokenBytes];
+    (room > 0.0 && longest > room).then(|| {
+        format!(
+            "The longest prompt has {} tokens, but the KV cache of an engine holds {}. The plan computes it anyway, so remove such \
+             requests or raise engine.gpus.",
+            Unit::Count.show(longest),
+            Unit::Count.show(room)
+        )
+    })
 }
 
 fn overloads(plan: &Plan) -> impl Iterator<Item = String> {
@@ -110,7 +125,8 @@ fn offloading(plan: &Plan, variations: &Variations) -> Vec<String> {
 
 /// Compares the setup with and without the tier `gpu`.
 fn gpu_memory(plan: &Plan, variations: &Variations) -> String {
-    let (chosen, other) = (&plan.chosen().sheet, &variations.other_gpu_tier.sheet);
+    let chosen = &plan.chosen().sheet;
+    let other = &variations.other_gpu_tier.sheet;
     let (with, without) = if chosen.value("gpu_tier") > 0.0 { (chosen, other) } else { (other, chosen) };
     let advice = match with.value("ttft_mean") < without.value("ttft_mean") * (1.0 - NOTICEABLE) {
         true => "Give a part of the GPU memory to KVKeep",
@@ -136,6 +152,7 @@ fn limits(plan: &Plan) -> Vec<String> {
     let smallest = others.min_by(|a, b| a.value("nvme").total_cmp(&b.value("nvme")));
     if let Some(small) =
         smallest.filter(|small| small.value("nvme") < sheet.value("nvme") && small.value("nvme_wear") > 1.0)
+        && !plan.goals.are_set()
     {
         findings.push(format!(
             "{} of NVMe give almost the same hits. The plan has {}, because smaller disks wear out sooner and are not cheaper in the end.",

@@ -71,8 +71,21 @@ pub fn of(plan: &Plan) -> Answer {
         verdict: if has_only_lengths { format!("{verdict}, at an assumed hit rate") } else { verdict.to_owned() },
         reasons,
         hit_rate_is_assumed: has_only_lengths || is_generated,
-        caveats: of_users.chain(caveats).collect(),
+        caveats: of_users.chain(caveats).chain(untuned_offloading(plan)).collect(),
     }
+}
+
+/// A size of DRAM that suits KVKeep with its disks can be far too small for offloading, which has none.
+fn untuned_offloading(plan: &Plan) -> Option<String> {
+    let Evaluation { setup, sheet, .. } = plan.chosen();
+    let is_searched = [Setting::Dram, Setting::OffloadingDram].iter().any(|size| plan.search.swept.contains(size));
+    let is_inherited = !is_searched && setup[Setting::OffloadingDram] == setup[Setting::Dram];
+    (is_inherited && setup[Setting::Nvme] > 0.0).then(|| {
+        format!(
+            "Offloading has the same {} of DRAM as KVKeep, but no disk. Set or sweep offloading.dram to give it more.",
+            sheet.show("dram")
+        )
+    })
 }
 
 fn by_cost(chosen: &Evaluation) -> Decision {
@@ -145,7 +158,7 @@ fn by_goals(plan: &Plan) -> Decision {
         None if chosen.is_overloaded(Side::KvKeep) => overloaded(chosen),
         None if falls_short => {
             let reasons = format!(
-                "the closest one has {} and {}, with which {reached}.",
+                "the closest one has {} and {}, with which {reached}. To try more GPUs, use --sweep engines=FROM..TO.",
                 gpus(chosen),
                 tiers(chosen, Side::KvKeep)
             );

@@ -6,7 +6,7 @@ use anyhow::ensure;
 use clap::Args;
 
 use super::figures::Evaluation;
-use super::settings::{MAX_NODES, Setting};
+use super::settings::{Fallback, MAX_NODES, Setting};
 use super::sheet::{Derivation, Figure, Sheet};
 use super::units::Unit;
 use super::users::input;
@@ -36,7 +36,7 @@ fn within(text: &str, min: f64, max: f64) -> Result<f64, String> {
 
 fn users(text: &str) -> Result<f64, String> {
     // In many countries, 100.000 means a hundred thousand.
-    if text.trim().split_once('.').is_some_and(|(_, fraction)| fraction.parse::<u64>().is_ok()) {
+    if text.contains(',') || text.trim().split_once('.').is_some_and(|(_, fraction)| fraction.parse::<u64>().is_ok()) {
         return Err("write a whole number without separators, such as 100000 or 100k".to_owned());
     }
     within(text, 1.0, 1e10)
@@ -84,6 +84,13 @@ pub fn caveats(hour: &BusyHour, chosen: &Evaluation) -> Vec<String> {
         Unit::Seconds.show(hour.median_pause()),
         hour.source.name
     )];
+    if matches!(Setting::Engines.info().fallback, Fallback::Derived(how) if how == setup.origin(Setting::Engines)) {
+        caveats.push(
+            "These GPUs suffice without KVKeep. To find out how few are enough with it, name a goal such as --max-ttft-p95, and add \
+             --sweep engines=FROM..TO."
+                .to_owned(),
+        );
+    }
     if sheet.value("simulated_nodes") < setup[Setting::Nodes] {
         let loads_remotely = hour.has_library() || setup[Setting::Sticky] < 1.0;
         let remote = if loads_remotely { ", and what hosts load from each other" } else { "" };

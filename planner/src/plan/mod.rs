@@ -256,6 +256,7 @@ fn run(command: &PlanCommand) -> anyhow::Result<()> {
     let chosen = &search.tried[search.best].setup;
     let given = search.swept.iter().fold(given, |given, setting| given.with(*setting, chosen[*setting]));
     warnings.extend(doubts(&given, model.as_ref()));
+    warnings.extend(advice::oversized_prompt(&*simulator.trace(&simulator.sample(chosen).setup)?, chosen));
     let given = given.with(Setting::OffloadingDram, chosen[Setting::OffloadingDram]);
     let (has_hints, goals) = (hints != Hints::default(), command.goals);
     let plan = Plan { sources, block_tokens, warnings, model_name, model, policy, has_hints, goals, search, busy_hour };

@@ -88,7 +88,8 @@ fn locate(name: &str, may_be_draft: bool) -> anyhow::Result<Model> {
     if let Some(file) = file {
         return describe(&CheckpointFiles::on_disk(&file)?, may_be_draft);
     }
-    let (repository, key) = (hub::repository(name), without_dashes(&short_name(name)));
+    let repository = hub::repository(name);
+    let key = without_dashes(&short_name(name));
     if let Some((_, mut model)) = table().into_iter().find(|(own, _)| without_dashes(own) == key) {
         if repository.is_none() && name.contains('/') {
             model.assumptions.push("The path has no config.json, so the model was identified by its name.".to_owned());

@@ -278,7 +278,7 @@ impl Simulator {
             }
             ensure!(
                 engines < MAX_ENGINES,
-                "the workload needs {needed:.0} engines, and a plan can have {MAX_ENGINES}: check its times or --users, or plan a \
+                "the workload needs more than the {MAX_ENGINES} engines that a plan can have: check its times or --users, or plan a \
                  share of it with growth.sessions"
             );
             // More engines also have more cache, so fewer than `needed` can be enough.

@@ -10,7 +10,7 @@ use super::hub::{CONFIG_FILES, ModelFile};
 const FILES: [&str; 4] =
     ["hf_quant_config.json", "quantize_config.json", "quant_config.json", "quantization_config.json"];
 /// NVFP4 has a scale of 8 bits for every 16 values.
-const NVFP4_BITS: f64 = 4.5;
+pub const NVFP4_BITS: f64 = 4.5;
 
 /// What a checkpoint declares.
 pub struct Quantization {

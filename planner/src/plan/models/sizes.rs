@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::config::ModelConfig;
 use super::layers::{self, LayerKind};
 use super::mixer::{Mixer, is_multi_query};
-use super::quantization::Quantization;
+use super::quantization::{NVFP4_BITS, Quantization};
 use crate::plan::kv_cache::{LayerCache, Reach};
 use crate::plan::settings::{Assignment, Setting, Setup};
 use crate::plan::units::Unit;
@@ -229,8 +229,12 @@ impl Precision {
         self.assumptions.extend(origin.as_ref().map(|origin| format!("The quantization is that of {origin}.")));
         match *weight_bits {
             Some(bits) => {
-                // Small weights have a scale for each group of about 32 to 128.
-                self.weight_bits = if bits < 8.0 { bits + 0.25 } else { bits };
+                self.weight_bits = match bits {
+                    8.0.. => bits,
+                    _ if method.contains("nvfp4") => NVFP4_BITS,
+                    // Small weights have a scale for each group of about 32 to 128.
+                    _ => bits + 0.25,
+                };
                 self.words = format!(" with {bits} bits");
                 self.words.extend((!method.is_empty()).then(|| format!(" ({method:.32})")));
                 self.assumptions.push("All weights but the embeddings count as quantized.".to_owned());
@@ -397,7 +401,7 @@ mod tests {
             (json!({ "quant_method": "fp8" }), 320.0, 73.0),
             (json!({ "quant_method": "awq", "bits": 4 }), 320.0, 41.0),
             (json!({ "quant_method": "bitsandbytes", "load_in_4bit": true }), 320.0, 41.0),
-            (json!({ "quantization": { "quant_algo": "NVFP4", "kv_cache_quant_algo": "FP8" } }), 160.0, 41.0),
+            (json!({ "quantization": { "quant_algo": "NVFP4", "kv_cache_quant_algo": "FP8" } }), 160.0, 43.0),
             (compressed, 160.0, 73.0),
         ] {
             let counted = values(&llama(json!({ "quantization_config": quantization, "torch_dtype": "float32" })));

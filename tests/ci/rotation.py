@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from fnmatch import fnmatch
 from pathlib import Path
 
-SHARES = 10
+SHARES = 11
 TEST_MINUTES = 10
 """The time of `make test` after `make debug`, on a machine on which the suites take the times in suites.toml."""
 SHARE_MINUTES = 35

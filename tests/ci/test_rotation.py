@@ -38,7 +38,7 @@ def test_a_share_fits_into_the_budget(share):
 
 
 @pytest.mark.parametrize("seed", seeds(10, first=0))
-def test_any_ten_landings_in_a_row_run_every_suite(seed):
+def test_any_cycle_of_landings_runs_every_suite(seed):
     rng, times, runs = random.Random(seed), [0], []
     for _ in range(4 * SHARES):
         end = times[-1] + LANDING_SECONDS + rng.choice([1, 1800, 86_400])

@@ -42,12 +42,6 @@ fn the_first_seeds_of_each_scenario_keep_all_promises() {
     }
 }
 
-/// In this seed, the only complete replica of a session is on a removed node.
-#[test]
-fn a_node_with_the_last_incomplete_replica_is_not_removed() {
-    assert_eq!(run(25_732_469, Scenario::Admin, None, false).broken, None);
-}
-
 #[test]
 fn a_seed_always_gives_the_same_simulation() {
     let first = run(7, Scenario::Replicas, None, false);

@@ -15,6 +15,8 @@ use crate::sessions::{Members, ReplicaNode};
 const POLL: Duration = Duration::from_millis(50);
 /// Longest wait for nodes that are starting. It includes an election.
 const MAX_WAIT: Duration = Duration::from_secs(5);
+/// A heartbeat that arrives within this time proves nothing, because it may have been on its way when its sender failed.
+const IN_FLIGHT: Duration = Duration::from_millis(500);
 /// A removal is judged again if another one was faster, up to this many times.
 const MAX_ATTEMPTS: usize = 8;
 
@@ -122,6 +124,9 @@ impl<L: MemberLog, P: Fn(&SessionName, &Session) -> bool + Sync> Removal<'_, L, 
                 return Ok(RemovalCost::default());
             }
             let members = members(log);
+            if !force && members.get(node).is_some_and(|member| member.answers) {
+                self.wait_for_earlier_removals().await?;
+            }
             let cost = self.cost_among(&members).await?;
             if !force {
                 cost.check(node)?;
@@ -144,10 +149,30 @@ impl<L: MemberLog, P: Fn(&SessionName, &Session) -> bool + Sync> Removal<'_, L, 
         let mut waited = Duration::ZERO;
         while waited < MAX_WAIT {
             let is_clear = |other: &ReplicaNode| {
-                other.silent_for >= SILENT_AFTER || other.silent_for < waited && other.is_verified()
+                other.silent_for >= SILENT_AFTER || other.silent_for + IN_FLIGHT < waited && other.is_verified()
             };
             if members(self.log).0.iter().all(|other| other.node == self.node || is_clear(other)) {
                 return;
+            }
+            self.log.pause(POLL).await;
+            waited += POLL;
+        }
+    }
+
+    /// A removed node can acknowledge appends until it has left the raft groups, and their only other copy may be on the next node to go.
+    async fn wait_for_earlier_removals(&self) -> Result<()> {
+        let mut waited = Duration::ZERO;
+        loop {
+            let groups = self.log.groups().await?;
+            let records = self.log.records();
+            let is_leaving = |other: &MemberId| *other != self.node && is_removed(*other, &records);
+            let Some(leaving) = groups.iter().flatten().map(|member| member.node).find(is_leaving) else {
+                return Ok(());
+            };
+            if waited >= MAX_WAIT {
+                let message =
+                    "the node was not removed, because another removal has not ended: see `kvkeep cluster status`";
+                return Err(Error::new(ErrorKind::Conflict, message).with("node", self.node).with("leaving", leaving));
             }
             self.log.pause(POLL).await;
             waited += POLL;
@@ -172,5 +197,100 @@ impl<L: MemberLog, P: Fn(&SessionName, &Session) -> bool + Sync> Removal<'_, L, 
             }
             self.log.pause(POLL).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use kvkeep_core::catalogue::{CatalogueOutcome, MemberRecord};
+    use kvkeep_core::session::{Declared, Replica, SessionCommand, SessionId, SessionTable};
+    use kvkeep_core::{NamespaceId, TenantId, WeightsVersion};
+
+    use super::*;
+    use crate::NodeStatus;
+    use crate::sessions::NamedSessions;
+
+    /// The view of the first of three running nodes, of which the third is removed. The simulation rarely reaches these states.
+    struct FrozenView {
+        in_group: Vec<u64>,
+        sessions: NamedSessions,
+    }
+
+    impl MemberLog for FrozenView {
+        fn own(&self) -> MemberId {
+            MemberId(1)
+        }
+
+        fn records(&self) -> Vec<MemberRecord> {
+            Vec::from_iter((1..=3).map(|number| MemberRecord {
+                id: MemberId(number),
+                join_number: number,
+                name: String::new(),
+                address: String::new(),
+                removed: number == 3,
+                draining: false,
+            }))
+        }
+
+        fn observe(&self, record: &MemberRecord) -> ReplicaNode {
+            ReplicaNode::own(record.id, false, NodeStatus { checked: true, ..NodeStatus::default() })
+        }
+
+        async fn groups(&self) -> Result<Vec<Vec<GroupMember>>> {
+            let voter = |number: &u64| GroupMember { node: MemberId(*number), votes: true, matched: 0 };
+            Ok(vec![self.in_group.iter().map(voter).collect()])
+        }
+
+        fn sessions_on(&self, _: MemberId) -> NamedSessions {
+            self.sessions.clone()
+        }
+
+        fn is_older(&self, _: MemberId, _: u32) -> bool {
+            false
+        }
+
+        async fn catch_up(&self) -> Result<()> {
+            Ok(())
+        }
+
+        async fn change(&self, _: CatalogueCommand) -> Result<CatalogueOutcome> {
+            Err(Error::new(ErrorKind::Unavailable, "proposed"))
+        }
+
+        async fn pause(&self, _: Duration) {}
+    }
+
+    fn remove_second(in_group: &[u64], sessions: NamedSessions) -> String {
+        let log = &FrozenView { in_group: in_group.to_vec(), sessions };
+        let removal = Removal { log, node: MemberId(2), copies: 2, has_promise: |_: &SessionName, _: &Session| true };
+        removal.commit(false).now_or_never().unwrap().unwrap_err().to_string()
+    }
+
+    #[test]
+    fn a_running_node_is_removed_only_after_the_one_before_it_has_left() {
+        assert!(remove_second(&[1, 2, 3], Vec::new()).contains("leaving=3"));
+        assert!(remove_second(&[1, 2], Vec::new()).contains("proposed"));
+    }
+
+    #[test]
+    fn an_incomplete_replica_is_the_last_copy_if_the_complete_one_was_removed() {
+        let name = SessionName { namespace: NamespaceId(1), id: SessionId::new("chat").unwrap() };
+        let open = SessionCommand::Open {
+            name: name.clone(),
+            tenant: TenantId(0),
+            weights_version: WeightsVersion(1),
+            uid: 1,
+            declared: Declared::default(),
+            from: None,
+        };
+        let mut table = SessionTable::default();
+        table.apply(open, 1, 0, &mut Vec::new()).unwrap();
+        let mut session = Session::clone(table.get(&name).unwrap());
+        session.replicas = vec![
+            Replica { node: MemberId(2), incomplete_since: 5 },
+            Replica { node: MemberId(3), incomplete_since: 0 },
+        ];
+        assert!(remove_second(&[1, 2], vec![(name, session.into())]).contains("last_copies=1"));
     }
 }

@@ -54,6 +54,8 @@ pub enum GroupChange {
 struct Candidate {
     seen: ReplicaNode,
     is_removed: bool,
+    /// It must keep receiving the log, even if it is removed.
+    needs_log: bool,
 }
 
 impl Candidate {
@@ -64,14 +66,25 @@ impl Candidate {
 
 /// The next step from the members of a group that this node leads to those in its catalogue. `has_restarted`: this node had a
 /// raft log at its start.
-pub fn next_change(log: &impl MemberLog, group: &[GroupMember], has_restarted: bool) -> Option<GroupChange> {
+///
+/// For the catalogue's group, `readers` are the members of the sessions' group. They leave that one first, because a node that
+/// never learned of its removal could lead it for ever.
+pub fn next_change(
+    log: &impl MemberLog,
+    group: &[GroupMember],
+    readers: &[GroupMember],
+    has_restarted: bool,
+) -> Option<GroupChange> {
     let records = log.records();
     if let Some(unknown) = group.iter().find(|member| records.iter().all(|record| record.id != member.node)) {
         // Otherwise, the catalogue of this node is behind the group.
         return is_removed(unknown.node, &records).then_some(GroupChange::Remove(unknown.node));
     }
-    let nodes: Vec<_> =
-        records.iter().map(|record| Candidate { seen: log.observe(record), is_removed: record.removed }).collect();
+    let nodes = Vec::from_iter(records.iter().map(|record| Candidate {
+        seen: log.observe(record),
+        is_removed: record.removed,
+        needs_log: readers.iter().any(|reader| reader.node == record.id),
+    }));
     next_step(group, log.own(), &nodes, has_restarted)
 }
 
@@ -85,7 +98,7 @@ fn next_step(group: &[GroupMember], own: MemberId, nodes: &[Candidate], has_rest
     {
         return Some(GroupChange::HandOver(successor));
     }
-    if let Some(gone) = with_vote(false).find(|learner| learner.is_removed) {
+    if let Some(gone) = with_vote(false).find(|learner| learner.is_removed && !learner.needs_log) {
         return Some(GroupChange::Remove(gone.seen.node));
     }
     let shortest = if has_restarted { MIN_PROBATION_AFTER_RESTART } else { Duration::ZERO };
@@ -98,7 +111,11 @@ fn next_step(group: &[GroupMember], own: MemberId, nodes: &[Candidate], has_rest
     let votes = Votes {
         own,
         voters: with_vote(true).copied().collect(),
-        ready: with_vote(false).map(|learner| learner.seen).filter(is_ready).collect(),
+        ready: with_vote(false)
+            .filter(|learner| !learner.is_removed)
+            .map(|learner| learner.seen)
+            .filter(is_ready)
+            .collect(),
     };
     let new = nodes.iter().find(|new| !new.is_removed && member(new.seen.node).is_none());
     votes.next_change().or(new.map(|new| GroupChange::AddLearner(new.seen.node)))
@@ -141,7 +158,9 @@ impl Votes {
                 Some(new) if old.is_lost() || answering == count && is_apart(new) => {
                     Some(GroupChange::MoveVote { from, to: new.node })
                 }
-                _ => (old.is_removed && is_spare).then_some(GroupChange::Remove(from)),
+                _ if !old.is_removed || !is_spare => None,
+                _ if old.needs_log => Some(GroupChange::AddLearner(from)),
+                _ => Some(GroupChange::Remove(from)),
             }
         })
     }
@@ -175,7 +194,7 @@ mod tests {
                 seen.answers = false;
                 seen.silent_for = LOST_AFTER;
             }
-            Candidate { seen, is_removed: false }
+            Candidate { seen, is_removed: false, needs_log: false }
         };
         zones.chars().zip(1..).map(candidate).collect()
     }
@@ -225,6 +244,19 @@ mod tests {
         assert_eq!(next(&members, &two), Some(GroupChange::AddVoter(MemberId(2))));
         two[1].is_removed = true;
         assert_eq!(next(&members, &two), Some(GroupChange::Remove(MemberId(2))));
+    }
+
+    #[test]
+    fn a_removed_node_loses_its_vote_but_gets_the_log_while_it_needs_it() {
+        let mut members = first();
+        let mut all = nodes("aaa");
+        settle_among(&mut members, &all);
+        all[2].is_removed = true;
+        for (needs_log, size) in [(true, 3), (false, 2)] {
+            all[2].needs_log = needs_log;
+            assert_eq!(settle_among(&mut members, &all), [1, 2]);
+            assert_eq!(members.len(), size);
+        }
     }
 
     #[test]

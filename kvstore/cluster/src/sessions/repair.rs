@@ -18,7 +18,7 @@ use kvkeep_core::{MemberId, Result};
 
 use super::losses::{MAX_REPORT, report_losses};
 use super::replica::{copy_session, report_complete};
-use super::{Members, SessionNode};
+use super::{Members, ReplicaNode, SessionNode};
 use crate::peer_health::SILENT_AFTER;
 
 /// Time between two searches for incomplete replicas on this node.
@@ -46,7 +46,7 @@ fn next_change(
     is_lost: impl Fn(MemberId) -> bool,
 ) -> Option<ReplicaChange> {
     let nodes = |replicas: &[Replica]| replicas.iter().map(|replica| replica.node).collect::<Vec<_>>();
-    let kept = members.kept(replicas, copies, is_lost);
+    let mut kept = members.kept(replicas, copies, is_lost);
     let mut holders = kept.clone();
     holders.retain(|replica| members.can_complete(replica));
     match members.improvement(&nodes(&holders), copies, &nodes(replicas)) {
@@ -55,6 +55,7 @@ fn next_change(
         None if kept.len() < copies => return None,
         _ => {}
     }
+    add_stand_ins(&mut kept, replicas, copies, members);
     let others = replicas.iter().filter(|replica| !kept.contains(replica));
     // The last replicas are the least useful ones.
     let other = others.rev().min_by_key(|replica| {
@@ -62,6 +63,20 @@ fn next_change(
     })?;
     let is_safe = !kept.is_empty() && kept.iter().all(|kept| kept.is_complete() && members.is_verified(kept.node));
     is_safe.then(|| ReplicaChange::Remove(*other, nodes(&kept)))
+}
+
+/// A session with the most replicas must give one up before it gets a new one. So that this costs no block a copy, replicas on
+/// draining nodes are kept in place of the missing ones.
+fn add_stand_ins(kept: &mut Vec<Replica>, replicas: &[Replica], copies: usize, members: &Members) {
+    if replicas.len() < MAX_REPLICAS {
+        return;
+    }
+    let is_draining = |member: &ReplicaNode| member.leaves && member.answers && !member.status.no_disk;
+    let mut draining = replicas.to_vec();
+    draining.retain(|replica| !kept.contains(replica) && members.get(replica.node).is_some_and(is_draining));
+    draining.sort_by_key(|replica| !replica.is_complete());
+    draining.truncate(copies.min(MAX_REPLICAS - 1).saturating_sub(kept.len()));
+    kept.extend(draining);
 }
 
 /// Completes the replicas of this node until it stops.
@@ -113,7 +128,8 @@ async fn complete_once<N: SessionNode>(node: &Arc<N>, failed: &mut FailedSession
     while let Some(page) = node.incomplete(&mut from) {
         for (name, session) in page {
             // Further replicas are temporary, and keep only what they have acknowledged.
-            let kept = members.kept(&session.replicas, node.wanted_copies(), |member| !present.contains(&member));
+            let mut kept = members.kept(&session.replicas, node.wanted_copies(), |member| !present.contains(&member));
+            add_stand_ins(&mut kept, &session.replicas, node.wanted_copies(), &members);
             let Some(replica) = kept.iter().find(|kept| kept.node == own && !kept.is_complete()) else { continue };
             let missed = (session.uid, replica.incomplete_since);
             if failed.sessions.contains(&missed) {
@@ -225,6 +241,16 @@ mod tests {
         assert_eq!(next(&full), None, "the last one is not complete yet");
         let complete = [replica(1, 0), replica(2, 3), replica(3, 0), replica(4, 0)];
         assert_eq!(next(&complete), Some(ReplicaChange::Remove(replica(2, 3), vec![MemberId(3), MemberId(4)])));
+    }
+
+    #[test]
+    fn a_draining_node_completes_its_replica_before_another_one_makes_place() {
+        let mut all = members(&["/a", "/b", "/c", "/d", "/e"]);
+        all.0[..3].iter_mut().for_each(|member| member.leaves = true);
+        let next = |replicas: &[Replica]| next_change(replicas, 2, &all, |node| node.0 <= 3);
+        assert_eq!(next(&[replica(1, 9), replica(2, 8), replica(3, 7), replica(4, 0)]), None);
+        let completed = [replica(1, 0), replica(2, 8), replica(3, 7), replica(4, 0)];
+        assert_eq!(next(&completed), Some(ReplicaChange::Remove(replica(3, 7), vec![MemberId(4), MemberId(1)])));
     }
 
     #[test]

@@ -131,7 +131,14 @@ impl Membership {
     /// Makes the next change of a group that this node leads. Returns whether its members have changed.
     async fn adjust(&self, group: &ConsensusGroup) -> Result<bool> {
         let members = raft_members::from_raft(group.members().await?);
-        let Some(change) = next_change(self, &members, self.cluster.identity.has_restarted) else { return Ok(false) };
+        let [catalogue, sessions] = &self.groups;
+        let readers = match group.handle().id() == catalogue.handle().id() {
+            true => raft_members::from_raft(sessions.members().await?),
+            false => Vec::new(),
+        };
+        let Some(change) = next_change(self, &members, &readers, self.cluster.identity.has_restarted) else {
+            return Ok(false);
+        };
         tracing::info!(?change, "changing the members of a raft group");
         raft_members::change(group.handle(), change).await.map_err(|error| raft_error(&error))
     }

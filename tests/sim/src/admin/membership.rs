@@ -89,9 +89,11 @@ impl SimMembership {
             let mut has_changed = false;
             for group in self.groups.iter().filter(|group| group.handle.leads() && self.is_open()) {
                 let Ok(members) = group.members().await.map(raft_members::from_raft) else { continue };
+                let is_catalogue = group.handle.id() == self.groups[0].handle.id();
+                let readers = if is_catalogue { &groups[1][..] } else { &[] };
                 let change = match self.cluster.bug {
                     Some(Bug::HastyVotes) => self.hasty_change(&members, has_restarted),
-                    _ => next_change(&*self, &members, has_restarted),
+                    _ => next_change(&*self, &members, readers, has_restarted),
                 };
                 let Some(change) = change else { continue };
                 self.cluster.world.log(|| format!("node {} proposes {change:?} in {:?}", self.own(), group.handle));
@@ -108,7 +110,7 @@ impl SimMembership {
     fn hasty_change(&self, group: &[GroupMember], has_restarted: bool) -> Option<GroupChange> {
         let votes = |node| group.iter().any(|member| member.node == node && member.votes);
         let members = self.members();
-        match next_change(self, group, has_restarted) {
+        match next_change(self, group, &[], has_restarted) {
             Some(GroupChange::AddLearner(node) | GroupChange::MoveVote { from: node, .. })
                 if votes(node) && members.get(node).is_some() => {}
             Some(GroupChange::AddVoter(_)) | None => {}

@@ -10,7 +10,7 @@ import kvkeep
 import pytest
 from conftest import layout, prefix
 from test_gpu_direct import driver
-from testbed import Kvkeepd, eventually, program, sizes
+from testbed import Kvkeepd, eventually, program, seed_or, sizes
 
 POOL = 32
 SAVED = [9, 2, 30, 17, 5, 24]
@@ -39,7 +39,7 @@ class Engine:
         distance = (POOL + 1) * max(pages)
         starts = [n * distance for n in range(len(pages))]
         if is_shuffled:
-            Random(0).shuffle(starts)
+            Random(seed_or(0)).shuffle(starts)
         self.layers = list(zip(starts, pages, strict=True))
         self.memory = mmap.mmap(-1, len(pages) * distance)
         base = ctypes.addressof(ctypes.c_char.from_buffer(self.memory))

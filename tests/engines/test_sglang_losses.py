@@ -75,9 +75,10 @@ def test_killed_in_the_middle_of_everything(own_server, made, shm):
         while not over.is_set():
             store.batch_set_v1(page_keys(32), indices(pool, range(32)))
 
-    threads = [threading.Thread(target=reads), threading.Thread(target=writes)]
-    for thread in threads:
-        thread.start()
+    threads = [threading.Thread(target=reads, daemon=True), threading.Thread(target=writes)]
+    threads[0].start()
+    wait_until(lambda: any(hits), 30, "a hit before the first kill")
+    threads[1].start()
     for _ in range(3):
         time.sleep(0.3)
         own_server.kill()

@@ -58,11 +58,13 @@ lint: ## Run the static checks: format, structure, lints, types and dependencies
 
 # What `make build` compiles, as flags of cargo. Not set: all programs and the Python module.
 TARGETS :=
+# `make build RDMA=1` links the system's rdma-core into the server.
+FEATURES := $(if $(filter 1,$(RDMA)),--features kvkeep-node/rdma)
 
 .PHONY: build
-build: ## Build the programs and the Python module in release mode
+build: ## Build the programs and the Python module in release mode (RDMA=1 adds RDMA, and needs libibverbs-dev)
 	@printf 'kvkeep: building in release mode. The last steps are the longest\n' >&2
-	@started=$$SECONDS; $(WITH) $(CARGO) release-build $(LOCK) $(TARGETS) && \
+	@started=$$SECONDS; $(WITH) $(CARGO) release-build $(LOCK) $(TARGETS) $(FEATURES) && \
 	  printf 'kvkeep: built in %s s\n' "$$((SECONDS - started))" >&2
 
 .PHONY: demo
@@ -136,7 +138,7 @@ doc: ## Build the Rust documentation. A warning is an error
 	@RUSTDOCFLAGS='-D warnings' $(WITH) $(CARGO) doc --workspace --no-deps $(LOCK)
 
 .PHONY: reference
-reference: ## Write docs/configuration.md, docs/kvkeep.toml and docs/metrics.md from the code
+reference: ## Write docs/reference/configuration.md, docs/kvkeep.toml and docs/reference/metrics.md from the code
 	@KVKEEP_WRITE_DOCS=1 $(WITH) cargo test -p kvkeep-node --lib $(LOCK) -- reference
 
 .PHONY: unit
@@ -163,7 +165,7 @@ compatibility: debug ## Check that programs written against the releases keep wo
 test-gateway: debug ## Test the gateway with OpenAI's client and llama.cpp (installs both, and a small model)
 	@tests/run tests/gateway
 
-# Folder with the programs and the module for the wheel. Not set: those of `make build`
+# Folder with the programs and the module for the wheel or the site. Not set: those of `make build` or `make debug`
 PROGRAMS ?=
 # Architecture of `make dist`: x86_64 or aarch64.
 ARCH := $(shell uname -m)
@@ -180,6 +182,12 @@ dist: ## Build all packages in target/dist: wheel, sources, archive, Debian pack
 dist-check: dist debug ## Install the packages of `make dist`, and from git with pip and cargo (needs root)
 	@tests/packages/check
 	@tests/packages/installs
+
+.PHONY: docs
+docs: $(if $(PROGRAMS),,debug) ## Build the manual as a site with search in target/site/html. A broken link is an error
+	@ops/deps/venv target/site-venv ops/site/requirements.txt
+	@$(if $(PROGRAMS),KVKEEP_PROGRAMS="$(PROGRAMS)" KVKEEP_NATIVE="$(PROGRAMS)/lib_native.so") tests/run --script ops/site/build_site.py
+	@printf 'kvkeep: to read the site, run: python3 -m http.server 8200 --bind 127.0.0.1 --directory target/site/html\n' >&2
 
 .PHONY: docs-check
 docs-check: build wheel ## Run the commands of README.md and docs/, and compare their output (installs 7 GB, takes 35 minutes)
@@ -248,5 +256,5 @@ bench: build ## Measure this commit, and rewrite the tables of the README and do
 	@$(FIGURES) $(ARGS)
 
 .PHONY: figures
-figures: ## Rewrite those tables and the README's chart from the files in bench/results
+figures: ## Rewrite those tables and their charts from the files in bench/results
 	@$(FIGURES) --pages

@@ -1,7 +1,8 @@
 """Compiles the native module and the programs when hatchling builds the wheel.
 
 KVKEEP_BUILD_PROGRAMS names a folder with the programs and the module, if they are built already. Under
-ops/deps/for-arch, they can be for another architecture.
+ops/deps/for-arch, they can be for another architecture. KVKEEP_BUILD_LICENSES names a folder with the licences of
+their static libraries.
 """
 
 import json
@@ -76,6 +77,8 @@ class CargoHook(BuildHookInterface):
         programs = [command, *(package / "bin" / name for name in PROGRAMS)]
         subprocess.run([Path(self.root, "ops/dist/share"), share, *programs], check=True)
         build_data["shared_data"][str(share)] = "share"
+        if licenses := os.environ.get("KVKEEP_BUILD_LICENSES"):
+            build_data["extra_metadata"][licenses] = "licenses"
         build_data["pure_python"] = False
         build_data["tag"] = f"cp311-abi3-{platform_tag([package / name for name in binaries])}"
         if version == "editable":

@@ -1,18 +1,25 @@
 """Draws groups of horizontal bars as SVG. The same numbers always give the same text, so a test can compare it with the file."""
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from html import escape
+from statistics import mean
 
 from .curves import Spread
 
 WIDTH, MARGIN = 840, 24
-LABELS_WIDTH, PANEL_GAP = 190, 40
-TOP, ROW_HEIGHT, BAR_HEIGHT = 128, 48, 12
-MAX_TICKS = 5
+LETTER_WIDTH = 7
+VALUES_WIDTH = 44
+PANEL_GAP = 50
+BAR_HEIGHT = 12
+ROW_GAP = 14
+TICK_WIDTH = 36
+MAX_TICKS = 7
 PAPER, INK, FAINT_INK, GRID = "#ffffff", "#1f2328", "#59636e", "#d1d9e0"
 """The chart brings its own background, because an image cannot know whether the page around it is light or dark."""
+GREY, ORANGE, BLUE = "#c4ccd4", "#e08a1e", "#3d7fd6"
+"""They also differ in brightness, for readers who cannot tell hues apart."""
 
 
 @dataclass(frozen=True)
@@ -37,15 +44,11 @@ def _whisker(start: float, end: float, y: float) -> str:
     return f'<path d="M{start:.1f} {y - 3:.1f}v6m0 -3H{end:.1f}m0 -3v6" fill="none" stroke="{INK}"/>'
 
 
-def _ticks(largest: float) -> range:
+def _ticks(largest: float, width: float) -> list[float]:
     """Returns round numbers from 0 to at least `largest`."""
-    steps = (digit * 10**power for power in range(12) for digit in (1, 2, 3, 5))
-    step = next(step for step in steps if step * MAX_TICKS >= largest)
-    return range(0, max(1, math.ceil(largest / step)) * step + 1, step)
-
-
-def _row_middle(row: int) -> float:
-    return TOP + (row + 0.5) * ROW_HEIGHT
+    steps = (digit * 10**power for power in range(-1, 12) for digit in (1, 2, 5))
+    step = next(step for step in steps if step * min(MAX_TICKS, width // TICK_WIDTH) >= largest)
+    return [number * step for number in range(max(1, math.ceil(largest / step)) + 1)]
 
 
 @dataclass(frozen=True)
@@ -56,14 +59,36 @@ class Chart:
     series: dict[str, str]
     """The color of each."""
     panels: Sequence[Panel]
+    digits: int = 0
+    average: Callable[[list[float]], float] = mean
+    """It gives a bar its length, and a whisker shows the range of the values."""
+    baseline: float = 0
+    """A dashed line marks this value, unless it is 0."""
 
     @property
     def _labels(self) -> list[str]:
         return list(dict.fromkeys(label for panel in self.panels for label in panel.rows))
 
     @property
+    def _left(self) -> int:
+        return 2 * MARGIN + VALUES_WIDTH + LETTER_WIDTH * max(map(len, self._labels))
+
+    @property
+    def _top(self) -> int:
+        legend = 26 if len(self.series) > 1 else 0
+        titles = 26 if self.panels[0].title else 0
+        return 76 + legend + titles
+
+    @property
+    def _row_height(self) -> int:
+        return max(1, len(self.series)) * BAR_HEIGHT + ROW_GAP
+
+    @property
     def _bottom(self) -> int:
-        return TOP + len(self._labels) * ROW_HEIGHT
+        return self._top + len(self._labels) * self._row_height
+
+    def _middle(self, label: str) -> float:
+        return self._top + (self._labels.index(label) + 0.5) * self._row_height
 
     def svg(self) -> str:
         height = self._bottom + 40
@@ -75,35 +100,53 @@ class Chart:
             f'<rect x="0.5" y="0.5" width="{WIDTH - 1}" height="{height - 1}" rx="8" fill="{PAPER}" stroke="{GRID}"/>',
             *self._captions(),
         ]
-        pitch = (WIDTH - MARGIN - LABELS_WIDTH) / len(self.panels)
+        pitch = (WIDTH - self._left) / len(self.panels)
         for number, panel in enumerate(self.panels):
-            lines += self._panel(panel, MARGIN + LABELS_WIDTH + number * pitch, pitch - PANEL_GAP)
+            lines += self._panel(panel, self._left + number * pitch, pitch - PANEL_GAP)
         return "\n".join([*lines, "</svg>\n"])
 
     def _captions(self) -> Iterator[str]:
         yield _text(MARGIN, 36, self.title, 'font-size="18" font-weight="bold"')
         yield _text(MARGIN, 58, self.subtitle, f'fill="{FAINT_INK}"')
-        for number, (name, color) in enumerate(self.series.items()):
-            x = MARGIN + 110 * number
-            yield _bar(x, 76, BAR_HEIGHT, color, name)
-            yield _text(x + BAR_HEIGHT + 6, 87, name)
-        for row, label in enumerate(self._labels):
-            yield _text(MARGIN + LABELS_WIDTH - 10, _row_middle(row) + 5, label, 'text-anchor="end"')
+        if len(self.series) > 1:
+            for number, (name, color) in enumerate(self.series.items()):
+                x = MARGIN + 125 * number
+                yield _bar(x, 76, BAR_HEIGHT, color, name)
+                yield _text(x + BAR_HEIGHT + 6, 87, name)
+        for label in self._labels:
+            yield _text(self._left - VALUES_WIDTH, self._middle(label) + 5, label, 'text-anchor="end"')
 
     def _panel(self, panel: Panel, left: float, width: float) -> Iterator[str]:
-        ticks = _ticks(max(max(bar.values) for bars in panel.rows.values() for bar in bars.values()))
+        values = [value for bars in panel.rows.values() for bar in bars.values() for value in bar.values]
+        ticks = _ticks(max([self.baseline, *values]), width)
         scale = width / ticks[-1]
-        yield _text(left, TOP - 10, panel.title, 'font-weight="bold"')
+        if panel.title:
+            yield _text(left, self._top - 10, panel.title, 'font-weight="bold"')
         for tick in ticks:
             x = left + tick * scale
-            label = f"{tick} {self.unit}" if tick == ticks[-1] else str(tick)
-            yield f'<path d="M{x:.1f} {TOP}V{self._bottom}" stroke="{GRID}"/>'
-            yield _text(x, self._bottom + 18, label, f'text-anchor="middle" font-size="12" fill="{FAINT_INK}"')
-        for label, bars in panel.rows.items():
-            top = _row_middle(self._labels.index(label)) - len(bars) * BAR_HEIGHT / 2
-            for number, (name, bar) in enumerate(bars.items()):
-                y = top + number * BAR_HEIGHT
-                title = f"{panel.title}, {label}, {name}: {bar.show('{:.0f}'.format)} {self.unit}"
-                yield _bar(left, y, bar.mean * scale, self.series[name], title)
-                if len(bar.values) > 1:
-                    yield _whisker(left + min(bar.values) * scale, left + max(bar.values) * scale, y + BAR_HEIGHT / 2)
+            label = f"{tick:g} {self.unit}" if tick == ticks[-1] else f"{tick:g}"
+            yield f'<path d="M{x:.1f} {self._top}V{self._bottom}" stroke="{GRID}"/>'
+            anchor = 'dx="-6"' if tick == ticks[-1] else 'text-anchor="middle"'
+            yield _text(x, self._bottom + 18, label, f'{anchor} font-size="12" fill="{FAINT_INK}"')
+        if self.baseline:
+            x = left + self.baseline * scale
+            yield f'<path d="M{x:.1f} {self._top}V{self._bottom}" stroke="{INK}" stroke-dasharray="4 3"/>'
+        for label in self._labels:
+            yield from self._row(panel, label, left, scale)
+
+    def _row(self, panel: Panel, label: str, left: float, scale: float) -> Iterator[str]:
+        bars = panel.rows.get(label, {})
+        if not bars:
+            yield _text(left + 6, self._middle(label) + 4, "not measured", 'font-size="11"')
+        for number, (name, bar) in enumerate(bars.items()):
+            y = self._middle(label) + (number - len(bars) / 2) * BAR_HEIGHT
+            value = self.average(bar.values)
+            least = min(bar.values)
+            most = max(bar.values)
+            shown = f"{value:.{self.digits}f}"
+            extremes = f" ({least:.{self.digits}f} to {most:.{self.digits}f})" if len(bar.values) > 1 else ""
+            subject = ", ".join(filter(None, (panel.title, label, name)))
+            yield _bar(left, y, value * scale, self.series[name], f"{subject}: {shown}{extremes} {self.unit}")
+            if extremes:
+                yield _whisker(left + least * scale, left + most * scale, y + BAR_HEIGHT / 2)
+            yield _text(left - 5, y + BAR_HEIGHT - 2, shown, 'class="value" text-anchor="end" font-size="11"')

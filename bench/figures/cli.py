@@ -21,7 +21,7 @@ def _flags(words: Sequence[str], parts: Sequence[Part]) -> argparse.Namespace:
     add = parser.add_argument
     add("--quick", action="store_true", help="run each part briefly, replace the last such run, and publish nothing")
     add("--only", nargs="+", metavar="PREFIX", default=[], help="measure these parts of the run, without publishing it")
-    add("--pages", action="store_true", help="only rewrite the pages and the chart from bench/results")
+    add("--pages", action="store_true", help="only rewrite the pages and the charts from bench/results")
     flags = parser.parse_args(words)
     for prefix in flags.only:
         if not any(name.startswith(prefix) for name in names):

@@ -1,9 +1,9 @@
-"""Puts the generated texts between their markers in the pages, and writes the chart."""
+"""Puts the generated texts between their markers in the pages, and writes the charts."""
 
 import re
 from pathlib import Path
 
-from . import results, simulated, tables
+from . import measured, results, simulated, tables
 from .results import BenchError, Result
 
 PAGES = ("README.md", "docs/benchmarks.md", "bench/pace/results.md")
@@ -11,9 +11,12 @@ MARKED = re.compile(r"<!-- generated: (\S+) -->\n(?:(?!<!-- generated).)*?<!-- e
 
 
 def expected(root: Path) -> dict[Path, str]:
-    """Returns the pages and the chart as the result files demand them. No table may be left out."""
+    """Returns the pages and the charts as the result files demand them. No table may be left out."""
     simulation = results.read(results.path(root, results.SIMULATED))
-    texts = tables.texts(results.measured(root), simulation["processor"]) | simulated.texts(simulation)
+    runs = results.measured(root)
+    # The README and the charts show one run: that on the simulation's processor, or else the newest.
+    quoted = max(runs, key=lambda each: (each["processor"] == simulation["processor"], each["date"]), default={})
+    texts = tables.texts(runs, quoted) | simulated.texts(simulation)
     pages = {root / name: (root / name).read_text(encoding="utf-8") for name in PAGES}
     if odd := texts.keys() ^ {name for page in pages.values() for name in MARKED.findall(page)}:
         raise BenchError(
@@ -23,8 +26,10 @@ def expected(root: Path) -> dict[Path, str]:
     def filled(found: re.Match[str]) -> str:
         return f"<!-- generated: {found[1]} -->\n{texts[found[1]]}\n<!-- end generated -->"
 
-    chart = {root / results.CHART: simulated.chart(simulation)}
-    return {file: MARKED.sub(filled, page) for file, page in pages.items()} | chart
+    drawn = measured.charts(quoted) | {"throughput": simulated.throughput_chart(simulation)}
+    charts = {root / results.IMAGES / f"{name}.svg": svg for name, svg in drawn.items()}
+    charts[root / results.CHART] = simulated.chart(simulation)
+    return {file: MARKED.sub(filled, page) for file, page in pages.items()} | charts
 
 
 def rewrite(root: Path) -> None:

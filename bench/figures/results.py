@@ -12,7 +12,8 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[2]
 FOLDER = "bench/results"
 SIMULATED = "simulated-h100"
-CHART = "docs/images/first-token.svg"
+IMAGES = "docs/images"
+CHART = f"{IMAGES}/first-token.svg"
 
 Result = dict[str, Any]
 Samples = dict[str, dict[str, list[float]]]
@@ -39,7 +40,7 @@ def origin(root: Path) -> Result:
             raise BenchError(f"published figures need a commit: {done.stderr.strip()}")
         return done.stdout.rstrip()
 
-    if changed := git("status", "--porcelain", "--untracked-files=no", "--", ":!*.md", f":!{FOLDER}", f":!{CHART}"):
+    if changed := git("status", "--porcelain", "--untracked-files=no", "--", ":!*.md", f":!{FOLDER}", f":!{IMAGES}"):
         raise BenchError(f"published figures belong to a commit. Commit these changes, or use --quick:\n{changed}")
     memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / (1 << 30)
     return {

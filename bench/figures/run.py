@@ -58,7 +58,9 @@ class Run:
             if part.name in self.finished:
                 say(f"{title} is already measured")
             elif "$KVKEEP_TRACES" in part.command and not os.environ.get("KVKEEP_TRACES"):
-                say(f"{title} is left out, because KVKEEP_TRACES is not set (docs/planning.md#public-traces)")
+                say(
+                    f"{title} is left out, because KVKEEP_TRACES is not set (docs/getting-started/planning.md#public-traces)"
+                )
             else:
                 say(f"{title} ...")
                 try:

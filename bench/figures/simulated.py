@@ -1,19 +1,16 @@
-"""The tables and the chart of `make bench-pace`.
-
-A result with a `caveat` was not measured as the manual describes. The pages then quote it, and the README shows no peer.
-"""
+"""The tables and the charts of `make bench-pace`."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from statistics import mean
 
-from .chart import Chart, Panel
+from .chart import BLUE, GREY, ORANGE, Chart, Panel
 from .curves import FREE, NO_STORE, OURS, PEERS, Comparison, Series, Spread, change, comparisons
 from .markdown import table
 from .results import Result
 
 BEST_PEER = "best peer"
-COLORS = {NO_STORE: "#c4ccd4", BEST_PEER: "#e08a1e", OURS: "#0b5cc4"}
-"""They also differ in brightness, for readers who cannot tell hues apart."""
+COLORS = {NO_STORE: GREY, BEST_PEER: ORANGE, OURS: BLUE}
+DRAWN: dict[str, Sequence[str]] = {NO_STORE: [NO_STORE], BEST_PEER: PEERS, OURS: [OURS]}
 
 
 def _row(series: Series, loads: int) -> Iterator[object]:
@@ -87,29 +84,20 @@ def _extremes(ratios: Iterable[Spread]) -> str:
 
 
 def _gain(result: Result, head: list[str]) -> str:
-    others: dict[str, Sequence[str]] = {NO_STORE: [NO_STORE]}
-    if "caveat" not in result:
-        others[f"the best peer: {' or '.join(PEERS)}, both tuned"] = PEERS
+    others: dict[str, Sequence[str]] = {NO_STORE: [NO_STORE], f"the best peer: {' or '.join(PEERS)}, both tuned": PEERS}
     rows = []
     for name, stores in others.items():
         found = [each for _, each in _with(result, *stores) if each.working_set]
         rates = _extremes(each.throughput_against(*stores) for each in found)
         rows.append([name, rates, _extremes(each.first_token_against(*stores) for each in found)])
-    text = table(["when prompts return, KVKeep against", *head], rows)
-    warning = (
-        "\n\nThis run [idealizes the GPU](docs/benchmarks.md#at-a-simulated-gpus-pace), so a real one may gain less."
-    )
-    return text + warning if "caveat" in result else text
+    return table(["when prompts return, KVKeep against", *head], rows)
 
 
 def chart(result: Result) -> str:
     """Returns the README's chart as SVG, with the workloads that all models have."""
-    drawn: dict[str, Sequence[str]] = {NO_STORE: [NO_STORE], BEST_PEER: PEERS, OURS: [OURS]}
-    if "caveat" in result:
-        del drawn[BEST_PEER]
 
     def bars(found: Comparison) -> dict[str, Spread]:
-        return {name: found.soonest(*stores).first_token for name, stores in drawn.items() if found.of(*stores)}
+        return {name: found.soonest(*stores).first_token for name, stores in DRAWN.items() if found.of(*stores)}
 
     models = {model["name"]: comparisons(model["curves"]) for model in result["models"]}
     shared = set.intersection(*({each.name for each in found} for found in models.values()))
@@ -121,7 +109,19 @@ def chart(result: Result) -> str:
     subtitle = (
         f"Mean with {result['models'][0]['clients'][0]} clients{spread}. Shorter is better. No real GPU was used."
     )
-    return Chart(title, subtitle, "ms", {name: COLORS[name] for name in drawn}, panels).svg()
+    return Chart(title, subtitle, "ms", COLORS, panels).svg()
+
+
+def throughput_chart(result: Result) -> str:
+    def bars(found: Comparison) -> dict[str, Spread]:
+        return {name: found.fastest(*stores).throughput for name, stores in DRAWN.items() if found.of(*stores)}
+
+    panels = [
+        Panel(model["name"], {each.name: bars(each) for each in comparisons(model["curves"])})
+        for model in result["models"]
+    ]
+    subtitle = "Mean at each store's best load, and its range over the seeds. Longer is better. No real GPU was used."
+    return Chart("Simulated requests per second in vLLM", subtitle, "/ s", COLORS, panels, digits=1).svg()
 
 
 def _seeds(result: Result) -> int:
@@ -135,20 +135,18 @@ def texts(result: Result) -> dict[str, str]:
         f"Simulated at commit `{result['commit']}` ({result['processor']}) by `{result['command']}`, with "
         f"{_seeds(result)} x {result['requests']} requests each from {', '.join(map(str, fewer))} and {most} clients."
     )
-    caveat = [result["caveat"]] if "caveat" in result else []
     figures = ["most requests per second", f"mean time to first token with {fewer[0]} clients"]
     head = ["simulated engine", "working set", figures[0], f"{figures[1]}, ms"]
     benefit = ([name, *_cells(each, NO_STORE)] for name, each in _with(result, NO_STORE))
     peers = (
         [name, *_cells(each, *PEERS), each.throughput_against(FREE).show()] for name, each in _with(result, *PEERS)
     )
-    untuned = "**The peers in this table were not tuned, so it overstates KVKeep's lead.**\n\n" if caveat else ""
     return {
         "simulated-gain": _gain(result, figures),
-        "simulated-source": "\n\n".join([source, *caveat]),
+        "simulated-source": source,
         "simulated-no-store": table(head, benefit),
-        "simulated-peers": untuned + table([*head, f"throughput as a share of {FREE}"], peers),
+        "simulated-peers": table([*head, f"throughput as a share of {FREE}"], peers),
         "simulated-h100": against_h100(result["published"]),
         "simulated-planner": planner_errors(result["planner"]),
-        "simulated-run": "\n\n".join([source, *caveat, *map(section, result["models"])]),
+        "simulated-run": "\n\n".join([source, *map(section, result["models"])]),
     }

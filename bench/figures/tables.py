@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterator, Sequence
 from statistics import mean, median
 
+from .curves import Spread
 from .markdown import table
 from .parts import DEVICE_CASES, INTERFACES, L2_CASES, TRACES, WORKLOADS
 from .results import FOLDER, Result, Samples, name_of
@@ -11,18 +12,35 @@ OURS, SPEED, MISSING = "KVKeep", "gb_per_s", "not measured"
 UNPUBLISHED = "No run is published."
 CALLS = ("store", "load")
 CAPACITIES = (1, 2, 5, 10, 20, 50)
+CODEC_FIGURES = {"compression": "ratio", "encoding": "encode_over_memcpy", "decoding": "decode_over_memcpy"}
+
+Bars = dict[str, Spread]
 
 
 class Row:
-    def __init__(self, label: str, part: str, show: Callable[..., str], *arguments: object) -> None:
-        """`show` makes a cell from the part's samples and the `arguments`."""
+    def __init__(
+        self,
+        label: str,
+        part: str,
+        show: Callable[..., str],
+        *arguments: object,
+        draw: Callable[..., Bars] | None = None,
+    ) -> None:
+        """`show` makes a cell from the part's samples and the `arguments`, and `draw` the bars of a chart."""
         self.label, self.part, self._show, self._arguments = label, part, show, arguments
+        self._draw = draw
 
     def cell(self, result: Result) -> str:
         try:
             return self._show(result["parts"][self.part]["samples"], *self._arguments)
         except KeyError:
             return MISSING
+
+    def bars(self, result: Result) -> Bars:
+        try:
+            return self._draw(result["parts"][self.part]["samples"], *self._arguments) if self._draw else {}
+        except KeyError:
+            return {}
 
 
 def _ratios(samples: Samples, of: str, over: str, figure: str) -> list[float]:
@@ -33,6 +51,10 @@ def _ratio(samples: Samples, of: str, over: str, figure: str = SPEED) -> str:
     ratios = _ratios(samples, of, over, figure)
     speed = f" at {median(samples[of][figure]):.1f} GB/s" if figure.endswith(SPEED) else ""
     return f"**{median(ratios):.2f}** ({min(ratios):.2f} to {max(ratios):.2f}){speed}"
+
+
+def _ratio_bar(samples: Samples, of: str, over: str, figure: str = SPEED) -> Bars:
+    return {OURS: Spread(_ratios(samples, of, over, figure))}
 
 
 def _spaced(size: str) -> str:
@@ -62,8 +84,11 @@ def _against_fastest(samples: Samples) -> str:
 
 
 def full_tiers() -> Iterator[Row]:
+    def draw(samples: Samples) -> Bars:
+        return _ratio_bar(samples, OURS, _fastest_peer(samples))
+
     for name in INTERFACES:
-        yield Row(f"{name}'s interface, mixed load on full tiers", f"full-{name}", _against_fastest)
+        yield Row(f"{name}'s interface, mixed load on full tiers", f"full-{name}", _against_fastest, draw=draw)
 
 
 def lmcache() -> Iterator[Row]:
@@ -73,14 +98,23 @@ def lmcache() -> Iterator[Row]:
             f"{_ratio(samples, OURS, 'fs_native', f'{call}_{SPEED}')}; overall {overall}{_l2_failures(samples, call)}"
         )
 
+    def draw(samples: Samples, call: str) -> Bars:
+        return _ratio_bar(samples, OURS, "fs_native", f"{call}_{SPEED}")
+
     for call in CALLS:
         for size, rounds in L2_CASES:
-            yield Row(f"{call}, {_spaced(size)}, {rounds} rounds", f"l2-{size}-{rounds}", show, call)
+            yield Row(f"{call}, {_spaced(size)}, {rounds} rounds", f"l2-{size}-{rounds}", show, call, draw=draw)
 
 
 def transports() -> Iterator[Row]:
     def show(samples: Samples, *cases: str) -> str:
         return " / ".join(f"{median(samples[case][SPEED]):.1f}" for case in cases)
+
+    def draw(samples: Samples, *cases: str) -> Bars:
+        return {call: Spread(samples[case][SPEED]) for call, case in zip(("get", "put"), cases, strict=False)}
+
+    def row(label: str, *cases: str) -> Row:
+        return Row(label, "transports", show, *cases, draw=draw)
 
     paths = {
         "KVKeep, shared memory": "region_{}",
@@ -91,10 +125,10 @@ def transports() -> Iterator[Row]:
     }
     for blocks, suffix in (("64 blocks", " x64"), ("1 block", "")):
         for label, path in paths.items():
-            yield Row(f"{blocks}: {label}", "transports", show, *(path.format(op) + suffix for op in ("get", "put")))
-    yield Row("1 block: Redis, minimal client", "transports", show, "redis get", "redis put")
-    yield Row("1 block: get from a minimal server with shared memory", "transports", show, "shm_copy get")
-    yield Row("`memcpy` on one core", "transports", show, "memcpy")
+            yield row(f"{blocks}: {label}", *(path.format(op) + suffix for op in ("get", "put")))
+    yield row("1 block: Redis, minimal client", "redis get", "redis put")
+    yield row("1 block: get from a minimal server with shared memory", "shm_copy get")
+    yield row("`memcpy` on one core", "memcpy")
 
 
 def sockets() -> Iterator[Row]:
@@ -102,32 +136,39 @@ def sockets() -> Iterator[Row]:
         for call in ("get", "put"):
             for many in ("", ", 4 connections"):
                 cases = f"port_{call}{tls}{many}", f"raw_{protocol} {call}{many}"
-                yield Row(f"{protocol.upper()} {call}{many}", "transports", _ratio, *cases)
+                yield Row(f"{protocol.upper()} {call}{many}", "transports", _ratio, *cases, draw=_ratio_bar)
 
 
 def nvme() -> Iterator[Row]:
     orders = {"random": "at random", "prompt": "in a prompt's order"}
     for kind in ("raw", "compressed"):
         for size, order, _ in DEVICE_CASES:
-            yield Row(f"{kind} parts of {_spaced(size)}, {orders[order]}", f"nvme-{size}-{order}", _ratio, kind, "fio")
+            label = f"{kind} parts of {_spaced(size)}, {orders[order]}"
+            yield Row(label, f"nvme-{size}-{order}", _ratio, kind, "fio", draw=_ratio_bar)
 
 
 def codecs() -> Iterator[Row]:
-    def show(samples: Samples, codec: str, *isas: str) -> str:
+    def widest(samples: Samples, codec: str, *isas: str) -> dict[str, list[float]]:
         cases = [f"{codec} {isa}" for isa in isas or ("avx512", "avx2", "scalar")]
-        best = samples[next((case for case in cases if case in samples), cases[0])]
-        cell = " / ".join(f"{best[figure][0]:.2f}" for figure in ("ratio", "encode_over_memcpy", "decode_over_memcpy"))
+        return samples[next((case for case in cases if case in samples), cases[0])]
+
+    def draw(samples: Samples, *case: str) -> Bars:
+        return {name: Spread(widest(samples, *case)[figure]) for name, figure in CODEC_FIGURES.items()}
+
+    def show(samples: Samples, *case: str) -> str:
+        best = widest(samples, *case)
+        cell = " / ".join(f"{best[figure][0]:.2f}" for figure in CODEC_FIGURES.values())
         [error] = best["attention_error"]
         return cell + (f"; changes attention's output by {100 * error:.2f} %" if error else "")
 
     for codec in ("bf16x3", "bf16x4", "lz4", "zstd-huf", "int8g"):
-        yield Row(f"`{codec}`", "codecs", show, codec)
-    yield Row("`bf16x3` with only AVX2", "codecs", show, "bf16x3", "avx2")
+        yield Row(f"`{codec}`", "codecs", show, codec, draw=draw)
+    yield Row("`bf16x3` with only AVX2", "codecs", show, "bf16x3", "avx2", draw=draw)
 
 
 def encryption() -> Iterator[Row]:
     for call, label in (("get", "gets from NVMe"), ("put", "puts to NVMe")):
-        yield Row(label, "encryption", _ratio, f"{call}, encrypted", f"{call}, plain")
+        yield Row(label, "encryption", _ratio, f"{call}, encrypted", f"{call}, plain", draw=_ratio_bar)
 
 
 def lock() -> Iterator[Row]:
@@ -164,8 +205,12 @@ def pooling() -> Iterator[Row]:
             yield Row(f"{trace}, {nodes} nodes", "pooling", show, f"{trace}, {nodes}")
 
 
+def _hit_bars(samples: Samples, policy: str) -> Bars:
+    return {f"{share} %": Spread(samples[f"{policy} at {share} %"]["token_hit_pct"]) for share in CAPACITIES}
+
+
 def _hits(samples: Samples, policy: str) -> str:
-    return " / ".join(f"{samples[f'{policy} at {share} %']['token_hit_pct'][0]:.1f}" for share in CAPACITIES)
+    return " / ".join(f"{hits.mean:.1f}" for hits in _hit_bars(samples, policy).values())
 
 
 def eviction() -> Iterator[Row]:
@@ -174,7 +219,7 @@ def eviction() -> Iterator[Row]:
     sources["first 3,000 requests of generated chat"] = "start"
     for label, source in sources.items():
         for policy in ("lru", "sage", "belady"):
-            yield Row(f"{label}, `{policy}`", f"eviction-{source}", _hits, policy)
+            yield Row(f"{label}, `{policy}`", f"eviction-{source}", _hits, policy, draw=_hit_bars)
 
 
 def hints() -> Iterator[Row]:
@@ -219,9 +264,12 @@ def _headline(result: Result) -> str:
     return f"{figures}\n\nProcessor: {result['processor']}."
 
 
-def texts(columns: Sequence[Result], processor: str) -> dict[str, str]:
-    """Returns each generated text by its name. The README quotes the run on `processor`, or else the newest one."""
-    quoted = max(columns, key=lambda each: (each["processor"] == processor, each["date"]), default=None)
+def marker(rows: Callable[[], Iterator[Row]]) -> str:
+    return rows.__name__.replace("_", "-")
+
+
+def texts(columns: Sequence[Result], quoted: Result) -> dict[str, str]:
+    """Returns each generated text by its name. `quoted` is the run for the README."""
     found = {
         "runs": "\n".join(map(_source, columns)) or UNPUBLISHED,
         "headline": _headline(quoted) if quoted else UNPUBLISHED,
@@ -230,5 +278,5 @@ def texts(columns: Sequence[Result], processor: str) -> dict[str, str]:
     columns = columns or [{}]
     for rows, title in TABLES.items():
         cells = ([row.label, *map(row.cell, columns)] for row in rows())
-        found[rows.__name__.replace("_", "-")] = table([title, *heads], cells)
+        found[marker(rows)] = table([title, *heads], cells)
     return found

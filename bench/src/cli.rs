@@ -7,8 +7,8 @@ use kvkeep_help::{HelpCommand, WIDTH, examples};
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{
-    archive, background, cluster, codec, device, drives, encryption, grpc, idle, load, lookup, main_job, overload,
-    peers, plan, policy, replay, sessions, stalls, tenants, tiers, validate,
+    archive, background, cluster, codec, device, drives, encryption, grpc, idle, load, lookup, main_job, network,
+    overload, peers, plan, policy, replay, sessions, stalls, tenants, tiers, validate,
 };
 
 /// Plan and measure KVKeep: capacity, load, replay of traces, and comparisons.
@@ -48,6 +48,9 @@ enum Command {
     /// Start three nodes, kill one of them during a workload, and compare everything at the end
     #[command(after_help = examples(&["kvkeep-bench cluster --upgrade-to new/bin/kvkeepd"]))]
     Cluster(cluster::ClusterCommand),
+    /// Measure gets from another host over TCP and RDMA, compared with iperf3 and ib_read_bw
+    #[command(after_help = examples(&["kvkeep-bench network 10.0.0.6 --rdma-devices mlx5_0,mlx5_1"]))]
+    Network(network::NetworkCommand),
     /// Measure gets and puts of different sizes
     #[command(after_help = examples(&[
         "kvkeep-bench load --endpoint unix:/run/kvkeep/kvkeepd.sock --seconds 1min",
@@ -113,6 +116,9 @@ enum Command {
     /// Run the minimal service for `grpc`
     #[command(hide = true)]
     BareServer(grpc::bare::BareCommand),
+    /// Run the other host's side of `network`
+    #[command(hide = true)]
+    NetworkHolder,
     /// Run the reference server for `peers`
     #[command(hide = true)]
     PeersReference(peers::references::server::ReferenceCommand),
@@ -128,6 +134,8 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Replay(c) => replay::command(c).await,
         Command::Main(c) => main_job::command(c).await,
         Command::Cluster(c) => cluster::command(c).await,
+        Command::Network(c) => network::command(c).await,
+        Command::NetworkHolder => network::holder::command().await,
         Command::Load(c) => load::command(c).await,
         Command::Grpc(c) => grpc::command(c).await,
         Command::Lookup(c) => lookup::command(c).await,

@@ -4,7 +4,7 @@
 //!   run`), and [`cluster`] with three nodes of which one is killed (`make cluster`).
 //! - [`load`], [`lookup`], [`sessions`], [`device`], [`drives`] and [`background`] measure single operations.
 //! - [`archive`] and [`encryption`] measure what these cost.
-//! - [`grpc`] and [`peers`] compare KVKeep with other programs.
+//! - [`grpc`], [`network`] and [`peers`] compare KVKeep with other programs.
 //! - [`policy`] and [`tiers`] measure the hits of eviction policies.
 //! - [`validate`] compares the predictions of [`kvkeep_planner`] with real nodes.
 //! - [`stalls`] measures the longest wait of a lookup, [`tenants`] the effect of one tenant on another, and [`overload`] that of
@@ -38,6 +38,7 @@ pub mod load;
 pub mod lookup;
 pub mod main_job;
 pub mod measure;
+pub mod network;
 pub mod node;
 pub mod overload;
 pub mod peers;

@@ -468,9 +468,13 @@ fn mistakes_are_named_with_the_next_step() {
 /// The page has a row for each setting, so that it does not become old.
 #[test]
 fn the_documentation_has_all_settings() {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/planning-settings.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/planning-settings.md"))
+        .unwrap();
     for line in run(Path::new("."), "plan --list").0.lines() {
-        assert!(page.contains(line), "docs/planning-settings.md must have the output of `kvkeep plan --list`: {line}");
+        assert!(
+            page.contains(line),
+            "docs/reference/planning-settings.md must have the output of `kvkeep plan --list`: {line}"
+        );
     }
 }
 

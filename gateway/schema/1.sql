@@ -1,4 +1,4 @@
--- Version 1 of the gateway's database (docs/formats.md). A change gets a new file. Times are Unix milliseconds.
+-- Version 1 of the gateway's database (docs/reference/formats.md). A change gets a new file. Times are Unix milliseconds.
 
 -- One row. `secret` keys the digests and the compaction items. `data_key` is wrapped by the master key, if there is one.
 CREATE TABLE secrets (secret BYTEA NOT NULL, data_key BYTEA);

@@ -78,7 +78,7 @@ impl Args {
 #[derive(clap::Args)]
 #[command(next_help_heading = "Database")]
 pub struct DatabaseArgs {
-    /// A SQLite file, or postgres://USER@HOST/NAME with the password in PGPASSWORD. Without it, messages are stored in KVKeep
+    /// A SQLite file, or a PostgreSQL address as for psql, such as postgres://USER@HOST/NAME. Without it, messages are stored in KVKeep
     #[arg(long, global = true, value_name = "FILE|URL", env = "KVKEEP_DATABASE", hide_env_values = true, value_hint = ValueHint::FilePath)]
     pub database: Option<String>,
     /// File with the master keys that encrypt the database, the current one first
@@ -95,7 +95,7 @@ pub enum Command {
     Migrate(MigrateArgs),
     /// List, export and erase end users. The output is JSON Lines
     User(UserArgs),
-    /// Exit with 0 if a running gateway reaches its engine and its database, as the health check of a container
+    /// Exit with 0 if a running gateway reaches its engine and can write to its database, as the health check of a container
     Ready {
         /// Its --metrics-listen, or its --listen if that has no TLS
         #[arg(value_name = "HOST:PORT")]

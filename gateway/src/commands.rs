@@ -17,6 +17,7 @@ use crate::database::export::Export;
 use crate::database::users::{self, Erasure};
 use crate::database::{Database, Scope, migration};
 use crate::memory::Reservation;
+use crate::sql::Intent;
 use crate::store::{Access, LogListing, Logs, Page};
 use crate::tenants::Tenant;
 
@@ -38,7 +39,8 @@ pub async fn ready(address: &str) -> Result<()> {
 
 #[tokio::main]
 pub async fn migrate(database: &DatabaseArgs, args: &MigrateArgs) -> Result<()> {
-    let (database, own) = (open(database, true).await?, Tenant::own(&args.endpoint, u64::MAX)?);
+    let own = Tenant::own(&args.endpoint, u64::MAX)?;
+    let database = open(database, Intent::Import).await?;
     let tenant = Arc::new(match &args.tenant {
         Some(name) => own.acting_for(name)?,
         None => own,
@@ -78,7 +80,20 @@ pub async fn migrate(database: &DatabaseArgs, args: &MigrateArgs) -> Result<()> 
 
 #[tokio::main]
 pub async fn user(database: &DatabaseArgs, args: &UserArgs) -> Result<()> {
-    let scope = open(database, false).await?.of_tenant(args.tenant.as_deref().unwrap_or(DEFAULT_TENANT));
+    let tenant = args.tenant.as_deref().unwrap_or(DEFAULT_TENANT);
+    // Not even the tables are upgraded before the target is known to be right.
+    let mut opened = open(database, Intent::Read).await?;
+    if args.tenant.is_some() || !matches!(args.command, UserCommand::Erasures | UserCommand::EraseAgain { .. }) {
+        ensure!(
+            opened.has_tenant(Some(tenant)).await? || tenant == DEFAULT_TENANT && !opened.has_tenant(None).await?,
+            "the database has no record of the tenant {tenant}: check --tenant and --database"
+        );
+    }
+    if matches!(args.command, UserCommand::Erase { .. } | UserCommand::EraseAgain { .. }) {
+        drop(opened);
+        opened = open(database, Intent::Change).await?;
+    }
+    let scope = opened.of_tenant(tenant);
     match args.command.clone() {
         UserCommand::List { user } => list(&scope, user.as_deref()).await?,
         UserCommand::Show { user } => print(&scope.read(move |tx| users::describe(tx, &user)).await?)?,
@@ -88,7 +103,14 @@ pub async fn user(database: &DatabaseArgs, args: &UserArgs) -> Result<()> {
                 stdout().write_all(lines.as_bytes())?;
             }
         }
-        UserCommand::Erase { user } => print(&users::erase(&scope, scope.user(&user), None).await?)?,
+        UserCommand::Erase { user } => {
+            let report = users::erase(&scope, scope.user(&user), None).await?;
+            print(&report)?;
+            // This is no failure, because an erasure can be repeated.
+            if report["conversations"] == 0 && report["files"] == 0 {
+                eprintln!("warning: this user had no conversation or file. `kvkeep gateway user list` shows the names");
+            }
+        }
         UserCommand::Erasures => {
             let mut last = Some(Erasure::default());
             while let Some(after) = last {
@@ -108,8 +130,8 @@ pub async fn user(database: &DatabaseArgs, args: &UserArgs) -> Result<()> {
     Ok(())
 }
 
-async fn open(args: &DatabaseArgs, may_create: bool) -> Result<Database> {
-    Database::open(args, may_create, u64::MAX).await?.context("this command needs --database, or KVKEEP_DATABASE")
+async fn open(args: &DatabaseArgs, intent: Intent) -> Result<Database> {
+    Database::open(args, intent, u64::MAX).await?.context("this command needs --database, or KVKEEP_DATABASE")
 }
 
 async fn list(scope: &Scope, user: Option<&str>) -> Result<()> {

@@ -55,6 +55,7 @@ use crate::cache::Cache;
 use crate::database::Database;
 use crate::engine::Engine;
 use crate::http::{Admission, Monitor, Port};
+use crate::sql::Intent;
 use crate::tenants::Tenants;
 
 /// The allocator of glibc keeps what a request has freed in the heap of its thread, beyond any limit of the gateway.
@@ -99,7 +100,7 @@ async fn serve(args: &Args) -> anyhow::Result<()> {
     };
     let port = Port::for_clients(args, tenants.check_keys()).await?;
     let engine = Engine::new(args)?;
-    let database = Database::open(&args.database, true, args.limits.max_buffered_bytes).await?;
+    let database = Database::open(&args.database, Intent::Serve, args.limits.max_buffered_bytes).await?;
     let cache = Arc::new(Cache::new(args, &engine, &tenants));
     if let Some(database) = &database {
         database::worker::start(database, &args.cluster, &tenants, &cache).await?;

@@ -1,4 +1,4 @@
-//! The metrics for Prometheus, which docs/metrics.md lists.
+//! The metrics for Prometheus, which docs/reference/metrics.md lists.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-# One KVKeep server beside vLLM on a host with a GPU, and optionally the gateway. docs/install.md has the commands.
+# One KVKeep server beside vLLM on a host with a GPU, and optionally the gateway. docs/getting-started/install.md has the commands.
 services:
   kvkeepd:
     image: kvkeep:0.5.0
-    # If you add --tokens-file, also add --require-call-tokens (docs/security.md).
+    # If you add --tokens-file, also add --require-call-tokens (docs/operation/security.md).
     command: [--dram-bytes, 16GiB, --nvme-bytes, 200GiB]
     shm_size: 17gb              # must be larger than --dram-bytes
     ulimits:

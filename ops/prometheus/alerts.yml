@@ -74,7 +74,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: The TLS certificate of {{ $labels.instance }} expires within 14 days, or has expired
-          description: Then no client and no other node can connect. Replace it as docs/security.md shows. The server needs no restart.
+          description: Then no client and no other node can connect. Replace it as docs/operation/security.md shows. The server needs no restart.
       - alert: KvkeepNoMajority
         expr: kvkeep_has_leader == 0
         for: 1m

@@ -19,6 +19,7 @@ from . import _native, _running
 
 ABOUT = """\
 Chats with a model through the gateway, which stores the conversation. Each line is a message.
+Once the conversation exceeds the model's context, the model no longer sees its oldest turns.
 Ctrl-C cancels an answer, and Ctrl-D leaves. If the gateway requires a token, set KVKEEP_TOKEN.
 For a certificate from your own CA, name the CA's file in SSL_CERT_FILE.
 
@@ -175,7 +176,7 @@ def _messages() -> Iterator[str]:
 
 def _converse(gateway: _Gateway, flags: argparse.Namespace, conversation: str) -> None:
     given = {"model": flags.model, "max_output_tokens": flags.max_tokens, "temperature": flags.temperature}
-    request = {name: value for name, value in given.items() if value is not None}
+    request = {name: value for name, value in given.items() if value is not None} | {"truncation": "auto"}
     for message in filter(str.strip, _messages()):
         try:
             _answer(gateway, request | {"conversation": conversation, "input": message, "stream": True})

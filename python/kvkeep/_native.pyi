@@ -218,7 +218,7 @@ class KvLayout:
         are the same layout.
 
         `near_row_values`: if it is not 0, the caller accepts near blocks, whose bf16 values are rounded to 8 bits on their way to
-        NVMe. It is the number of contiguous values of one token in a part (docs/compression.md)."""
+        NVMe. It is the number of contiguous values of one token in a part (docs/concepts/compression.md)."""
     @property
     def fingerprint(self) -> str: ...
     def differences(self, other: KvLayout) -> list[str]:
@@ -768,6 +768,7 @@ class Client:
 
     `deadline`: seconds for calls without a deadline. `liveness_timeout`: seconds without a sign of life after which the
     server counts as unreachable. `block_connections`: maximum number of concurrent lookups, gets and puts per namespace.
+    Over TCP, a large one takes several connections and threads, and the default grows with those (`KVKEEP_TCP_THREADS`).
     `transport`: "socket" (Unix socket), "port" (TCP) or the fastest that works. Raises `Error` (`config`) if the
     configuration is wrong.
     """

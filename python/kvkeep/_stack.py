@@ -168,6 +168,12 @@ def _start_gateway(children: Children, flags: Sequence[str], environment: dict[s
     return url
 
 
+def _place_of_messages(database: str, flags: Sequence[str]) -> str:
+    """Once the gateway runs, its SQLite file exists. Anything else is an address, which can contain a password."""
+    value = next((flag.partition("=")[2] for flag in flags if flag.startswith("--database=")), database).strip()
+    return value if os.path.isfile(value) else "in PostgreSQL"
+
+
 def serve(flags: argparse.Namespace, for_engine: Sequence[str]) -> None:
     """Returns after a signal. Raises ServeError."""
     for_llama = _llama.arguments_for(for_engine)
@@ -192,7 +198,7 @@ def serve(flags: argparse.Namespace, for_engine: Sequence[str]) -> None:
         children.start(engine.name, engine.command, common | engine.variables, signal.SIGTERM)
         children.run_until(engine.is_ready)
         _running.announce("gateway", url)
-        say("messages", "in PostgreSQL" if "://" in database else database)
+        say("messages", _place_of_messages(database, front.flags))
         needs_key = bool(front.keys) or _serve.has_flag(front.flags, "--tokens-file")
         chat = "KVKEEP_TOKEN=KEY " * needs_key + "kvkeep chat" + f" --url {url}" * (url != _chat.DEFAULT_URL)
         say("gateway", f"ready at {url} (try: {chat})")

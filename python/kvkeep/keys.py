@@ -1,4 +1,4 @@
-"""The keys and the weights id that docs/connectors.md recommends for new connectors, in any language.
+"""The keys and the weights id that docs/getting-started/connectors.md recommends for new connectors, in any language.
 
 This file needs only the standard library, so a connector without the SDK can copy it.
 """

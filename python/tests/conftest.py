@@ -44,8 +44,8 @@ def collect(ns: kvkeep.Namespace, queue: int, n: int) -> list[kvkeep.Completion]
 
 
 def example(heading: str) -> str:
-    """Returns the program in this section of docs/python.md."""
-    page = (Path(__file__).parents[2] / "docs/python.md").read_text()
+    """Returns the program in this section of docs/getting-started/python.md."""
+    page = (Path(__file__).parents[2] / "docs/getting-started/python.md").read_text()
     section = page.split(f"\n## {heading}\n")[1].split("\n## ")[0]
     return section.split("```python\n")[1].split("```")[0]
 

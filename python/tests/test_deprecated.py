@@ -20,7 +20,7 @@ from kvkeep.connectors.options import StoreOptions
 
 HERE = Path(__file__).parent
 RELEASE = HERE / "release_0_1"
-PAGE = (HERE.parents[1] / "docs/upgrading.md").read_text()
+PAGE = (HERE.parents[1] / "docs/operation/upgrading.md").read_text()
 
 
 def listed(name):

@@ -231,3 +231,24 @@ def test_a_namespace_may_die_in_a_cycle(server):
             time.sleep(0.01)
         """,
     )
+
+
+def test_children_and_their_parent_each_have_their_own_threads_for_tcp(server):
+    run(server, """
+        os.environ["KVKEEP_TCP_THREADS"] = "4"
+        ns = kvkeep.Client(sys.argv[1], transport="port", liveness_timeout=10).namespace(sys.argv[2], layout(), "weights")
+        keys = prefix(128)
+        written = blocks(128)
+        assert ns.ready(30) and ns.put_from(keys, written).all_kept
+
+        def child():
+            own = [bytearray(BLOCK) for _ in keys]
+            assert ns.ready(30) and ns.get_into(keys, own).all_hit and own == written
+            assert "kvkeep-tcp" in thread_names()
+
+        for _ in range(5):
+            loaded = [bytearray(BLOCK) for _ in keys]
+            ns.submit_get(keys, loaded)
+            in_child(child)
+            assert collect(ns, 0, 1)[0].get_result.all_hit and loaded == written
+    """)

@@ -106,3 +106,16 @@ def test_the_cpu_cannot_access_the_memory_of_a_gpu(gpu):
         memoryview(gpu.region(1 << 21, BLOCK))
     with pytest.raises(kvkeep.Error, match="GPU|gpu"):
         kvkeep.Gpu(7)
+
+
+def test_chunks_move_over_tcp_on_several_threads(server, driver, monkeypatch):
+    monkeypatch.setenv("KVKEEP_TCP_THREADS", "4")
+    gpu = kvkeep.Gpu(0, staging_bytes=32 << 20, chunk_bytes=8 << 20)
+    keys = prefix(300)
+    source = Tensor(driver, gpu, os.urandom(len(keys) * BLOCK))
+    into = Tensor(driver, gpu, bytes(len(keys) * BLOCK))
+    with server.client(transport="port", liveness_timeout=10).namespace("remote", layout(), "weights") as ns:
+        assert ns.ready(30)
+        assert ns.put_from(keys, source.slices(), call=kvkeep.Call(order=gpu.order())).all_kept
+        assert ns.get_into(keys, into.slices(), call=kvkeep.Call(order=gpu.order())).all_hit
+    assert into.content() == source.content()

@@ -1,4 +1,4 @@
-"""`kvkeep.keys` computes what docs/connectors.md specifies. The guide's Python example links to the same file."""
+"""`kvkeep.keys` computes what docs/getting-started/connectors.md specifies. The guide's Python example links to the same file."""
 
 import json
 from operator import itemgetter

@@ -7,7 +7,7 @@ import subprocess
 from xml.etree import ElementTree
 
 import pytest
-from figures import cli, pages, parts, results, simulated, tables
+from figures import cli, measured, pages, parts, results, simulated, tables
 from testbed import ROOT
 
 
@@ -66,7 +66,7 @@ def small_run():
         *series("no reuse", "KVKeep", "", (200, 1, 1), (200, 1, 1)),
         *series("no reuse", "no store", "", (100, 2, 2), (100, 2, 2)),
     ]
-    origin = {name: value for name, value in recorded().items() if name != "caveat"}
+    origin = recorded()
     return origin | {"models": [{"name": "A & B", "setup": "", "targets": [], "clients": [2, 4], "curves": curves}]}
 
 
@@ -102,11 +102,20 @@ def test_each_figure_is_compared_with_the_peer_and_load_that_are_best_for_it(sma
     assert "`dropped` | 1 |" in texts["simulated-run"]
 
 
-def test_a_run_with_a_caveat_says_so_and_keeps_its_peers_out_of_the_readme(small_run):
-    result = small_run | {"caveat": "Untuned."}
-    texts = simulated.texts(result)
-    assert "Untuned." in texts["simulated-source"] and "Untuned." in texts["simulated-run"]
-    assert "peer" not in texts["simulated-gain"] + simulated.chart(result)
+def test_all_columns_show_the_same_commit():
+    commits = {results.name_of(run): run["commit"] for run in results.measured(ROOT)}
+    assert len(set(commits.values())) == 1, f"delete the older runs in {results.FOLDER}, and run `make figures`"
+
+
+@pytest.mark.parametrize("rows", measured.CAPTIONS)
+def test_a_chart_precedes_its_table_and_shows_the_figures_of_every_row(rows):
+    name = tables.marker(rows)
+    assert f"](images/{name}.svg)\n\n<!-- generated: {name} -->" in (ROOT / "docs/benchmarks.md").read_text()
+    for run in results.measured(ROOT):
+        svg = ElementTree.fromstring(measured.charts(run)[name])
+        drawn = [text.text for text in svg.findall("{*}text[@class='value']")]
+        cells = [re.split(r" \(|;", row.cell(run))[0].strip("*") for row in rows()]
+        assert " / ".join(drawn) == " / ".join(cells)
 
 
 def test_every_part_is_published_and_every_row_is_measured():

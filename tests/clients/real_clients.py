@@ -1,4 +1,4 @@
-"""Runs each client, without its telemetry, with the lines that docs/clients.md gives for it."""
+"""Runs each client, without its telemetry, with the lines that docs/getting-started/clients.md gives for it."""
 
 import json
 import os
@@ -34,7 +34,7 @@ feedback.enabled = false
 
 
 def documented(heading: str) -> str:
-    page = (ROOT / "docs/clients.md").read_text()
+    page = (ROOT / "docs/getting-started/clients.md").read_text()
     return re.search(rf"^### {heading}\n.*?```\w+\n(.*?)```", page, re.DOTALL | re.MULTILINE)[1]
 
 

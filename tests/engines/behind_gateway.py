@@ -1,4 +1,4 @@
-"""vLLM with the trained model behind kvkeep-gateway, started as docs/gateway.md says."""
+"""vLLM with the trained model behind kvkeep-gateway, started as docs/getting-started/gateway.md says."""
 
 import contextlib
 import sys

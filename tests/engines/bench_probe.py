@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures by how much the probe differs through rounding alone, and through real changes (docs/identity.md).
+"""Measures by how much the probe differs through rounding alone, and through real changes (docs/concepts/identity.md).
 
     PROFILE=release tests/run --script tests/engines/bench_probe.py [SOURCE ...]
 

@@ -15,7 +15,7 @@ from transformers import AttentionInterface, AutoModel, AutoTokenizer
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 
 TOKENS = 512
-PAGES = ["concepts.md", "operations.md", "planning.md"]
+PAGES = ["concepts/README.md", "operation/operations.md", "getting-started/planning.md"]
 
 
 def main(model_name: str, path: str) -> None:

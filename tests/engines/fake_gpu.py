@@ -26,9 +26,9 @@ class Gpu:
 
     def __init__(self, *args, **more):
         self._gpu = _Gpu(*args, **more)
-        self.order = self._gpu.order
-        self.pin = self._gpu.pin
-        self.direct_copies = self._gpu.direct_copies
+
+    def __getattr__(self, name):
+        return getattr(self._gpu, name)
 
     def region(self, address: int, size: int) -> kvkeep.Region:
         _driver.fake_cuda_adopt(address, size)

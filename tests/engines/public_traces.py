@@ -1,4 +1,4 @@
-"""The public traces of docs/planning.md, which are not part of the repository."""
+"""The public traces of docs/getting-started/planning.md, which are not part of the repository."""
 
 import os
 import sys
@@ -10,5 +10,5 @@ def public_trace(name: str) -> Path:
     folder = os.environ.get("KVKEEP_TRACES")
     file = Path(__file__).resolve().parents[2] / (folder or "") / f"{name}.jsonl.zst"
     if not (folder and file.is_file()):
-        sys.exit(f"set KVKEEP_TRACES to a folder with {file.name} (docs/planning.md#public-traces)")
+        sys.exit(f"set KVKEEP_TRACES to a folder with {file.name} (docs/getting-started/planning.md#public-traces)")
     return file

@@ -1,4 +1,4 @@
-"""Runs the table of changes in docs/identity.md. The peers' columns run only with KVKEEP_TEST_PEERS=1.
+"""Runs the table of changes in docs/concepts/identity.md. The peers' columns run only with KVKEEP_TEST_PEERS=1.
 
 tests/run tests/engines/test_changes.py -k "tier and yarn"
 
@@ -41,7 +41,7 @@ def cells(ways):
 
 def documented():
     """Returns the cells of the table by way and change."""
-    lines = (HERE.parents[1] / "docs/identity.md").read_text().replace("**", "").splitlines()
+    lines = (HERE.parents[1] / "docs/concepts/identity.md").read_text().replace("**", "").splitlines()
     rows = {row[0]: row[1:] for line in lines if (row := [cell.strip() for cell in line.split("|")[1:-1]])}
     return {
         (way, change): cell

@@ -19,21 +19,27 @@ from testbed.process import clean_environment
 PASSWORD = "pass-of-the-database"
 
 
+def unprivileged(*paths: Path) -> list[str]:
+    """Returns the start of a command whose user owns `paths`. PostgreSQL and PgBouncer refuse to run as root."""
+    if os.geteuid() != 0:
+        return []
+    nobody = pwd.getpwnam("nobody")
+    for path in paths:
+        os.chown(path, nobody.pw_uid, nobody.pw_gid)
+    return ["setpriv", f"--reuid={nobody.pw_uid}", f"--regid={nobody.pw_gid}", "--clear-groups"]
+
+
 class Postgres(Process):
-    def __init__(self, *flags: object) -> None:
+    def __init__(self, *flags: object, port: int = 5432) -> None:
         found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
         if not found:
             pytest.skip("needs PostgreSQL's initdb")
         super().__init__(*flags, cwd=Path("/"))
         self.programs, self.host, self.folder = Path(found).resolve().parent, own_host(), self.temporary_folder()
-        self._numbers, self._unprivileged = itertools.count(), []
+        self.port = port
+        self._numbers = itertools.count()
         (self.folder / "password").write_text(PASSWORD)
-        # PostgreSQL refuses to run as root.
-        if os.geteuid() == 0:
-            nobody = pwd.getpwnam("nobody")
-            self._unprivileged = ["setpriv", f"--reuid={nobody.pw_uid}", f"--regid={nobody.pw_gid}", "--clear-groups"]
-            for path in (self.folder, self.folder / "password"):
-                os.chown(path, nobody.pw_uid, nobody.pw_gid)
+        self._unprivileged = unprivileged(self.folder, self.folder / "password")
         options = [
             "-U",
             "kvkeep",
@@ -48,11 +54,11 @@ class Postgres(Process):
         self.start_or_close()
 
     def command(self) -> list[object]:
-        places = ["-D", self.folder / "data", "-h", self.host, "-k", self.folder, "-p", 5432]
+        places = ["-D", self.folder / "data", "-h", self.host, "-k", self.folder, "-p", self.port]
         return [*self._unprivileged, self.programs / "postgres", *places]
 
     def is_ready(self) -> bool:
-        return "ready to accept connections" in self.log()
+        return "is ready to accept" in self.log()
 
     def pids(self) -> list[int]:
         pid = self.process.pid
@@ -75,13 +81,40 @@ class Postgres(Process):
         super().close()
 
     def query(self, name: str, statement: str) -> list[str]:
-        command = [self.programs / "psql", "-XAtq", "-h", self.folder, "-p5432", "-U", "kvkeep", name, "-c", statement]
-        return subprocess.check_output(command, text=True).splitlines()
+        command = [self.programs / "psql", "-XAtq", "-h", self.folder, f"-p{self.port}", "-U", "kvkeep", name]
+        return subprocess.check_output([*command, "-c", statement], text=True, env=clean_environment()).splitlines()
 
     def new_database(self) -> "PostgresDatabase":
         name = f"chats{next(self._numbers)}"
         self.query("postgres", f"CREATE DATABASE {name}")
         return PostgresDatabase(self, name)
+
+
+class PgBouncer(Process):
+    """Shares two connections to each database of `server` among its clients."""
+
+    def __init__(self, server: Postgres, mode: str) -> None:
+        found = shutil.which("pgbouncer") or shutil.which("/usr/sbin/pgbouncer")
+        if not found:
+            pytest.skip("needs pgbouncer")
+        super().__init__(cwd=Path("/"))
+        self.host = own_host()
+        folder = self.temporary_folder()
+        (folder / "users").write_text(f'"kvkeep" "{PASSWORD}"\n')
+        (folder / "settings").write_text(
+            f"[databases]\n* = host={server.folder} port={server.port}\n"
+            f"[pgbouncer]\nlisten_addr = {self.host}\nlisten_port = 6432\nunix_socket_dir =\n"
+            f"auth_type = scram-sha-256\nauth_file = {folder}/users\n"
+            f"pool_mode = {mode}\ndefault_pool_size = 2\nserver_round_robin = 1\n"
+        )
+        self.flags = [*unprivileged(folder, *folder.iterdir()), found, folder / "settings"]
+        self.start_or_close()
+
+    def is_ready(self) -> bool:
+        return "process up" in self.log()
+
+    def address_of(self, database: "PostgresDatabase") -> str:
+        return f"postgres://kvkeep:{PASSWORD}@{self.host}:6432/{database.name}"
 
 
 class Database:
@@ -100,6 +133,13 @@ class Database:
 
     def run(self, *words: object, **environment: str) -> str:
         return subprocess.check_output(self.command(*words), text=True, env=clean_environment() | environment)
+
+    def refusal(self, *words: object, **environment: str) -> str:
+        """Returns the error of a command that must fail."""
+        environment = clean_environment() | environment
+        result = subprocess.run(self.command(*words), text=True, env=environment, capture_output=True, check=False)
+        assert (result.returncode, result.stdout) == (1, ""), words
+        return result.stderr
 
     def user(self, *words: object) -> list[dict]:
         return [json.loads(line) for line in self.run("user", *words).splitlines()]
@@ -142,7 +182,10 @@ class PostgresDatabase(Database):
     kind = "postgres"
 
     def __init__(self, server: Postgres, name: str) -> None:
-        self.server, self.name, self.address = server, name, f"postgres://kvkeep:{PASSWORD}@{server.host}/{name}"
+        self.server = server
+        self.name = name
+        port = "" if server.port == 5432 else f":{server.port}"
+        self.address = f"postgres://kvkeep:{PASSWORD}@{server.host}{port}/{name}"
 
     def query(self, statement: str) -> list[str]:
         return self.server.query(self.name, statement)

@@ -17,12 +17,17 @@ def pdf(*pages: list[str]) -> bytes:
         text = "BT /F 10 Tf 50 760 Td " + "".join(f"({line}) Tj 0 -12 Td " for line in lines) + "ET"
         page = f"<< /Type /Page /Parent 2 0 R /Resources << /Font << /F 3 0 R >> >> /Contents {len(objects) + 2} 0 R >>"
         objects += [page, f"<< /Length {len(text)} >>\nstream\n{text}\nendstream"]
+    return assemble(objects).encode("cp1252")
+
+
+def assemble(objects: list[str]) -> str:
+    """The objects are numbered from 1, and the first is the catalog."""
     body, table = "%PDF-1.4\n", f"xref\n0 {len(objects) + 1}\n0000000000 65535 f \n"
     for number, content in enumerate(objects, 1):
         table += f"{len(body):010} 00000 n \n"
         body += f"{number} 0 obj\n{content}\nendobj\n"
     trailer = f"trailer\n<< /Size {len(objects) + 1} /Root 1 0 R >>\nstartxref\n{len(body)}\n%%EOF\n"
-    return (body + table + trailer).encode("cp1252")
+    return body + table + trailer
 
 
 def handbook(rooms: int) -> bytes:

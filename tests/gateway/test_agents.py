@@ -200,7 +200,11 @@ def test_a_shortened_prompt_only_grows_again(database_gateway, engine, seed, opt
     resent = {"input": [*history, *first["output"], *user("more")]}
     respond(database_gateway, tools=[SEARCH], **options, **(by_id, resent)[seed % 2])
     assert (engine.requests[-1]["tools"], engine.requests[-1]["messages"][:-2]) == (former["tools"], former["messages"])
-    assert [str(former["messages"]).count(f"rule{n}") for n in range(8)] == [1] * 8
+    counts = [str(former["messages"]).count(f"rule{n}") for n in range(8)]
+    rules = [item for item in history if item["role"] in ("system", "developer")]
+    for n, rule in enumerate(rules):
+        stays = "tools" in rule or rule is history[0] or f"{n:<900}" in str(former["messages"])
+        assert counts[n] == stays
 
 
 @pytest.mark.parametrize("field", ["content", "summary", "encrypted_content"])

@@ -88,6 +88,17 @@ def test_a_history_beyond_the_context_is_summarized_in_pieces_before_the_answer(
     assert engine.prompt() == [*AFTER, ("assistant", "short"), ("user", "more")]
 
 
+def test_the_pieces_of_a_summary_are_branches_of_the_session_that_an_erasure_deletes(api, engine):
+    turns = [{"role": role, "content": f"<{n}>".ljust(100)} for n in range(20) for role in ("user", "assistant")]
+    conversation = api.conversations.create(items=turns).id
+    engine.context = 1500
+    for _ in range(20):
+        engine.say("short")
+    say(api, conversation, "next", **threshold(1000))
+    _whole, *pieces = (request for request in engine.requests if "Summarize" in request["messages"][-1]["content"])
+    assert {(hints.session, hints.replace) for hints in map(hints_of, pieces)} == {(conversation, False)}
+
+
 def test_a_failed_summary_keeps_the_answer_and_a_trigger_asks_for_one(api, engine):
     conversation = api.conversations.create(items=[RULE]).id
     for step in ("answer", CRASH, "short"):

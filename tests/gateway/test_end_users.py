@@ -108,19 +108,19 @@ def test_erasures_are_applied_again_to_a_backup_and_spare_what_came_later(api, d
 
 
 def test_no_page_of_sqlite_keeps_a_copy_of_an_erased_text(engine, tmp_path):
-    """If rows were deleted, SQLite would leave about one of 3,000 in the unused part of a page."""
+    """Older versions of SQLite leave about one of 3,000 rows in the unused part of a page."""
     database, rng, users = Sqlite(tmp_path), random.Random(seed_or(1)), range(6)
     with Gateway(engine.url, f"unix:{tmp_path}/nothing", *database.flags) as gateway:
         for number in range(100):
             name = rng.choice(users)
             items = user(*(f"{number} {n} " + f"<user {name}>" * rng.randint(5, 200) for n in range(2)))
             assert http(f"{gateway.url}/conversations", {"items": items, "user": str(name)})[0] == 200
-        sizes = list(map(len, database.texts()))
+        size = sum(map(len, database.texts()))
         for name in users:
             http(f"{gateway.url}/users/{name}", method="DELETE")
             assert set(map(int, re.findall(rb"<user (\d)>", database.everything()))) == set(users[name + 1 :])
         http(f"{gateway.url}/conversations", {"items": items})
-        assert list(map(len, database.texts())) == sizes
+        assert sum(map(len, database.texts())) < size / 10
 
 
 def test_after_an_erasure_no_prompt_of_the_user_gives_a_hit(tmp_path):

@@ -96,6 +96,14 @@ def test_truncation_and_compaction_continue_a_long_conversation(client):
         assert reply.usage.output_tokens == 4 and reply.usage.total_tokens < CONTEXT
 
 
+def test_truncation_leaves_room_for_a_streamed_answer_even_if_the_model_must_be_loaded(ollama, client):
+    http(f"{ollama.url}/api/chat", {"model": "tiny", "keep_alive": 0})
+    eventually(lambda: not http(f"{ollama.url}/api/ps")[1]["models"])
+    options = {"max_output_tokens": 300, "truncation": "auto", "extra_body": {"seed": 1}}
+    *_, last = client.responses.create(input=history(7), stream=True, **options)
+    assert last.response.usage.output_tokens == 300
+
+
 def test_an_answer_ends_at_the_context_instead_of_displacing_the_history(ollama, client):
     assert alone(ollama, history(7), max_tokens=400, seed=1)[1]["total_tokens"] > CONTEXT + 100
     reply = client.responses.create(input=history(7), max_output_tokens=400, extra_body={"seed": 1})

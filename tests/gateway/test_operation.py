@@ -126,7 +126,9 @@ def test_every_format_is_counted_and_logged_without_its_text(recorder, server):
         } | dict.fromkeys(["running_requests", "buffered_bytes", "connections"], 0)
         eventually(lambda: expected.items() <= gateway.metrics().items())
         assert "secret" not in gateway.log() + gateway.scrape()
-        listed = re.findall(r"(?m)^\| `(kvkeep_gateway_\w+)` \| (\w+)", (REPOSITORY / "docs/metrics.md").read_text())
+        listed = re.findall(
+            r"(?m)^\| `(kvkeep_gateway_\w+)` \| (\w+)", (REPOSITORY / "docs/reference/metrics.md").read_text()
+        )
         assert set(listed) == set(re.findall(r"# TYPE (\w+) (\w+)", gateway.scrape()))
 
 

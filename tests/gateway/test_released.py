@@ -8,9 +8,11 @@ import subprocess
 
 import pytest
 from llama_stack import ONE_SLOT, Answer, Stack, ask
+from plain_api import files_in, serving
 from programs import REPOSITORY, Gateway, Server, eventually, http
 from scripted_connector import connect, stored
 from scripted_engine import MODEL
+from test_file_owners import assert_erases
 from tiny_models import write_model
 
 DATA = REPOSITORY / "tests/compatibility/data"
@@ -103,6 +105,28 @@ def test_a_database_reads_the_same_and_continues(engine, server, new_database, t
             eventually(lambda: list(stored(namespace)) == [expected["held_session"]], 120)
             assert http(f"{gateway.url}/users/{expected['holder']}", method="DELETE")[1]["files"] == 1
             eventually(lambda: not stored(namespace), 120)
+
+
+@pytest.mark.parametrize("protection", ["plain", "encrypted"])
+def test_the_first_schema_gains_the_owners_of_files_and_frees_its_space(engine, new_database, tmp_path, protection):
+    database = new_database()
+    expected = unpack("../schemas/1", f"{database.kind}-{protection}", tmp_path)
+    database.read_from(tmp_path / "database")
+    key = ("--key-file", tmp_path / "master-key") if protection == "encrypted" else ()
+    assert files_in(database.user("export", "ada", *key)) == expected["own"]
+    assert database.count("kvkeep_schema") == 1
+    assert max(map(len, database.texts())) > 300_000
+    with serving(engine, database, *key) as api:
+        assert without_additions(api.export("cy"), expected["export"]) == expected["export"]
+        eventually(lambda: max(map(len, database.texts())) < 4096, every=0.2)
+        items = database.count("items")
+        for fields in expected["regenerations"]:
+            api.call("responses", fields)
+            assert last_prompt(engine) == expected["prompt"]
+        assert database.count("items") == items + 4
+        api.delete("users/cy")
+        assert b"Question" not in database.everything()
+        assert_erases(api, database, expected["own"], expected["others"])
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import openai
 import pytest
+from databases import PASSWORD
 from kvkeep.__main__ import main
 from llama_stack import text
 from programs import LlamaServer, Server, eventually, http, llama
@@ -190,3 +191,12 @@ def test_the_demo_continues_from_disk_and_leaves_no_program(serve):
     with Process(sys.executable, "-m", "kvkeep", "demo", serve.model, environment=serve.environment) as demo:
         assert demo.start().process.wait(300) == 0 and "tokens were loaded from disk" in demo.output()
     assert not serve.programs()
+
+
+def test_an_address_with_keywords_is_used_and_not_shown(serve, postgres):
+    database = postgres.new_database()
+    serve.environment |= {"KVKEEP_DATABASE": f"dbname={database.name} password={PASSWORD}"}
+    serve.environment |= {"PGHOST": postgres.host, "PGUSER": "kvkeep"}
+    serve.start().client().conversations.create()
+    assert database.count("threads") == 1
+    assert "in PostgreSQL" in serve.output() and PASSWORD not in serve.log()

@@ -21,7 +21,9 @@ def test_the_engines_of_healthy_hosts_keep_working(name):
     assert scenarios.run_case(name)
 
 
-@pytest.mark.skipif(not os.environ.get("KVKEEP_TRACES"), reason="set KVKEEP_TRACES (docs/planning.md#public-traces)")
+@pytest.mark.skipif(
+    not os.environ.get("KVKEEP_TRACES"), reason="set KVKEEP_TRACES (docs/getting-started/planning.md#public-traces)"
+)
 @pytest.mark.parametrize("name", [name for name, *_ in scenarios.pooling_cases(None)], ids=identifier)
 def test_nodes_pool_their_space(name):
     assert scenarios.run_case(name)

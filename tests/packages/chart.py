@@ -10,6 +10,7 @@ import yaml
 CHART = sys.argv.pop(1)
 STORAGE = {"mode": "storage", "cluster": {"secret": "cluster"}}
 GPU = {"key": "nvidia.com/gpu", "operator": "Exists", "effect": "NoSchedule"}
+RDMA = {"devices": ["mlx5_0", "mlx5_1:2"], "resources": {"rdma/hca": 1}}
 CLAIM = {"persistentVolumeClaim": {"claimName": "shared"}}
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 PREFERRED = "preferredDuringSchedulingIgnoredDuringExecution"
@@ -33,6 +34,10 @@ def template(values):
 
 def pod(values):
     return template(values)["spec"]
+
+
+def variables(values):
+    return {each["name"]: each.get("value") for each in pod(values)["containers"][0]["env"]}
 
 
 def zones(values):
@@ -150,6 +155,38 @@ class Chart(unittest.TestCase):
             self.assertEqual(zones({"config": config}), [])
         self.assertIn("valueFrom", zones({"config": "[cluster]\n# zone = 'a'"})[0])
 
+    def test_the_network_of_the_host_gets_no_port_for_clients_without_tokens(self):
+        for mode in ({}, STORAGE):
+            self.assertNotIn("hostNetwork", pod(mode))
+            values = mode | {"hostNetwork": True}
+            found = pod(values)
+            self.assertEqual((found["hostNetwork"], found["dnsPolicy"]), (True, "ClusterFirstWithHostNet"))
+            self.assertEqual(variables(values)["KVKEEP_LISTEN"], "off")
+            self.assertEqual(variables(values | {"tokens": "tokens"})["KVKEEP_LISTEN"], "0.0.0.0:7070")
+            self.assertNotIn("KVKEEP_LISTEN", variables(values | {"config": "listen.grpc = '127.0.0.1:7170'"}))
+
+    def test_servers_get_their_cards_and_may_lock_memory(self):
+        for mode in ({"cluster": {"secret": "cluster"}}, STORAGE | {"runAsRoot": True}):
+            self.assertEqual(variables(mode | {"rdma": RDMA})["KVKEEP_RDMA_DEVICES"], "mlx5_0,mlx5_1:2")
+            found = pod(mode | {"rdma": RDMA})
+            [server] = found["containers"]
+            self.assertEqual(server["resources"]["limits"], {"memory": "20Gi", "rdma/hca": 1})
+            self.assertIn("IPC_LOCK", server["securityContext"]["capabilities"]["add"])
+            self.assertEqual(found["securityContext"]["runAsUser"], 0)
+            self.assertFalse(found["securityContext"].get("runAsNonRoot"))
+
+    def test_rdma_alone_does_not_change_the_owner_of_the_volumes(self):
+        found = pod(STORAGE | {"rdma": RDMA})["securityContext"]
+        self.assertEqual((found["runAsUser"], found["runAsNonRoot"]), (7070, True))
+
+    def test_servers_on_each_host_verify_one_name(self):
+        self.assertIn("Set cluster.tlsName", helm({"tls": "tls", "cluster": {"secret": "cluster"}}).stderr)
+        for mode in ({}, STORAGE):
+            found = variables(mode | {"tls": "tls", "cluster": {"secret": "cluster", "tlsName": "kvkeep.internal"}})
+            self.assertEqual(found["KVKEEP_NODE_TLS_NAME"], "kvkeep.internal")
+            self.assertEqual(found["KVKEEP_NODE_CA"], "/etc/kvkeep/tls/ca.crt")
+            self.assertNotIn("KVKEEP_INSECURE_OFF_LOOPBACK", found)
+
     def test_an_upgrade_that_reuses_values_gets_the_defaults(self):
         # A null removes the chart's default, which is what --reuse-values does to a value that the installed chart lacks.
         names = [
@@ -163,6 +200,9 @@ class Chart(unittest.TestCase):
             "tolerateGpuHosts",
             "allowSharedArchive",
             "labels",
+            "hostNetwork",
+            "rdma",
+            "runAsRoot",
         ]
         for mode in ({}, STORAGE):
             self.assertEqual(render(mode | dict.fromkeys(names)), render(mode))
@@ -188,6 +228,16 @@ class Chart(unittest.TestCase):
             ({"spread": "required"}, "spread must be a map"),
             ({"spread": {"host": "required"}}, "spread.host is unknown"),
             ({"spread": {"hosts": True}}, "must be required, preferred or none, and it is true"),
+            ({"hostNetwork": "no"}, "hostNetwork must be true or false"),
+            ({"runAsRoot": "no"}, "runAsRoot must be true or false"),
+            ({"rdma": True}, "rdma must be a map"),
+            ({"rdma": {"device": "mlx5_0"}}, "rdma.device is unknown"),
+            ({"rdma": RDMA | {"devices": "mlx5_0"}}, "rdma.devices must be a list"),
+            ({"rdma": RDMA | {"resources": {"memory": 1}}}, "rdma.resources must be a map"),
+            ({"rdma": {"devices": ["mlx5_0"]}}, "needs rdma.resources"),
+            ({"rdma": RDMA, "cluster": {"secret": ""}}, "needs cluster.secret"),
+            ({"cluster": {"secret": "cluster", "tlsName": "kvkeep"}}, "cluster.tlsName needs tls"),
+            ({"tls": "tls", "cluster": {"secret": "cluster", "tlsName": "*.kvkeep"}}, "must be a DNS name"),
             ({"zone": 1}, "zone must be text"),
             ({"zone": "a", "config": "cluster.zone = 'b'"}, "zone is also set"),
             ({"labels": {"use": True}}, "the label use must be text"),

@@ -25,7 +25,7 @@ def output_of(*command) -> str:
 @pytest.mark.parametrize(("name", "unique_blocks"), [("mooncake_chat", 91_931), ("agentic_coding", 183_105)])
 def test_lru_has_the_hit_rates_of_kvcache_simulator(name, unique_blocks, tmp_path):
     if not (folder := os.environ.get("KVKEEP_TRACES")):
-        pytest.skip(f"set KVKEEP_TRACES to a folder with {name}.jsonl.zst (docs/planning.md#public-traces)")
+        pytest.skip(f"set KVKEEP_TRACES to a folder with {name}.jsonl.zst (docs/getting-started/planning.md#public-traces)")
     trace = tmp_path / "trace.jsonl"
     with zstandard.open(ROOT / folder / f"{name}.jsonl.zst") as packed:
         trace.write_bytes(packed.read())

@@ -6,6 +6,7 @@ nodes, provided that nothing else uses it.
 
 import argparse
 import random
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -23,6 +24,14 @@ IDLE_S = 10
 SETTLE_S = 2
 """Work that the nodes postpone by up to this time still counts."""
 WARM_UP_APPENDS = 5
+SETTINGS = {
+    # A node that only waits for a processor must not count as silent, or others would copy its sessions.
+    "cluster.silence_timeout_ms": 5000,
+    "nvme.bytes": "512MiB",
+    # Each node scrubs at a fixed speed, whatever the number of appends.
+    "dram.scrub_bytes_per_s": 0,
+    "nvme.scrub_bytes_per_s": 0,
+}
 
 
 @dataclass(frozen=True)
@@ -61,8 +70,8 @@ def load(writers: list[Writer], appends: int) -> None:
 
 
 def measure(size: int, options: argparse.Namespace) -> dict[str, float]:
-    # A node that only waits for a processor must not count as silent, or others would copy its sessions.
-    with Cluster({"cluster.silence_timeout_ms": 5000, "nvme.bytes": "512MiB"}) as cluster, ExitStack() as stack:
+    print(f"measuring {size} nodes", file=sys.stderr)
+    with Cluster(SETTINGS) as cluster, ExitStack() as stack:
         cluster.form(size)
         await_health(cluster, cluster.nodes[-1], WAIT_S)
         writers = [
@@ -95,7 +104,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--nodes", type=int, nargs=2, default=[5, 30], help="the two sizes (default: 5 30)")
     parser.add_argument("--writers", type=int, default=30, help="each has one session (default: 30)")
-    parser.add_argument("--appends", type=int, default=300, help="of each writer (default: 300)")
+    parser.add_argument("--appends", type=int, default=100, help="of each writer (default: 100)")
     options = parser.parse_args()
     if min(options.nodes) < 2 or min(options.writers, options.appends) < 1:
         parser.error("the benchmark needs at least two nodes, one writer and one append")

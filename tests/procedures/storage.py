@@ -17,7 +17,7 @@ class Storage:
         return Storage(f"{self.url}/{name}", self.files / name, self.variables)
 
     def objects(self, session):
-        """Returns the objects of a session, oldest first. docs/formats.md describes their names."""
+        """Returns the objects of a session, oldest first. docs/reference/formats.md describes their names."""
         folder = hashlib.sha256(len(session).to_bytes(8, "little") + session.encode()).hexdigest()[:32]
         return sorted(self.files.glob(f"v1/*/sessions/{folder}/*"), key=lambda path: int(path.name.split("-")[1]))
 

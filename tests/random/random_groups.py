@@ -195,6 +195,7 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
         # libFuzzer chooses its own seed. It keeps a failing input, which the next run tries first.
         Group("fuzz", 5, "tests/fuzz 20", no_fuzzer),
         Group("soak-cluster", 12, f"KVKEEP_PROGRAMS=$(realpath {shlex.quote(programs)}) tests/soak-cluster 8"),
+        Group("rdma", 8, "tests/rdma/run", costs="installs qemu and a kernel"),
         Group(
             "aarch64",
             20,

@@ -23,7 +23,7 @@ HELPERS = {
     "kvstore/core/tests/shuttle/explore.rs",
 }
 """These draw cases for the tests of other files, and `DRAWS` in random_tests.py knows their functions."""
-SCRIPTS = {"tests/aarch64/moves.py"}
+SCRIPTS = {"tests/aarch64/moves.py", "tests/rdma/rounds.py"}
 """These draw cases without pytest, and each has a group."""
 FIXED_SEED = re.compile(
     r"""for seed in \d+\.\.|seed_from_u64\(\d+\)|['"]seed['"], range\(|Random\(\d+\)(?!\.randbytes)|\(['"]KVKEEP_SEED['"]"""
@@ -262,7 +262,7 @@ def simulate(chosen, minutes, jobs, slowness=1):
 
 @pytest.mark.parametrize("slowness", [1, 1.4])
 def test_in_30_minutes_on_two_cores_every_group_has_a_turn(slowness):
-    chosen = [group for group in groups(ROOT, []) if group.name != "aarch64"]
+    chosen = [group for group in groups(ROOT, []) if group.name not in ("aarch64", "rdma")]
     assert [record.group.name for record in simulate(chosen, 30, 3, slowness) if not record.turns] == []
 
 

@@ -1,4 +1,4 @@
-"""Runs the examples and the printed commands of docs/connectors.md and docs/grpc.md."""
+"""Runs the examples and the printed commands of docs/getting-started/connectors.md and docs/reference/grpc.md."""
 
 import json
 import os

@@ -30,11 +30,11 @@ def plain():
 
 @pytest.fixture
 def secured(tmp_path):
-    """The server of docs/security.md, but with an engine's role and on an address of its own."""
+    """The server of docs/operation/security.md, but with an engine's role and on an address of its own."""
     host = own_host()
-    setup = printed("security.md", "openssl req").replace("127.0.0.1", host).replace("--role admin", "")
+    setup = printed("operation/security.md", "openssl req").replace("127.0.0.1", host).replace("--role admin", "")
     shell(setup.replace("kvkeep token", '"$CTL" token'), tmp_path, CTL=program("kvkeepctl"))
-    flags = printed("security.md", "kvkeep server").partition("0.0.0.0:7070")[2].split()
+    flags = printed("operation/security.md", "kvkeep server").partition("0.0.0.0:7070")[2].split()
     listen = ["--listen", f"{host}:{free_port()}", "--block-listen", "off"]
     with Kvkeepd(*listen, *flags, *sizes("256MiB", "512MiB"), cwd=tmp_path) as server:
         yield server.start()
@@ -106,7 +106,7 @@ def test_the_examples_share_a_session_in_a_cluster_that_loses_a_node(tmp_path):
 
 def test_the_examples_work_through_the_printed_nginx_configuration(secured, access, tmp_path):
     with Nginx([], keepalive=True) as nginx:
-        section = printed("grpc.md", "grpc_pass").replace("listen 443", f"listen {nginx.address}")
+        section = printed("reference/grpc.md", "grpc_pass").replace("listen 443", f"listen {nginx.address}")
         section = section.replace("10.0.0.5:7070", secured.address).replace("kvkeep.example", "localhost")
         section = section.replace("/etc/nginx/kvkeep", str(tmp_path))
         config = nginx.log_file.with_name("nginx.conf")
@@ -115,7 +115,9 @@ def test_the_examples_work_through_the_printed_nginx_configuration(secured, acce
         with chat("python", tmp_path, *arguments, **access) as example:
             assert example.say(PROMPT) == FIRST_ANSWER
         with chat("node", tmp_path, *arguments, **access) as example:
-            assert example.say(" What does it dream of?") == printed("connectors.md", "98 tokens").strip()
+            assert (
+                example.say(" What does it dream of?") == printed("getting-started/connectors.md", "98 tokens").strip()
+            )
 
 
 def test_the_python_example_stores_the_data_that_the_guide_states(plain, tmp_path):
@@ -145,13 +147,13 @@ def test_an_example_notices_a_wrong_block_of_another_connector(language, plain, 
 def test_the_printed_grpcurl_commands_find_the_block_and_the_session(plain, tmp_path):
     with chat("python", tmp_path, plain.address, "ada") as example:
         assert example.say(PROMPT) == FIRST_ANSWER
-    (tmp_path / "namespace.json").write_text(printed("connectors.md", '"weights_id"'))
-    output = with_grpcurl(printed("connectors.md", "grpcurl"), plain, tmp_path)
+    (tmp_path / "namespace.json").write_text(printed("getting-started/connectors.md", '"weights_id"'))
+    output = with_grpcurl(printed("getting-started/connectors.md", "grpcurl"), plain, tmp_path)
     assert '"prefixBlocks": 1' in output
     assert '"tokens": "75"' in output
 
 
 def test_the_printed_grpcurl_commands_work_with_tls_and_a_token(secured, access, tmp_path):
-    output = with_grpcurl(printed("grpc.md", "grpcurl"), secured, tmp_path, **access)
+    output = with_grpcurl(printed("reference/grpc.md", "grpcurl"), secured, tmp_path, **access)
     assert '"SERVING"' in output
     assert "rpc Put" in output

@@ -46,7 +46,7 @@ def test_blocks_move_through_registered_memory_in_both_directions(server, tmp_pa
     block = EXAMPLE["blocks"][0]
 
     (tmp_path / "proto").symlink_to(ROOT / "proto")
-    commands = printed("connectors.md", "c++").replace("/tmp/kvkeep-guide", str(server.data))
+    commands = printed("getting-started/connectors.md", "c++").replace("/tmp/kvkeep-guide", str(server.data))
     assert block["sha256"] in shell(commands, tmp_path, KVKEEP_TOKEN=TOKEN, TMPDIR=tmp_path, **numbers)
 
     def run(command, data=b"", token=TOKEN):

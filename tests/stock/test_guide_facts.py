@@ -32,15 +32,15 @@ def test_the_node_example_computes_the_test_vectors():
 
 
 def test_the_guide_states_the_data_of_the_test_vectors():
-    page = (ROOT / "docs/connectors.md").read_text()
-    assert json.loads(printed("connectors.md", '"weights_id"')) == EXAMPLE["namespace"]
+    page = (ROOT / "docs/getting-started/connectors.md").read_text()
+    assert json.loads(printed("getting-started/connectors.md", '"weights_id"')) == EXAMPLE["namespace"]
     assert f"`{EXAMPLE['prompt']}`" in page
     for index, block in enumerate(EXAMPLE["blocks"]):
         assert f"| {index} | `{block['key']}` | `{block['sha256'][:8]}` | {block['first_crc32']} |" in page
 
 
 def test_the_reference_prints_the_service_config_of_the_examples():
-    assert printed("grpc.md", "retryPolicy") == (EXAMPLES / "service-config.json").read_text()
+    assert printed("reference/grpc.md", "retryPolicy") == (EXAMPLES / "service-config.json").read_text()
 
 
 def test_the_reference_lists_every_kind_of_error_with_its_code():
@@ -48,5 +48,5 @@ def test_the_reference_lists_every_kind_of_error_with_its_code():
     kinds = re.findall(r"\(ErrorKind::(\w+), Code::(\w+)\)", source)
     expected = {(snake_case(kind), snake_case(code).upper()) for kind, code in kinds}
     outside_kinds = {("denied", "UNAUTHENTICATED"), ("hello_required", "FAILED_PRECONDITION")}
-    rows = re.findall(r"^\| `(\w+)` \| `([A-Z_]+)` \|", (ROOT / "docs/grpc.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| `(\w+)` \| `([A-Z_]+)` \|", (ROOT / "docs/reference/grpc.md").read_text(), re.MULTILINE)
     assert set(rows) == expected | outside_kinds

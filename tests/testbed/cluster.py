@@ -63,11 +63,11 @@ class Cluster:
     def new_secret(self) -> str:
         return self.new_file(secrets.token_hex(32))
 
-    def new_authority(self) -> dict[str, str]:
-        """Returns the settings for a new authority, and a certificate that it has signed."""
+    def new_authority(self, name: str | None = None) -> dict[str, str]:
+        """Returns the settings for a new authority, and a certificate that it has signed for `name` or the address."""
         authority, authority_key, certificate, key = (self.new_file() for _ in range(4))
         signed = ["-CA", authority, "-CAkey", authority_key, "-addext", "basicConstraints=critical,CA:FALSE"]
-        signed += ["-addext", f"subjectAltName=IP:{self._host}"]
+        signed += ["-addext", f"subjectAltName=DNS:{name}" if name else f"subjectAltName=IP:{self._host}"]
         for flags in (
             ["-subj", "/CN=kvkeep-ca", "-keyout", authority_key, "-out", authority],
             ["-subj", "/CN=kvkeep", "-keyout", key, "-out", certificate, *signed],

@@ -24,7 +24,7 @@ class StartError(RuntimeError):
 
 def clean_environment() -> dict[str, str]:
     """The caller's own settings and credentials must not reach a program under test."""
-    return {name: value for name, value in os.environ.items() if not name.startswith(("KVKEEP_", "AWS_"))}
+    return {name: value for name, value in os.environ.items() if not name.startswith(("KVKEEP_", "AWS_", "PG"))}
 
 
 def free_port() -> int:

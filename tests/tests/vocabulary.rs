@@ -1,5 +1,5 @@
 //! Refuses retired words where users read them: in the API, flags, settings, metrics, the Python package, help texts and docs.
-//! The glossary is in `docs/concepts.md`. The messages in `docs/troubleshooting.md` must be those of the programs.
+//! The glossary is in `docs/concepts/README.md`. The messages in `docs/operation/troubleshooting.md` must be those of the programs.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -237,7 +237,7 @@ fn the_messages_on_the_troubleshooting_page_exist() {
     let source = sources.into_iter().map(|path| std::fs::read_to_string(path).expect("a source")).collect::<String>();
     // A long text continues after a backslash at the end of its line.
     let source = source.split("\\\n").map(str::trim_start).collect::<String>();
-    let page = read("docs/troubleshooting.md");
+    let page = read("docs/operation/troubleshooting.md");
     let messages: Vec<_> = page.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next()).collect();
     assert!(messages.len() > 30, "{messages:?}");
     let is_real = |message: &&str| message.split("...").all(|part| source.contains(part.trim()));

@@ -1,4 +1,4 @@
-//! The public traces of `docs/planning.md`, which are not part of the repository.
+//! The public traces of `docs/getting-started/planning.md`, which are not part of the repository.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,9 @@ mod skip;
 /// test is reported as skipped.
 pub fn public_trace(name: &str) -> Option<PathBuf> {
     let Some(folder) = std::env::var_os("KVKEEP_TRACES").filter(|folder| !folder.is_empty()) else {
-        skip::skipped(&format!("set KVKEEP_TRACES to a folder with {name}.jsonl.zst (docs/planning.md#public-traces)"));
+        skip::skipped(&format!(
+            "set KVKEEP_TRACES to a folder with {name}.jsonl.zst (docs/getting-started/planning.md#public-traces)"
+        ));
         return None;
     };
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(folder).join(format!("{name}.jsonl.zst"));

@@ -1,6 +1,6 @@
 //! Replaces a history by the model's own summary of it.
 //!
-//! A compaction item carries, encrypted, all that later prompts need: the system and developer messages, the summary, and a question or
+//! A compaction item carries, encrypted, all that later prompts need: the leading instructions and the tools, the summary, and a question or
 //! calls that still wait for an answer. It therefore needs no stored state, and a client can drop whatever precedes it.
 
 use std::sync::Arc;
@@ -9,23 +9,19 @@ use axum::extract::State;
 use axum::response::Response;
 use serde_json::{Value, json};
 
-use super::events::Events;
 use super::fields::{self, Fields};
-use super::generation::{Asker, Generation, Prompt};
-use super::output::Output;
+use super::generation::Asker;
 use super::request::ResponseRequest;
-use super::{Caller, Gateway, input, prefill, prompt, sealed, unix_seconds};
-use crate::error::{ApiError, CONTEXT_EXCEEDED, Result, json_response};
+use super::summary::{self, Length, MIN_TOKENS};
+use super::visible::Visible;
+use super::{Caller, Gateway, input, prefill, sealed, unix_seconds};
+use crate::error::{ApiError, Result, json_response};
 use crate::ids::LogId;
-use crate::item::{Content, Item, ItemBody, Speaker};
+use crate::item::{Item, ItemBody, ItemStatus, Speaker};
 use crate::store::{Continues, Opening};
 use crate::truncation;
 
-const TASK: &str = "Summarize this conversation for an assistant who will continue it and cannot read it. Keep the user's goals and \
-    preferences, all names, numbers and facts, the decisions, the results of tools, and what remains to be done. Reply with the summary alone.";
-const HEADING: &str = "Summary of our conversation so far:\n\n";
-/// A summary gets a quarter of the threshold, within these bounds.
-const MIN_TOKENS: u64 = 64;
+/// A summary gets a quarter of the threshold, but no more than this, and twice as much when it is repeated.
 const MAX_TOKENS: u64 = 2048;
 /// What the route takes from the previous response, so that its prompt begins like those of the turns.
 const INHERITED: [&str; 4] = ["instructions", "tools", "user", "safety_identifier"];
@@ -49,17 +45,17 @@ pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> R
             body.entry(name).or_insert_with(|| previous[name].clone());
         }
     }
-    let request = ResponseRequest::parse(Fields::new("", body), &gateway)?;
+    let mut request = ResponseRequest::parse(Fields::new("", body), &gateway)?;
     // The Agents SDK insists on the name of one of OpenAI's models here.
     let model = gateway.served_model(request.model.as_deref()).await?;
     let mut asker = Asker::new(&gateway, &caller, &model, request.chat, request.instructions, request.tools);
     asker.equip(&lineage.items, &request.settings)?;
     let id = lineage.id.new_member("resp");
+    request.cache.users.quoted.extend(&lineage.users);
     asker.turn.session = request.cache.session_for_erasure(&gateway, &caller, &id).await;
-    let tokens = summary_tokens(None, request.settings["max_output_tokens"].as_u64());
-    let (body, usage) =
-        compact(&asker, &truncation::kept(&lineage.items.iter().collect::<Vec<_>>(), lineage.cut), tokens).await?;
-    let item = Item::new(lineage.id, body);
+    let length = summary_length(None, request.settings["max_output_tokens"].as_u64());
+    let visible = Visible::new(&lineage.items.iter().collect::<Vec<_>>(), lineage.leading, lineage.cut);
+    let Compacted { item, usage } = compact(&asker, lineage.id, &visible, first_open(&visible.bodies), length).await?;
     prefill::compaction(asker, &item);
     let output: Vec<_> =
         lineage.items.iter().filter(|item| item.speaker() == Some(Speaker::User)).chain([&item]).collect();
@@ -69,101 +65,63 @@ pub async fn route(State(gateway): State<Arc<Gateway>>, mut caller: Caller) -> R
 }
 
 /// `cap` is the `max_output_tokens` of a request whose only output is the summary.
-pub fn summary_tokens(threshold: Option<u64>, cap: Option<u64>) -> u64 {
-    threshold.map_or(MAX_TOKENS, |tokens| (tokens / 4).clamp(MIN_TOKENS, MAX_TOKENS)).min(cap.unwrap_or(MAX_TOKENS))
+pub fn summary_length(threshold: Option<u64>, cap: Option<u64>) -> Length {
+    let tokens = threshold.map_or(MAX_TOKENS, |tokens| (tokens / 4).clamp(MIN_TOKENS, MAX_TOKENS));
+    let cap = cap.unwrap_or(u64::MAX);
+    Length { first: cap.min(tokens), second: cap.min(2 * tokens) }
 }
 
-/// Also returns the usage of the last request. A history that does not fit is summarized piece by piece.
-pub async fn compact(asker: &Asker, items: &[&Item], mut tokens: u64) -> Result<(ItemBody, Value)> {
-    let mut rest: Vec<_> = prompt::expanded(items).into_iter().map(|body| Item::unnamed(body.clone())).collect();
-    if rest.is_empty() {
+pub struct Compacted {
+    pub item: Item,
+    /// That of the last request.
+    pub usage: Value,
+}
+
+/// Summarizes what precedes `open`, and carries the rest as it is.
+pub async fn compact(
+    asker: &Asker,
+    log: LogId,
+    visible: &Visible<'_>,
+    open: usize,
+    length: Length,
+) -> Result<Compacted> {
+    if visible.bodies.is_empty() {
         return Err(fields::missing("input"));
     }
-    let (mut asker, open) = (asker.clone(), rest.split_off(first_open(&rest)));
-    let mut piece = rest.len();
-    loop {
-        let (summary, usage) = match summarize(&asker, &rest[..piece], tokens).await {
-            Err(error) if error.code == CONTEXT_EXCEEDED => {
-                // Pieces would replace the blocks of the history, which the deletion of its session must find.
-                asker.turn.session.take_if(|session| !session.keeps_branches);
-                match end_of_piece(&rest, piece / 2) {
-                    shorter if shorter < piece => piece = shorter,
-                    _ if tokens > MIN_TOKENS => (piece, tokens) = (rest.len(), MIN_TOKENS.max(tokens / 4)),
-                    _ => return Err(error),
-                }
-                continue;
-            }
-            answer => answer?,
-        };
-        let mut carried = Vec::new();
-        for body in prompt::expanded(&rest[..piece].iter().collect::<Vec<_>>()) {
-            if body.is_instruction() && !carried.contains(body) {
-                carried.push(body.clone());
-            }
+    let summary = summary::summarize(asker, visible, open, length).await?;
+    let mut carried = Vec::new();
+    for (index, &body) in visible.bodies[..open].iter().enumerate() {
+        if visible.is_lasting(index) && !carried.contains(body) {
+            carried.push(body.clone());
         }
-        carried.push(ItemBody::text(Speaker::User, format!("{HEADING}{summary}")));
-        if piece == rest.len() {
-            carried.extend(open.into_iter().map(|item| item.body));
-            return Ok((sealed::seal(&asker.gateway.scope(&asker.access)?, carried)?, usage));
-        }
-        rest.splice(..piece, [Item::unnamed(ItemBody::Compaction { encrypted_content: String::new(), carried })]);
-        piece = end_of_piece(&rest, 2 * piece);
     }
+    carried.push(summary.message);
+    carried.extend(visible.bodies[open..].iter().copied().cloned());
+    let mut item = Item::new(log, sealed::seal(&asker.gateway.scope(&asker.access)?, carried)?);
+    if !summary.is_complete {
+        item.status = ItemStatus::Incomplete;
+        tracing::warn!(
+            "a summary was cut off twice, so later turns may lack facts: raise compact_threshold or the context, or use a model that \
+             keeps to a requested length"
+        );
+    }
+    Ok(Compacted { item, usage: summary.usage })
 }
 
 /// Returns where the items begin that wait for an answer, and must stay as they are.
-fn first_open(items: &[Item]) -> usize {
-    let is_call = |item: &&Item| item.body.is_call();
-    let is_result = |item: &&Item| item.body.is_result();
-    let Some(last) = items.iter().rposition(|item| item.body.is_from_model()) else {
-        let messages = items.iter().filter(|item| !item.body.is_instruction()).count();
-        return items.len() - usize::from(messages > 1);
+pub fn first_open(bodies: &[&ItemBody]) -> usize {
+    let Some(last) = bodies.iter().rposition(|body| body.is_from_model()) else {
+        let question = truncation::last_question(bodies).filter(|question| question.start > 0);
+        return question.map_or(bodies.len(), |question| question.start);
     };
-    let step = items[..last].iter().rposition(|item| !item.body.is_from_model()).map_or(0, |index| index + 1);
-    let results = items[last + 1..].iter().take_while(is_result).count();
-    if step > 0 && items[step..].iter().filter(is_call).count() > results { step } else { last + 1 + results }
+    let results = bodies[last + 1..].iter().take_while(|body| body.is_result()).count();
+    unanswered_step(bodies).unwrap_or_else(|| truncation::last_cut(bodies, last + 1 + results))
 }
 
-/// Returns the last boundary between steps up to `wanted`, or else the first one. A piece is more than the former summary.
-fn end_of_piece(items: &[Item], wanted: usize) -> usize {
-    let first = items.iter().take_while(|item| item.body.is_instruction() || item.body.is_compaction()).count();
-    let inner = (first + 1..items.len()).filter(|index| truncation::begins_step(&items[index - 1], &items[*index]));
-    inner.chain([items.len()]).reduce(|best, end| if end <= wanted { end } else { best }).unwrap_or(items.len())
-}
-
-/// The task follows the history, so that the engine has all but the task in its cache.
-async fn summarize(asker: &Asker, items: &[Item], tokens: u64) -> Result<(String, Value)> {
-    let (mut asker, mut items) = (asker.for_text(tokens), items.to_vec());
-    // Reasoning could use up the tokens.
-    if let Value::Object(options) = asker.chat.entry("chat_template_kwargs").or_insert_with(|| json!({})) {
-        options.insert("enable_thinking".to_owned(), false.into());
-    }
-    match items.last_mut().map(|item| &mut item.body) {
-        Some(ItemBody::Message { role: Speaker::User, content }) => {
-            content.push(Content::InputText { text: TASK.to_owned() })
-        }
-        _ => items.push(Item::unnamed(ItemBody::text(Speaker::User, TASK.to_owned()))),
-    }
-    let mut output = Output::new(LogId::random(), Events::default(), asker.gateway.limits.max_body_bytes);
-    let generation =
-        Generation::start(&mut asker, Prompt { items: items.iter().collect(), ..Prompt::default() }).await?;
-    generation.read(&asker.gateway, &mut output, None).await?;
-    output.close_all();
-    if output.cut_off().is_some() && output.usage["output_tokens"].as_u64().is_some_and(|count| count < tokens) {
-        return Err(ApiError {
-            code: CONTEXT_EXCEEDED,
-            ..ApiError::invalid("input", "The context leaves no space for a summary.")
-        });
-    }
-    let summary: String = output
-        .items
-        .iter()
-        .filter(|item| item.speaker().is_some())
-        .flat_map(|item| item.body.parts())
-        .filter_map(Content::text)
-        .collect();
-    match summary.trim() {
-        "" => Err(ApiError::engine("The model has written no summary, so the history stays as it is.")),
-        summary => Ok((summary.to_owned(), output.usage)),
-    }
+/// Returns where the model's last output begins, if one of its calls still lacks a result.
+pub fn unanswered_step(bodies: &[&ItemBody]) -> Option<usize> {
+    let last = bodies.iter().rposition(|body| body.is_from_model())?;
+    let step = bodies[..last].iter().rposition(|body| !body.is_from_model())? + 1;
+    let calls = bodies[step..].iter().filter(|body| body.is_call()).count();
+    (calls > bodies[step..].iter().filter(|body| body.is_result()).count()).then_some(step)
 }

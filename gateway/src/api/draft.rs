@@ -6,16 +6,19 @@ use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value, json};
 
 use super::events::Events;
-use super::generation::{Asker, Generation, Prompt};
+use super::fitting::{FittedAnswer, Remedies};
+use super::generation::Asker;
 use super::kv_sessions::CacheWish;
 use super::output::{Output, Presentation, usage};
 use super::request::{ResponseRequest, object};
+use super::room::is_too_long;
 use super::streams::BodyWriter;
+use super::tools::restriction::Restriction;
+use super::visible::Visible;
 use super::{Caller, Gateway, compaction, fields, input, prefill, unix_seconds};
-use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
+use crate::error::{ApiError, Result};
 use crate::memory::working_bytes;
 use crate::store::{Continues, Finished, Lineage, Opening, whole_response};
-use crate::truncation;
 use crate::turn::CacheSession;
 
 /// A response that the engine is generating.
@@ -23,9 +26,10 @@ pub struct Draft {
     asker: Asker,
     lineage: Lineage,
     /// `None`: the client asks only for a compaction.
-    generation: Option<Generation>,
+    answer: Option<FittedAnswer>,
+    restriction: Option<Restriction>,
     cache: CacheWish,
-    compact_threshold: Option<u64>,
+    remedies: Remedies,
     id: String,
     fields: Map<String, Value>,
     settings: Map<String, Value>,
@@ -45,7 +49,8 @@ impl Draft {
         let mut asker = Asker::new(gateway, &caller, &model, request.chat, request.instructions, request.tools);
         let (users, preamble) = (cache.users.clone(), asker.preamble());
         let opening = Opening { continues: continues.clone(), input, users, preamble, is_stored, may_truncate };
-        let lineage = input::read_lineage(gateway, &caller, "input", opening).await?;
+        let lineage = read_lineage(gateway, &caller, opening, compact_threshold.is_some()).await?;
+        cache.users.quoted.extend(&lineage.users);
         let restriction = asker.equip(&lineage.items, &settings)?;
         asker.turn.kind = match &lineage.items.last().ok_or_else(|| fields::missing("input"))?.body {
             last if last.is_result() => RequestKind::Tool,
@@ -97,43 +102,43 @@ impl Draft {
         for kind in ["response.created", "response.in_progress"] {
             output.events.push(kind, || json!({"response": whole_response(&fields, &settings, Vec::new())}));
         }
-        let mut generation = None;
+        let remedies = Remedies { may_truncate, compact_threshold };
+        let mut answer = None;
         if !request.only_compacts {
-            let prompt = Prompt {
-                items: lineage.items.iter().collect(),
-                may_truncate: may_truncate && compact_threshold.is_none(),
-                cut: lineage.cut,
-                former_cut: lineage.former_cut.as_deref(),
-                session_after_cut: lineage.sessions.as_ref().map(|[_, session]| session),
-                restriction,
-            };
+            let started = FittedAnswer::start(&mut asker, &lineage, remedies, restriction.clone(), &mut output);
             let prepared = async { if let Some(writer) = &lineage.writer { writer.prepare().await } else { Ok(()) } };
-            generation = Some(tokio::try_join!(start(&mut asker, prompt, compact_threshold, &mut output), prepared)?.0);
+            answer = Some(tokio::try_join!(started, prepared)?.0);
         }
-        Ok((Self { asker, lineage, generation, cache, compact_threshold, id, fields, settings }, output))
+        Ok((Self { asker, lineage, answer, restriction, cache, remedies, id, fields, settings }, output))
     }
 
     /// Returns the finished response, after it has become durable.
     pub async fn complete(self, output: &mut Output, client: Option<&BodyWriter>) -> Result<Value> {
-        let Self { mut asker, lineage, generation, cache, compact_threshold, id, mut fields, settings } = self;
-        let Lineage { items, first_input, mut cut, sessions, writer, .. } = lineage;
-        let only_compacts = generation.is_none();
-        if let Some(generation) = generation {
-            cut = generation.cut;
-            generation.read(&asker.gateway, output, client).await?;
-            output.close_all();
+        let Self { mut asker, lineage, answer, restriction, cache, remedies, id, mut fields, settings } = self;
+        let only_compacts = answer.is_none();
+        let mut cut = lineage.cut;
+        if let Some(answer) = answer {
+            cut = answer.cut;
+            let lacked_room = answer.read(&asker, output, client).await?;
+            if lacked_room && client.is_none() {
+                output.discard();
+                let answer = FittedAnswer::start(&mut asker, &lineage, remedies, restriction, output).await?;
+                cut = answer.cut;
+                answer.read(&asker, output, client).await?;
+            }
         }
-        if only_compacts || compact_threshold.is_some_and(|threshold| output.total_tokens() >= threshold) {
+        let Lineage { id: log, items, leading, first_input, sessions, writer, .. } = lineage;
+        if only_compacts || remedies.compact_threshold.is_some_and(|threshold| output.total_tokens() >= threshold) {
             output.flush(client).await;
-            let all: Vec<_> = items.iter().chain(&output.items).collect();
+            let visible = Visible::new(&items.iter().chain(&output.items).collect::<Vec<_>>(), leading, cut);
             let cap = settings["max_output_tokens"].as_u64().filter(|_| only_compacts);
-            let tokens = compaction::summary_tokens(compact_threshold, cap);
-            match compaction::compact(&asker, &truncation::kept(&all, cut), tokens).await {
-                Ok((item, usage)) => output.add_compaction(item, usage),
+            let length = compaction::summary_length(remedies.compact_threshold, cap);
+            match compaction::compact(&asker, log, &visible, compaction::first_open(&visible.bodies), length).await {
+                Ok(compacted) => output.add_compaction(compacted.item, compacted.usage),
                 Err(error) if only_compacts => return Err(error),
                 Err(error) => tracing::warn!(code = error.code, "a compaction is left to the next turn: {error}"),
             }
-            if let Some(cap) = cap {
+            if only_compacts {
                 output.end_within(cap);
             }
         }
@@ -182,22 +187,15 @@ impl Draft {
     }
 }
 
-/// With a threshold, a history that does not fit is compacted before the answer.
-async fn start(
-    asker: &mut Asker,
-    prompt: Prompt<'_>,
-    threshold: Option<u64>,
-    output: &mut Output,
-) -> Result<Generation> {
-    match Generation::start(asker, prompt.clone()).await {
-        Err(error) if error.code == CONTEXT_EXCEEDED && threshold.is_some() => {
-            let tokens = compaction::summary_tokens(threshold, None);
-            let (item, usage) =
-                compaction::compact(asker, &truncation::kept(&prompt.items, prompt.cut), tokens).await?;
-            output.add_compaction(item, usage);
-            asker.switch_to(prompt.session_after_cut);
-            Generation::start(asker, Prompt { items: output.items.iter().collect(), cut: 0, ..prompt }).await
-        }
-        started => started,
+/// A history beyond `--max-history-bytes` cannot be read for a summary, so compaction then begins with as much as can.
+async fn read_lineage(gateway: &Gateway, caller: &Caller, opening: Opening, may_compact: bool) -> Result<Lineage> {
+    if !may_compact || opening.may_truncate || matches!(opening.continues, Continues::Nothing) {
+        return input::read_lineage(gateway, caller, "input", opening).await;
     }
+    let whole = input::read_lineage(gateway, caller, "input", opening.clone()).await;
+    if !is_too_long(&whole) {
+        return whole;
+    }
+    tracing::warn!("a history exceeds --max-history-bytes, so its oldest turns are left out without a summary");
+    input::read_lineage(gateway, caller, "input", Opening { may_truncate: true, ..opening }).await
 }

@@ -15,7 +15,7 @@ use serde_json::{Map, json};
 use super::fields::{Fields, missing};
 use super::{Caller, Gateway, paging};
 use crate::database::files::{self, FileRow, Upload};
-use crate::database::users;
+use crate::database::{gc, users};
 use crate::error::{ApiError, Result, json_response, quoted};
 
 /// OpenAI's limits.
@@ -48,7 +48,7 @@ pub async fn create(State(gateway): State<Arc<Gateway>>, headers: HeaderMap, cal
     fields.finish()?;
     let extracted = gateway
         .documents
-        .text_of(&filename, &original, &caller.access.memory)
+        .text_of(&filename, &original, &caller.access, &named)
         .await
         .map_err(|error| error.at("file"))?;
     let upload = Upload { filename, purpose, ttl, original, extracted };
@@ -74,7 +74,7 @@ pub async fn content(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Res
 
 pub async fn delete(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Result<Response> {
     let id = caller.id(0);
-    gateway.scope(&caller.access)?.write(move |tx| FileRow::find(tx, &id, false)?.delete(tx)).await?;
+    gc::delete(&gateway.scope(&caller.access)?, move |tx| FileRow::find(tx, &id, false)?.delete(tx)).await?;
     Ok(json_response(&json!({"id": caller.id(0), "object": "file", "deleted": true})))
 }
 

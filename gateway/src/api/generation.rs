@@ -6,17 +6,19 @@ use kvkeep_core::types::RequestKind;
 use serde_json::{Map, Value};
 
 use super::dialect::{CHAT_ROUTE, Chunks};
+use super::events::Events;
 use super::output::Output;
 use super::streams::BodyWriter;
 use super::tools::restriction::Restriction;
 use super::tools::{Toolbox, choice};
+use super::visible::Visible;
 use super::{Caller, Gateway, prompt};
 use crate::cache::RunningTurn;
-use crate::error::{ApiError, CONTEXT_EXCEEDED, Result};
-use crate::item::Item;
+use crate::error::{ApiError, Result};
+use crate::ids::LogId;
+use crate::item::{Item, ItemBody};
 use crate::store::Access;
-use crate::truncation;
-use crate::turn::{CacheSession, Ending, Turn};
+use crate::turn::{Ending, Turn};
 
 /// The parameters of a chat completion on which the tokens and the cache of its prompt depend.
 const PROMPT_PARAMETERS: [&str; 4] = ["model", "cache_salt", "chat_template_kwargs", "reasoning_effort"];
@@ -58,7 +60,7 @@ impl Asker {
 
     /// Adds the tools that a history brings, and applies the request's choice among all tools.
     pub fn equip(&mut self, items: &[Item], settings: &Map<String, Value>) -> Result<Option<Restriction>> {
-        Arc::make_mut(&mut self.tools).load(&prompt::expanded(&items.iter().collect::<Vec<_>>()));
+        Arc::make_mut(&mut self.tools).load(&Visible::new(&items.iter().collect::<Vec<_>>(), 0, 0).bodies);
         let (choice, restriction) =
             choice::translate(&settings["tool_choice"], &self.tools, self.gateway.cache.engine_takes_named_tool())?;
         if self.has_tools() {
@@ -96,21 +98,41 @@ impl Asker {
         asker
     }
 
-    pub fn switch_to(&mut self, session: Option<&CacheSession>) {
-        self.turn.session = session.cloned().or(self.turn.session.take());
+    /// For prompts that diverge from the history. They become branches of its session, so that a deletion finds the blocks of all.
+    pub fn leave_history(&mut self) {
+        if let Some(session) = &mut self.turn.session {
+            session.keeps_branches = true;
+        }
     }
-}
 
-#[derive(Clone, Default)]
-pub struct Prompt<'a> {
-    pub items: Vec<&'a Item>,
-    pub may_truncate: bool,
-    /// That of the first attempt.
-    pub cut: usize,
-    pub session_after_cut: Option<&'a CacheSession>,
-    /// The first item that the model saw in the last turn, if that was truncated.
-    pub former_cut: Option<&'a str>,
-    pub restriction: Option<Restriction>,
+    pub fn model(&self) -> &str {
+        self.chat.get("model").and_then(Value::as_str).unwrap_or_default()
+    }
+
+    pub fn max_tokens(&self) -> Option<u64> {
+        self.chat.get("max_tokens")?.as_u64()
+    }
+
+    pub fn messages(&self, items: &[&ItemBody]) -> Vec<Value> {
+        prompt::messages(self.instructions.as_deref(), items, &self.tools)
+    }
+
+    /// Returns the whole chat completion.
+    pub fn body(&self, messages: Vec<Value>) -> Map<String, Value> {
+        let mut body = self.chat.clone();
+        body.insert("messages".to_owned(), messages.into());
+        body.extend(self.tools.declared().map(|tools| ("tools".to_owned(), tools)));
+        body
+    }
+
+    /// Returns an answer that is meant for the gateway itself.
+    pub async fn ask(&self, items: &[&ItemBody]) -> Result<Output> {
+        let mut output = Output::new(LogId::random(), Events::default(), self.gateway.limits.max_body_bytes);
+        let generation = Generation::start(self, self.body(self.messages(items)), None).await?;
+        generation.read(&self.gateway, &mut output, None).await?;
+        output.close_all();
+        Ok(output)
+    }
 }
 
 /// A request that the engine has accepted. Dropping it cancels the request.
@@ -120,46 +142,33 @@ pub struct Generation {
     must_call: bool,
     /// With the request that is repeated if the model violates it.
     restriction: Option<(Restriction, Turn, Map<String, Value>)>,
-    /// The index of the first item that the model sees, or 0.
-    pub cut: usize,
 }
 
 impl Generation {
-    /// Only the engine knows whether a prompt fits, so a history is shortened until it is accepted.
-    pub async fn start(asker: &mut Asker, prompt: Prompt<'_>) -> Result<Self> {
-        let (items, mut cut) = (&prompt.items, prompt.cut);
-        loop {
-            let (mut body, turn) = (asker.chat.clone(), &asker.turn);
-            body.insert(
-                "messages".into(),
-                prompt::messages(asker.instructions.as_deref(), &truncation::kept(items, cut), &asker.tools).into(),
-            );
-            body.extend(asker.tools.declared().map(|tools| ("tools".to_owned(), tools)));
-            let copy = prompt.restriction.as_ref().map(|_| body.clone());
-            match Self::send(&asker.gateway, turn, body).await {
-                Ok(sent) => {
-                    let restriction = prompt.restriction.zip(copy).map(|(allowed, body)| (allowed, turn.clone(), body));
-                    return Ok(Self { restriction, cut, ..sent });
-                }
-                Err(error) if error.code == CONTEXT_EXCEEDED && prompt.may_truncate => {
-                    cut = truncation::next_cut(items, cut, prompt.former_cut).ok_or(error)?;
-                    asker.switch_to(prompt.session_after_cut);
-                }
-                Err(error) if error.code == CONTEXT_EXCEEDED => {
-                    let message =
-                        format!("{} (With truncation=\"auto\", the oldest turns are left out.)", error.message);
-                    return Err(ApiError { message, ..error });
-                }
-                Err(error) => return Err(error),
-            }
-        }
+    pub async fn start(asker: &Asker, body: Map<String, Value>, restriction: Option<Restriction>) -> Result<Self> {
+        let restriction = restriction.map(|allowed| (allowed, asker.turn.clone(), body.clone()));
+        Ok(Self { restriction, ..Self::send(&asker.gateway, &asker.turn, body).await? })
     }
 
     async fn send(gateway: &Gateway, turn: &Turn, mut body: Map<String, Value>) -> Result<Self> {
         let running = gateway.cache.begin(turn, CHAT_ROUTE, &mut body).await;
         let must_call = body.get("tool_choice").is_some_and(|choice| choice != "auto" && choice != "none");
         let chunks = gateway.dialect.chat(body, &turn.report).await?;
-        Ok(Self { chunks, running, must_call, restriction: None, cut: 0 })
+        Ok(Self { chunks, running, must_call, restriction: None })
+    }
+
+    /// Discards the answer, and returns the length of its prompt if the engine reports it.
+    pub async fn prompt_tokens(mut self) -> Result<Option<u64>> {
+        let mut tokens = None;
+        loop {
+            while let Some((mut chunk, _)) = self.chunks.arrived()? {
+                self.running.observe(&mut chunk);
+                tokens = chunk["usage"]["prompt_tokens"].as_u64().or(tokens);
+            }
+            if !self.chunks.receive().await? {
+                return Ok(tokens);
+            }
+        }
     }
 
     /// Reads the answer to its end, and sends its events to the client.

@@ -124,7 +124,7 @@ async fn read_file(gateway: &Gateway, caller: &Caller, part: &mut Content, named
             BASE64_STANDARD_NO_PAD.decode(encoded.split_ascii_whitespace().collect::<String>().trim_end_matches('='));
         let bytes = bytes
             .map_err(|_| ApiError::invalid("input", "'file_data' must be like data:application/pdf;base64,..."))?;
-        *text = gateway.documents.text_of(filename, &bytes, &caller.access.memory).await?;
+        *text = gateway.documents.text_of(filename, &bytes, &caller.access, named).await?;
         return Ok(());
     }
     let (scope, id, named) = (gateway.scope(&caller.access)?, file_id.clone().unwrap_or_default(), named.clone());

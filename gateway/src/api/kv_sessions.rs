@@ -81,7 +81,7 @@ impl CacheWish {
             return Some(CacheSession::for_hints(session_id(caller, &key)));
         }
         let needs_session =
-            self.is_marked || self.retention.is_some() || !(self.users.names.is_empty() || self.forbids_storing);
+            self.is_marked || self.retention.is_some() || !(self.users.is_empty() || self.forbids_storing);
         let key = caller
             .session
             .clone()
@@ -94,7 +94,7 @@ impl CacheWish {
 
     /// Returns a session if there is a user whose erasure must find the blocks.
     pub async fn session_for_erasure(&self, gateway: &Gateway, caller: &Caller, key: &str) -> Option<CacheSession> {
-        if self.users.names.is_empty() { None } else { Some(self.named(gateway, caller, key).await) }
+        if self.users.is_empty() { None } else { Some(self.named(gateway, caller, key).await) }
     }
 
     pub async fn retain(&self, gateway: &Gateway, turn: &Turn) {
@@ -107,7 +107,7 @@ impl CacheWish {
     async fn named(&self, gateway: &Gateway, caller: &Caller, key: &str) -> CacheSession {
         let id = session_id(caller, &serde_json::json!([self.users.names.first(), key]).to_string());
         let (name, named, ttl) = (id.clone(), self.users.clone(), gateway.cache_ttl.or(Some(NAMED_TTL)));
-        let is_anonymous = named.names.is_empty() && named.quoted.is_empty();
+        let is_anonymous = named.is_empty();
         let held = async {
             let scope = gateway.scope(&caller.access)?;
             scope

@@ -1,7 +1,8 @@
 //! The routes. `forward` and `relay` pass those of the engine through, and `messages` serves Anthropic's.
 //!
-//! `draft` makes a response in these steps: `request` checks it, `input` reads what it continues, `generation` sends the `prompt` to the engine
-//! in its `dialect`, `output` turns the engine's chunks into items and events, and the store commits them before the last event is sent.
+//! `draft` makes a response in these steps: `request` checks it, `input` reads what it continues, `fitting` shortens that to the context,
+//! `generation` sends the `prompt` to the engine in its `dialect`, `output` turns the engine's chunks into items and events, and the store
+//! commits them before the last event is sent.
 
 pub mod compaction;
 pub mod conversations;
@@ -10,6 +11,7 @@ mod draft;
 mod events;
 mod fields;
 pub mod files;
+mod fitting;
 pub mod forward;
 mod generation;
 mod input;
@@ -23,10 +25,13 @@ mod prompt;
 mod relay;
 mod request;
 pub mod responses;
+mod room;
 mod sealed;
 mod streams;
+mod summary;
 mod tools;
 pub mod users;
+mod visible;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -41,6 +46,7 @@ use tokio::sync::Semaphore;
 
 use self::dialect::Dialect;
 use self::fields::Fields;
+use self::room::ObservedContexts;
 use crate::args::{Args, Limits};
 use crate::cache::Cache;
 use crate::database::{Database, DatabaseStore, Scope};
@@ -61,6 +67,7 @@ const ENGINE_FIELDS: [&str; 7] =
 pub struct Gateway {
     engine: Engine,
     dialect: Arc<Dialect>,
+    contexts: ObservedContexts,
     pub cache: Arc<Cache>,
     store: Box<dyn Conversations>,
     database: Option<Database>,
@@ -80,7 +87,8 @@ impl Gateway {
         let (documents, prefills) = (Documents::new(), Arc::new(Semaphore::new(prefill::MAX_RUNNING)));
         let (limits, cache_ttl, has_metrics) = (args.limits, args.cache_ttl, args.metrics_listen.is_some());
         let dialect = Dialect::start(args, engine.clone(), cache.client().clone());
-        Self { engine, dialect, cache, store, database, documents, prefills, limits, cache_ttl, has_metrics }
+        let contexts = ObservedContexts::default();
+        Self { engine, dialect, contexts, cache, store, database, documents, prefills, limits, cache_ttl, has_metrics }
     }
 
     /// For what only a database can do.

@@ -136,6 +136,11 @@ impl Output {
         }
     }
 
+    /// Engines do not say whether that was `max_tokens` or the end of the context.
+    pub fn has_reached_limit(&self) -> bool {
+        self.finish_reason.as_deref() == Some("length")
+    }
+
     pub fn total_tokens(&self) -> u64 {
         self.usage["total_tokens"].as_u64().unwrap_or(0)
     }
@@ -148,8 +153,7 @@ impl Output {
     }
 
     /// Its usage counts only if there is no answer, because clients read the size of their context from it.
-    pub fn add_compaction(&mut self, body: ItemBody, usage: Value) {
-        let item = Item::new(self.log, body);
+    pub fn add_compaction(&mut self, item: Item, usage: Value) {
         for kind in ["response.output_item.added", "response.output_item.done"] {
             self.events.push(kind, || json!({"output_index": self.items.len(), "item": item}));
         }
@@ -159,9 +163,20 @@ impl Output {
         }
     }
 
-    /// For a response without an answer, whose summary may have used up `max_output_tokens`.
-    pub fn end_within(&mut self, max_tokens: u64) {
-        self.finish_reason = (self.usage["output_tokens"].as_u64() >= Some(max_tokens)).then(|| "length".to_owned());
+    /// For a response without an answer, whose summary may have used up `max_output_tokens` or its own limit.
+    pub fn end_within(&mut self, max_tokens: Option<u64>) {
+        let is_cut_off = self.items.iter().any(|item| item.status == ItemStatus::Incomplete)
+            || max_tokens.is_some_and(|limit| self.usage["output_tokens"].as_u64() >= Some(limit));
+        self.finish_reason = is_cut_off.then(|| "length".to_owned());
+    }
+
+    /// Forgets a closed answer that the client has not seen.
+    pub fn discard(&mut self) {
+        self.items.clear();
+        self.logprobs.clear();
+        self.finish_reason = None;
+        self.usage = Value::Null;
+        self.bytes = 0;
     }
 
     pub fn close_all(&mut self) {

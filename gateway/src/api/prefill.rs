@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::events::Events;
-use super::generation::{Asker, Generation, Prompt};
-use super::output::Output;
+use super::generation::Asker;
 use crate::database::{files, jobs, users};
 use crate::error::Result;
-use crate::ids::{self, LogId};
+use crate::ids;
 use crate::item::{Content, Item, ItemBody, Speaker};
 use crate::store::{EndUsers, Finished};
 use crate::turn::CacheSession;
@@ -72,10 +70,6 @@ fn in_background<Work: Future<Output = Result<()>> + Send + 'static>(asker: Aske
     });
 }
 
-async fn compute(mut asker: Asker, items: Vec<ItemBody>) -> Result<()> {
-    let items: Vec<_> = items.into_iter().map(Item::unnamed).collect();
-    let mut output = Output::new(LogId::random(), Events::default(), asker.gateway.limits.max_body_bytes);
-    let generation =
-        Generation::start(&mut asker, Prompt { items: items.iter().collect(), ..Prompt::default() }).await?;
-    generation.read(&asker.gateway, &mut output, None).await
+async fn compute(asker: Asker, items: Vec<ItemBody>) -> Result<()> {
+    asker.ask(&items.iter().collect::<Vec<_>>()).await.map(drop)
 }

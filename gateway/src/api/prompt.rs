@@ -2,20 +2,15 @@
 
 use std::borrow::Cow;
 use std::collections::HashSet;
-use std::sync::LazyLock;
 
 use serde_json::{Value, json};
 
-use super::tools::Toolbox;
 use super::tools::definitions::{self, Tool};
-use crate::item::{Content, Item, ItemBody, Speaker, ToolOutput};
-use crate::truncation;
+use super::tools::{Toolbox, to_function};
+use crate::item::{Content, ItemBody, Speaker, ToolOutput};
 
-static ACKNOWLEDGEMENT: LazyLock<ItemBody> =
-    LazyLock::new(|| ItemBody::text(Speaker::Assistant, "Understood.".to_owned()));
-
-pub fn messages(instructions: Option<&str>, items: &[&Item], tools: &Toolbox) -> Vec<Value> {
-    let (items, mut chat) = (expanded(items), Transcript::default());
+pub fn messages(instructions: Option<&str>, items: &[&ItemBody], tools: &Toolbox) -> Vec<Value> {
+    let mut chat = Transcript::default();
     let (leading, rest) = items.split_at(items.iter().take_while(|body| body.is_instruction()).count());
     // Many chat templates know no developer, and accept only one system message.
     let is_hidden =
@@ -160,31 +155,18 @@ fn announcement(added: &[Value], tools: &Toolbox) -> String {
     }
 }
 
-/// Replaces the last compaction, and all before it, by what it carries.
-pub fn expanded<'a>(items: &[&'a Item]) -> Vec<&'a ItemBody> {
-    let (before, rest) = items.split_at(truncation::last_compaction(items));
-    let Some(ItemBody::Compaction { carried, .. }) = rest.first().map(|item| &item.body) else {
-        return items.iter().map(|item| &item.body).collect();
-    };
-    let mut all: Vec<_> = carried.iter().take_while(|body| body.is_instruction()).collect();
-    let mut others = carried[all.len()..].iter().chain(rest[1..].iter().map(|item| &item.body));
-    let mut kinds = HashSet::new();
-    for body in before.iter().map(|item| &item.body).filter(|body| body.is_instruction()) {
-        let is_first = kinds.insert(body.id_prefix());
-        match all.iter().position(|other| other.id_prefix() == body.id_prefix()) {
-            _ if carried.contains(body) || all.contains(&body) => {}
-            // The client has a new version of its first message, or of its tools.
-            Some(first) if is_first => all[first] = body,
-            _ => all.push(body),
+/// Returns the content of any item, with a placeholder for each image.
+pub fn plain_text(body: &ItemBody, tools: &Toolbox) -> String {
+    if let ItemBody::FunctionCall { arguments, .. } = body {
+        return arguments.clone();
+    }
+    match to_function(body).map_or_else(|| result(body, tools), |(_, arguments)| arguments.into()) {
+        Value::String(text) => text,
+        _ => {
+            let parts = documents_first(body.parts()).map(|part| rendered(part).unwrap_or("[image]".into()));
+            parts.collect::<Vec<_>>().join("\n")
         }
     }
-    all.extend(others.next());
-    // The summary is a user's message, and many chat templates insist that the roles alternate.
-    if others.clone().next().is_some_and(|body| !body.is_from_model()) {
-        all.push(&ACKNOWLEDGEMENT);
-    }
-    all.extend(others);
-    all
 }
 
 /// Documents come first, and their names last, so that all questions about a document begin with the same tokens.

@@ -47,6 +47,7 @@ pub async fn erase(State(gateway): State<Arc<Gateway>>, caller: Caller) -> Resul
     // It continues if the client leaves.
     let erasing = tokio::spawn(async move {
         let mut reply = users::erase(&scope, scope.user(&name), None).await?;
+        gateway.documents.forget(&scope.tenant);
         tracing::info!("erased a user: {}", reply["erasure"]);
         reply["id"] = name.into();
         Ok(json_response(&reply))

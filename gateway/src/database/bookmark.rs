@@ -10,6 +10,7 @@ use crate::item::{Content, ItemBody};
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Bookmark {
+    /// Stays first, because the index `responses_by_history` finds it by its position.
     pub digests: Digests,
     /// What is left after the last compaction.
     #[serde(skip_serializing_if = "is_default")]
@@ -30,6 +31,9 @@ pub struct Bookmark {
 pub struct Excerpt {
     pub kept: Vec<i64>,
     pub from: i64,
+    /// The ordinal of the history's first item that is no instruction, once something is left out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_turn: Option<i64>,
 }
 
 /// Identify a history. Many clients drop the reasoning, so it has a digest of its own.
@@ -42,6 +46,14 @@ pub struct Digests {
 }
 
 impl Bookmark {
+    /// Takes the digests of the same messages as a client has resent them, and drops the stored reasoning if that differs.
+    pub fn adopt(&mut self, digests: Digests, length: i64) {
+        if self.digests.reasoning != digests.reasoning {
+            self.digests = digests;
+            self.reasoning_from = length;
+        }
+    }
+
     /// For a history that has lost an item: no resent one equals it, and it is read from its beginning once.
     pub fn unknown() -> Self {
         Self { digests: Digests { messages: Key::random(), reasoning: Key::default() }, ..Self::default() }
@@ -83,6 +95,6 @@ fn is_plain(part: &Content) -> bool {
     matches!(part, Content::InputText { .. } | Content::OutputText { .. })
 }
 
-fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

@@ -108,15 +108,14 @@ pub fn list(tx: &Tx<'_>, page: &Page, purpose: Option<&str>) -> Result<(Vec<Valu
     Ok(page.cut(found.into_iter().map(|text| texts::read_json(tx, text)).collect::<Result<_>>()?))
 }
 
-/// Returns the next file that a user had until some time: their upload, or `user_data` that nobody else has used.
-pub(super) fn next_of(tx: &Tx<'_>, user: Key, until: i64, after: i64) -> Result<Option<(i64, String)>> {
-    let select = "SELECT f.id, f.name FROM file_users u JOIN files f ON f.id = u.file WHERE u.end_user = $1 AND u.since <= $2 AND u.file > $3
-        AND (u.is_uploader OR (f.purpose = 'user_data' AND NOT EXISTS (SELECT 1 FROM file_users o WHERE o.file = u.file AND o.request <> u.request)))
-        ORDER BY u.file LIMIT 1";
-    Ok(tx
-        .sql
-        .all(select, &[&user.bytes(), &until, &after], |row| Ok((row.get(0)?, id_of(key_of(row.get(1)?)?))))?
-        .pop())
+/// Returns the users whom its upload has named, or `None` if it is gone.
+pub(super) fn erase(tx: &Tx<'_>, name: Key) -> Result<Option<Vec<Key>>> {
+    let Some(id) = tx.sql.optional("SELECT id FROM files WHERE name = $1 FOR UPDATE", &[&name.bytes()])? else {
+        return Ok(None);
+    };
+    let select = "SELECT end_user FROM file_requests WHERE file = $1 AND is_uploader";
+    let uploaders = tx.sql.all(select, &[&id], |row| key_of(row.get(0)?))?;
+    delete_row(tx, id).map(|()| Some(uploaders))
 }
 
 pub(super) fn delete_row(tx: &Tx<'_>, id: i64) -> Result<()> {
@@ -132,10 +131,10 @@ pub(super) fn delete_row(tx: &Tx<'_>, id: i64) -> Result<()> {
 
 fn link(tx: &Tx<'_>, file: i64, users: &[Key], is_uploader: bool) -> Result<()> {
     let (insert, request) =
-        ("INSERT INTO file_users VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING", rand::random::<i64>());
+        ("INSERT INTO file_requests VALUES ($1, $2, $3, $4, $5) ON CONFLICT DO NOTHING", rand::random::<i64>());
     users.iter().try_for_each(|user| tx.sql.run(insert, &[&user.bytes(), &file, &tx.now, &request, &is_uploader]))
 }
 
-fn id_of(name: Key) -> String {
+pub(super) fn id_of(name: Key) -> String {
     format!("file-{}", String::from(name))
 }

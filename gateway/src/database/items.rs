@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::LazyLock;
 
 use super::bookmark::Excerpt;
+use super::branches::{self, Piece, Place, Sharing};
 use super::texts;
 use super::transaction::{Tx, from_json, to_json};
 use crate::error::{ApiError, Result};
@@ -32,7 +33,7 @@ const ASCENDING: &str = select!(
 const DESCENDING: &str = select!(
     "WHERE thread = $2 AND ordinal >= $3 AND ordinal < $4 AND (ordinal >= $5 OR NOT is_reasoning) ORDER BY ordinal DESC LIMIT $6"
 );
-/// Branches repeat the names of their items, and the oldest thread answers for them.
+/// Branches from version 1 of the schema repeat the names of their items, and the oldest thread answers for them.
 static BY_NAMES: LazyLock<String> = LazyLock::new(|| {
     let names: Vec<_> = (0..BATCH).map(|index| format!("${}", index + 4)).collect();
     let oldest = "SELECT o.thread FROM items o JOIN threads t ON t.id = o.thread
@@ -44,6 +45,7 @@ static BY_NAMES: LazyLock<String> = LazyLock::new(|| {
 #[derive(Clone)]
 pub struct Span {
     pub thread: i64,
+    pub sharing: Sharing,
     pub ordinals: Range<i64>,
     pub reasoning_from: i64,
 }
@@ -57,9 +59,19 @@ pub struct ItemRow {
     memory: u64,
 }
 
+impl ItemRow {
+    pub fn place(&self) -> Place {
+        Place { thread: self.thread, ordinal: self.ordinal, is_reasoning: self.item.body.is_reasoning() }
+    }
+}
+
 impl Span {
+    pub fn pieces(&self, tx: &Tx<'_>) -> Result<Vec<Piece>> {
+        branches::pieces(tx, self.thread, self.sharing, &self.ordinals)
+    }
+
     pub fn all(&self, tx: &Tx<'_>) -> Result<Vec<Item>> {
-        self.read(tx, ASCENDING, i64::MAX)
+        Ok(self.read(tx, true, i64::MAX)?.into_iter().map(|row| row.item).collect())
     }
 
     /// Also returns whether more items follow.
@@ -68,15 +80,14 @@ impl Span {
             let after = self.ordinal_of(tx, id).map_err(|error| error.at("after"))?;
             self.ordinals = if page.is_ascending { after + 1..self.ordinals.end } else { self.ordinals.start..after };
         }
-        Ok(page.cut(self.read(tx, if page.is_ascending { ASCENDING } else { DESCENDING }, page.limit as i64 + 1)?))
+        let rows = self.read(tx, page.is_ascending, page.limit as i64 + 1)?;
+        Ok(page.cut(rows.into_iter().map(|row| row.item).collect()))
     }
 
     pub fn ordinal_of(&self, tx: &Tx<'_>, id: &str) -> Result<i64> {
-        let found = tx.sql.optional(
-            "SELECT ordinal FROM items WHERE name = $1 AND thread = $2",
-            &[&member_bytes(id), &self.thread],
-        )?;
-        found.filter(|ordinal| self.ordinals.contains(ordinal)).ok_or_else(|| ApiError::not_found("Item", id))
+        let pieces = self.pieces(tx)?;
+        let found = Place::all(tx, id)?.into_iter().find(|place| pieces.iter().any(|piece| piece.contains(place)));
+        found.map(|place| place.ordinal).ok_or_else(|| ApiError::not_found("Item", id))
     }
 
     /// Reads the history of a turn. Beyond `max_bytes`, it shortens the excerpt or fails.
@@ -88,9 +99,11 @@ impl Span {
         may_truncate: bool,
     ) -> Result<Vec<ItemRow>> {
         let (mut rows, mut bytes, mut memory, mut reserved) = (Vec::<ItemRow>::new(), 0, 0_u64, 0);
-        let singles = excerpt.kept.iter().map(|ordinal| *ordinal..ordinal + 1);
-        for Range { start, end } in singles.chain(Some(excerpt.from..self.ordinals.end)).collect::<Vec<_>>() {
-            each_row(tx, ASCENDING, &[&self.thread, &start, &end, &self.reasoning_from, &i64::MAX], &mut |row| {
+        if excerpt.from > 0 && excerpt.first_turn.is_none() {
+            excerpt.first_turn = self.first_turn(tx)?;
+        }
+        for Piece { thread, ordinals: Range { start, end } } in self.pieces_of(tx, excerpt)? {
+            each_row(tx, ASCENDING, &[&thread, &start, &end, &self.reasoning_from, &i64::MAX], &mut |row| {
                 let mut is_compacted = row.item.body.is_compaction();
                 bytes += row.bytes;
                 memory += row.memory;
@@ -100,13 +113,17 @@ impl Span {
                 while is_compacted || bytes > max_bytes {
                     let items: Vec<_> = rows.iter().map(|row| &row.item).collect();
                     let first = rows.partition_point(|row| row.ordinal < excerpt.from).min(rows.len() - 1);
+                    let ordinals: Vec<_> = rows.iter().map(|row| row.ordinal).collect();
                     let cut = match std::mem::take(&mut is_compacted) {
-                        true => rows.len() - 1,
-                        false => truncation::next_cut(&items, first, None)
-                            .filter(|_| may_truncate)
-                            .ok_or_else(|| too_long(max_bytes))?,
+                        true => Some(rows.len() - 1),
+                        false if may_truncate => {
+                            truncation::next_cut(&items, leading(excerpt, &items, &ordinals), first)
+                        }
+                        false => return Err(too_long(max_bytes)),
                     };
-                    *excerpt = shortened(excerpt, &items, &rows.iter().map(|row| row.ordinal).collect::<Vec<_>>(), cut);
+                    // A single step can exceed the limit, and is cut off when the next one begins.
+                    let Some(cut) = cut else { break };
+                    *excerpt = shortened(excerpt, &items, &ordinals, cut);
                     rows.retain(|row| row.ordinal >= excerpt.from || excerpt.kept.contains(&row.ordinal));
                     bytes = rows.iter().map(|row| row.bytes).sum();
                     memory = rows.iter().map(|row| row.memory).sum();
@@ -117,34 +134,57 @@ impl Span {
         Ok(rows)
     }
 
-    /// Gives another thread the same items, which share their texts.
-    pub fn copy_to(&self, tx: &Tx<'_>, thread: i64) -> Result<()> {
-        let copy = "INSERT INTO items SELECT $1, ordinal, name, body, is_complete, is_reasoning FROM items
-            WHERE thread = $2 AND ordinal >= $3 AND ordinal < $4 AND (ordinal >= $5 OR NOT is_reasoning)";
-        tx.sql.run(copy, &[&thread, &self.thread, &self.ordinals.start, &self.ordinals.end, &self.reasoning_from])
+    /// Returns the ordinal of the first item that is no instruction.
+    fn first_turn(&self, tx: &Tx<'_>) -> Result<Option<i64>> {
+        let mut rest = self.clone();
+        while let Some(row) = rest.read(tx, true, 1)?.pop() {
+            if !row.item.body.is_instruction() {
+                return Ok(Some(row.ordinal));
+            }
+            rest.ordinals.start = row.ordinal + 1;
+        }
+        Ok(None)
     }
 
-    pub fn delete(&self, tx: &Tx<'_>) -> Result<()> {
-        let delete = "DELETE FROM items WHERE thread = $1 AND ordinal >= $2 AND ordinal < $3 RETURNING body";
-        texts::release(tx, tx.sql.column(delete, &[&self.thread, &self.ordinals.start, &self.ordinals.end])?);
-        Ok(())
+    fn pieces_of(&self, tx: &Tx<'_>, excerpt: &Excerpt) -> Result<Vec<Piece>> {
+        let first = excerpt.kept.first().map_or(excerpt.from, |kept| *kept);
+        let all = branches::pieces(tx, self.thread, self.sharing, &(first..self.ordinals.end))?;
+        let singles = excerpt.kept.iter().map(|ordinal| *ordinal..ordinal + 1);
+        let wanted = singles.chain(Some(excerpt.from..self.ordinals.end));
+        Ok(wanted.flat_map(|range| all.iter().filter_map(move |piece| piece.within(&range))).collect())
     }
 
-    fn read(&self, tx: &Tx<'_>, statement: &'static str, limit: i64) -> Result<Vec<Item>> {
-        let Self { thread, ordinals: Range { start, end }, reasoning_from } = self;
-        Ok(all_rows(tx, statement, &[thread, start, end, reasoning_from, &limit])?
-            .into_iter()
-            .map(|row| row.item)
-            .collect())
+    fn read(&self, tx: &Tx<'_>, is_ascending: bool, limit: i64) -> Result<Vec<ItemRow>> {
+        let mut pieces = self.pieces(tx)?;
+        if !is_ascending {
+            pieces.reverse();
+        }
+        let statement = if is_ascending { ASCENDING } else { DESCENDING };
+        let mut rows = Vec::new();
+        for Piece { thread, ordinals: Range { start, end } } in pieces {
+            let left = limit - rows.len() as i64;
+            if left > 0 {
+                rows.extend(all_rows(tx, statement, &[&thread, &start, &end, &self.reasoning_from, &left])?);
+            }
+        }
+        Ok(rows)
     }
+}
+
+/// Returns the number of instructions with which the whole history begins. In an excerpt, later ones can follow them directly.
+pub fn leading(excerpt: &Excerpt, items: &[&Item], ordinals: &[i64]) -> usize {
+    let before = excerpt.first_turn.map(|first| ordinals.partition_point(|ordinal| *ordinal < first));
+    truncation::leading(items).min(before.unwrap_or(usize::MAX))
 }
 
 /// Returns what is left of an excerpt, whose items have these ordinals, after a cut and after their last compaction.
 pub fn shortened(excerpt: &Excerpt, items: &[&Item], ordinals: &[i64], cut: usize) -> Excerpt {
     let cut = cut.max(truncation::last_compaction(items));
     let from = excerpt.from.max(ordinals[cut]);
-    let kept = truncation::kept_indices(items, cut).into_iter().map(|index| ordinals[index]);
-    Excerpt { kept: kept.take_while(|ordinal| *ordinal < from).collect(), from }
+    let leading = leading(excerpt, items, ordinals);
+    let first_turn = excerpt.first_turn.or_else(|| ordinals.get(leading).copied()).filter(|_| from > 0);
+    let kept = truncation::kept_indices(items, leading, cut).into_iter().map(|index| ordinals[index]);
+    Excerpt { kept: kept.take_while(|ordinal| *ordinal < from).collect(), from, first_turn }
 }
 
 pub fn insert(tx: &Tx<'_>, thread: i64, ordinal: i64, scope: Key, item: &Item) -> Result<()> {
@@ -153,8 +193,12 @@ pub fn insert(tx: &Tx<'_>, thread: i64, ordinal: i64, scope: Key, item: &Item) -
     tx.sql.run(insert, &[&thread, &ordinal, &member_bytes(&item.id), &body, &is_complete, &item.body.is_reasoning()])
 }
 
-/// Returns those of the items that exist, in any order.
-pub fn find(tx: &Tx<'_>, ids: &[String]) -> Result<Vec<ItemRow>> {
+pub fn row_at(tx: &Tx<'_>, place: &Place) -> Result<Option<ItemRow>> {
+    Ok(all_rows(tx, ASCENDING, &[&place.thread, &place.ordinal, &i64::MAX, &0_i64, &1_i64])?.pop())
+}
+
+/// Returns the rows with these names in any order, even those that their thread has deleted.
+pub fn oldest_rows(tx: &Tx<'_>, ids: &[String]) -> Result<Vec<ItemRow>> {
     let mut found = Vec::new();
     for ids in ids.chunks(BATCH) {
         let names: Vec<_> = ids.iter().cycle().take(BATCH).map(|id| member_bytes(id)).collect();

@@ -20,15 +20,23 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// Creates missing keys, and wraps the data key with the current master key.
-    pub fn load(sql: &dyn Sql, masters: Option<&MasterKeys>) -> Result<Self> {
+    /// If it `may_change` them, creates missing keys, and wraps the data key with the current master key.
+    pub fn load(sql: &dyn Sql, masters: Option<&MasterKeys>, may_change: bool) -> Result<Self> {
         let read = sql.all("SELECT secret, data_key FROM secrets", &[], |row| {
             Ok((row.get::<Vec<u8>>(0)?, row.get::<Option<Vec<u8>>>(1)?))
         });
-        let (secret, wrapped) = read?.pop().unwrap_or_else(|| (seal(None, &rand::random::<[u8; 32]>()), None));
+        let stored = read?.pop();
+        let mut is_current = stored.is_some();
+        if !is_current && !may_change {
+            return Err(ApiError::internal("the table secrets is empty: restore the whole database, with its rows"));
+        }
+        let (secret, wrapped) = stored.unwrap_or_else(|| (seal(None, &rand::random::<[u8; 32]>()), None));
         let data_key = match (wrapped, masters) {
             (Some(wrapped), Some(masters)) => {
-                let key = WrappedKey::from_bytes(&wrapped).and_then(|wrapped| masters.unwrap(&wrapped));
+                let key = WrappedKey::from_bytes(&wrapped).and_then(|wrapped| {
+                    is_current = wrapped.master() == masters.current();
+                    masters.unwrap(&wrapped)
+                });
                 Some(
                     key.map_err(|error| ApiError::internal(format!("--key-file does not open the database: {error}")))?,
                 )
@@ -36,12 +44,18 @@ impl Keyring {
             (Some(_), None) => {
                 return Err(ApiError::internal("the database is encrypted: pass its master key with --key-file"));
             }
-            (None, masters) => masters.map(|_| DataKey::generate()),
+            (None, Some(_)) if may_change => {
+                is_current = false;
+                Some(DataKey::generate())
+            }
+            (None, _) => None,
         };
         let secret = unseal(data_key.as_ref(), &secret)?;
-        let wrapped = masters.zip(data_key.as_ref()).map(|(masters, key)| masters.wrap(key).to_bytes());
-        sql.run("DELETE FROM secrets", &[])?;
-        sql.run("INSERT INTO secrets VALUES ($1, $2)", &[&seal(data_key.as_ref(), &secret), &wrapped])?;
+        if may_change && !is_current {
+            let wrapped = masters.zip(data_key.as_ref()).map(|(masters, key)| masters.wrap(key).to_bytes());
+            sql.run("DELETE FROM secrets", &[])?;
+            sql.run("INSERT INTO secrets VALUES ($1, $2)", &[&seal(data_key.as_ref(), &secret), &wrapped])?;
+        }
         Ok(Self { secret: hmac::Key::new(hmac::HMAC_SHA256, &secret), data_key })
     }
 

@@ -9,12 +9,12 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use super::jobs;
 use super::keys::unreadable;
 use super::responses::{self, ResponseRow};
 use super::scope::{Database, Scope};
 use super::threads::Thread;
 use super::transaction::Tx;
+use super::{gc, jobs};
 use crate::error::Result;
 use crate::ids::LogId;
 use crate::store::{Access, Change, ConversationHead, Logs, Record, Settings};
@@ -27,12 +27,17 @@ pub(super) async fn move_log(database: &Database, access: &Access, id: LogId) ->
     }
     let logs = Logs::open(&access.tenant).await?;
     let Some((records, ttl)) = logs.close(id, &access.memory).await? else { return Ok(false) };
+    let has_deletions =
+        records.iter().any(|record| matches!(record, Record::ItemDeleted(_) | Record::ResponseDeleted(_)));
     let import = move |tx: &Tx<'_>| {
         if mark(tx, id, jobs::LEASE)? { replay(tx, id, &records, ttl).map(|()| true) } else { Ok(false) }
     };
     let has_moved = scope.write(import).await?;
     if logs.erase(&id.to_string()).await.is_ok() {
         scope.write(move |tx| jobs::cancel(tx, jobs::DELETE_LOG, &id.to_string())).await?;
+    }
+    if has_deletions {
+        gc::finish(&scope).await?;
     }
     Ok(has_moved)
 }

@@ -4,14 +4,20 @@ use std::ops::Range;
 
 use serde_json::{Map, Value};
 
-use super::bookmark::Bookmark;
+use super::bookmark::{Bookmark, Digests};
 use super::items::Span;
 use super::texts;
 use super::threads::{self, Thread};
 use super::transaction::{Tx, from_json, to_json};
 use crate::error::{ApiError, Result};
 use crate::ids::{LogId, member_bytes};
+use crate::sql::Param;
 use crate::store::whole_response;
+
+/// Responses with an equal history that a lookup examines. Only short histories are common to many users.
+const MAX_EQUAL: i64 = 16;
+/// The digits of a digest in the index `responses_by_history`.
+const INDEXED_DIGITS: usize = 12;
 
 pub struct ResponseRow {
     pub thread: Thread,
@@ -54,6 +60,25 @@ impl ResponseRow {
         Err(ApiError::not_found("Response", id))
     }
 
+    /// Returns a response that ends this history in a suitable thread, which it locks.
+    pub fn by_history(tx: &Tx<'_>, digests: Digests, suits: impl Fn(&Thread) -> bool) -> Result<Option<Self>> {
+        let select =
+            "SELECT name, thread FROM responses WHERE substr(bookmark, 25, 12) = $1 ORDER BY thread DESC LIMIT $2";
+        let digits = &String::from(digests.messages)[..INDEXED_DIGITS];
+        for (id, thread) in tx.sql.all(select, &[&digits, &MAX_EQUAL], |row| Ok((id_of(row.get(0)?), row.get(1)?)))? {
+            if Thread::by_id(tx, thread, false)?.is_some_and(|thread| suits(&thread)) {
+                match Self::find(tx, &id, true) {
+                    Ok(found) if found.bookmark.digests.messages == digests.messages && suits(&found.thread) => {
+                        return Ok(Some(found));
+                    }
+                    Err(error) if !error.is_not_found() => return Err(error),
+                    _ => {}
+                }
+            }
+        }
+        Ok(None)
+    }
+
     /// Whether a successor can extend its thread.
     pub fn is_last(&self) -> bool {
         !self.thread.is_conversation() && self.output.end == self.thread.state.length
@@ -80,23 +105,35 @@ impl ResponseRow {
         if self.is_last() && name == self.thread.name {
             return Ok(self.thread);
         }
-        let mut branch = Thread::create(tx, if name == self.thread.name { LogId::for_database() } else { name }, None)?;
-        self.history().copy_to(tx, branch.id)?;
+        let name = if name == self.thread.name { LogId::for_database() } else { name };
+        self.branch(tx, name)
+    }
+
+    /// Returns a branch for a client that has resent its history, possibly with other reasoning.
+    pub fn resent(mut self, tx: &Tx<'_>, name: LogId, digests: Digests) -> Result<Thread> {
+        self.bookmark.adopt(digests, self.output.end);
+        self.branch(tx, name)
+    }
+
+    fn branch(mut self, tx: &Tx<'_>, name: LogId) -> Result<Thread> {
+        let mut branch = Thread::create(tx, name, None)?;
         self.thread.state.users.iter().try_for_each(|user| branch.join(tx, *user))?;
         (branch.state.length, branch.state.bookmark, branch.state.scope) =
             (self.output.end, self.bookmark, self.thread.state.scope);
+        branch.inherit(tx, &mut self.thread)?;
         Ok(branch)
     }
 
     /// Also deletes the items that no remaining response has in its history.
     pub fn delete(self, tx: &Tx<'_>) -> Result<()> {
-        self.thread.delete_responses(tx, self.output.end..self.output.end + 1)?;
+        let delete = "DELETE FROM responses WHERE thread = $1 AND output_end = $2 RETURNING settings, metadata";
+        delete_rows(tx, delete, &[&self.thread.id, &self.output.end])?;
         if !self.is_last() {
             return Ok(());
         }
         let Some(last) = last_of(tx, &self.thread)? else { return self.thread.delete(tx) };
         let Self { mut thread, bookmark, output, .. } = Self::find(tx, &last, false)?;
-        thread.span(output.end..i64::MAX).delete(tx)?;
+        thread.add_gap(tx, output.end..self.output.end)?;
         (thread.state.length, thread.state.bookmark) = (output.end, bookmark);
         thread.forget_cache(tx)?;
         thread.save(tx)
@@ -130,6 +167,14 @@ pub fn insert(
             &to_json(&state.bookmark)?,
         ],
     )
+}
+
+/// Runs a statement that deletes responses and returns their settings and metadata. Returns their number.
+pub fn delete_rows(tx: &Tx<'_>, delete: &'static str, params: &[&dyn Param]) -> Result<i64> {
+    let rows = tx.sql.all(delete, params, |row| Ok((row.get(0)?, row.get::<Option<i64>>(1)?)))?;
+    texts::free(tx, rows.iter().filter_map(|(_, metadata)| *metadata))?;
+    texts::release(tx, rows.iter().map(|(settings, _)| *settings).collect());
+    Ok(rows.len() as i64)
 }
 
 pub fn last_of(tx: &Tx<'_>, thread: &Thread) -> Result<Option<String>> {

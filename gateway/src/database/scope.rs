@@ -6,17 +6,14 @@ use std::time::SystemTime;
 use kvkeep_crypto::{EncryptionSection, MasterKeys};
 
 use super::keys::Keyring;
-use super::texts;
 use super::transaction::{Tx, millis, user};
+use super::{opening, texts};
 use crate::args::DatabaseArgs;
-use crate::error::{ApiError, Result};
+use crate::error::Result;
 use crate::ids::Key;
 use crate::memory::Reservation;
-use crate::sql::{Mode, Pool, Sql};
+use crate::sql::{Intent, Mode, Pool, Sql};
 use crate::store::Access;
-
-/// Each script leads to the next version of the schema.
-const MIGRATIONS: [&str; 1] = [include_str!("../../schema/1.sql")];
 
 #[derive(Clone)]
 pub struct Database {
@@ -34,7 +31,7 @@ pub struct Scope {
 
 impl Database {
     /// Returns `None` without `--database`. Its connections may keep an eighth of `max_buffered_bytes`.
-    pub async fn open(args: &DatabaseArgs, may_create: bool, max_buffered_bytes: u64) -> anyhow::Result<Option<Self>> {
+    pub async fn open(args: &DatabaseArgs, intent: Intent, max_buffered_bytes: u64) -> anyhow::Result<Option<Self>> {
         let Some(address) = &args.database else {
             anyhow::ensure!(
                 args.key_file.is_none(),
@@ -43,13 +40,29 @@ impl Database {
             return Ok(None);
         };
         let masters = MasterKeys::open(&EncryptionSection { key_file: args.key_file.clone(), ..Default::default() })?;
-        let pool = Pool::new(address, args.database_connections.into(), may_create, max_buffered_bytes / 8)?;
-        let prepare = move |sql: &dyn Sql| upgrade(sql).and_then(|()| Keyring::load(sql, masters.as_ref()));
-        Ok(Some(Self { keys: Arc::new(pool.transaction(Mode::Schema, prepare).await?), pool }))
+        let pool = Pool::new(address, args.database_connections.into(), intent, max_buffered_bytes / 8)?;
+        let mode = if intent == Intent::Read { Mode::Read } else { Mode::Schema };
+        let keys = pool.transaction(mode, move |sql| opening::prepare(sql, intent, masters.as_ref())).await?;
+        Ok(Some(Self { keys: Arc::new(keys), pool }))
     }
 
-    pub async fn answers(&self) -> bool {
-        self.pool.transaction(Mode::Read, |sql| sql.one::<i64>("SELECT count(*) FROM kvkeep_schema", &[])).await.is_ok()
+    /// Whether it can be read and written. The worker's transactions reveal a standby even while no request arrives.
+    pub async fn is_ready(&self) -> bool {
+        let read = self.pool.transaction(Mode::Read, |sql| sql.one::<i64>("SELECT count(*) FROM kvkeep_schema", &[]));
+        read.await.is_ok() && self.pool.is_writable(opening::probe).await
+    }
+
+    /// Whether any row belongs to the tenant, or with `None` to any tenant.
+    pub async fn has_tenant(&self, tenant: Option<&str>) -> Result<bool> {
+        let tenant = tenant.map(str::to_owned);
+        let of_one = "SELECT tenant FROM end_users WHERE tenant = $1 UNION ALL SELECT tenant FROM files WHERE tenant = $1
+            UNION ALL SELECT tenant FROM threads WHERE tenant = $1 UNION ALL SELECT tenant FROM moved WHERE tenant = $1 LIMIT 1";
+        let of_any = "SELECT tenant FROM end_users UNION ALL SELECT tenant FROM files UNION ALL SELECT tenant FROM threads LIMIT 1";
+        let find = move |sql: &dyn Sql| match &tenant {
+            Some(tenant) => sql.optional::<String>(of_one, &[tenant]),
+            None => sql.optional(of_any, &[]),
+        };
+        Ok(self.pool.transaction(Mode::Read, find).await?.is_some())
     }
 
     pub fn of_tenant(&self, tenant: &str) -> Scope {
@@ -71,6 +84,14 @@ impl Scope {
         self.run(Mode::Write, Box::new(work)).await
     }
 
+    /// For deletions and their jobs, which must also work on a full disk.
+    pub(super) async fn write_with_reserve<T: Send + 'static>(
+        &self,
+        work: impl Fn(&Tx<'_>) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.run(Mode::WriteWithReserve, Box::new(work)).await
+    }
+
     pub fn user(&self, name: &str) -> Key {
         user(&self.database.keys, &self.tenant, name)
     }
@@ -89,20 +110,3 @@ impl Scope {
 }
 
 type Task<T> = Box<dyn Fn(&Tx<'_>) -> Result<T> + Send>;
-
-fn upgrade(sql: &dyn Sql) -> Result<()> {
-    sql.script("CREATE TABLE IF NOT EXISTS kvkeep_schema (version BIGINT PRIMARY KEY)")?;
-    let (found, known) =
-        (sql.one::<i64>("SELECT coalesce(max(version), 0) FROM kvkeep_schema", &[])?, MIGRATIONS.len());
-    if found > known as i64 {
-        let message = format!(
-            "the database has version {found} of the schema, and this gateway knows only {known}: upgrade the gateway"
-        );
-        return Err(ApiError::internal(message));
-    }
-    for (version, script) in (1_i64..).zip(MIGRATIONS).filter(|(version, _)| *version > found) {
-        sql.script(script)?;
-        sql.run("INSERT INTO kvkeep_schema VALUES ($1)", &[&version])?;
-    }
-    Ok(())
-}

@@ -12,7 +12,7 @@ use super::scope::{Database, Scope};
 use super::threads::{Thread, session_of};
 use super::transaction::Tx;
 use super::turns::Plan;
-use super::{items, jobs, migration, users};
+use super::{file_uses, gc, jobs, migration, references, users};
 use crate::args::Args;
 use crate::cache::Cache;
 use crate::error::{ApiError, Result};
@@ -67,9 +67,9 @@ impl DatabaseStore {
     ) -> Result<()> {
         match (self.scope(access, log).await, log) {
             (Err(error), Some(log)) if error.code == UNREADABLE => {
-                self.database.of(access).write(move |tx| migration::discard(tx, log)).await
+                self.database.of(access).write_with_reserve(move |tx| migration::discard(tx, log)).await
             }
-            (scope, _) => scope?.write(delete).await,
+            (scope, _) => gc::delete(&scope?, delete).await,
         }
     }
 }
@@ -91,6 +91,7 @@ impl Conversations for DatabaseStore {
         let create = move |tx: &Tx<'_>| {
             let mut thread = Thread::create(tx, id, Some(&head))?;
             join(tx, &mut thread, &users)?;
+            record_files(tx, &thread, &items)?;
             thread.append(tx, &items)?;
             thread.save(tx)
         };
@@ -106,17 +107,20 @@ impl Conversations for DatabaseStore {
 
     async fn change(&self, access: &Access, id: String, change: Change, users: EndUsers) -> Result<ConversationHead> {
         let scope = self.scope(access, LogId::of_conversation(&id)).await?;
+        let deletes = matches!(change, Change::ItemDeleted(_));
         let change = move |tx: &Tx<'_>| {
             let mut thread = Thread::conversation(tx, &id, true)?;
             join(tx, &mut thread, &users)?;
             thread.change(tx, &change)?;
-            if matches!(change, Change::ItemDeleted(_)) {
-                thread.forget_cache(tx)?;
+            match &change {
+                Change::ItemDeleted(_) => thread.forget_cache(tx)?,
+                Change::Items(items) => record_files(tx, &thread, items)?,
+                Change::Metadata(_) => {}
             }
             thread.save(tx)?;
             thread.head(tx)
         };
-        scope.write(change).await
+        if deletes { gc::delete(&scope, change).await } else { scope.write(change).await }
     }
 
     async fn delete_conversation(&self, access: &Access, id: String) -> Result<()> {
@@ -149,11 +153,12 @@ impl Conversations for DatabaseStore {
             self.scope(access, log).await?;
         }
         let read = move |tx: &Tx<'_>| {
-            let (rows, mut users) = (items::find(tx, &ids)?, Vec::new());
-            for thread in rows.iter().map(|row| row.thread).collect::<BTreeSet<_>>() {
+            let rows = references::find(tx, &ids)?;
+            let mut users = Vec::new();
+            for thread in rows.iter().map(|(_, thread)| *thread).collect::<BTreeSet<_>>() {
                 users.extend(Thread::by_id(tx, thread, false)?.into_iter().flat_map(|thread| thread.state.users));
             }
-            Ok((rows.into_iter().map(|row| row.item).collect(), users))
+            Ok((rows.into_iter().map(|(item, _)| item).collect(), users))
         };
         self.database.of(access).read(read).await
     }
@@ -204,8 +209,20 @@ impl Conversations for DatabaseStore {
             };
             scope.write(hold).await?;
         }
-        let lineage =
-            Lineage { cut: plan.cut, previous: plan.previous.clone(), ..Lineage::new(plan.name, history, input) };
+        let files = file_uses::named_in(&input);
+        if !files.is_empty() {
+            let thread = if writes { plan.name.key() } else { file_uses::NOBODY };
+            let plan = Arc::clone(&plan);
+            scope.write(move |tx| file_uses::record(tx, &files, thread, &plan.users)).await?;
+        }
+        let lineage = Lineage::new(plan.name, history, input);
+        let lineage = Lineage {
+            cut: plan.cut,
+            leading: plan.leading(&lineage.items),
+            previous: plan.previous.clone(),
+            users: plan.users.clone(),
+            ..lineage
+        };
         Ok(if writes {
             Lineage { sessions: Some(sessions), writer: Some(Box::new(PlannedTurn { scope, plan, ttl })), ..lineage }
         } else {
@@ -223,11 +240,18 @@ impl TurnWriter for PlannedTurn {
         if committed.as_ref().is_err_and(ApiError::is_not_found) {
             let plan = Arc::clone(&self.plan);
             self.scope
-                .write(move |tx| plan.sessions().try_for_each(|session| jobs::delete_session(tx, &session)))
+                .write_with_reserve(move |tx| {
+                    plan.sessions().try_for_each(|session| jobs::delete_session(tx, &session))
+                })
                 .await?;
         }
         committed
     }
+}
+
+fn record_files(tx: &Tx<'_>, thread: &Thread, items: &[Item]) -> Result<()> {
+    let files = file_uses::named_in(items.iter().map(|item| &item.body));
+    file_uses::record(tx, &files, thread.name.key(), &thread.state.users)
 }
 
 fn join(tx: &Tx<'_>, thread: &mut Thread, users: &EndUsers) -> Result<()> {

@@ -1,8 +1,7 @@
 //! The table with all that users have written.
 //!
-//! When a row is deleted or resized, SQLite moves its neighbours and can leave copies of them in unused parts of a page, even with
-//! `secure_delete`. A later erasure would miss those. Rows therefore have one of a few sizes, and are overwritten in place. The digest of a
-//! free row is its size and id, which makes the index of digests the list of free rows too.
+//! In SQLite, [`super::reclaim`] deletes the freed rows later. Small ones between others stay zeroed and are used again, since new rows
+//! would never fill such holes. The digest of a free row is its size and id, which makes the index of digests the list of free rows too.
 
 use serde::de::DeserializeOwned;
 
@@ -15,6 +14,10 @@ use crate::memory::{COPIES, tree_bytes};
 const SHARED: u8 = 0;
 const OWN: u8 = 1;
 const FREE: u8 = 2;
+/// Sorts before the digests of free rows, and after all others.
+pub const FREE_DIGESTS: &[u8] = &[FREE];
+/// Free rows that add up to more are deleted.
+pub const MAX_REUSED_BYTES: usize = 4096;
 /// Bytes of the scope with which a digest continues, so that one user's texts are close in the index.
 const SCOPE_BYTES: usize = 3;
 const MIN_SIZE_STEP: usize = 32;
@@ -82,10 +85,19 @@ pub fn collect(tx: &Tx<'_>) -> Result<()> {
     Ok(())
 }
 
+/// A large text stays in SQLite until the next garbage collection.
 pub fn free(tx: &Tx<'_>, ids: impl IntoIterator<Item = i64>) -> Result<()> {
     for id in ids {
-        if let Some(size) = tx.sql.optional::<i32>("SELECT length(body) FROM texts WHERE id = $1", &[&id])? {
-            overwrite(tx, id, &free_digest(size as usize, id), &vec![0; size as usize])?;
+        if tx.sql.is_postgres() {
+            tx.sql.run("DELETE FROM texts WHERE id = $1", &[&id])?;
+        } else if let Some(size) = tx.sql.optional::<i32>("SELECT length(body) FROM texts WHERE id = $1", &[&id])? {
+            let size = size as usize;
+            if size <= MAX_REUSED_BYTES {
+                overwrite(tx, id, &free_digest(size, id), &vec![0; size])?;
+            } else {
+                tx.sql.run("UPDATE texts SET digest = $2 WHERE id = $1", &[&id, &free_digest(size, id)])?;
+            }
+            tx.sql.run("INSERT INTO freed_texts VALUES ($1, 0) ON CONFLICT (id) DO UPDATE SET zeroed = 0", &[&id])?;
         }
     }
     Ok(())
@@ -95,12 +107,24 @@ fn insert(tx: &Tx<'_>, digest: &[u8], text: &[u8]) -> Result<i64> {
     let mut body = tx.keys.seal(text);
     // Eight sizes for each doubling.
     let size = body.len().next_multiple_of(MIN_SIZE_STEP.max(body.len().next_power_of_two() / 16));
-    body.resize(size, 0);
-    let unused = "SELECT id FROM texts WHERE digest BETWEEN $1 AND $2 ORDER BY digest LIMIT 1 FOR UPDATE SKIP LOCKED";
-    match tx.sql.optional(unused, &[&free_digest(size, 0), &free_digest(size, i64::MAX)])? {
-        Some(id) => overwrite(tx, id, digest, &body).map(|()| id),
-        None => tx.sql.one("INSERT INTO texts (digest, body) VALUES ($1, $2) RETURNING id", &[&digest, &body]),
+    if let Some((id, size)) = free_row(tx, size)? {
+        body.resize(size, 0);
+        return overwrite(tx, id, digest, &body).map(|()| id);
     }
+    body.resize(size, 0);
+    tx.sql.one("INSERT INTO texts (digest, body) VALUES ($1, $2) RETURNING id", &[&digest, &body])
+}
+
+/// Returns the id and size of the smallest free row of which a body fills at least half.
+fn free_row(tx: &Tx<'_>, size: usize) -> Result<Option<(i64, usize)>> {
+    if tx.sql.is_postgres() || size > MAX_REUSED_BYTES {
+        return Ok(None);
+    }
+    let select = "SELECT id, length(body) FROM texts WHERE digest BETWEEN $1 AND $2 ORDER BY digest LIMIT 1";
+    let largest = free_digest(MAX_REUSED_BYTES.min(2 * size), i64::MAX);
+    let found =
+        tx.sql.all(select, &[&free_digest(size, 0), &largest], |row| Ok((row.get(0)?, row.get::<i64>(1)? as usize)));
+    Ok(found?.pop())
 }
 
 fn overwrite(tx: &Tx<'_>, id: i64, digest: &[u8], body: &[u8]) -> Result<()> {

@@ -5,10 +5,11 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::bookmark::{Bookmark, Digests};
+use super::bookmark::{Bookmark, Digests, is_default};
+use super::branches::Sharing;
 use super::items::{self, Span};
 use super::transaction::{Tx, from_json, key_of, to_json};
-use super::{jobs, texts};
+use super::{file_uses, jobs, texts};
 use crate::error::{ApiError, Result};
 use crate::ids::{Key, LogId};
 use crate::item::Item;
@@ -40,7 +41,7 @@ pub struct Thread {
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ThreadState {
-    /// The ordinal of the next item.
+    /// The ordinal after its last item.
     pub length: i64,
     pub bookmark: Bookmark,
     /// The user within whom texts are shared, or zero.
@@ -54,6 +55,20 @@ pub struct ThreadState {
     pub opening: Option<u32>,
     /// The bookmarks of the responses up to this length may count an item that was deleted.
     pub edited_at: i64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub sharing: Sharing,
+}
+
+impl ThreadState {
+    /// A running gateway that knows only version 1 of the schema would miss inherited items, show deleted ones, and delete shared ones.
+    /// The state of such a thread is wrapped in an array, which makes that gateway report a row of a newer one.
+    fn encode(&self) -> Result<String> {
+        if is_default(&self.sharing) { to_json(self) } else { to_json(&[self]) }
+    }
+
+    fn decode(json: &str) -> Result<Self> {
+        if json.starts_with('[') { from_json(json).map(|[state]: [Self; 1]| state) } else { from_json(json) }
+    }
 }
 
 impl Thread {
@@ -97,20 +112,46 @@ impl Thread {
     }
 
     pub fn span(&self, ordinals: Range<i64>) -> Span {
-        Span { thread: self.id, ordinals, reasoning_from: 0 }
+        let sharing = self.state.sharing;
+        Span { thread: self.id, sharing, ordinals, reasoning_from: sharing.reasoning_from }
     }
 
     pub fn items(&self) -> Span {
         self.span(0..self.state.length)
     }
 
+    pub fn next_ordinal(&self) -> i64 {
+        self.state.length.max(self.state.sharing.gaps_end)
+    }
+
     pub fn append(&mut self, tx: &Tx<'_>, items: &[Item]) -> Result<()> {
+        self.state.length = self.next_ordinal();
         for item in items {
             items::insert(tx, self.id, self.state.length, self.state.scope, item)?;
             self.state.length += 1;
             self.state.bookmark.digests.add(tx.keys, &item.body);
         }
         Ok(())
+    }
+
+    /// Lets a new thread inherit the items of a locked one, up to its own length.
+    pub fn inherit(&mut self, tx: &Tx<'_>, parent: &mut Self) -> Result<()> {
+        let start = self.state.length;
+        let reasoning_from = self.state.bookmark.reasoning_from;
+        self.state.sharing = Sharing { start, reasoning_from, ..Sharing::default() };
+        let insert = "INSERT INTO thread_branches VALUES ($1, $2, $3, $4, $5)";
+        tx.sql.run(insert, &[&self.id, &parent.id, &start, &parent.state.sharing.edits, &reasoning_from])?;
+        parent.state.sharing.has_branched = true;
+        parent.save(tx)
+    }
+
+    /// Deletes items that a locked thread has added itself. The caller saves it.
+    pub fn add_gap(&mut self, tx: &Tx<'_>, ordinals: Range<i64>) -> Result<()> {
+        let sharing = &mut self.state.sharing;
+        sharing.edits += 1;
+        sharing.gaps_end = sharing.gaps_end.max(ordinals.end);
+        let insert = "INSERT INTO thread_gaps VALUES ($1, $2, $3, $4, $5, TRUE)";
+        tx.sql.run(insert, &[&self.id, &sharing.edits, &ordinals.start, &ordinals.end, &sharing.is_deleted])
     }
 
     pub fn join(&mut self, tx: &Tx<'_>, user: Key) -> Result<()> {
@@ -133,7 +174,7 @@ impl Thread {
                     if is_summary { Bookmark::default() } else { self.state.bookmark.clone() };
                 self.state.bookmark = Bookmark { whole, truncated, ..Bookmark::unknown() };
                 self.state.edited_at = self.state.length;
-                span.delete(tx)
+                self.add_gap(tx, span.ordinals)
             }
         }
     }
@@ -154,41 +195,35 @@ impl Thread {
     }
 
     pub fn save(&self, tx: &Tx<'_>) -> Result<()> {
-        let fingerprint =
-            (!self.is_conversation()).then(|| fingerprint(tx, self.state.scope, self.state.bookmark.digests));
+        let can_be_resent = !self.is_conversation() && !self.state.sharing.is_deleted;
+        let fingerprint = can_be_resent.then(|| fingerprint(tx, self.state.scope, self.state.bookmark.digests));
         let update = "UPDATE threads SET expires_at = $2, metadata = $3, fingerprint = $4, state = $5 WHERE id = $1";
-        tx.sql.run(update, &[&self.id, &self.expires_at, &self.metadata, &fingerprint, &to_json(&self.state)?])
+        tx.sql.run(update, &[&self.id, &self.expires_at, &self.metadata, &fingerprint, &self.state.encode()?])
     }
 
-    /// Reads no text, so it also deletes a damaged thread.
+    /// Reads no text, so it also deletes a damaged thread. Its rows are left to the garbage collection.
     pub fn delete(mut self, tx: &Tx<'_>) -> Result<()> {
         // The session has expired with it.
         if !self.has_expired(tx) {
             self.forget_cache(tx)?;
         }
-        self.delete_responses(tx, 0..i64::MAX)?;
-        self.items().delete(tx)?;
-        texts::free(tx, self.metadata)?;
+        file_uses::detach(tx, self.name.key(), &self.state.users)?;
+        texts::free(tx, self.metadata.take())?;
         for user in &self.state.users {
             tx.sql.run("DELETE FROM thread_users WHERE end_user = $1 AND thread = $2", &[&user.bytes(), &self.id])?;
         }
-        tx.sql.run("DELETE FROM threads WHERE id = $1", &[&self.id])
-    }
-
-    /// Deletes the responses that end within a range, but not their items.
-    pub fn delete_responses(&self, tx: &Tx<'_>, ends: Range<i64>) -> Result<()> {
-        let delete = "DELETE FROM responses WHERE thread = $1 AND output_end >= $2 AND output_end < $3 RETURNING settings, metadata";
-        let rows = tx
-            .sql
-            .all(delete, &[&self.id, &ends.start, &ends.end], |row| Ok((row.get(0)?, row.get::<Option<i64>>(1)?)))?;
-        texts::free(tx, rows.iter().filter_map(|(_, metadata)| *metadata))?;
-        texts::release(tx, rows.iter().map(|(settings, _)| *settings).collect());
-        Ok(())
+        let sharing = Sharing { is_deleted: true, ..self.state.sharing };
+        let own = sharing.start..self.next_ordinal();
+        self.state = ThreadState { sharing, ..ThreadState::default() };
+        self.expires_at = None;
+        self.add_gap(tx, own)?;
+        self.save(tx)
     }
 
     fn find(tx: &Tx<'_>, statement: &'static str, key: &dyn Param) -> Result<Option<Self>> {
         let found = tx.sql.all(statement, &[&tx.tenant, key], |row| {
-            let (name, state) = (LogId::of_key(key_of(row.get(1)?)?), from_json(row.get::<String>(5)?)?);
+            let name = LogId::of_key(key_of(row.get(1)?)?);
+            let state = ThreadState::decode(&row.get::<String>(5)?)?;
             Ok(Self {
                 id: row.get(0)?,
                 name,
@@ -198,7 +233,7 @@ impl Thread {
                 state,
             })
         });
-        Ok(found?.pop())
+        Ok(found?.pop().filter(|thread| !thread.state.sharing.is_deleted))
     }
 }
 

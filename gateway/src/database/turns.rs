@@ -4,8 +4,10 @@
 //! |---|---|
 //! | a conversation | that thread |
 //! | the last response of a thread, by its id or by resending the history | that thread, unless another turn ends first |
-//! | any other response or history | a new thread, which shares the texts |
+//! | any other response, in the same ways | a branch, which inherits its items |
+//! | any other history | a new thread, which shares the texts |
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::bookmark::{Bookmark, Digests, Excerpt};
@@ -36,6 +38,10 @@ pub struct Plan {
     pub has_session: bool,
     /// The users who join the thread, each with the time of their last erasure.
     pub joining: Vec<(Key, i64)>,
+    /// Those, and the ones whom the thread has already.
+    pub users: Vec<Key>,
+    /// The answers in the input that a stored response may have given, each as in `resent`, from the last one back.
+    answers: Vec<(usize, Digests)>,
     continues: Continues,
     /// The number of input items that the thread has already, and their digests.
     resent: Option<(usize, Digests)>,
@@ -55,6 +61,7 @@ impl Plan {
     pub fn read(tx: &Tx<'_>, turn: &Opening, max_bytes: usize) -> Result<(Self, Vec<Item>)> {
         let scope = turn.users.names.first().map(|name| tx.user(name));
         let (mut users, mut previous, mut resent) = (users::keys(tx, &turn.users), None, None);
+        let mut answers = Vec::new();
         let (thread, source): (_, Option<(Span, Bookmark)>) = match &turn.continues {
             Continues::Conversation(id) => {
                 let thread = Thread::conversation(tx, id, false)?;
@@ -70,7 +77,8 @@ impl Plan {
             }
             Continues::Nothing => {
                 let thread;
-                (thread, resent) = recognize(tx, scope.unwrap_or_default(), &turn.input)?.unzip();
+                answers = last_answers(tx, &turn.input);
+                (thread, resent) = recognize(tx, scope.unwrap_or_default(), &answers)?.unzip();
                 previous = thread.as_ref().map(|thread| responses::last_of(tx, thread)).transpose()?.flatten();
                 (thread, None)
             }
@@ -84,7 +92,7 @@ impl Plan {
             let former = truncated.filter(|_| turn.may_truncate).unwrap_or_else(|| whole.clone());
             excerpt.clone_from(&former);
             rows = span.history(tx, &mut excerpt, max_bytes, turn.may_truncate)?;
-            is_truncated = turn.may_truncate && excerpt != whole;
+            is_truncated = turn.may_truncate && excerpt.from != whole.from;
             begins_differently |= excerpt.from != former.from;
         }
         let known = resent.map_or(0, |(known, _)| known);
@@ -96,6 +104,9 @@ impl Plan {
             .and_then(|seen| counted.nth(seen.checked_sub(1)?))
             .unwrap_or(0);
         cut -= turn.input[..cut].iter().rev().take_while(|item| item.is_reasoning()).count();
+        if is_truncated {
+            cut = rows.partition_point(|row| row.ordinal < excerpt.from);
+        }
 
         let [a, b, c, d, ..] = tx.keys.digest(&[b"opening", turn.preamble.as_bytes()]).0;
         let opening = u32::from_le_bytes([a, b, c, d]);
@@ -121,6 +132,8 @@ impl Plan {
             generations: [if begins_differently { next } else { state.generation }, next],
             has_session: state.length > 0,
             joining: stamped(&users)?,
+            users: [&users[..], &state.users].concat(),
+            answers,
             continues: turn.continues.clone(),
             resent,
             members: stamped(if resent.is_some() { &state.users } else { &[] })?,
@@ -138,7 +151,7 @@ impl Plan {
     pub fn commit(&self, tx: &Tx<'_>, turn: &Finished, ttl: Option<Duration>) -> Result<String> {
         let (mut thread, known) = self.target(tx).map_err(|error| unknown_source(&self.continues, error))?;
         self.admit_users(tx, &mut thread)?;
-        let first_new = thread.state.length;
+        let first_new = thread.next_ordinal();
         thread.append(tx, &turn.items[turn.first_input + known..])?;
         thread.append(tx, &turn.output)?;
 
@@ -177,6 +190,11 @@ impl Plan {
         Ok(session_of(thread.name, thread.state.generation))
     }
 
+    /// See [`items::leading`]. The items are the history and the input.
+    pub fn leading(&self, items: &[Item]) -> usize {
+        items::leading(&self.excerpt, &items.iter().collect::<Vec<_>>(), &self.ordinals)
+    }
+
     /// Returns the sessions that the engine may write.
     pub fn sessions(&self) -> impl Iterator<Item = String> {
         (self.generations[0]..=self.generations[1]).map(|generation| session_of(self.name, generation))
@@ -187,19 +205,32 @@ impl Plan {
         let thread = match (&self.continues, self.resent) {
             (Continues::Conversation(id), _) => Thread::conversation(tx, id, true)?,
             (Continues::Response(id), _) => ResponseRow::find(tx, id, true)?.continued(tx, self.name)?,
-            (Continues::Nothing, None) => Thread::create(tx, self.name, None)?,
+            (Continues::Nothing, None) => return self.new_thread(tx, self.name),
             (Continues::Nothing, Some((known, digests))) => match Thread::by_name(tx, self.name, true)? {
                 Some(mut thread) if thread.state.bookmark.digests.messages == digests.messages => {
-                    let bookmark = &mut thread.state.bookmark;
-                    if bookmark.digests.reasoning != digests.reasoning {
-                        (bookmark.digests, bookmark.reasoning_from) = (digests, thread.state.length);
-                    }
+                    thread.state.bookmark.adopt(digests, thread.state.length);
                     return Ok((thread, known));
                 }
-                _ => Thread::create(tx, LogId::for_database(), None)?,
+                _ => return self.new_thread(tx, LogId::for_database()),
             },
         };
         Ok((thread, 0))
+    }
+
+    /// Inherits the resent items if a thread has them. That one must have the same users, so that sharing changes nothing for an erasure.
+    fn new_thread(&self, tx: &Tx<'_>, name: LogId) -> Result<(Thread, usize)> {
+        let users = BTreeSet::from_iter(&self.users);
+        let suits = |thread: &Thread| {
+            !thread.is_conversation()
+                && thread.state.scope == self.scope.unwrap_or_default()
+                && BTreeSet::from_iter(&thread.state.users) == users
+        };
+        for (known, digests) in &self.answers {
+            if let Some(response) = ResponseRow::by_history(tx, *digests, suits)? {
+                return Ok((response.resent(tx, name, *digests)?, *known));
+            }
+        }
+        Ok((Thread::create(tx, name, None)?, 0))
     }
 
     fn admit_users(&self, tx: &Tx<'_>, thread: &mut Thread) -> Result<()> {
@@ -218,8 +249,7 @@ impl Plan {
     }
 }
 
-/// Finds the thread with which an input begins.
-fn recognize(tx: &Tx<'_>, scope: Key, input: &[ItemBody]) -> Result<Option<(Thread, (usize, Digests))>> {
+fn last_answers(tx: &Tx<'_>, input: &[ItemBody]) -> Vec<(usize, Digests)> {
     let (mut digests, mut candidates) = (Digests::default(), Vec::new());
     for (index, item) in input.iter().enumerate() {
         digests.add(tx.keys, item);
@@ -227,7 +257,12 @@ fn recognize(tx: &Tx<'_>, scope: Key, input: &[ItemBody]) -> Result<Option<(Thre
             candidates.push((index + 1, digests));
         }
     }
-    for (known, digests) in candidates.into_iter().rev().take(MAX_CANDIDATES) {
+    candidates.into_iter().rev().take(MAX_CANDIDATES).collect()
+}
+
+/// Finds the thread with which an input begins.
+fn recognize(tx: &Tx<'_>, scope: Key, answers: &[(usize, Digests)]) -> Result<Option<(Thread, (usize, Digests))>> {
+    for &(known, digests) in answers {
         if let Some(thread) = Thread::by_history(tx, scope, digests)? {
             return Ok(Some((thread, (known, digests))));
         }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::scope::Scope;
 use super::threads::Thread;
 use super::transaction::{Tx, key_of};
-use super::{files, jobs, responses, texts};
+use super::{file_owners, file_uses, files, gc, jobs, responses, texts};
 use crate::error::{ApiError, Result};
 use crate::ids::{Key, LogId};
 use crate::store::{EndUsers, Page};
@@ -120,11 +120,21 @@ pub async fn erase(scope: &Scope, user: Key, former: Option<i64>) -> Result<Valu
         )?;
         jobs::delete_held(tx, user).map(|()| time)
     };
-    let erasure = Erasure { tenant: scope.tenant.clone(), digest: user, erased_at_ms: scope.write(record).await? };
-    let (mut threads, mut files) = (0, 0);
-    while let Some(deleted) = scope.write(move |tx| erase_some(tx, user, former.unwrap_or(i64::MAX))).await? {
-        (threads, files) = (threads + deleted.0, files + deleted.1);
+    let erasure =
+        Erasure { tenant: scope.tenant.clone(), digest: user, erased_at_ms: scope.write_with_reserve(record).await? };
+    let until = former.unwrap_or(i64::MAX);
+    let mut threads = 0;
+    while let deleted @ 1.. = gc::delete(scope, move |tx| erase_threads(tx, user, until)).await? {
+        threads += deleted;
     }
+    // The threads have left their uses to the user, so a repeated erasure still finds the files.
+    let mut files = 0;
+    while let Some(names) = scope.write_with_reserve(move |tx| remaining_files(tx, user, until)).await? {
+        for name in names {
+            files += usize::from(gc::delete(scope, move |tx| erase_file(tx, name)).await?);
+        }
+    }
+    gc::finish(scope).await?;
     scope.database.pool.purge().await?;
     Ok(json!({"object": "user.deleted", "deleted": true, "conversations": threads, "files": files, "erasure": erasure}))
 }
@@ -137,12 +147,20 @@ pub fn erasures(tx: &Tx<'_>, after: &Erasure) -> Result<Vec<Erasure>> {
     })
 }
 
-/// Returns the numbers of deleted threads and files, or `None` at the end.
-fn erase_some(tx: &Tx<'_>, user: Key, until: i64) -> Result<Option<(usize, usize)>> {
-    if let Some((file, _)) = files::next_of(tx, user, until, 0)? {
-        return files::delete_row(tx, file).map(|()| Some((0, 1)));
-    }
-    tx.sql.run("DELETE FROM file_users WHERE end_user = $1 AND since <= $2", &[&user.bytes(), &until])?;
+/// Once there are none, it forgets the user's part in all others.
+fn remaining_files(tx: &Tx<'_>, user: Key, until: i64) -> Result<Option<Vec<Key>>> {
+    let names = file_owners::files_of(tx, user, until)?;
+    if names.is_empty() { file_uses::forget(tx, user, until).map(|()| None) } else { Ok(Some(names)) }
+}
+
+/// Returns `false` if somebody else has deleted it.
+fn erase_file(tx: &Tx<'_>, name: Key) -> Result<bool> {
+    let Some(uploaders) = files::erase(tx, name)? else { return Ok(false) };
+    forget_unused_names(tx, uploaders.into_iter().collect()).map(|()| true)
+}
+
+/// Deletes some of the user's threads, and returns their number.
+fn erase_threads(tx: &Tx<'_>, user: Key, until: i64) -> Result<usize> {
     let select = "SELECT thread FROM thread_users WHERE end_user = $1 AND since <= $2 ORDER BY thread LIMIT $3";
     // The other users of a thread can be other names of the same person.
     let (threads, mut named) = (tx.sql.column(select, &[&user.bytes(), &until, &BATCH])?, BTreeSet::from([user]));
@@ -153,16 +171,20 @@ fn erase_some(tx: &Tx<'_>, user: Key, until: i64) -> Result<Option<(usize, usize
         }
         tx.sql.run("DELETE FROM thread_users WHERE end_user = $1 AND thread = $2", &[&user.bytes(), id])?;
     }
-    for user in named {
+    forget_unused_names(tx, named).map(|()| threads.len())
+}
+
+fn forget_unused_names(tx: &Tx<'_>, users: BTreeSet<Key>) -> Result<()> {
+    for user in users {
         let name = locked_name(tx, user)?;
         let has_data = "SELECT EXISTS (SELECT 1 FROM thread_users WHERE end_user = $1)
-            OR EXISTS (SELECT 1 FROM file_users WHERE end_user = $1 AND is_uploader)";
+            OR EXISTS (SELECT 1 FROM file_requests WHERE end_user = $1 AND is_uploader)";
         if name.is_some() && !tx.sql.one::<bool>(has_data, &[&user.bytes()])? {
             texts::free(tx, name)?;
             set_name(tx, user, None)?;
         }
     }
-    Ok((!threads.is_empty()).then_some((threads.len(), 0)))
+    Ok(())
 }
 
 /// Creates the user's row if necessary.

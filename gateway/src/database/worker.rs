@@ -6,11 +6,11 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use futures_util::future::join_all;
 
-use super::files;
 use super::jobs::{self, Job};
 use super::scope::{Database, Scope};
 use super::threads::Thread;
 use super::transaction::Tx;
+use super::{files, gc};
 use crate::cache::{self, Cache};
 use crate::error::Result;
 use crate::store::Logs;
@@ -18,6 +18,7 @@ use crate::tenants::Tenants;
 use crate::warnings::Warnings;
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
+const RESERVE_EVERY: Duration = Duration::from_secs(30);
 /// Jobs that run at the same time, and expired rows in one transaction.
 const BATCH: i64 = 32;
 /// Longest pause after a failure, in seconds.
@@ -26,10 +27,24 @@ const MAX_PAUSE: i64 = 60;
 pub async fn start(database: &Database, cluster: &str, tenants: &Arc<Tenants>, cache: &Arc<Cache>) -> Result<()> {
     let (scope, tenants, cache) = (database.of_tenant(""), Arc::clone(tenants), Arc::clone(cache));
     let (cluster, expiring): (&'static str, _) = (cluster.to_owned().leak(), scope.clone());
-    scope.write(|tx| jobs::register(tx, cluster)).await?;
+    scope.write_with_reserve(|tx| jobs::register(tx, cluster)).await?;
+    let pool = Arc::clone(&database.pool);
+    // The gateway also starts on a full disk, about which the task warns.
+    let _ = pool.keep_reserve().await;
+    tokio::spawn(repeat("cannot set aside the disk space that deletions need", move || {
+        let pool = Arc::clone(&pool);
+        async move {
+            tokio::time::sleep(RESERVE_EVERY).await;
+            Ok(pool.keep_reserve().await.map(|()| false)?)
+        }
+    }));
     tokio::spawn(repeat("cannot delete expired responses and files", move || {
         let scope = expiring.clone();
-        async move { Ok(scope.write(expire).await?) }
+        async move {
+            let has_more = scope.write_with_reserve(expire).await?;
+            gc::finish(&scope).await?;
+            Ok(has_more)
+        }
     }));
     tokio::spawn(repeat("a deletion or a pin of KV cache has failed, and will be repeated", move || {
         run_jobs(scope.clone(), cluster, Arc::clone(&tenants), Arc::clone(&cache))
@@ -56,7 +71,7 @@ async fn run_jobs(
     tenants: Arc<Tenants>,
     cache: Arc<Cache>,
 ) -> anyhow::Result<bool> {
-    let due = scope.write(|tx| jobs::take(tx, cluster, BATCH)).await?;
+    let due = scope.write_with_reserve(|tx| jobs::take(tx, cluster, BATCH)).await?;
     if due.is_empty() {
         return Ok(false);
     }
@@ -77,7 +92,11 @@ async fn run_jobs(
         };
         settled.push((job, pause.map(Duration::from_secs)));
     }
-    scope.write(move |tx| settled.iter().try_for_each(|(job, pause)| jobs::settle(tx, cluster, job, *pause))).await?;
+    scope
+        .write_with_reserve(move |tx| {
+            settled.iter().try_for_each(|(job, pause)| jobs::settle(tx, cluster, job, *pause))
+        })
+        .await?;
     outcome
 }
 

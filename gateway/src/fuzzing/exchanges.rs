@@ -25,6 +25,7 @@ use crate::cache::Cache;
 use crate::database::Database;
 use crate::engine::Engine;
 use crate::http::{self, Admission, Monitor, Port};
+use crate::sql::Intent;
 use crate::tenants::Tenants;
 
 /// Sequences of requests. `route` is not sent, and `$ID` stands for the first id that a reply has returned.
@@ -103,7 +104,7 @@ impl Gateways {
 
 async fn router(args: &Args) -> Router {
     let (tenants, engine) = (Tenants::open(args).unwrap(), Engine::new(args).unwrap());
-    let database = Database::open(&args.database, true, args.limits.max_buffered_bytes).await.unwrap();
+    let database = Database::open(&args.database, Intent::Serve, args.limits.max_buffered_bytes).await.unwrap();
     let cache = Arc::new(Cache::new(args, &engine, &tenants));
     let monitor = Monitor::new(engine.clone(), database.clone(), tenants.own().client.clone());
     http::router(&Arc::new(Gateway::new(args, engine, cache, database)), Admission::new(tenants, args), &monitor)

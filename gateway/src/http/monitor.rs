@@ -88,7 +88,7 @@ impl Monitor {
             let answer = self.kvkeep.stats(&Call::default()).await;
             answer.err().is_none_or(|error| error.kind() == Refused(ErrorKind::Denied) || error.is_throttled())
         };
-        let database = async { Some(in_time(self.database.as_ref()?.answers()).await) };
+        let database = async { Some(in_time(self.database.as_ref()?.is_ready()).await) };
         let (engine, kvkeep, database) = tokio::join!(in_time(self.engine.is_ready()), in_time(kvkeep), database);
         Readiness { engine, store: database.unwrap_or(kvkeep), kvkeep, checked_at: Instant::now() }
     }

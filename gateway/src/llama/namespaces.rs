@@ -1,4 +1,4 @@
-//! Chooses a tenant's namespace for an identity (docs/identity.md), and keeps it.
+//! Chooses a tenant's namespace for an identity (docs/concepts/identity.md), and keeps it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

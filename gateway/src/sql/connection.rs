@@ -15,8 +15,29 @@ pub enum Mode {
     Read,
     /// Must lock the rows on which it decides, because PostgreSQL runs several at once.
     Write,
+    /// As `Write`, but may use up the reserve of a full disk.
+    WriteWithReserve,
     /// As `Write`, while no other gateway changes the schema.
     Schema,
+}
+
+/// Why a database is opened, which limits what opening it may change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Intent {
+    /// Changes nothing.
+    Read,
+    /// Upgrades the tables, which must exist.
+    Change,
+    /// Also sets up an empty database, and applies the master key.
+    Import,
+    /// Also creates the tables beside those of other programs.
+    Serve,
+}
+
+impl Intent {
+    pub fn may_create(self) -> bool {
+        matches!(self, Self::Import | Self::Serve)
+    }
 }
 
 pub trait Param: rusqlite::ToSql + tokio_postgres::types::ToSql + Sync {}
@@ -43,6 +64,13 @@ impl Row<'_> {
 
 pub type Visitor<'a> = &'a mut dyn FnMut(Row<'_>) -> Result<()>;
 
+#[derive(Default)]
+pub struct WalCheckpoint {
+    pub was_blocked: bool,
+    pub logged_pages: i64,
+    pub copied_pages: i64,
+}
+
 pub trait Sql: Send {
     fn begin(&self, mode: Mode) -> Result<()>;
 
@@ -52,8 +80,20 @@ pub trait Sql: Send {
     /// Passes the rows on as they arrive.
     fn each(&self, statement: &'static str, params: &[&dyn Param], visit: Visitor<'_>) -> Result<()>;
 
-    /// Removes the former versions of changed rows from the files, as far as a client can.
-    fn purge(&self) -> Result<()>;
+    /// Copies SQLite's log into its file, up to the snapshot of the oldest reader. Only one that `truncates` the log blocks writers.
+    fn checkpoint(&self, _truncates: bool) -> Result<WalCheckpoint> {
+        Ok(WalCheckpoint::default())
+    }
+
+    /// For the few statements that the two databases do not share.
+    fn is_postgres(&self) -> bool {
+        false
+    }
+
+    /// For what SQL cannot express.
+    fn sqlite(&self) -> Option<&rusqlite::Connection> {
+        None
+    }
 
     /// Estimates the memory that only closing the connection frees.
     fn buffer_bytes(&self) -> usize {

@@ -11,6 +11,7 @@ use crate::ids::{Key, LogId};
 use crate::item::{Item, ItemBody};
 use crate::memory::Reservation;
 use crate::tenants::Tenant;
+use crate::truncation;
 use crate::turn::CacheSession;
 
 /// The code of the error for a conversation that is damaged or too new.
@@ -33,7 +34,7 @@ pub trait Conversations: Send + Sync {
     async fn item(&self, access: &Access, conversation: String, id: String) -> Result<Item>;
     /// Returns items of a conversation or of a response's input, and whether more follow.
     async fn items(&self, access: &Access, of: Continues, page: Page) -> Result<(Vec<Item>, bool)>;
-    /// Returns those of the items that exist, and the users to whom they belong.
+    /// Returns the items, at least up to the first missing one, and the users to whom they belong.
     async fn referenced(&self, access: &Access, ids: Vec<String>) -> Result<(Vec<Item>, Vec<Key>)>;
     async fn response(&self, access: &Access, id: String) -> Result<Value>;
     async fn delete_response(&self, access: &Access, id: String) -> Result<()>;
@@ -63,7 +64,7 @@ pub struct Access {
 #[derive(Clone, Default)]
 pub struct EndUsers {
     pub names: Vec<String>,
-    /// Those whose items it refers to.
+    /// Those whose items it refers to, or whose thread it continues.
     pub quoted: Vec<Key>,
 }
 
@@ -112,6 +113,10 @@ pub struct Lineage {
     /// The history, of which the store can leave out what the model no longer sees, and then the input.
     pub items: Vec<Item>,
     pub first_input: usize,
+    /// The number of instructions with which the whole conversation begins.
+    pub leading: usize,
+    /// The end users of the request and of what it continues.
+    pub users: Vec<Key>,
     /// The cut of the first attempt, and the item at which to cut if that does not fit.
     pub cut: usize,
     pub former_cut: Option<String>,
@@ -136,6 +141,12 @@ pub struct Finished {
     /// Whether the second session was used.
     pub has_new_beginning: bool,
     pub output: Vec<Item>,
+}
+
+impl EndUsers {
+    pub fn is_empty(&self) -> bool {
+        self.names.is_empty() && self.quoted.is_empty()
+    }
 }
 
 impl Page {
@@ -168,7 +179,19 @@ impl Lineage {
     pub fn new(id: LogId, mut items: Vec<Item>, input: Vec<ItemBody>) -> Self {
         let first_input = items.len();
         items.extend(input.into_iter().map(|body| Item::new(id, body)));
-        Self { id, items, first_input, cut: 0, former_cut: None, previous: None, sessions: None, writer: None }
+        let leading = truncation::leading(&items.iter().collect::<Vec<_>>());
+        Self {
+            id,
+            items,
+            first_input,
+            leading,
+            users: Vec::new(),
+            cut: 0,
+            former_cut: None,
+            previous: None,
+            sessions: None,
+            writer: None,
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use kvkeep_codec::Lossless;
 use kvkeep_core::size::ByteSize;
 use serde::{Deserialize, Serialize};
 
-/// The archive in object storage. All nodes of a cluster need the same settings. See docs/archive.md.
+/// The archive in object storage. All nodes of a cluster need the same settings. See docs/operation/archive.md.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ArchiveSection {

@@ -99,6 +99,11 @@ impl Admin {
         self.client.shared.unary(call, |_| v1::ClusterStatusRequest {}).await
     }
 
+    /// Tests each pair of RDMA cards between the server and another node, which can take 10 seconds.
+    pub async fn check_rdma(&self, node: u64, call: &Call) -> Result<v1::CheckRdmaReply> {
+        self.client.shared.unary(call, |_| v1::CheckRdmaRequest { node }).await
+    }
+
     /// Reports the state of the tier `gpu` of a GPU.
     pub async fn report_gpu(&self, report: v1::ReportGpuRequest, call: &Call) -> Result<()> {
         self.client.shared.unary(call, |_| report.clone()).await.map(|_| ())

@@ -10,6 +10,7 @@ use kvkeep_proto::v1;
 
 use crate::block_protocol::breaker::BreakerState;
 use crate::block_protocol::faults::Fault;
+use crate::block_protocol::tcp_options::TcpOptions;
 use crate::call::Call;
 use crate::config::{ClientConfig, Route};
 use crate::connection::Hello;
@@ -62,7 +63,12 @@ impl Client {
     /// Creates a client that connects with its first call. Fails only if the configuration is invalid. While the server
     /// is unreachable, calls on blocks return misses, or errors if [`ClientConfig::on_unreachable`] says so.
     pub fn lazy(config: ClientConfig) -> Result<Self> {
-        let shared = Arc::new(ClientInner::new(config)?);
+        let options = TcpOptions::of_client(&config)?;
+        Self::with_options(config, options)
+    }
+
+    pub(crate) fn with_options(config: ClientConfig, options: TcpOptions) -> Result<Self> {
+        let shared = Arc::new(ClientInner::new(config, options)?);
         shared.watch_servers();
         Ok(Self { shared })
     }

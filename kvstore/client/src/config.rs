@@ -17,6 +17,8 @@ pub const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:7070";
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of connections of one client.
 pub const MAX_CONNECTIONS: usize = 64;
+/// Default of [`ClientConfig::block_connections`].
+pub(crate) const DEFAULT_BLOCK_CONNECTIONS: usize = 16;
 
 /// The transport of blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
@@ -113,6 +115,7 @@ pub struct ClientConfig {
     /// least every 50 ms.
     pub liveness_timeout: Duration,
     /// Maximum number of block connections, 1 to [`MAX_CONNECTIONS`]. A call uses one exclusively. Further calls wait.
+    /// An [`Engine`](crate::Engine) exceeds the default, and no other value, if its threads for TCP need more.
     pub block_connections: usize,
 }
 
@@ -133,7 +136,7 @@ impl Default for ClientConfig {
             transport: TransportPreference::default(),
             on_unreachable: OnUnreachable::default(),
             liveness_timeout: LIVENESS_TIMEOUT,
-            block_connections: 16,
+            block_connections: DEFAULT_BLOCK_CONNECTIONS,
         }
     }
 }

@@ -201,7 +201,8 @@ impl Greeting {
         }
         // That release has the same major version, but other meanings for the same fields.
         if reply.server == "kvkeepd 0.1.0" {
-            let message = "the server uses the protocol of KVKeep 0.1: upgrade the server (docs/upgrading.md)";
+            let message =
+                "the server uses the protocol of KVKeep 0.1: upgrade the server (docs/operation/upgrading.md)";
             return Err(Error::new(ErrorKind::Version, message).with("server", reply.server));
         }
         let l = reply.limits.unwrap_or_default();

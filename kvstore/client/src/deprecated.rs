@@ -1,4 +1,4 @@
-//! The names of KVKeep 0.1 that an alias can restore. `docs/upgrading.md` says what a program has to change all the same.
+//! The names of KVKeep 0.1 that an alias can restore. `docs/operation/upgrading.md` says what a program has to change all the same.
 
 #![allow(missing_docs, reason = "the note of each alias names its replacement")]
 

@@ -3,6 +3,9 @@
 mod assembly;
 pub mod item;
 pub(crate) mod sink;
+pub(crate) mod striped;
+
+use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::future::BoxFuture;
@@ -13,11 +16,14 @@ use kvkeep_proto::v1::envelope::Message;
 
 use self::assembly::{Admitted, Assembly, Bounds, OneItem, PartSink, ReadBuffer};
 use self::item::{GetItem, GetResult};
+use self::sink::RegionSink;
 use crate::block_protocol::conn::{Conn, lost};
+use crate::block_protocol::pool::PooledConnection;
 use crate::call::Call;
 use crate::convert;
 use crate::error::{Error, ErrorKind, Result};
 use crate::namespace::Namespace;
+use crate::region::MemorySlice;
 use crate::transport::{Safety, Tries, bounded};
 
 /// Requested size of a chunk, in bytes.
@@ -142,6 +148,7 @@ impl Namespace {
         let left = tries.left(METHOD)?;
         let request = v1::GetRequest {
             accepts_frames: false,
+            rdma_cards: Default::default(),
             ctx: Some(call.to_proto(left)),
             handle: self.wire_handle(),
             items: assembly.rest().iter().take(self.batch()).map(GetItem::to_proto).collect(),
@@ -149,10 +156,36 @@ impl Namespace {
             chunk_bytes: assembly.bounds.chunk_bytes as u32,
             client_verifies,
         };
-        let reading = read_answer(borrowed.conn(), request, assembly, sink);
-        let answer = bounded(METHOD, left, reading).await;
+        let answer = match sink.slices().filter(|_| borrowed.is_movable()) {
+            Some(slices) => read_on_any_thread(&mut borrowed, request, assembly, slices, left).await,
+            None => bounded(METHOD, left, read_answer(borrowed.conn(), request, assembly, sink)).await,
+        };
         shared.block_answered(borrowed, answer)
     }
+}
+
+/// [`read_answer`] with copies of its arguments, which a thread for TCP can own.
+async fn read_on_any_thread(
+    borrowed: &mut PooledConnection<'_>,
+    request: v1::GetRequest,
+    assembly: &mut Assembly<'_>,
+    slices: &[MemorySlice],
+    left: Duration,
+) -> Result<()> {
+    let items = assembly.rest()[..request.items.len()].to_vec();
+    let slices = slices[assembly.settled()..][..items.len()].to_vec();
+    let bounds = assembly.bounds;
+    let bytes = slices.iter().map(MemorySlice::len).sum();
+    let reading = borrowed.transfer(bytes, move |conn| {
+        Box::pin(async move {
+            let mut batch = Assembly::new(&items, bounds);
+            let answer = bounded(METHOD, left, read_answer(conn, request, &mut batch, &mut RegionSink(&slices))).await;
+            (batch.into_settled(), answer)
+        })
+    });
+    let (settled, answer) = reading.await;
+    assembly.extend(settled);
+    answer
 }
 
 /// Sends the request and reads the payload from the socket straight into its destination.
@@ -206,6 +239,7 @@ async fn read_answer(
                 false => Err(Error::protocol("the answer to a get has too few items")),
             };
         }
+        conn.take_turns(payload).await;
     }
 }
 

@@ -20,7 +20,7 @@
 //! 1. [`engine`]: the synchronous API for inference engines. [`identity`]: which of them share blocks.
 //! 2. [`client`]: the async API. [`namespace`], [`lookup`], [`get`], [`put`] and `region_io` have the calls on blocks,
 //!    [`sessions`], [`events`] and [`admin`] the others.
-//! 3. `transport`: hello, deadline and retries (limited by [`budget`]) of every call.
+//! 3. `stripes`: one transfer on several TCP connections. `transport`: hello, deadline and retries (limited by [`budget`]) of every call.
 //! 4. [`block_protocol`]: connections of the block protocol. [`connection`]: one gRPC connection.
 //! 5. `endpoint`: the address of a server. [`embedded`]: private servers that are started on demand.
 //!
@@ -69,14 +69,15 @@ mod region_io;
 mod seeds;
 mod servers;
 pub mod sessions;
+mod stripes;
 mod transport;
 mod unix_socket;
 mod unshared_io;
 mod value_layouts;
 
-/// Compiles the Rust examples of `docs/embedding.md` with the tests.
+/// Compiles the Rust examples of `docs/getting-started/embedding.md` with the tests.
 #[cfg(doctest)]
-#[doc = include_str!("../../../docs/embedding.md")]
+#[doc = include_str!("../../../docs/getting-started/embedding.md")]
 struct EmbeddingPage;
 
 pub use admin::Admin;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kvkeep_core::confidential::may_travel_plain;
 use kvkeep_core::ids::LeaseId;
 use kvkeep_core::{Handle, KvLayout, NamespaceId, PartStatus, RequestId, Tier};
 use kvkeep_proto::v1;
@@ -27,6 +28,8 @@ pub struct Namespace {
     /// Weights id of the stored KV cache.
     pub weights_id: String,
     pub(crate) client: Client,
+    /// Whether puts may bypass TLS. They never do if the layout is unknown.
+    pub(crate) may_travel_plain: bool,
 }
 
 /// A granted lease.
@@ -305,6 +308,7 @@ impl Client {
             weights_current: reply.weights_current,
             weights_id: reply.weights_id,
             client: self.clone(),
+            may_travel_plain: may_travel_plain(name, layout),
         })
     }
 
@@ -320,6 +324,13 @@ impl Client {
     /// Returns a namespace for a handle from another source, such as another process of the engine. This does not
     /// contact the server, so the first call fails if the handle is invalid.
     pub fn attach(&self, handle: Handle) -> Namespace {
-        Namespace { handle, created: false, weights_current: true, weights_id: String::new(), client: self.clone() }
+        Namespace {
+            handle,
+            created: false,
+            weights_current: true,
+            weights_id: String::new(),
+            client: self.clone(),
+            may_travel_plain: false,
+        }
     }
 }

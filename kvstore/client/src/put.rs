@@ -2,6 +2,9 @@
 //! sent. The bytes then go straight from the buffers of the caller to the socket, and their checksums are computed on
 //! the way. A short put is a single call: to send bytes that the server already has costs less than a round trip.
 
+mod data;
+mod write;
+
 use std::collections::HashMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -9,16 +12,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::ids::{GroupId, RankId, Version};
 use kvkeep_core::{ChunkSums, Durability, ErrorKind as CoreKind, Tier};
-use kvkeep_memory::cold_sums::{add_cold, cold_sums};
-use kvkeep_memory::values::{self, ValueLayout};
+use kvkeep_memory::cold_sums::cold_sums;
+use kvkeep_memory::values;
 use kvkeep_proto::v1;
-use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::part_answer::Answer;
 use kvkeep_wire::frame::MAX_SUM_BYTES;
 
+pub use self::data::PutData;
+pub(crate) use self::data::ReservedPart;
+use self::write::{PartWriter, frame};
+use crate::block_protocol::conn::Conn;
 use crate::block_protocol::pool::PooledConnection;
 use crate::call::Call;
 use crate::connection::Greeting;
@@ -29,56 +34,8 @@ use crate::region::MemorySlice;
 use crate::transport::{BlockRequest as _, Safety, Tries, bounded};
 use crate::value_layouts::ValueLayouts;
 
-/// Size of a chunk, in bytes.
-const CHUNK_BYTES: usize = 1 << 20;
 /// Time limit for giving reservations back after a failed put. The server also frees them by itself later.
 pub(crate) const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// The bytes of a part: [`Bytes`], or a [`MemorySlice`] in a region.
-pub trait PutData: Send + Sync {
-    /// Returns the number of bytes.
-    fn byte_count(&self) -> u64;
-    /// Returns the bytes, to send them over a connection.
-    fn bytes(&self) -> Bytes;
-    /// Returns the memory if the server can read it.
-    fn shared_slice(&self) -> Option<&MemorySlice>;
-    /// Returns the values that must be finite.
-    fn value_layout(&self) -> Option<&ValueLayout> {
-        None
-    }
-}
-
-impl PutData for Bytes {
-    fn byte_count(&self) -> u64 {
-        self.len() as u64
-    }
-
-    fn bytes(&self) -> Bytes {
-        self.clone()
-    }
-
-    fn shared_slice(&self) -> Option<&MemorySlice> {
-        None
-    }
-}
-
-impl PutData for MemorySlice {
-    fn byte_count(&self) -> u64 {
-        self.len()
-    }
-
-    fn bytes(&self) -> Bytes {
-        self.to_bytes()
-    }
-
-    fn shared_slice(&self) -> Option<&MemorySlice> {
-        Some(self).filter(|place| place.is_shared())
-    }
-
-    fn value_layout(&self) -> Option<&ValueLayout> {
-        self.values.as_ref()
-    }
-}
 
 /// Blocks to store.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -251,15 +208,6 @@ impl PartOutcome {
     }
 }
 
-/// A part that must be committed.
-pub(crate) struct ReservedPart<'a, D> {
-    /// Index of the part in the results of this step.
-    pub(crate) outcome: usize,
-    pub(crate) reservation_id: u64,
-    /// The bytes to write. `None` if only the durability is raised.
-    pub(crate) data: Option<&'a D>,
-}
-
 /// A put in progress.
 struct PutCall<'a, D> {
     put: &'a Put<D>,
@@ -307,7 +255,11 @@ impl Namespace {
         Box::pin(self.store(put, call))
     }
 
-    pub(crate) async fn store<D: PutData>(&self, put: &Put<D>, call: &Call) -> Result<Vec<PartOutcome>> {
+    pub(crate) async fn store<D: PutData + Clone + 'static>(
+        &self,
+        put: &Put<D>,
+        call: &Call,
+    ) -> Result<Vec<PartOutcome>> {
         let shared = &self.client.shared;
         let parts = put.parts().count();
         let mut outcomes = Vec::with_capacity(parts);
@@ -339,7 +291,7 @@ impl Namespace {
     }
 
     /// Stores as many of the blocks in `asked` as the server grants. Returns their number and results.
-    async fn store_prefix<D: PutData>(
+    async fn store_prefix<D: PutData + Clone + 'static>(
         &self,
         state: &mut PutCall<'_, D>,
         asked: Range<usize>,
@@ -438,20 +390,12 @@ impl Namespace {
         let parts: Vec<_> = blocks.iter().flat_map(|block| &block.parts).map(|part| part.data.bytes()).collect();
         let reserve = Some(self.reserve_request(state.put, &asked, state.call.to_proto(left)));
         let request = v1::PutFromRequest { reserve, ..Default::default() };
-        let conn = borrowed.conn();
-        let call = conn.next_call();
-        let sending = async {
-            let bytes = parts.iter().map(|part| part.len() + ChunkSums::bytes_for(part.len())).sum();
-            conn.begin_frame(&frame(call, true, request.pack()), bytes);
-            for part in &parts {
-                conn.send_payload(METHOD, part).await?;
-            }
-            // The server receives the bytes meanwhile.
-            let sums: Vec<u8> = parts.iter().flat_map(|part| cold_sums(part).finish().to_le_bytes()).collect();
-            conn.send_payload(METHOD, &sums).await?;
-            v1::PutFromRequest::unpack(conn.answer(METHOD, call).await?)
-        };
-        let answer = bounded(METHOD, left, sending).await;
+        let bytes = blocks.iter().map(PutBlock::byte_count).sum();
+        let may_travel_plain = self.may_travel_plain;
+        let sending = borrowed.transfer(bytes, move |conn| {
+            Box::pin(bounded(METHOD, left, send_whole(conn, request, parts, may_travel_plain)))
+        });
+        let answer = sending.await;
         let reply = shared.block_answered(borrowed, answer)?;
         let reserved = reply.reserve.ok_or_else(|| Error::protocol("the answer to a put has no reserve"))?;
         self.decide_next_put(&reserved);
@@ -498,59 +442,40 @@ impl Namespace {
         }
     }
 
-    /// Writes and commits the parts on one connection. The bytes go from the buffers of the caller to the socket. The
-    /// commit follows immediately. The server does not commit parts that were not written completely.
-    async fn write_and_commit<D: PutData>(
+    /// Writes and commits the parts. The bytes go from the buffers of the caller to the socket.
+    async fn write_and_commit<D: PutData + Clone + 'static>(
         &self,
         state: &PutCall<'_, D>,
         slots: &[ReservedPart<'_, D>],
         outcomes: &mut [PartOutcome],
     ) -> Result<()> {
-        const METHOD: &str = "write";
-        let shared = &self.client.shared;
-        let mut borrowed = shared.connection().await?;
-        let chunk_bytes = CHUNK_BYTES.min(shared.hello().limits.max_chunk_bytes);
-        let left = state.tries.left(METHOD)?;
-        let conn = borrowed.conn();
-        let (write, commit) = (conn.next_call(), conn.next_call());
-        let sending = async {
-            let mut parts = Vec::with_capacity(slots.len());
-            for ReservedPart { reservation_id, data, .. } in slots {
-                let (mut sums, mut offset) = (RunningSums::default(), 0);
-                let data = data.map(PutData::bytes).unwrap_or_default();
-                for chunk in data.chunks(chunk_bytes) {
-                    let wish = v1::WriteRequest { reservation_id: *reservation_id, offset, data: Bytes::new() };
-                    conn.send(METHOD, &frame(write, false, Message::Write(wish)), chunk).await?;
-                    // The server receives the bytes meanwhile.
-                    add_cold(&mut sums, chunk);
-                    offset += chunk.len() as u64;
-                }
-                let crc32 = sums.finish().as_slice().to_vec();
-                parts.push(v1::CommitPart { reservation_id: *reservation_id, crc32 });
-            }
-            let writes = slots.iter().any(|slot| slot.data.is_some());
-            if writes {
-                let end = frame(write, true, Message::Write(v1::WriteRequest::default()));
-                conn.send(METHOD, &end, &[]).await?;
-            }
-            let request = v1::CommitRequest { ctx: Some(state.call.to_proto(left)), parts };
-            conn.send("commit", &frame(commit, true, Message::Commit(request)), &[]).await?;
-            let written = match writes {
-                false => v1::WriteReply::default(),
-                true => match conn.answer(METHOD, write).await? {
-                    Message::WriteReply(reply) => reply,
-                    _ => return Err(Error::protocol("the answer to a write has the wrong type")),
-                },
-            };
-            Ok((written, v1::CommitRequest::unpack(conn.answer("commit", commit).await?)?))
-        };
-        let answer = bounded(METHOD, left, sending).await;
-        let (written, committed) = shared.block_answered(borrowed, answer)?;
-        read_commit(slots, committed, outcomes)?;
+        let writer = PartWriter { namespace: self, tries: &state.tries, call: state.call, slots };
+        let written = writer.write_and_commit().await?;
+        read_commit(slots, written.commit, outcomes)?;
         // The error of the write is more specific than that of the commit.
-        refuse_unwritten(slots, written, outcomes);
+        refuse_unwritten(slots, written.write, outcomes);
         Ok(())
     }
+}
+
+/// Makes a put whose parts and checksums are the payload of its request.
+async fn send_whole(
+    conn: &mut Conn,
+    request: v1::PutFromRequest,
+    parts: Vec<Bytes>,
+    may_travel_plain: bool,
+) -> Result<v1::PutFromReply> {
+    const METHOD: &str = "put";
+    let call = conn.next_call();
+    let bytes = parts.iter().map(|part| part.len() + ChunkSums::bytes_for(part.len())).sum();
+    conn.begin_frame(&frame(call, true, request.pack()), bytes, may_travel_plain);
+    for part in &parts {
+        conn.send_payload(METHOD, part).await?;
+    }
+    // The server receives the bytes meanwhile.
+    let sums: Vec<u8> = parts.iter().flat_map(|part| cold_sums(part).finish().to_le_bytes()).collect();
+    conn.send_payload(METHOD, &sums).await?;
+    v1::PutFromRequest::unpack(conn.answer(METHOD, call).await?)
 }
 
 /// Returns how many of these blocks fit into one call, at least one. The server counts parts and runs, not blocks.
@@ -575,10 +500,6 @@ pub(crate) fn blocks_of_call<D: PutData>(blocks: &[PutBlock<D>], hello: &Greetin
             && bytes + ENTRY_BYTES * layouts.runs() <= hello.list_bytes()
     });
     fit.count().max(1)
-}
-
-fn frame(call: u64, end: bool, message: Message) -> v1::Envelope {
-    v1::Envelope { call, end, message: Some(message), ..Default::default() }
 }
 
 /// Reads the results of a commit.

@@ -18,6 +18,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::get::check_buffer_count;
 use crate::get::item::{GetItem, GetResult};
 use crate::get::sink::RegionSink;
+use crate::get::striped::fetch_striped;
 use crate::lookup::{CachedPrefix, LookupQuery};
 use crate::namespace::Namespace;
 use crate::pinning::pin_new_files;
@@ -107,7 +108,7 @@ impl Namespace {
                     Ok(borrowed) => {
                         // The bytes are sent over the connection, as in any get.
                         borrowed.give_back_unused();
-                        self.fetch(rest, lease, call, &mut RegionSink(buffers)).await
+                        fetch_striped(self, rest, buffers, lease, call).await
                     }
                     Err(e) => Err(e),
                 };

@@ -18,6 +18,7 @@ use parking_lot::{Mutex, RwLock};
 use serde::Serialize;
 
 use crate::block_protocol::pool::Pool;
+use crate::block_protocol::tcp_options::TcpOptions;
 use crate::budget::Bucket;
 use crate::call::Call;
 use crate::config::{ClientConfig, OnUnreachable, Route};
@@ -104,11 +105,11 @@ pub(crate) struct Tries<'a> {
 
 impl ClientInner {
     /// Prepares a client without connecting.
-    pub(crate) fn new(config: ClientConfig) -> Result<Self> {
+    pub(crate) fn new(config: ClientConfig, options: TcpOptions) -> Result<Self> {
         config.check()?;
         Ok(Self {
             servers: Servers::new(&config)?,
-            pool: Pool::new(config.block_connections),
+            pool: Pool::new(options),
             route: RwLock::new(None),
             route_lookup: tokio::sync::Mutex::new(()),
             cancel_flags: Arc::default(),

@@ -25,7 +25,7 @@ use crate::call::Call;
 use crate::convert;
 use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
-use crate::get::sink::RegionSink;
+use crate::get::striped::fetch_striped;
 use crate::lent_put::put_on_loan;
 use crate::namespace::Namespace;
 use crate::process::processors;
@@ -164,7 +164,7 @@ impl<'a> UnsharedCall<'a> {
     }
 
     async fn through_socket(&self, items: &[GetItem], buffers: &[MemorySlice]) -> Result<Vec<GetResult>> {
-        self.namespace.fetch(items, self.lease, &self.rest(), &mut RegionSink(buffers)).await
+        fetch_striped(self.namespace, items, buffers, self.lease, &self.rest()).await
     }
 
     fn may_locate(&self, buffers: &[MemorySlice]) -> bool {

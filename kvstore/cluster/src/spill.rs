@@ -16,18 +16,23 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use kvkeep_core::catalogue::MAX_MEMBERS;
 use kvkeep_core::{Digest, MemberId};
 
 use crate::positions::{ADVERTISE_EVERY_TOKENS, PrefixHash};
 
-/// Maximum number of prefixes that a node sends at the same time, and that it receives at the same time.
+/// Maximum number of prefixes that a node sends at the same time.
 pub const MAX_TRANSFERS: usize = 4;
+/// Maximum number that it receives. One node with drives can serve all others, and a refusal would make them pause.
+const MAX_RECEIVED: usize = MAX_TRANSFERS * MAX_MEMBERS;
 /// At most one of this many equal shares of a tier is in transfer, in each direction.
 const TRANSFER_SHARE: u64 = 4;
 /// A tier is full if less than one of this many equal shares is free.
 const FULL_SHARE: u64 = 10;
 /// One of this many equal shares of a full tier is copied to other nodes ahead of its eviction.
 const AHEAD_SHARE: u64 = 8;
+/// Replaces both shares for DRAM, which a few large puts can turn over before a single prefix is copied.
+const DRAM_SHARE: u64 = 3;
 /// A prefix is worth a transfer if it will be used at least once in this time.
 const USED_WITHIN: Duration = Duration::from_secs(24 * 3600);
 /// A node that has refused an offer gets no other one for this time. Its next heartbeat shows what it accepts.
@@ -44,12 +49,22 @@ pub struct LastTier {
     pub capacity_bytes: u64,
     /// Bytes that new blocks can use without an eviction.
     pub free_bytes: u64,
+    /// It is DRAM that spills to other nodes, so the copies must begin earlier.
+    pub looks_far: bool,
 }
 
 impl LastTier {
     /// Whether the node will evict blocks soon.
     pub fn is_full(self) -> bool {
-        self.free_bytes < self.capacity_bytes / FULL_SHARE
+        self.free_bytes < self.capacity_bytes / if self.looks_far { DRAM_SHARE } else { FULL_SHARE }
+    }
+
+    /// The bytes of the next victims that should be on other nodes already.
+    fn ahead_bytes(self) -> u64 {
+        match self.looks_far {
+            true => (self.capacity_bytes / DRAM_SHARE).saturating_sub(self.free_bytes),
+            false => self.capacity_bytes / AHEAD_SHARE,
+        }
     }
 }
 
@@ -119,8 +134,8 @@ pub struct Transfers {
 }
 
 impl Transfers {
-    fn begin(&mut self, tier: LastTier, bytes: u64) -> bool {
-        let fits = self.count < MAX_TRANSFERS && self.bytes + bytes <= tier.capacity_bytes / TRANSFER_SHARE;
+    fn begin(&mut self, tier: LastTier, bytes: u64, max_count: usize) -> bool {
+        let fits = self.count < max_count && self.bytes + bytes <= tier.capacity_bytes / TRANSFER_SHARE;
         if fits {
             self.count += 1;
             self.bytes += bytes;
@@ -146,7 +161,7 @@ pub fn worth_offering(
     }
     let mut ahead = 0;
     let soon = cold.into_iter().take_while(|prefix| {
-        let is_soon = ahead < tier.capacity_bytes / AHEAD_SHARE;
+        let is_soon = ahead < tier.ahead_bytes();
         ahead += prefix.bytes;
         is_soon
     });
@@ -184,7 +199,7 @@ impl Spill {
         };
         let candidates = nodes.into_iter().filter(accepts).take(MAX_CANDIDATES);
         let (member, _) = candidates.max_by_key(|(_, accepted)| (accepted.free_bytes, accepted.max_idle))?;
-        if !self.sent.begin(tier, prefix.bytes) {
+        if !self.sent.begin(tier, prefix.bytes, MAX_TRANSFERS) {
             return None;
         }
         self.remember(prefix.last, now);
@@ -215,7 +230,7 @@ impl Spill {
     /// The prefixes that this node accepts. `max_idle`: a prefix that was used within this time is clearly more valuable than the next
     /// one that this node evicts.
     pub fn accepted(&self, tier: LastTier, max_idle: Duration) -> AcceptedPrefixes {
-        if self.received.count >= MAX_TRANSFERS {
+        if self.received.count >= MAX_RECEIVED {
             return AcceptedPrefixes::default();
         }
         let free_bytes = tier.free_bytes.saturating_sub(tier.capacity_bytes / FULL_SHARE + self.received.bytes);
@@ -224,7 +239,7 @@ impl Spill {
 
     /// Whether this node accepts a prefix of which it lacks this many bytes. Then [`Self::end_transfer`] must follow.
     pub fn accept(&mut self, tier: LastTier, max_idle: Duration, bytes: u64, idle: Duration) -> bool {
-        self.accepted(tier, max_idle).has(bytes, idle) && self.received.begin(tier, bytes)
+        self.accepted(tier, max_idle).has(bytes, idle) && self.received.begin(tier, bytes, MAX_RECEIVED)
     }
 
     /// An accepted prefix was received, or its transfer was interrupted.
@@ -246,7 +261,7 @@ mod tests {
     use super::*;
 
     const HOUR: Duration = Duration::from_secs(3600);
-    const FULL: LastTier = LastTier { capacity_bytes: 800, free_bytes: 0 };
+    const FULL: LastTier = LastTier { capacity_bytes: 800, free_bytes: 0, looks_far: false };
     const FREE: AcceptedPrefixes = AcceptedPrefixes { free_bytes: 400, max_idle: Duration::ZERO };
 
     fn cold(n: u64) -> ColdPrefix {
@@ -275,6 +290,22 @@ mod tests {
         assert_eq!(selected(&[10, 11, 12, 13, 14].map(cold)), [10, 11, 12, 13], "an eighth of the tier");
         let tier = LastTier { free_bytes: 80, ..FULL };
         assert!(worth_offering(tier, all, |_| false).is_empty());
+    }
+
+    #[test]
+    fn a_host_without_disks_keeps_a_third_of_its_memory_free_or_copied() {
+        let offers = |free_bytes| {
+            let tier = LastTier { capacity_bytes: 900, free_bytes, looks_far: true };
+            worth_offering(tier, (0..30).map(cold), |_| false).len()
+        };
+        assert_eq!([300, 240, 0].map(offers), [0, 2, 10]);
+    }
+
+    #[test]
+    fn a_node_accepts_what_all_others_can_send_at_a_time() {
+        let mut spill = Spill::default();
+        let tier = LastTier { capacity_bytes: 8000, free_bytes: 8000, looks_far: false };
+        assert_eq!((0..1000).filter(|_| spill.accept(tier, Duration::ZERO, 1, HOUR)).count(), 256);
     }
 
     #[test]
@@ -307,7 +338,7 @@ mod tests {
 
     #[test]
     fn a_node_keeps_a_tenth_of_its_tier_free_unless_the_prefix_is_more_valuable() {
-        let (mut spill, tier) = (Spill::default(), LastTier { capacity_bytes: 800, free_bytes: 120 });
+        let (mut spill, tier) = (Spill::default(), LastTier { free_bytes: 120, ..FULL });
         assert!(!spill.accept(tier, Duration::ZERO, 41, HOUR));
         assert!(spill.accept(tier, Duration::ZERO, 30, HOUR));
         assert!(!spill.accept(tier, Duration::ZERO, 30, HOUR), "the first one is still in transfer");

@@ -16,6 +16,7 @@ pub mod access;
 pub mod cancel_flag;
 pub mod catalogue;
 pub mod checksum;
+pub mod confidential;
 pub mod directory;
 pub mod error;
 pub mod events;

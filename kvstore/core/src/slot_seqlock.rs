@@ -32,7 +32,7 @@ use std::sync::atomic::{Ordering, fence};
 pub const STATE_EMPTY: u32 = 0;
 /// `PUBL`: the slot has a part.
 pub const STATE_PUBLISHED: u32 = u32::from_le_bytes(*b"PUBL");
-/// Offset of the state in an entry: `docs/formats.md`, arena file.
+/// Offset of the state in an entry: `docs/reference/formats.md`, arena file.
 pub const STATE_AT: usize = 0;
 /// Offset of the generation, 8 bytes.
 pub const GENERATION_AT: usize = 8;

@@ -166,7 +166,7 @@ mod tests {
         assert!(one != other && one != [7; 32]);
     }
 
-    /// The values are from the Python package `cryptography`, by the description in docs/formats.md.
+    /// The values are from the Python package `cryptography`, by the description in docs/reference/formats.md.
     #[test]
     fn a_message_of_another_implementation_is_decrypted() {
         let mut stored = hex::decode(

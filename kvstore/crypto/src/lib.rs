@@ -5,7 +5,7 @@
 //! of the operator         of one namespace
 //! ```
 //! Read in this order: `data_key` (encrypts) -> `master_keys` (wraps data keys) -> `key_folder` (the data keys of a node).
-//! `docs/encryption.md` says what is protected. The crate `ring` implements all algorithms.
+//! `docs/operation/encryption.md` says what is protected. The crate `ring` implements all algorithms.
 
 mod data_key;
 mod key_folder;

@@ -24,7 +24,7 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 /// Shortest time between two attempts to find an unknown master key.
 const MIN_RELOAD_PAUSE: Duration = Duration::from_secs(10);
 
-/// Encryption at rest. It is on if one of these settings is set. See docs/encryption.md.
+/// Encryption at rest. It is on if one of these settings is set. See docs/operation/encryption.md.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct EncryptionSection {

@@ -1,7 +1,7 @@
 //! The names of KVKeep 0.1, which the programs accept as hidden aliases. This file has the tables. `command_line`, `settings` and
 //! `metrics` apply them at the edge of a program, so that its other code knows only today's names.
 //!
-//! `docs/upgrading.md` lists the same names for users, and `python/kvkeep/_deprecated.py` has those of the Python package.
+//! `docs/operation/upgrading.md` lists the same names for users, and `python/kvkeep/_deprecated.py` has those of the Python package.
 
 mod command_line;
 mod metrics;

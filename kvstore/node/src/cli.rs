@@ -46,7 +46,7 @@ const ABANDONED_EVERY: Duration = Duration::from_secs(60);
 /// Start of the name of every environment variable of KVKeep.
 const VARIABLE_PREFIX: &str = "KVKEEP_";
 /// Variables that are no flags: the level of the log, and those of clients, which may run in the same environment.
-const OTHER_VARIABLES: [&str; 8] = [
+const OTHER_VARIABLES: [&str; 9] = [
     "KVKEEP_LOG",
     "KVKEEP_ENDPOINT",
     "KVKEEP_TOKEN",
@@ -55,6 +55,7 @@ const OTHER_VARIABLES: [&str; 8] = [
     "KVKEEP_KVKEEPD",
     "KVKEEP_TRACES",
     "KVKEEP_CUDA_AVOID",
+    "KVKEEP_TCP_THREADS",
 ];
 /// Similarity from which on a name counts as misspelt, from 0 (nothing in common) to 1 (equal).
 const MISSPELT: f64 = 0.8;

@@ -4,6 +4,7 @@
 //! the blocks of this node in DRAM and on NVMe.
 //!
 //! ```text
+//! embedded            a node of a cluster within the process of a test
 //! cli, server, node   open the components, connect, start and stop them
 //! startup/            steps before a node opens: detach, signals, recovery, migration
 //! net/                gRPC, the block protocol, the port for other nodes, metrics over HTTP
@@ -12,6 +13,7 @@
 //! archive/            uploads, loads, restores and deletions in object storage
 //! sessions/           the log of the sessions, their replicas, garbage collection
 //! cluster/            connections to other nodes, members, advertisements, transfers, spill
+//! rdma/               the cards, and the reads and loans that go through them
 //! catalogue/          tenants, namespaces and their keys, and the raft groups
 //! clients/            connections, tokens, TLS, and the limits of each client
 //! telemetry/          counters, metrics, traces, logs of calls, capacity planning
@@ -30,8 +32,10 @@ pub mod cli;
 pub mod clients;
 mod cluster;
 pub mod config;
+pub mod embedded;
 mod net;
 pub mod node;
+mod rdma;
 mod read;
 mod server;
 pub mod sessions;

@@ -7,5 +7,7 @@ use std::process::ExitCode;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
+    #[cfg(feature = "rdma")]
+    kvkeep_verbs::install();
     kvkeep_node::cli::main()
 }

@@ -105,6 +105,7 @@ pub(crate) async fn bind(
     let block = bind_block(config, grpc).await?;
     let block_port = block.as_ref().map_or(Ok(0), |listener| listener.local_addr().map(|a| a.port()))?;
     let tls = certificate.map(ServerCertificate::acceptor).transpose()?;
+    let tls = if config.listen.plain_blocks { tls.as_ref().map(kvkeep_wire::plain_blocks::allow) } else { tls };
     let acceptor = Acceptor::new(instances, stop);
     let mut ports = Starting { grpc, block_port, gate: Arc::default(), acceptor, servers: JoinSet::new() };
     if let Some(listener) = block {

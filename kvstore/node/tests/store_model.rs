@@ -665,7 +665,7 @@ async fn a_part_of_another_node_is_a_hit_although_a_put_has_stored_it_meanwhile(
     world.put(0, 0, 0, false).await;
     let read = PartRead { id: world.id(0, 0), key: Some(key(0, 0)), offset: 0, length: 0, version: None };
     let (meta, stored) = node.blocks.read_unnoticed(read.id).await.unwrap().unwrap();
-    let mut slot = node.blocks.slot_for_transfer(CALLER.tenant, meta.len).await.unwrap();
+    let mut slot = node.blocks.slot_for_transfer(CALLER.tenant, meta.handle.namespace, meta.len).await.unwrap();
     slot.bytes_mut().unwrap().copy_from_slice(stored.as_ref());
 
     let blocks = Arc::clone(&node.blocks);

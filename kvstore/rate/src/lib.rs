@@ -1,9 +1,13 @@
-//! Limits the average speed of background work.
+//! Limits the average speed of background work, and lets it give way to gets.
+
+mod gets;
 
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::time::Instant;
+
+pub use gets::{RunningGet, RunningGets};
 
 /// Unused time that can be made up for. Timers are less exact than the time between two small parts.
 const MAX_CREDIT: Duration = Duration::from_millis(100);

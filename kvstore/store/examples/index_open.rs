@@ -145,7 +145,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Opens an empty device once, which writes its record into the index. Returns the id from that record (`docs/formats.md`).
+/// Opens an empty device once, which writes its record into the index. Returns the id from that record (`docs/reference/formats.md`).
 fn make_device(dir: &Path) -> std::result::Result<DeviceId, Box<dyn std::error::Error>> {
     let index = PartIndex(Arc::new(open_index(&index_dir(dir))?));
     let disk = PreadDisk::open(&segments_dir(dir), DiskOptions::default())?;

@@ -22,6 +22,8 @@ pub struct StoreConfig {
     pub nvme: NvmeSection,
     /// Limits of requests and clients.
     pub limits: StoreLimits,
+    /// Other hosts can read the arena, so token ids must stay out of it.
+    pub has_rdma: bool,
 }
 
 /// Limits of a store. Errors call them `limits.*`, as in the configuration of a node.
@@ -107,7 +109,7 @@ pub struct NvmeSection {
     /// Durable puts are refused, and so is a data folder that has durable blocks or token ids.
     pub off: bool,
     /// Folders for the blocks, one on each drive, at most 64. They must exist. The index and the keys stay in `data_dir`, whose
-    /// existing segments remain in use. Empty: the blocks are in `data_dir`. See docs/sizing.md.
+    /// existing segments remain in use. Empty: the blocks are in `data_dir`. See docs/operation/sizing.md.
     pub dirs: Vec<PathBuf>,
     /// Disk space for blocks on all drives together, at least 64MiB. When it is full, blocks are evicted. 0: half of the free disk space beyond
     /// `keep_free_bytes`, at most 64GiB, but never less than the tier has already. With a lower size than before, the start

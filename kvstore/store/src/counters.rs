@@ -85,6 +85,12 @@ counters! {
     received_parts => "kvkeep_received_parts_total",
     /// Bytes of the parts that this node has received from other nodes and stored.
     received_bytes => "kvkeep_received_bytes_total",
+    /// Bytes of the intact parts that this node has read from other nodes with RDMA.
+    peer_rdma_bytes => "kvkeep_peer_rdma_bytes_total",
+    /// Bytes of the intact parts that this node has read from other nodes over TCP, before compression.
+    peer_tcp_bytes => "kvkeep_peer_tcp_bytes_total",
+    /// Parts that were requested again over TCP, because their RDMA read failed, took too long or returned wrong bytes.
+    rdma_repeated_parts => "kvkeep_rdma_repeated_parts_total",
     /// Parts that clients were allowed to read in place, in the memory of the server.
     mapped_parts => "kvkeep_mapped_parts_total",
     /// Parts that were read from NVMe straight into registered memory, without a slot in DRAM.

@@ -11,12 +11,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use kvkeep_core::directory::{Directory, Dropped, EvictionBatch, Level, Located, VictimChoice};
-use kvkeep_core::{Digest, Error, ErrorKind, HistoryEvent, MissReason, Result, SlotRef, TenantId, Tier};
+use kvkeep_core::{Digest, Error, ErrorKind, HistoryEvent, MissReason, NamespaceId, Result, SlotRef, TenantId, Tier};
 use kvkeep_tiers::dram::{NoRoom, NoRoomReason, Purpose, ReclaimHint, Reserved};
 use tokio::sync::Notify;
 
 use super::clock::Clock;
 use super::config::DramSection;
+use super::hidden_slots::HiddenSlots;
 use super::journal::PendingEvent;
 use super::quotas::{QuotaAccounts, fits, quota_error};
 use super::storage::Storage;
@@ -40,6 +41,7 @@ pub struct DramEvictor {
     clock: Arc<Clock>,
     quotas: Arc<QuotaAccounts>,
     write_queue: Arc<WriteQueue>,
+    hidden: Option<HiddenSlots>,
     low_watermark_percent: u8,
     high_watermark_percent: u8,
     /// Wakes the task: a slot was taken, or a blocked victim became evictable.
@@ -56,6 +58,7 @@ impl DramEvictor {
         clock: &Arc<Clock>,
         quotas: &Arc<QuotaAccounts>,
         write_queue: &Arc<WriteQueue>,
+        hidden: Option<HiddenSlots>,
         config: &DramSection,
     ) -> Arc<Self> {
         Arc::new(Self {
@@ -63,6 +66,7 @@ impl DramEvictor {
             clock: Arc::clone(clock),
             quotas: Arc::clone(quotas),
             write_queue: Arc::clone(write_queue),
+            hidden,
             low_watermark_percent: config.low_watermark_percent,
             high_watermark_percent: config.high_watermark_percent,
             wake: Notify::new(),
@@ -85,11 +89,12 @@ impl DramEvictor {
     pub(super) async fn slot_for_put(
         &self,
         tenant: TenantId,
+        namespace: NamespaceId,
         len: u32,
         deadline: tokio::time::Instant,
     ) -> Result<Reserved> {
         self.keep_dram_quota(tenant, len, deadline).await?;
-        self.slot(tenant, len, Purpose::Put, deadline).await.ok_or_else(|| {
+        self.slot_in(tenant, namespace, len, Purpose::Put, deadline).await.ok_or_else(|| {
             Error::new(ErrorKind::Full, "the arena is full: all parts are leased, being read or being written")
                 .with("bytes", len)
                 .retry_after(NO_ROOM_RETRY)
@@ -97,9 +102,43 @@ impl DramEvictor {
     }
 
     /// A slot for a part that is read from NVMe.
-    pub(super) async fn slot_for_read(&self, tenant: TenantId, len: u32) -> Option<Reserved> {
+    pub(super) async fn slot_for_read(&self, tenant: TenantId, namespace: NamespaceId, len: u32) -> Option<Reserved> {
         self.evict_own_dram(tenant, len);
-        self.slot(tenant, len, Purpose::Promote, tokio::time::Instant::now() + MAX_READ_ROOM_WAIT).await
+        self.slot_in(tenant, namespace, len, Purpose::Promote, tokio::time::Instant::now() + MAX_READ_ROOM_WAIT).await
+    }
+
+    /// A slot for a part of a namespace, which is hidden if other hosts must not read it.
+    async fn slot_in(
+        &self,
+        tenant: TenantId,
+        namespace: NamespaceId,
+        len: u32,
+        purpose: Purpose,
+        deadline: tokio::time::Instant,
+    ) -> Option<Reserved> {
+        let mut slot = self.slot(tenant, len, purpose, deadline).await?;
+        if let Some(hidden) = &self.hidden
+            && hidden.covers(namespace)?
+        {
+            while !hidden.hide(&mut slot) {
+                if (0..VICTIMS_PER_SLICE).map_while(|_| hidden.next_victim()).any(|victim| self.evict_slot(victim)) {
+                    continue;
+                }
+                if tokio::time::Instant::now() >= deadline {
+                    return None;
+                }
+                self.write_queue.hurry();
+                tokio::time::sleep(ROOM_POLL).await;
+            }
+        }
+        Some(slot)
+    }
+
+    /// Drops the copy in a slot, unless it is still needed.
+    fn evict_slot(&self, slot: SlotRef) -> bool {
+        let meta = self.storage.arena.pin(slot).and_then(|part| part.meta().ok());
+        let found = meta.and_then(|meta| self.storage.locate(&meta.id));
+        found.is_some_and(|found| found.slot == Some(slot) && self.drop_unread(&found))
     }
 
     async fn slot(

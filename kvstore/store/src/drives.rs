@@ -92,5 +92,8 @@ async fn hide(storage: &Storage, lost: &LostSegments) {
         tokio::task::yield_now().await;
     }
     storage.counters.corrupt_copies.add(parts);
-    tracing::error!(parts, "a drive cannot be read, so its parts are misses: see docs/sizing.md#several-drives");
+    tracing::error!(
+        parts,
+        "a drive cannot be read, so its parts are misses: see docs/operation/sizing.md#several-drives"
+    );
 }

@@ -116,6 +116,11 @@ impl HeldParts {
         std::mem::take(&mut self.parts.lock())
     }
 
+    /// The bytes that wait for the disk of this node. Unlike the store's usage, this takes no lock.
+    pub fn queued_bytes(&self) -> u64 {
+        self.queue.dirty_bytes()
+    }
+
     /// Whether a part must not wait any longer.
     pub fn is_due(&self, part: &HeldPart) -> bool {
         self.queue.dirty_bytes() == 0 && self.evictor.starved.lock().is_some_and(|at| at.elapsed() < STARVED_FOR)
@@ -167,7 +172,7 @@ impl HeldParts {
                     dropped.extend(parts.into_iter().map(record));
                 }
             }
-            self.remover.free_copies(dropped).await;
+            self.remover.evict_copies(dropped).await;
         }
         staying
     }

@@ -50,6 +50,7 @@ pub mod failpoint;
 pub mod files;
 pub mod get;
 pub mod held;
+mod hidden_slots;
 pub mod index_check;
 pub mod index_loader;
 mod index_sort;
@@ -132,6 +133,8 @@ pub struct BlockStore {
     pub journal: Arc<BlockJournal>,
     /// Recent throughput of each tier.
     pub rates: Arc<Rates>,
+    /// The gets to which copies from other nodes give way.
+    pub gets: kvkeep_rate::RunningGets,
     /// Results of opening the store.
     pub report: recovery::Report,
     secret: DigestKey,

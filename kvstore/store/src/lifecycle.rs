@@ -13,6 +13,7 @@ use super::clock::Clock;
 use super::compression::Compression;
 use super::config::StoreConfig;
 use super::dram_eviction::DramEvictor;
+use super::hidden_slots::HiddenSlots;
 use super::inventory::Inventory;
 use super::journal::BlockJournal;
 use super::leases::Leases;
@@ -62,7 +63,8 @@ impl BlockStore {
         let quotas = QuotaAccounts::new(&storage, &reservations, &catalogue.quotas, nvme_bytes.0);
         let remover = Remover::new(&storage, &clock, &views, &unsaved);
         let compression = Compression::new(&views, &rates, config.nvme.codec);
-        let dram_evictor = DramEvictor::new(&storage, &clock, &quotas, &write_queue, &config.dram);
+        let hidden = HiddenSlots::new(&config, &views);
+        let dram_evictor = DramEvictor::new(&storage, &clock, &quotas, &write_queue, hidden, &config.dram);
         let nvme_evictor = NvmeEvictor::new(&storage, &clock, &quotas, &remover, nvme_bytes.0);
         let quota_enforcer = QuotaEnforcer::new(&quotas, &dram_evictor, &nvme_evictor);
         let nvme_writer = NvmeWriter::new(&storage, &views, &claims, &quotas, &nvme_evictor, &compression, nvme_bytes);
@@ -88,6 +90,7 @@ impl BlockStore {
             views,
             journal: Arc::clone(&storage.journal),
             rates,
+            gets: kvkeep_rate::RunningGets::default(),
             report,
             secret: catalogue.secret,
             reservations,

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 
 use kvkeep_core::{PartMeta, TenantId};
 use kvkeep_memory::cold_sums::cold_sums;
-use kvkeep_tiers::dram::Pinned;
+use kvkeep_tiers::dram::{FileWatcher, Pinned};
 use parking_lot::Mutex;
 
 use super::reservations::{LentMemory, ReservationId};
@@ -16,6 +16,13 @@ use super::{BlockStore, Caller};
 /// The files of the arena whose slots can be lent to this tenant.
 pub fn files_of(store: &BlockStore, tenant: TenantId) -> Vec<u64> {
     store.storage.arena.files_of(tenant)
+}
+
+/// Shows the arena's files to the cards through which other nodes read. It does nothing unless the store was opened for that.
+pub fn expose_files(store: &BlockStore, cards: Arc<dyn FileWatcher>) {
+    if store.config.has_rdma {
+        store.storage.arena.watch_files(cards);
+    }
 }
 
 /// Verifies a part that no copy by the processor will verify.
@@ -53,10 +60,14 @@ impl SlotLoan {
     /// Lends a part for reading, and returns its file and offset. `None`: it must be copied.
     pub fn lend_part(&mut self, part: &Pinned) -> Option<(u64, u64)> {
         let (file, offset) = part.file_and_offset();
-        (self.files.contains(&file) && self.charge(part.len() as u64)).then(|| {
-            self.parts.push(part.clone());
-            (file, offset)
-        })
+        (self.files.contains(&file) && self.keep_part(part)).then_some((file, offset))
+    }
+
+    /// Lends a part for reading, whichever file it is in. `false`: it must be copied.
+    pub fn keep_part(&mut self, part: &Pinned) -> bool {
+        let fits = !part.is_hidden() && self.charge(part.len() as u64);
+        self.parts.extend(fits.then(|| part.clone()));
+        fits
     }
 
     /// Lets these reservations end with the loan, and lends all of their slots for writing, or none. Returns the file and offset of
@@ -67,7 +78,7 @@ impl SlotLoan {
         let taken: Vec<_> = ids.iter().filter_map(|id| Some((*id, reservations.take(*id, tenant).ok()?))).collect();
         let slots = || taken.iter().filter_map(|(_, reservation)| reservation.slot.as_ref());
         let is_lent = taken.len() == ids.len()
-            && slots().all(|slot| self.files.contains(&slot.file_and_offset().0))
+            && slots().all(|slot| !slot.is_hidden() && self.files.contains(&slot.file_and_offset().0))
             && self.charge(slots().map(|slot| slot.len() as u64).sum());
         let mut locations = Vec::new();
         for (id, mut reservation) in taken {

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use kvkeep_core::catalogue::{NamespaceRecord, WeightsAge};
+use kvkeep_core::confidential::may_travel_plain;
 use kvkeep_core::{Error, ErrorKind, Handle, NamespaceId, Result, TenantId};
 use parking_lot::RwLock;
 
@@ -44,6 +45,11 @@ impl Views {
     /// Whether the namespace belongs to the server. Such a namespace is never removed.
     pub fn is_system(&self, id: NamespaceId) -> bool {
         self.0.read().get(&id).is_some_and(|n| n.name.starts_with(SYSTEM_PREFIX))
+    }
+
+    /// Whether the parts of a namespace must not travel without TLS, which includes those of an unknown one.
+    pub fn is_confidential(&self, id: NamespaceId) -> bool {
+        self.0.read().get(&id).is_none_or(|n| !may_travel_plain(&n.name, &n.layout))
     }
 
     /// The namespace, whichever tenant owns it.

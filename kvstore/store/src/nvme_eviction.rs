@@ -12,7 +12,7 @@ use super::quotas::{QuotaAccounts, fits, quota_error};
 use super::removal::{DroppedPart, Remover};
 use super::storage::Storage;
 
-/// NVMe is evicted in batches of this many bytes, with one index update and one sync for all of them. A batch is also
+/// NVMe is evicted in batches of this many bytes, with one index update for all of them. A batch is also
 /// limited to a small share of the tier, because half of a batch is empty on average. A smaller one holds the directory's lock
 /// longer for each block.
 const NVME_EVICT_BYTES: u64 = 64 << 20;
@@ -111,7 +111,7 @@ impl NvmeEvictor {
             freed += more_bytes;
             dropped.extend(more);
         }
-        self.remover.free_copies(dropped).await;
+        self.remover.evict_copies(dropped).await;
         freed
     }
 

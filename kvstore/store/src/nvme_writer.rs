@@ -222,6 +222,12 @@ impl NvmeWriter {
     /// `Full` if NVMe has no room for the part, which then stays in DRAM, or if it was evicted for lack of room. `Expired` if it
     /// was removed.
     pub async fn make_durable(&self, handle: Handle, id: PartId, promise: Promise) -> Result<()> {
+        if let Some(found) = self.storage.locate(&id).filter(|found| found.durability != Durability::Durable)
+            && !self.storage.survived_power_cuts(&found).await
+            && self.storage.locate(&id).is_none_or(|now| now.place == found.place)
+        {
+            return Err(Error::new(ErrorKind::Expired, "the stored part is lost or unreadable; put it again"));
+        }
         let is_gone = |result: &Result<()>| result.as_ref().is_err_and(|error| error.kind() == ErrorKind::Expired);
         let mut result = self.make_copy_durable(handle, id, promise).await;
         // Writes of other parts can evict the copy on NVMe in the meantime, while DRAM still has the part.

@@ -42,7 +42,7 @@ impl Promoter {
     }
 
     async fn promote(&self, caller: Caller, found: &Located, key: Option<Key>) -> ReadOutcome {
-        let Some(mut slot) = self.evictor.slot_for_read(caller.tenant, found.len).await else {
+        let Some(mut slot) = self.evictor.slot_for_read(caller.tenant, found.handle.namespace, found.len).await else {
             return ReadOutcome::No(PartStatus::Throttled, MissReason::Late);
         };
         let into = slot.io_buf();

@@ -287,7 +287,8 @@ impl BlockStore {
                 return Err(self.too_much_reserved());
             }
             // Other clients may store the part while this put waits. The put then checks again, which saves the transfer.
-            let mut room = std::pin::pin!(self.dram_evictor.slot_for_put(caller.tenant, part.len, until));
+            let mut room =
+                std::pin::pin!(self.dram_evictor.slot_for_put(caller.tenant, put.handle.namespace, part.len, until));
             if let Some(at_once) = room.as_mut().now_or_never() {
                 slot = Some(at_once?);
                 break;

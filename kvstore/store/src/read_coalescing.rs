@@ -20,7 +20,8 @@ pub enum ReadOutcome {
     No(PartStatus, MissReason),
 }
 
-type Waiters = HashMap<(PartId, Version), watch::Receiver<Option<ReadOutcome>>>;
+type Waiter = watch::Receiver<Option<ReadOutcome>>;
+type Waiters = HashMap<(PartId, Version), Waiter>;
 
 /// Running reads.
 #[derive(Default)]
@@ -39,29 +40,53 @@ impl CoalescedReads {
         F: FnOnce() -> Fut,
         Fut: Future<Output = ReadOutcome> + Send + 'static,
     {
-        let mut waiter = {
-            let mut reads = self.0.lock();
-            match reads.get(&(id, version)) {
-                Some(waiter) => waiter.clone(),
-                None => {
-                    let (tell, waiter) = watch::channel(None);
-                    reads.insert((id, version), waiter.clone());
-                    let landing = ReadEntry { reads: Arc::clone(&self.0), key: (id, version) };
-                    let read = start();
-                    tokio::spawn(async move {
-                        let result = read.await;
-                        drop(landing);
-                        tell.send_replace(Some(result));
-                    });
-                    waiter
-                }
-            }
-        };
-        match waiter.wait_for(Option::is_some).await {
-            Ok(result) => result.clone().unwrap_or(ReadOutcome::Again),
-            // The task was cancelled because the node is stopping.
-            Err(_) => ReadOutcome::No(PartStatus::Miss, MissReason::Late),
+        let (waiter, _) = self.enter(id, version, start);
+        outcome_of(waiter).await
+    }
+
+    /// As [`Self::join`], for callers that read from different sources. One source's miss says nothing about another, so a
+    /// caller that has joined a read without a hit runs its own.
+    pub async fn join_for_hit<F, Fut>(&self, id: PartId, version: Version, start: F) -> ReadOutcome
+    where
+        F: FnOnce() -> Fut,
+        Fut: Future<Output = ReadOutcome> + Send + 'static,
+    {
+        let (waiter, unused) = self.enter(id, version, start);
+        let outcome = outcome_of(waiter).await;
+        match unused {
+            Some(start) if !matches!(outcome, ReadOutcome::Ready(..)) => start().await,
+            _ => outcome,
         }
+    }
+
+    /// Gives `start` back if the part is being read already.
+    fn enter<F, Fut>(&self, id: PartId, version: Version, start: F) -> (Waiter, Option<F>)
+    where
+        F: FnOnce() -> Fut,
+        Fut: Future<Output = ReadOutcome> + Send + 'static,
+    {
+        let mut reads = self.0.lock();
+        if let Some(waiter) = reads.get(&(id, version)) {
+            return (waiter.clone(), Some(start));
+        }
+        let (tell, waiter) = watch::channel(None);
+        reads.insert((id, version), waiter.clone());
+        let landing = ReadEntry { reads: Arc::clone(&self.0), key: (id, version) };
+        let read = start();
+        tokio::spawn(async move {
+            let result = read.await;
+            drop(landing);
+            tell.send_replace(Some(result));
+        });
+        (waiter, None)
+    }
+}
+
+async fn outcome_of(mut waiter: Waiter) -> ReadOutcome {
+    match waiter.wait_for(Option::is_some).await {
+        Ok(result) => result.clone().unwrap_or(ReadOutcome::Again),
+        // The task was cancelled because the node is stopping.
+        Err(_) => ReadOutcome::No(PartStatus::Miss, MissReason::Late),
     }
 }
 

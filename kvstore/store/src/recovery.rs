@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use kvkeep_core::catalogue::{NamespaceRecord, WeightsAge};
+use kvkeep_core::confidential::holds_token_ids;
 use kvkeep_core::directory::{Directory, Inserted, Placed};
 use kvkeep_core::size::ByteSize;
 use kvkeep_core::{
@@ -288,7 +289,7 @@ impl<'a> Recovery<'a> {
         report.index_open_ms = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
         if without_key > 0 {
             report.warnings.push(format!(
-                "nvme: there is no data key for {without_key} parts. If encryption was off until now, they stay unencrypted: see docs/encryption.md"
+                "nvme: there is no data key for {without_key} parts. If encryption was off until now, they stay unencrypted: see docs/operation/encryption.md"
             ));
         }
         let lost = opened.dropped_out_of_range + opened.dropped_overlapping + opened.dropped_damaged;
@@ -314,12 +315,16 @@ impl<'a> Recovery<'a> {
             ready_bytes: config.dram.ready_bytes.map_or(0, |ready| ready.0),
             // Without NVMe, these files are the only copies.
             expendable: !config.nvme.off,
+            is_exposed: config.has_rdma,
             ..ArenaConfig::new(dir, config.dram.bytes.0, config.limits.max_part_bytes.0)
         };
         let info = RequestInfo::default();
         let arena = Arena::open(arena_config, &mut |meta: &PartMeta, slot: SlotRef| {
             let Some(namespace) = views.any(meta.handle.namespace) else { return false };
             if namespace.weights_version != meta.handle.weights_version || namespace.tenant != meta.tenant {
+                return false;
+            }
+            if config.has_rdma && holds_token_ids(&namespace.name, &namespace.layout) {
                 return false;
             }
             match directory.locate(&meta.id.digest, meta.id.group, meta.id.rank) {

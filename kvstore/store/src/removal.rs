@@ -58,6 +58,10 @@ impl Remover {
 
     /// Deletes the blocks that meet a condition; returns how many were deleted and how many were not.
     pub async fn remove_if(self: &Arc<Self>, digests: &[Digest], condition: RemovalCondition) -> (u32, u32) {
+        if digests.is_empty() {
+            // The caller may have found nothing to remove because of an eviction that is not synced yet.
+            self.storage.free_places(&[]).await;
+        }
         let (remover, all) = (Arc::clone(self), digests.to_vec());
         // This continues even if the caller is cancelled. If a block were removed from the directory but not from the NVMe
         // index, it would return after a restart.
@@ -101,6 +105,22 @@ impl Remover {
 
     /// Frees the copies of parts that were dropped from the directory, and publishes their events.
     pub(super) async fn free_copies(&self, dropped: Vec<DroppedPart>) {
+        let copies = self.free_slots(dropped).await;
+        self.storage.free_places(&copies).await;
+    }
+
+    /// The same for evicted parts, which may return after a power cut.
+    pub(super) async fn evict_copies(&self, dropped: Vec<DroppedPart>) {
+        let copies = self.free_slots(dropped).await;
+        if let Some(nvme) = self.storage.nvme.as_ref().filter(|_| !copies.is_empty())
+            && let Err(error) = nvme.evict(&copies).await
+        {
+            tracing::warn!(copies = copies.len(), %error, "copies could not be evicted");
+        }
+    }
+
+    /// Frees the copies in DRAM, publishes the events, and returns the copies on NVMe.
+    async fn free_slots(&self, dropped: Vec<DroppedPart>) -> Vec<PartCopy> {
         let (mut copies, mut unpublished) = (Vec::new(), Vec::new());
         for (Located { id, handle, slot, place, .. }, pending) in dropped {
             let meta = slot.and_then(|slot| self.storage.arena.pin(slot)).and_then(|p| p.meta().ok());
@@ -121,8 +141,8 @@ impl Remover {
                 pending.publish(&entry.meta);
             }
         }
-        self.storage.free_places(&copies).await;
         self.storage.slot_freed.notify_waiters();
+        copies
     }
 
     /// This waits for the device, so it is separate from the task that ends leases.

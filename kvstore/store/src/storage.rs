@@ -7,7 +7,7 @@ use kvkeep_core::{Digest, Handle, Key, MissReason, NvmePlace, PartId, PartMeta, 
 use kvkeep_tiers::dram::Arena;
 use kvkeep_tiers::io::IoBuf;
 use kvkeep_tiers::nvme::source::{Corruption, ExpectedPart, ReadResult};
-use kvkeep_tiers::nvme::{IndexEntry, NvmeStore, PartCopy};
+use kvkeep_tiers::nvme::{IndexEntry, NvmeStore, PartCopy, padded};
 use tokio::sync::Notify;
 
 use super::counters::StoreCounters;
@@ -58,8 +58,10 @@ impl Storage {
 
     /// Frees copies on NVMe that the directory no longer refers to. After a failure, the device takes no more writes and
     /// reports this. The copies then stay until the device is opened again.
+    ///
+    /// Even without copies, this syncs earlier evictions, because a block that is being removed may be among them.
     pub(super) async fn free_places(&self, copies: &[PartCopy]) {
-        if let (Some(nvme), false) = (&self.nvme, copies.is_empty())
+        if let Some(nvme) = &self.nvme
             && let Err(error) = nvme.free(copies).await
         {
             tracing::warn!(copies = copies.len(), %error, "copies could not be freed");
@@ -98,6 +100,14 @@ impl Storage {
         self.counters.corrupt_copies.one();
         self.directory.lock().drop_place(id, place, MissReason::Quarantined);
         self.journal.quarantined(&id.digest, Tier::Nvme);
+    }
+
+    /// Reads the copy on NVMe if a power cut may have taken it. `false`: it was unreadable, or lost and has been removed.
+    pub(super) async fn survived_power_cuts(&self, found: &Located) -> bool {
+        let (Some(nvme), Some(place)) = (&self.nvme, found.place) else { return true };
+        let entries = self.index_entries(vec![(found.handle, found.id)]).await;
+        let may_be_lost = entries.iter().flatten().any(|entry| nvme.copy_at(place).may_be_lost(entry));
+        !may_be_lost || self.read_nvme(found, None, IoBuf::alloc(padded(found.len))).await.is_ok()
     }
 
     /// Reads a copy on NVMe into `buf`. If it was not there or is damaged, the directory is updated.

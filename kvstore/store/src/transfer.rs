@@ -1,5 +1,5 @@
 //! Parts that another node has. The node transfers their bytes; this module gives them memory and stores them, so that the next
-//! get finds them here. All callers that need the same part share one transfer.
+//! get finds them here. All callers that need the same part share one transfer, if it succeeds.
 //!
 //! A transferred part is stored like a part of a put with durability `cached`, and is also written to NVMe in the background. A
 //! [borrowed](TransferReason::Borrow) one is written only if its conversation continues on this node.
@@ -8,7 +8,9 @@ use std::future::Future;
 use std::time::Duration;
 
 use kvkeep_core::directory::{Inserted, Placed};
-use kvkeep_core::{Digest, HistoryEvent, MissReason, PartMeta, PartStatus, RequestInfo, TenantId, Tier, Version};
+use kvkeep_core::{
+    Digest, HistoryEvent, MissReason, NamespaceId, PartMeta, PartStatus, RequestInfo, TenantId, Tier, Version,
+};
 use kvkeep_tiers::dram::Reserved;
 
 use super::get::{Fetched, PartRead};
@@ -54,7 +56,7 @@ impl BlockStore {
         F: FnOnce() -> Fut,
         Fut: Future<Output = ReadOutcome> + Send + 'static,
     {
-        let fetched = match self.promoter.remote_reads.join(read.id, ANY_VERSION, transfer).await {
+        let fetched = match self.promoter.remote_reads.join_for_hit(read.id, ANY_VERSION, transfer).await {
             ReadOutcome::Ready(part, meta) => read.hit(part, meta, Tier::Remote).unwrap_or_else(|other| other),
             ReadOutcome::Again => Fetched::No(PartStatus::Miss, MissReason::Evicted),
             ReadOutcome::No(status, reason) => Fetched::No(status, reason),
@@ -79,8 +81,8 @@ impl BlockStore {
     }
 
     /// Memory for a part of another node. `None`: there is no free memory.
-    pub async fn slot_for_transfer(&self, tenant: TenantId, len: u32) -> Option<Reserved> {
-        self.dram_evictor.slot_for_read(tenant, len).await
+    pub async fn slot_for_transfer(&self, tenant: TenantId, namespace: NamespaceId, len: u32) -> Option<Reserved> {
+        self.dram_evictor.slot_for_read(tenant, namespace, len).await
     }
 
     /// Stores a part from the tier `from`. `slot` has its bytes, and `meta.sums` their checksums, which the caller has compared with

@@ -95,7 +95,7 @@ impl ServerCertificate {
         };
         let (setting, path) = (self.settings[0], self.paths[0].display());
         Some(format!(
-            "{setting}: the certificate {path} {when}; replace it (docs/security.md#certificates), the server needs no restart"
+            "{setting}: the certificate {path} {when}; replace it (docs/operation/security.md#certificates), the server needs no restart"
         ))
     }
 

@@ -45,6 +45,8 @@ pub struct CallConnection {
     pub frames: FrameReader,
     write: WriteHalf,
     head: BytesMut,
+    /// The payload after `head` may bypass TLS.
+    is_plain: bool,
     last_call: u64,
     /// Longest time in which nothing arrives during a call.
     pub timeout: Duration,
@@ -53,7 +55,7 @@ pub struct CallConnection {
 impl CallConnection {
     /// Makes calls over a stream. The first one must be a hello.
     pub fn new(frames: FrameReader, write: WriteHalf, timeout: Duration) -> Self {
-        Self { frames, write, head: BytesMut::new(), last_call: 0, timeout }
+        Self { frames, write, head: BytesMut::new(), is_plain: false, last_call: 0, timeout }
     }
 
     /// Returns the number for a new call.
@@ -81,6 +83,13 @@ impl CallConnection {
     pub fn begin_frame(&mut self, envelope: &Envelope, len: usize) {
         self.head.clear();
         frame::encode(envelope, len, &mut self.head);
+        self.is_plain = false;
+    }
+
+    /// As [`Self::begin_frame`], for a payload that bypasses TLS if the connection has [plain blocks](crate::plain_blocks).
+    pub fn begin_plain_frame(&mut self, envelope: &Envelope, len: usize) {
+        self.begin_frame(envelope, len);
+        self.is_plain = true;
     }
 
     /// Sends the next piece of a payload. The first one must not be empty, because the envelope is sent with it.
@@ -92,7 +101,11 @@ impl CallConnection {
     }
 
     async fn write(&mut self, payload: &[u8], descriptor: Option<BorrowedFd<'_>>) -> Result<(), CallError> {
-        self.write.write_frame(&self.head, payload, descriptor, self.frames.timeout, || false).await?;
+        if std::mem::take(&mut self.is_plain) {
+            self.write.write_plain_frame(&self.head, payload, self.frames.timeout, || false).await?;
+        } else {
+            self.write.write_frame(&self.head, payload, descriptor, self.frames.timeout, || false).await?;
+        }
         self.head.clear();
         Ok(())
     }

@@ -11,6 +11,7 @@ use tokio::io::AsyncReadExt as _;
 
 use crate::frame::{HEAD_BYTES, Head, LINE_BYTES};
 use crate::peer_process::{PeerProcess, runs, with_timeout};
+use crate::plain_blocks::{PLAIN_BIT, misplaced_payload};
 use crate::stream::ReadHalf;
 
 /// Most bytes of a payload per read. They are still in the CPU cache when their checksum is computed.
@@ -27,6 +28,8 @@ pub struct FrameReader {
     buffer: BytesMut,
     /// Some frames of this connection have a payload.
     has_payloads: bool,
+    /// Bytes that bypass TLS after the next envelope.
+    plain_payload: usize,
     /// Longest time for one read; `None`: unlimited.
     pub timeout: Option<Duration>,
     /// The process at the other end, if it is visible. While it runs, one read may take
@@ -37,7 +40,7 @@ pub struct FrameReader {
 impl FrameReader {
     /// Reads from this stream.
     pub fn new(half: ReadHalf) -> Self {
-        Self { half, buffer: BytesMut::new(), has_payloads: false, timeout: None, peer: None }
+        Self { half, buffer: BytesMut::new(), has_payloads: false, plain_payload: 0, timeout: None, peer: None }
     }
 
     /// Reads at most `len` more bytes from the kernel. `false`: the stream has ended. Nothing is lost if the future is dropped
@@ -56,7 +59,11 @@ impl FrameReader {
     pub async fn head(&mut self) -> io::Result<Option<Head>> {
         loop {
             if let Some(bytes) = self.buffer.first_chunk::<HEAD_BYTES>() {
-                let head = Head::parse(*bytes);
+                let mut head = Head::parse(*bytes);
+                if head.payload & PLAIN_BIT != 0 && matches!(self.half, ReadHalf::Mixed(_)) {
+                    head.payload &= !PLAIN_BIT;
+                    self.plain_payload = head.payload as usize;
+                }
                 self.buffer.advance(HEAD_BYTES);
                 self.has_payloads |= head.payload > 0;
                 return Ok(Some(head));
@@ -83,6 +90,12 @@ impl FrameReader {
         self.read_ahead(len).await?;
         // Frozen bytes let keys and other fields of the message share this memory instead of copying it.
         let bytes = self.buffer.split_to(len).freeze();
+        if let (ReadHalf::Mixed(half), len @ 1..) = (&mut self.half, std::mem::take(&mut self.plain_payload)) {
+            if !self.buffer.is_empty() {
+                return Err(misplaced_payload());
+            }
+            half.expect_plain(len);
+        }
         Envelope::decode(bytes)
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "the received bytes are not an envelope"))
     }

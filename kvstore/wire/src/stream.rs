@@ -13,33 +13,33 @@ use std::time::Duration;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, sockopt,
 };
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufReader, Interest, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, Interest, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio_rustls::rustls::{self, pki_types::ServerName};
-use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::peer_process::with_timeout;
+use crate::plain_blocks::{self, MixedReader, MixedWriter};
+pub use crate::plain_blocks::{Socket, Tls};
+use crate::tls_records::{Incoming, RecordSocket};
 
 /// Most file descriptors of a connection that were received but not taken yet. If a peer sends more, its connection is
 /// closed.
 pub const MAX_DESCRIPTORS_WAITING: usize = 4;
 /// Most file descriptors in one message. The kernel closes those that do not fit into the buffer.
 const DESCRIPTORS_PER_MESSAGE: usize = 4;
-/// Bytes per read from the socket of a TLS connection. Without a buffer, rustls reads 4 KiB at a time.
-const TLS_READ_BYTES: usize = 64 << 10;
 
 /// A TCP connection is closed when the other host has acknowledged neither data nor probes for this long.
 const MAX_TCP_SILENCE: Duration = Duration::from_secs(30);
-
-/// TLS over TCP.
-pub type Tls = TlsStream<BufReader<TcpStream>>;
 
 /// The half for reading.
 pub enum ReadHalf {
     /// Plain TCP.
     Tcp(tcp::OwnedReadHalf),
-    /// TLS over TCP.
-    Tls(tokio::io::ReadHalf<Tls>),
+    /// A stream that both halves share, such as TLS over TCP.
+    Shared(tokio::io::ReadHalf<Box<dyn Socket>>),
+    /// TLS with plain blocks.
+    Mixed(MixedReader),
     /// The Unix socket, and the received file descriptors that were not taken yet.
     Unix(unix::OwnedReadHalf, VecDeque<OwnedFd>),
 }
@@ -48,8 +48,10 @@ pub enum ReadHalf {
 pub enum WriteHalf {
     /// Plain TCP.
     Tcp(tcp::OwnedWriteHalf),
-    /// TLS over TCP.
-    Tls(tokio::io::WriteHalf<Tls>),
+    /// A stream that both halves share, such as TLS over TCP.
+    Shared(tokio::io::WriteHalf<Box<dyn Socket>>),
+    /// TLS with plain blocks.
+    Mixed(MixedWriter),
     /// The Unix socket.
     Unix(unix::OwnedWriteHalf),
 }
@@ -77,8 +79,8 @@ pub fn tcp(stream: TcpStream) -> (ReadHalf, WriteHalf) {
 ///
 /// # Errors
 /// Errors of the handshake.
-pub async fn accept_tls(acceptor: &TlsAcceptor, stream: TcpStream) -> io::Result<Tls> {
-    Ok(acceptor.accept(BufReader::with_capacity(TLS_READ_BYTES, stream)).await?.into())
+pub async fn accept_tls(acceptor: &TlsAcceptor, stream: impl Socket) -> io::Result<Tls> {
+    Ok(after_handshake(acceptor.accept(records_of(stream)).await?.into()))
 }
 
 /// Makes a TLS connection as the client. `name` must be in the certificate of the server. Returns both halves.
@@ -88,16 +90,37 @@ pub async fn accept_tls(acceptor: &TlsAcceptor, stream: TcpStream) -> io::Result
 pub async fn connect_tls(
     connector: &TlsConnector,
     name: ServerName<'static>,
-    stream: TcpStream,
+    stream: impl Socket,
 ) -> io::Result<(ReadHalf, WriteHalf)> {
-    let stream = connector.connect(name, BufReader::with_capacity(TLS_READ_BYTES, stream)).await?;
-    Ok(split_tls(stream.into()))
+    let stream = connector.connect(name, records_of(stream)).await?;
+    Ok(split_tls(after_handshake(stream.into())))
+}
+
+fn records_of(stream: impl Socket) -> RecordSocket<Box<dyn Socket>> {
+    RecordSocket::new(Box::new(stream))
+}
+
+fn after_handshake(mut stream: Tls) -> Tls {
+    let (records, tls) = stream.get_mut();
+    if tls.alpn_protocol() != Some(plain_blocks::PROTOCOL) {
+        records.incoming = Incoming::OnlyRecords;
+    }
+    stream
 }
 
 /// Both halves of a TLS connection.
 pub fn split_tls(stream: Tls) -> (ReadHalf, WriteHalf) {
+    if stream.get_ref().0.incoming == Incoming::OnlyRecords {
+        return split(Box::new(stream));
+    }
+    let (read, write) = plain_blocks::split(stream);
+    (ReadHalf::Mixed(read), WriteHalf::Mixed(write))
+}
+
+/// Both halves of any stream.
+pub fn split(stream: Box<dyn Socket>) -> (ReadHalf, WriteHalf) {
     let (read, write) = tokio::io::split(stream);
-    (ReadHalf::Tls(read), WriteHalf::Tls(write))
+    (ReadHalf::Shared(read), WriteHalf::Shared(write))
 }
 
 /// Makes TLS connections to servers whose certificates are signed by one of these authorities, in PEM.
@@ -132,7 +155,7 @@ impl ReadHalf {
     pub fn take_descriptor(&mut self) -> Option<OwnedFd> {
         match self {
             Self::Unix(_, waiting) => waiting.pop_front(),
-            Self::Tcp(_) | Self::Tls(_) => None,
+            Self::Tcp(_) | Self::Shared(_) | Self::Mixed(_) => None,
         }
     }
 
@@ -146,7 +169,8 @@ impl AsyncRead for ReadHalf {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         match self.get_mut() {
             Self::Tcp(half) => Pin::new(half).poll_read(cx, buf),
-            Self::Tls(half) => Pin::new(half).poll_read(cx, buf),
+            Self::Shared(half) => Pin::new(half).poll_read(cx, buf),
+            Self::Mixed(half) => half.poll_read(cx, buf),
             Self::Unix(half, waiting) => {
                 let stream: &UnixStream = half.as_ref();
                 loop {
@@ -184,7 +208,8 @@ impl WriteHalf {
     fn stream(&mut self) -> &mut (dyn AsyncWrite + Unpin + Send) {
         match self {
             Self::Tcp(half) => half,
-            Self::Tls(half) => half,
+            Self::Shared(half) => half,
+            Self::Mixed(half) => half,
             Self::Unix(half) => half,
         }
     }
@@ -198,7 +223,7 @@ impl WriteHalf {
     pub async fn write_frame(
         &mut self,
         mut head: &[u8],
-        mut payload: &[u8],
+        payload: &[u8],
         descriptor: Option<BorrowedFd<'_>>,
         timeout: Option<Duration>,
         may_wait: impl Fn() -> bool,
@@ -207,6 +232,45 @@ impl WriteHalf {
             let sent = with_timeout(timeout, &may_wait, self.send_with(head, descriptor)).await?;
             head = &head[sent..];
         }
+        if let Self::Mixed(half) = self
+            && !head.is_empty()
+        {
+            half.check_between_frames()?;
+        }
+        self.write_all(head, payload, timeout, may_wait).await
+    }
+
+    /// Whether both sides have agreed on [plain blocks](crate::plain_blocks).
+    pub fn has_plain_blocks(&self) -> bool {
+        matches!(self, Self::Mixed(_))
+    }
+
+    /// As [`Self::write_frame`], but with [plain blocks](crate::plain_blocks) the payload bypasses TLS, and so does any rest of it
+    /// that follows without a `head`.
+    ///
+    /// # Errors
+    /// As [`Self::write_frame`].
+    pub async fn write_plain_frame(
+        &mut self,
+        head: &[u8],
+        payload: &[u8],
+        timeout: Option<Duration>,
+        may_wait: impl Fn() -> bool,
+    ) -> io::Result<()> {
+        let records = match self {
+            Self::Mixed(half) => Some(half.begin_plain_frame(head)?),
+            _ => None,
+        };
+        self.write_all(records.as_deref().unwrap_or(head), payload, timeout, may_wait).await
+    }
+
+    async fn write_all(
+        &mut self,
+        mut head: &[u8],
+        mut payload: &[u8],
+        timeout: Option<Duration>,
+        may_wait: impl Fn() -> bool,
+    ) -> io::Result<()> {
         let stream = self.stream();
         while !head.is_empty() || !payload.is_empty() {
             let both = [IoSlice::new(head), IoSlice::new(payload)];

@@ -75,7 +75,7 @@ impl Delegate {
                 "`kvkeep {}` needs {program}, which is neither beside kvkeep nor on the PATH",
                 self.name
             ))
-            .advise("the wheel and the Debian package include all programs: see docs/install.md"),
+            .advise("the wheel and the Debian package include all programs: see docs/getting-started/install.md"),
         }
     }
 

@@ -3,6 +3,8 @@
 //! Scripts rely on the exit code under both names. `kvkeep doctor` asks whether an engine would get its server, so it starts a
 //! private one and waits. `kvkeepctl doctor` asks whether this machine could run a server, and starts nothing.
 
+mod rdma;
+
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
@@ -113,7 +115,11 @@ async fn check_server(connection: &Connection, wait: Duration, out: Output) -> (
     match server.client.admin().status(&server.call).await {
         Ok(status) => {
             let warning = |w| Check::new("server", Severity::Warn, w, "see the log of the server");
-            checks.extend(status.warnings.into_iter().map(warning));
+            // The tests of the cards replace these warnings.
+            checks.extend(status.warnings.into_iter().filter(|w| !w.starts_with("rdma: ")).map(warning));
+            if let Some(transports) = &status.transports {
+                checks.extend(rdma::check(&server, &transports.devices).await);
+            }
             (checks, Some(PathBuf::from(status.data_dir)).filter(|d| d.is_dir()))
         }
         Err(e) => {

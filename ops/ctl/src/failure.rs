@@ -81,14 +81,14 @@ fn certificate_problem(error: &str) -> Option<(String, &'static str)> {
     let (problem, next_step) = if cause.contains("certificate expired") {
         (
             "the certificate of the server has expired",
-            "create a new one: docs/security.md#certificates. The server uses it within seconds, without a restart",
+            "create a new one: docs/operation/security.md#certificates. The server uses it within seconds, without a restart",
         )
     } else if cause.contains("not valid yet") {
         ("the certificate of the server is not valid yet", "compare the clocks of this host and the server")
     } else if cause.contains("not valid for name") {
         (
             "the certificate of the server has other host names than the endpoint",
-            "use one of its names in --endpoint, or create a certificate with this name: docs/security.md#certificates",
+            "use one of its names in --endpoint, or create a certificate with this name: docs/operation/security.md#certificates",
         )
     } else if ["UnknownIssuer", "BadSignature"].iter().any(|text| cause.contains(text)) {
         (
@@ -96,7 +96,7 @@ fn certificate_problem(error: &str) -> Option<(String, &'static str)> {
             "name the file of the right authority with --ca (KVKEEP_CA)",
         )
     } else {
-        ("the certificate of the server is not valid", "create a new one: docs/security.md#certificates")
+        ("the certificate of the server is not valid", "create a new one: docs/operation/security.md#certificates")
     };
     Some((format!("{problem} ({cause})"), next_step))
 }

@@ -42,6 +42,7 @@ mod show;
 mod status;
 mod tenants;
 mod tokens;
+mod transports;
 mod units;
 
 use std::process::ExitCode;

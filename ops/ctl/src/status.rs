@@ -11,7 +11,7 @@ use crate::failure::{Failure, Outcome};
 use crate::output::{cell, fields, millis, rows, table};
 use crate::server::Server;
 use crate::units::{counted, percent};
-use crate::{cluster, show};
+use crate::{cluster, show, transports};
 
 /// How each connector learns the time per token, by the beginning of the memory layout that it registers. The first match counts.
 const TIMING_ADVICE: [(&str, &str); 5] = [
@@ -59,6 +59,9 @@ pub async fn run(server: &Server) -> Outcome {
     if let Some(plan) = &s.plan {
         let quantities = show::list(&plan.quantities, |q| fields!(q => name, predicted, measured, differs));
         status["plan"] = json!({ "window_ms": plan.window_ms, "quantities": quantities });
+    }
+    if let Some(found) = &s.transports {
+        status["transports"] = transports::to_json(found);
     }
     if server.out.json {
         status["counters"] = json!(stats.counters);
@@ -193,6 +196,7 @@ fn text(status: &Value) -> String {
     }
 
     let mut lines = vec![vec!["server".to_owned(), server_line(status)]];
+    lines.extend(status.get("transports").into_iter().flat_map(transports::lines));
     let warnings = status["warnings"].as_array().into_iter().flatten();
     lines.extend(warnings.map(|warning| vec!["warning".to_owned(), cell("warning", warning)]));
     text += &format!("\n{}", rows(lines));
@@ -203,7 +207,7 @@ fn text(status: &Value) -> String {
         text += &format!("{}\n", plan_text(plan));
     }
 
-    let above = ["plan", "benefit", "next_step", "state", "warnings", "tiers", "uptime_ms"];
+    let above = ["plan", "benefit", "next_step", "state", "warnings", "tiers", "transports", "uptime_ms"];
     let details = status.as_object().into_iter().flatten().filter(|(name, _)| !above.contains(&name.as_str()));
     text + &crate::output::text(&details.map(|(name, value)| (name.clone(), value.clone())).collect())
 }

@@ -75,7 +75,13 @@ fn a_refused_certificate_or_token_is_named_with_the_next_step() {
     let port = endpoint.rsplit(':').next().expect("a port");
     for (host, ca, token, reason, next_step) in [
         ("127.0.0.1", &other, TOKEN, "the authority in --ca has not signed", "KVKEEP_CA"),
-        ("127.0.0.2", &cert, TOKEN, "has other host names than the endpoint", "docs/security.md#certificates"),
+        (
+            "127.0.0.2",
+            &cert,
+            TOKEN,
+            "has other host names than the endpoint",
+            "docs/operation/security.md#certificates",
+        ),
         ("127.0.0.1", &cert, "wrong-0123456789abcdef", "no valid token", "kvkeep token create"),
     ] {
         let output = ctl(&["--endpoint", &format!("https://{host}:{port}"), "--ca", ca, "--token", token, "status"]);

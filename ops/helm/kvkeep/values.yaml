@@ -56,8 +56,22 @@ zone: ""
 cluster:
   # Name of a Secret with the key `secret`, which all servers of the cluster share. The mode storage needs it.
   secret: ""
-  # Servers to join, for the mode node: HOST:7073 of some pods of the mode storage.
+  # Servers to join, for the mode node: HOST:7073 of some pods of the mode storage, or with hostNetwork the IP addresses of some hosts.
   join: []
+  # Servers of the mode node have changing IP addresses, so with `tls`, the others expect this name in their certificate instead. Set it
+  # for the storage servers that they join, too.
+  tlsName: ""
+
+# Use the network of the host, so that blocks bypass that of the pods. Each host can then run only one server.
+hostNetwork: false
+
+# RDMA between the servers of a cluster, which exposes their KV cache to the network (docs/operation/rdma.md).
+rdma:
+  devices: []           # [mlx5_0, mlx5_1]
+  resources: {}         # Those with which your device plugin hands out the cards: {rdma/hca: 1}
+# For the mode storage: run as root, because Kubernetes gives IPC_LOCK to no other user. RDMA needs that capability, unless the container
+# runtime does not limit locked memory. Before you turn it off again, `chown -R 7070` the volumes.
+runAsRoot: false
 
 # Name of a Secret with the keys tls.crt, tls.key and ca.crt. For the mode storage, its certificate must name
 # *.<release>-nodes.<namespace>.svc.
@@ -87,10 +101,10 @@ affinity: {}
 # Gateways for OpenAI clients, behind the Service <release>-gateway with the port 8100. They need the mode storage, and `tokens`.
 gateway:
   engine: ""            # Address of the engine or its router. Without it, there is no gateway
-  # Name of a Secret with the keys KVKEEP_DATABASE (a postgres:// address), KVKEEP_TOKEN (the engine's token), and optionally
-  # PGPASSWORD and KVKEEP_ENGINE_KEY.
+  # Name of a Secret with the keys KVKEEP_DATABASE (a PostgreSQL address), KVKEEP_TOKEN (the engine's token), and optionally
+  # KVKEEP_ENGINE_KEY and psql's variables, such as PGPASSWORD.
   secret: ""
-  # Name of a Secret whose keys appear as files in /etc/kvkeep/gateway, for --key-file and SSL_CERT_FILE.
+  # Name of a Secret whose keys appear as files in /etc/kvkeep/gateway, for --key-file and the certificates of the database.
   files: ""
   # Name of a Secret with the keys tls.crt and tls.key, for the names under which clients reach the gateways. Without it, they speak
   # plain HTTP, as behind an ingress that ends TLS.

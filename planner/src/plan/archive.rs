@@ -1,5 +1,5 @@
 //! `plan-archive`: what the sessions of many users cost in object storage, depending on how long their KV cache is kept, and how many
-//! nodes they need. It simulates nothing, so it needs no trace. docs/sizing.md explains its assumptions.
+//! nodes they need. It simulates nothing, so it needs no trace. docs/operation/sizing.md explains its assumptions.
 
 use clap::Args;
 use kvkeep_core::session::MAX_MANIFESTS_BLOCKS;

@@ -1,5 +1,5 @@
 //! `plan-conversations`: what many users cost if a database has their messages and KVKeep only caches their KV cache, and for how long
-//! that is worth it. docs/sizing.md explains the assumptions.
+//! that is worth it. docs/operation/sizing.md explains the assumptions.
 
 use clap::Args;
 use serde::Serialize;

@@ -102,7 +102,7 @@ pub fn caveats(hour: &BusyHour, chosen: &Evaluation) -> Vec<String> {
     }
     if setup[Setting::Nodes] > MAX_NODES {
         caveats.push(format!(
-            "A cluster has at most {MAX_NODES} nodes, so these hosts form at least {} clusters (docs/cluster.md).",
+            "A cluster has at most {MAX_NODES} nodes, so these hosts form at least {} clusters (docs/operation/cluster.md).",
             (setup[Setting::Nodes] / MAX_NODES).ceil()
         ));
     }

@@ -1,4 +1,4 @@
-//! `plan`: predicts what KVKeep does for a workload and what it costs. docs/planning.md is the page for users.
+//! `plan`: predicts what KVKeep does for a workload and what it costs. docs/getting-started/planning.md is the page for users.
 //!
 //! ```text
 //! traces, descriptions ─> trace::merge ─┐
@@ -101,7 +101,7 @@ impl SetupArgs {
         if let Some(Model { origin, assumptions, .. }) = &model {
             ensure!(
                 setup.has(Setting::ActiveParameters),
-                "{origin}: {} Add --set model.active_parameters=8B, with the number of your model (docs/sizing.md)",
+                "{origin}: {} Add --set model.active_parameters=8B, with the number of your model (docs/operation/sizing.md)",
                 assumptions.last().map_or("", String::as_str)
             );
         }

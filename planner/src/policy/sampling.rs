@@ -30,11 +30,11 @@ const T_95: f64 = 3.182;
 /// A block with at least this many different next blocks is a fork.
 const FORK_CHILDREN: u32 = 8;
 /// The effect of learning from a sample: a hit rate, and a further one that is divided by the number of different blocks in the sample. Both
-/// are chosen to cover the differences that `sage` has for the public traces in `docs/planning.md`, and `lru` does not.
+/// are chosen to cover the differences that `sage` has for the public traces in `docs/getting-started/planning.md`, and `lru` does not.
 const LEARNING_ERROR: (f64, f64) = (0.0025, 8.0);
 /// Number of ranges of the time since the last use of a block. Each is twice as long as the one before.
 const RANGES: usize = 40;
-/// Number of different blocks in a sample with which the error stays well below one point for the public traces in `docs/planning.md`.
+/// Number of different blocks in a sample with which the error stays well below one point for the public traces in `docs/getting-started/planning.md`.
 const ENOUGH_BLOCKS: usize = 9_000;
 
 /// The share of the blocks in a sample: one of this many.

@@ -1,4 +1,4 @@
-//! Workloads: requests in the order of time, each with the blocks of its input. docs/traces.md is the page for users.
+//! Workloads: requests in the order of time, each with the blocks of its input. docs/reference/traces.md is the page for users.
 //!
 //! ```text
 //! files ─> reader: json_rows, table_rows ─> row ─> dialect: cell, time, prompt ─┐

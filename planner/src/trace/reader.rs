@@ -124,11 +124,11 @@ fn read_text(
     let advice = match is_log {
         true => {
             "For prompts in its log, vLLM needs --enable-log-requests and VLLM_LOGGING_LEVEL=DEBUG. Convert the text log of \
-             another program to JSON or CSV: see docs/traces.md"
+             another program to JSON or CSV: see docs/reference/traces.md"
         }
         false => {
             "A trace is JSON with an object for each request, CSV with a header such as timestamp,input_length (--field reads \
-             other names), or a log of vLLM: see docs/traces.md"
+             other names), or a log of vLLM: see docs/reference/traces.md"
         }
     };
     ensure!(clock.is_some() || titles == 0, NoRequests(advice.to_owned()));

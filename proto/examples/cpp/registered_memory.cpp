@@ -1,4 +1,4 @@
-// Moves a prompt's first block between KVKeep and memory that this process shares with the server (docs/connectors.md).
+// Moves a prompt's first block between KVKeep and memory that this process shares with the server (docs/getting-started/connectors.md).
 // `put` reads the block from the standard input, and `get` writes it to the standard output.
 
 #include <endian.h>

@@ -1,4 +1,4 @@
-// The keys and the weights id that docs/connectors.md recommends.
+// The keys and the weights id that docs/getting-started/connectors.md recommends.
 "use strict";
 
 const { createHash } = require("node:crypto");

@@ -218,7 +218,9 @@ class Binding:
 
     def _refused(self, why: str) -> float:
         self._is_refused = True
-        self._complain(f"kvkeep: KVKeep rejected this engine, which runs without external cache: {why}")
+        # Closing the namespace fails an attempt that is under way.
+        if not self._is_stopped:
+            self._complain(f"kvkeep: KVKeep rejected this engine, which runs without external cache: {why}")
         return _REFUSED_PAUSE
 
     def _complain(self, message: str) -> None:

@@ -1,5 +1,5 @@
 """The second line of defence: compares a KV cache that the engine has computed with one that is stored under the same
-identity. They differ if something has changed that the identity does not cover (docs/identity.md).
+identity. They differ if something has changed that the identity does not cover (docs/concepts/identity.md).
 
 Late positions are sampled without computing the tokens before them, and engines with different contexts compare the
 lengths that they have in common: powers of two from 1,024 and about the context, or with transformers only the

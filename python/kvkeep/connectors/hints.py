@@ -1,5 +1,5 @@
 """Hints of clients about the session of a request. The fields are the same for all engines, but each engine passes them in another way
-(docs/hints.md):
+(docs/concepts/hints.md):
 
     {"session": "agent-7", "kind": "tool", "due_in_s": 30}
 
@@ -78,7 +78,7 @@ class HintReader:
         if wrong and time.monotonic() - self._warned_at >= _WARN_EVERY:
             self._warned_at = time.monotonic()
             self._log.warning(
-                "kvkeep: ignored a wrong hint of a request: %.300s. The fields are %s; docs/hints.md describes them",
+                "kvkeep: ignored a wrong hint of a request: %.300s. The fields are %s; docs/concepts/hints.md describes them",
                 ", ".join(wrong),
                 ", ".join(FIELDS),
             )

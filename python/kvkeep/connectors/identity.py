@@ -1,4 +1,4 @@
-"""The identity of a computation: everything except the prompt that decides the values of a KV cache (docs/identity.md).
+"""The identity of a computation: everything except the prompt that decides the values of a KV cache (docs/concepts/identity.md).
 
 Every connector describes its engine with an `Identity`, and `binding` finds the namespace that belongs to it.
 """

@@ -1,5 +1,5 @@
 """The second line of defence where no probe can run: when an engine saves blocks that are stored already, the stored
-ones are fetched and compared with them (docs/identity.md). This notices a fault only after the fact."""
+ones are fetched and compared with them (docs/concepts/identity.md). This notices a fault only after the fact."""
 
 from __future__ import annotations
 

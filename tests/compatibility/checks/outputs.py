@@ -12,7 +12,7 @@ from tour import Tour
 ADVICE = "Keep printing the old field, metric or label with its old type, beside the new one."
 ABOUT = """\
 The fields that each command of tour.py prints, with their types. `any` can be null. Then the metrics: those of
-docs/metrics.md, which a test keeps equal to the code, those that a running server has served, and those of the
+docs/reference/metrics.md, which a test keeps equal to the code, those that a running server has served, and those of the
 connectors. An indented line belongs to the title above it."""
 TYPES = {
     bool: "boolean",
@@ -50,7 +50,8 @@ def containers(fact: str) -> Iterator[str]:
 
 
 def documented_metrics(build: Build) -> Iterator[str]:
-    page = (build.source / "docs/metrics.md").read_text()
+    # The page's folder depends on the release.
+    page = next(build.source.glob("docs/**/metrics.md")).read_text()
     for name, kind, labels in re.findall(r"^\| `(kvkeep_\w+)` \| (\w+) \|(.*?)\|", page, re.MULTILINE):
         yield from [f"{name} {kind}", *(f"{name} label {label}" for label in re.findall(r"\w+", labels))]
     reasons = page.partition("<!-- begin reasons -->")[2]

@@ -1,4 +1,4 @@
-"""The table of docs/identity.md: something changes between the engine that stores a prompt and the one that asks.
+"""The table of docs/concepts/identity.md: something changes between the engine that stores a prompt and the one that asks.
 
 Each module of this package is a way to connect. Its `TRIALS` has a function for each change that applies to it, which
 takes a `Bench` and returns an outcome. test_changes.py runs them.

@@ -1,6 +1,6 @@
 //! The promises of acknowledged appends, compared with the disks after each step.
 //!
-//! The first rule is the promise in `docs/cluster.md`, whatever the reply to the append says. The others are those of
+//! The first rule is the promise in `docs/operation/cluster.md`, whatever the reply to the append says. The others are those of
 //! `kvstore/core/src/session/replica_tests.rs`:
 //!
 //! ```text
@@ -260,10 +260,11 @@ impl Promises {
     }
 
     /// Describes an acknowledged block for which `is_lost` holds, although fewer disks were lost than it had copies.
-    pub fn find_lost(&self, is_lost: impl Fn(&Digest) -> bool) -> Option<String> {
+    pub fn find_lost(&self, is_lost: impl Fn(&Session, &Digest) -> bool) -> Option<String> {
         self.sessions.iter().find_map(|(name, session)| {
             let is_promised = |key| self.acknowledged.contains(&key) && self.copies[&key] > 0;
-            let lost = needed(session).find(|digest| is_promised((session.uid, *digest)) && is_lost(digest))?;
+            let lost =
+                needed(session).find(|digest| is_promised((session.uid, *digest)) && is_lost(session, digest))?;
             Some(format!("block {} of session {} with the replicas {:?}", number(&lost), name.id, session.replicas))
         })
     }

@@ -272,16 +272,15 @@ async fn perform(node: &Arc<SimNode>, name: &SessionName, call: Call, uid: u64, 
                     content: Vec::new(),
                 })
             });
-            // The only member of a cluster promises one copy.
-            let possible =
-                || node.membership.as_ref().map_or(COPIES, |membership| membership.members().0.len().min(COPIES));
-            let possible_before = possible();
+            let started = node.cluster.world.now();
             let outcome = Arc::clone(node).append(name, &session, from_block, &digests, text).await?;
             // A session that is not durable keeps only token ids.
             if session.durability == Durability::Durable || text.is_some() {
                 let blocks = from_block as usize + digests.len();
                 let texts = session.token_blocks.len() + usize::from(text.is_some());
-                let copies = possible().min(possible_before);
+                // The only member of a cluster promises one copy.
+                let was_alone = node.membership.as_ref().is_some_and(|own| own.was_alone_since(started));
+                let copies = if was_alone { 1 } else { COPIES };
                 node.cluster.promises.lock().acknowledged(name, session.uid, (blocks, texts), began, copies);
             }
             outcome

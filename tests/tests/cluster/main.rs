@@ -8,6 +8,7 @@
 //! - `durable` tests that durable sessions survive lost disks, and that lost copies are restored.
 //! - `copies` tests that an acknowledged append has all its copies.
 //! - `spill` tests that a full node finds what it has evicted on a node with free space.
+//! - `connections` tests that nodes have a budget of connections apart from clients, and close idle ones.
 //! - `life` tests joins, restarts and removals.
 //! - `mistakes` tests that wrong removals and nodes in a crash loop cost nothing.
 //! - `recovery` tests that a cluster continues after most of its voting nodes were lost.
@@ -16,6 +17,7 @@
 
 #![expect(clippy::unwrap_used, reason = "all code here is a test, where an unwrap is an assertion")]
 
+mod connections;
 mod copies;
 mod durable;
 mod failover;

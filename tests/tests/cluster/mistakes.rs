@@ -78,6 +78,21 @@ async fn of_two_removals_that_rely_on_each_other_one_is_refused() {
 }
 
 #[tokio::test]
+async fn a_leaving_node_never_takes_the_only_copy_of_a_session() {
+    let mut cluster = Cluster::start(3, Options { cluster: "copies = 1".into(), ..Options::default() });
+    cluster.wait_for_voters(&[1, 2, 3]).await;
+    let call = Call::default();
+    let third = namespace_on(&cluster.nodes[2]).await;
+    cluster.nodes[2].client().await.admin().drain_node(3, false, &call).await.unwrap();
+    for n in 0..SESSIONS {
+        assert_eq!(create(&third, n).await, 2);
+    }
+    cluster.nodes[0].client().await.admin().remove_node(3, &call).await.unwrap();
+    cluster.nodes[2].kill();
+    check_all(&cluster).await;
+}
+
+#[tokio::test]
 async fn a_node_that_was_removed_by_force_brings_the_last_copies_back() {
     let (mut cluster, first) = sessions_on_two_and_three().await;
     let call = Call::default();

@@ -149,6 +149,34 @@ async fn a_host_without_nvme_finds_its_blocks_on_a_storage_node() {
     assert_found_elsewhere(&cluster.nodes[0]).await;
 }
 
+/// Each prefix takes several calls, which together exceed the queue for the disk. No block is evicted, so no speed matters.
+#[tokio::test]
+async fn a_host_without_nvme_spills_early_and_the_storage_node_writes_all_of_it() {
+    let mut cluster = cluster(&[0]);
+    let mut storage = cluster.next_node();
+    storage.options_mut().arena = "max_dirty_bytes = \"2MiB\"".into();
+    storage.restart();
+    let host = engine(&cluster.nodes[0]).await;
+    fill(&host, 0..18).await;
+    let client = storage.client().await;
+    let began = Instant::now();
+    loop {
+        let counters = client.stats(&Call::default()).await.unwrap().counters;
+        if counters["kvkeep_spill_received_bytes_total"] > 0
+            && counters["kvkeep_spill_transfers"] + counters["kvkeep_dirty_bytes"] == 0
+        {
+            assert_eq!(counters["kvkeep_write_behind_dropped_total"], 0);
+            break;
+        }
+        assert!(began.elapsed() < Duration::from_secs(30), "nothing was spilled");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    cluster.nodes.push(storage);
+    let reader = engine(&cluster.nodes[1]).await;
+    cluster.nodes[0].kill();
+    assert!(count_found(&reader, 0..18).await > 0);
+}
+
 /// The stopped node keeps its connections, and has accepted prefixes before.
 #[tokio::test]
 async fn a_stopped_target_does_not_hold_up_puts_and_evictions() {

@@ -218,8 +218,16 @@ async fn a_quota_is_refused_while_an_old_node_is_connected_and_else_reaches_all_
         purpose: Some(v1::node_hello::Purpose::Control(v1::node_hello::Control {})),
         ..Default::default()
     };
-    connect(&argument(&cluster.nodes[0], "--nodes-listen")).await.call(Message::NodeHello(old)).await.unwrap();
-    let error = first.set_quota("acme", Some(2 << 30), None, &call).await.unwrap_err().to_string();
+    // A node answers a hello before it counts the sender as heard.
+    let began = Instant::now();
+    let error = loop {
+        let mut connection = connect(&argument(&cluster.nodes[0], "--nodes-listen")).await;
+        connection.call(Message::NodeHello(old.clone())).await.unwrap();
+        if let Err(error) = first.set_quota("acme", Some(2 << 30), None, &call).await {
+            break error.to_string();
+        }
+        assert!(began.elapsed() < Duration::from_secs(20), "the quota is still accepted");
+    };
     assert!(error.contains("older version") && error.contains("node=9"), "{error}");
 }
 

@@ -89,6 +89,7 @@ const ROLES: [(Role, &[&str]); 3] = [
             "Admin/RestoreNode",
             "Admin/ShowNode",
             "Admin/ClusterStatus",
+            "Admin/CheckRdma",
             "Admin/ListTenants",
             "Admin/SetTenantQuota",
             "Admin/ArchiveStatus",

@@ -100,6 +100,36 @@ async fn a_flipped_bit_of_a_header_or_of_a_payload_on_nvme_is_a_miss() {
 }
 
 #[tokio::test]
+async fn a_cached_block_that_a_power_cut_has_torn_is_never_acknowledged_as_durable() {
+    for stops_cleanly_in_between in [false, true] {
+        let nvme = "warm_bytes_per_s = 0\nscrub_bytes_per_s = 0\n".into();
+        let mut node = Node::start(Options { nvme, ..Options::default() });
+        let client = node.client().await;
+        let layout = layouts::plain(BYTES as u64);
+        let keys = payload::prefix(1, 2);
+        super::store(&super::namespace(&client, &layout).await, &keys, BYTES, Durability::Cached).await;
+        leaks::eventually(&client, "both blocks are written", |stats| leaks::tier(stats, Tier::Nvme).parts == 2).await;
+        node.kill();
+        forget_memory(&node);
+        let (file, at) = places(&node.segments_dir(), &payload::block(&keys[1], BYTES)[..32]).remove(0);
+        flip(&file, at, 0);
+        node.restart();
+        if stops_cleanly_in_between {
+            node.terminate().await;
+            node.restart();
+        }
+
+        let ns = super::namespace(&node.client().await, &layout).await;
+        let put = super::put_of(&keys, BYTES, Durability::Durable);
+        let outcomes = ns.put(&put, &Call::default()).await.unwrap();
+        assert!(outcomes[0].is_kept());
+        assert_eq!(super::found(&ns, &keys, BYTES).await, outcomes.iter().filter(|o| o.is_kept()).count());
+        assert!(ns.put(&put, &Call::default()).await.unwrap().iter().all(|o| o.is_kept()));
+        assert_eq!(super::found(&ns, &keys, BYTES).await, 2);
+    }
+}
+
+#[tokio::test]
 async fn flipped_bits_anywhere_in_a_segment_are_never_served() {
     let (mut node, keys) = with_blocks().await;
     forget_memory(&node);

@@ -11,6 +11,7 @@
 //! | an error after the answer has begun | the turn fails, and is not stored |
 
 mod kind;
+mod lengths;
 mod ollama;
 mod unstreamed;
 
@@ -25,6 +26,7 @@ use parking_lot::Mutex;
 use serde_json::{Map, Value};
 
 use self::kind::EngineKind;
+use self::lengths::Lengths;
 use super::streams::{self, DONE, Lines};
 use crate::args::Args;
 use crate::engine::{Engine, next_chunk, refusal, serialized};
@@ -65,6 +67,10 @@ impl Dialect {
 
     fn kind(&self) -> Option<EngineKind> {
         *self.kind.lock()
+    }
+
+    pub fn lengths<'a>(&'a self, report: &'a Report) -> Lengths<'a> {
+        Lengths { engine: &self.engine, kind: self.kind(), report }
     }
 
     fn note(&self, kind: EngineKind) {

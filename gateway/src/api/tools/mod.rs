@@ -11,4 +11,5 @@ pub mod definitions;
 pub mod restriction;
 mod toolbox;
 
+pub use calls::to_function;
 pub use toolbox::Toolbox;

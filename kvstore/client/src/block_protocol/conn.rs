@@ -14,11 +14,15 @@ use kvkeep_proto::v1::Envelope;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_wire::calls::{CallConnection, CallError};
 use kvkeep_wire::peer_process::PeerProcess;
+use kvkeep_wire::plain_blocks;
 use kvkeep_wire::reader::FrameReader;
-use kvkeep_wire::stream::{self, ReadHalf, WriteHalf};
+use kvkeep_wire::stream::{self, ReadHalf, Socket, WriteHalf};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use tokio::net::TcpStream;
 use tokio_rustls::rustls;
 
+use super::movable::MovableSocket;
+use super::tcp_options::TcpOptions;
 use crate::config::ClientConfig;
 use crate::connection::{self, Greeting};
 use crate::error::{Error, ErrorKind, Result};
@@ -26,6 +30,8 @@ use crate::{endpoint, unix_socket};
 
 /// Minimum liveness timeout of a registration, because the server first adds all pages of the region to its page table.
 const MIN_REGISTRATION_TIMEOUT: Duration = Duration::from_millis(500);
+/// Bytes that a connection moves before the others on its thread get their turn, and a cancellation takes effect.
+const TURN_BYTES: usize = 1 << 20;
 
 /// Address of the block protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +46,8 @@ pub(crate) enum Address {
         port: u16,
         /// Whether to use TLS.
         tls: bool,
+        /// What the client wants of the connection.
+        options: TcpOptions,
     },
 }
 
@@ -52,6 +60,10 @@ pub(crate) struct Conn {
     pub(crate) hello: Arc<Greeting>,
     /// The server's process, if it is on this host.
     pub(crate) server: Option<Arc<OwnedFd>>,
+    /// Set if the connection can move to another thread.
+    pub(super) socket: Option<MovableSocket>,
+    /// Bytes of payload in its current turn.
+    turn_bytes: usize,
 }
 
 /// Converts an I/O error of a call that the server may have received.
@@ -68,6 +80,7 @@ impl Conn {
     /// Connects and sends the hello. `config.liveness_timeout` limits each step.
     pub(crate) async fn dial(address: &Address, config: &ClientConfig) -> Result<Self> {
         let liveness_timeout = config.liveness_timeout;
+        let mut socket = None;
         let (read, write, server, peer) = match address {
             Address::Unix(path) => {
                 let stream = unix_socket::dial(path, liveness_timeout.min(config.connect_timeout)).await?;
@@ -77,15 +90,24 @@ impl Conn {
                 let (read, write) = stream::unix(stream);
                 (read, write, server, peer)
             }
-            Address::Tcp { host, port, tls } => {
-                let (read, write) = dial_port(host, *port, *tls, config).await?;
+            Address::Tcp { host, port, tls, options } => {
+                let tcp = dial_port(host, *port, config).await?;
+                let (read, write) = if options.threads > 1 {
+                    let tcp = socket.insert(MovableSocket::new(tcp)).clone();
+                    if *tls { start_tls(tcp, host, options, config).await? } else { stream::split(Box::new(tcp)) }
+                } else if *tls {
+                    start_tls(tcp, host, options, config).await?
+                } else {
+                    stream::tcp(tcp)
+                };
                 (read, write, None, None)
             }
         };
         let mut frames = FrameReader::new(read);
         frames.peer = peer;
         let calls = CallConnection::new(frames, write, liveness_timeout);
-        let mut conn = Self { calls, instance: config.instance, hello: Arc::new(Greeting::unknown()), server };
+        let hello = Arc::new(Greeting::unknown());
+        let mut conn = Self { calls, instance: config.instance, hello, server, socket, turn_bytes: 0 };
         let request = connection::hello_request(config);
         match conn.call("hello", Message::Hello(request)).await.map_err(Error::in_hello)? {
             Message::HelloReply(reply) => conn.hello = Arc::new(Greeting::from_proto(reply)?),
@@ -100,8 +122,24 @@ impl Conn {
     }
 
     /// Begins a frame with a payload of `len` bytes. [`Self::send_payload`] sends it in pieces.
-    pub(crate) fn begin_frame(&mut self, envelope: &Envelope, len: usize) {
-        self.calls.begin_frame(envelope, len);
+    pub(crate) fn begin_frame(&mut self, envelope: &Envelope, len: usize, may_travel_plain: bool) {
+        if may_travel_plain {
+            self.calls.begin_plain_frame(envelope, len);
+        } else {
+            self.calls.begin_frame(envelope, len);
+        }
+    }
+
+    /// Counts payload, and yields if the connection has had its turn on a thread for TCP.
+    pub(crate) async fn take_turns(&mut self, bytes: usize) {
+        if self.socket.is_none() {
+            return;
+        }
+        self.turn_bytes += bytes;
+        if self.turn_bytes >= TURN_BYTES {
+            self.turn_bytes = 0;
+            tokio::task::yield_now().await;
+        }
     }
 
     /// Sends the next piece of a payload.
@@ -162,23 +200,30 @@ fn failed(method: &'static str, error: CallError) -> Error {
     }
 }
 
+fn late(what: &'static str) -> Error {
+    Error::new(ErrorKind::Unreachable, what).caused_by(io::Error::from(io::ErrorKind::TimedOut))
+}
+
 /// Connects to the TCP port.
-async fn dial_port(host: &str, port: u16, tls: bool, config: &ClientConfig) -> Result<(ReadHalf, WriteHalf)> {
-    let late = |what: &'static str| {
-        Error::new(ErrorKind::Unreachable, what).caused_by(io::Error::from(io::ErrorKind::TimedOut))
-    };
+async fn dial_port(host: &str, port: u16, config: &ClientConfig) -> Result<TcpStream> {
     let within = config.liveness_timeout.min(config.connect_timeout);
     let tcp = tokio::time::timeout(within, endpoint::dial_tcp(host, port)).await;
-    let tcp = tcp.map_err(|_| late("the block port does not answer"))??;
-    if !tls {
-        return Ok(stream::tcp(tcp));
-    }
+    tcp.map_err(|_| late("the block port does not answer"))?
+}
+
+async fn start_tls(
+    tcp: impl Socket,
+    host: &str,
+    options: &TcpOptions,
+    config: &ClientConfig,
+) -> Result<(ReadHalf, WriteHalf)> {
     let name = rustls::pki_types::ServerName::try_from(host.to_owned())
         .map_err(|_| Error::config("TLS needs a host name or address").with("host", host))?;
     let what = "the block port's TLS handshake failed";
     // A busy server needs long for a handshake, so the limit is the connect timeout.
     let connector = stream::tls_connector(&connection::authorities(config)?)
         .map_err(|e| Error::config("the certificate authority is not valid PEM").caused_by(e))?;
+    let connector = if options.plain_blocks { plain_blocks::request(&connector) } else { connector };
     let handshake = stream::connect_tls(&connector, name, tcp);
     let tls = tokio::time::timeout(config.connect_timeout, handshake).await.map_err(|_| late(what))?;
     tls.map_err(|e| Error::new(ErrorKind::Unreachable, what).caused_by(e))

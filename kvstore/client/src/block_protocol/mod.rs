@@ -1,9 +1,13 @@
 //! Connections of the block protocol. `kvkeep_wire` has its frames.
 //!
 //! Read in this order: `conn` (a connection and its calls), `pool` (the connections of a client), [`breaker`] (the
-//! circuit breaker), [`faults`] (simulated failures).
+//! circuit breaker), [`faults`] (simulated failures). Over TCP, an engine hands connections (`movable`) to its `threads`, as far as
+//! the `tcp_options` allow.
 
 pub mod breaker;
 pub(crate) mod conn;
 pub mod faults;
+mod movable;
 pub(crate) mod pool;
+pub(crate) mod tcp_options;
+mod threads;

@@ -12,15 +12,29 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 
+use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::breaker::{Breaker, BreakerState};
 use super::conn::{Address, Conn};
 use super::faults::Fault;
+use super::movable::MovableSocket;
+use super::tcp_options::TcpOptions;
+use super::threads::TcpThreads;
 use crate::config::ClientConfig;
 use crate::connection::Greeting;
 use crate::error::{Error, ErrorKind, Result};
+
+/// A shorter transfer costs the calling thread less than handing it over.
+const MIN_THREAD_BYTES: u64 = 128 << 10;
+/// The same while no other call needs that thread.
+const MIN_LONE_THREAD_BYTES: u64 = 2 << 20;
+
+/// Returns how many of these connections may transfer blocks. The others remain free for lookups.
+pub(crate) fn for_transfers(connections: usize) -> usize {
+    connections.saturating_sub((connections / 4).max(1)).max(1)
+}
 
 /// The connections to one server.
 pub(crate) struct Pool {
@@ -28,6 +42,10 @@ pub(crate) struct Pool {
     address: RwLock<(Option<Address>, u64)>,
     idle: Mutex<VecDeque<Conn>>,
     permits: Arc<Semaphore>,
+    /// One for each connection that stripes may occupy.
+    places: Semaphore,
+    threads: TcpThreads,
+    pub(crate) options: TcpOptions,
     pub(crate) breaker: Breaker,
     /// A simulated failure. Another thread can set it, see `engine::lifecycle`.
     pub(crate) fault: std::sync::Mutex<Fault>,
@@ -43,11 +61,14 @@ pub(crate) struct PooledConnection<'a> {
 }
 
 impl Pool {
-    pub(crate) fn new(max_connections: usize) -> Self {
+    pub(crate) fn new(options: TcpOptions) -> Self {
         Self {
             address: RwLock::new((None, 0)),
             idle: Mutex::default(),
-            permits: Arc::new(Semaphore::new(max_connections)),
+            permits: Arc::new(Semaphore::new(options.connections)),
+            places: Semaphore::new(for_transfers(options.connections)),
+            threads: TcpThreads::new(options.threads),
+            options,
             breaker: Breaker::default(),
             fault: std::sync::Mutex::default(),
         }
@@ -79,6 +100,17 @@ impl Pool {
         Ok((PooledConnection { pool: self, conn: Some(conn), change, _permit: permit }, Some(hello)))
     }
 
+    /// Waits until a stripe may occupy a connection.
+    pub(crate) async fn place(&self) -> Option<SemaphorePermit<'_>> {
+        self.places.acquire().await.ok()
+    }
+
+    /// Returns a place for a further stripe of a transfer, if that leaves a third of them to other transfers.
+    pub(crate) fn spare_place(&self) -> Option<SemaphorePermit<'_>> {
+        let place = self.places.try_acquire().ok()?;
+        (self.places.available_permits() >= for_transfers(self.options.connections) / 3).then_some(place)
+    }
+
     /// Checks whether the circuit breaker lets a call through.
     pub(crate) fn check_breaker(&self) -> Result<()> {
         if self.breaker.allows(Instant::now()) {
@@ -105,6 +137,31 @@ impl PooledConnection<'_> {
     /// Returns the connection.
     pub(crate) fn conn(&mut self) -> &mut Conn {
         self.conn.as_mut().expect("the connection is returned by value only")
+    }
+
+    /// Whether it can move to a thread for TCP.
+    pub(crate) fn is_movable(&self) -> bool {
+        self.conn.as_ref().is_some_and(|conn| conn.socket.is_some())
+    }
+
+    /// Runs a call with this much payload, on a thread for TCP if that is worthwhile.
+    pub(crate) async fn transfer<T: Send + 'static>(
+        &mut self,
+        bytes: u64,
+        work: impl for<'c> FnOnce(&'c mut Conn) -> BoxFuture<'c, T> + Send + 'static,
+    ) -> T {
+        let is_alone = self.pool.permits.available_permits() + 1 == self.pool.options.connections;
+        let moves = self.is_movable() && bytes >= if is_alone { MIN_LONE_THREAD_BYTES } else { MIN_THREAD_BYTES };
+        let Some(mut conn) = self.conn.take_if(|_| moves) else { return work(self.conn()).await };
+        conn.socket.iter().for_each(MovableSocket::detach);
+        let job = async move {
+            let result = work(&mut conn).await;
+            conn.socket.iter().for_each(MovableSocket::detach);
+            (conn, result)
+        };
+        let (conn, result) = self.pool.threads.run(Box::pin(job)).await;
+        self.conn = Some(conn);
+        result
     }
 
     /// Whether regions can be registered on it.
@@ -169,12 +226,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_to_an_address_of_before_is_not_lent_again() {
-        let pool = Pool::new(2);
+        let options = TcpOptions { plain_blocks: false, threads: 1, connections: 2 };
+        let pool = Pool::new(options);
         let server = async || {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let port = listener.local_addr().unwrap().port();
             tokio::spawn(serve(listener));
-            Some(Address::Tcp { host: "127.0.0.1".into(), port, tls: false })
+            Some(Address::Tcp { host: "127.0.0.1".into(), port, tls: false, options })
         };
         let (old, new, config) = (server().await, server().await, ClientConfig::to("127.0.0.1:1"));
         pool.set_address(old);

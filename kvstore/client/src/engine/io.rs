@@ -20,6 +20,7 @@ use super::renewals::LeaseRenewals;
 use super::schedule::TransferSchedule;
 use super::server_health::ServerHealth;
 use super::transfers::TransferScheduler;
+use crate::block_protocol::pool::for_transfers;
 use crate::call::Call;
 use crate::client::Client;
 use crate::error::{Error, Result};
@@ -80,10 +81,9 @@ pub(super) enum Release {
 
 impl Io {
     pub(super) fn new(client: Client, config: Arc<EngineConfig>) -> Self {
-        let connections = config.client.block_connections;
-        let for_lookups = (connections / 4).max(1);
+        let connections = for_transfers(config.client.block_connections);
         // A server with the same processors admits twice as many transfers, so saves alone do not make it refuse lookups.
-        let schedule = TransferSchedule::new(connections.saturating_sub(for_lookups).max(1), 2 * processors());
+        let schedule = TransferSchedule::new(connections, 2 * processors());
         Self {
             health: Arc::new(ServerHealth::new(client.clone(), Arc::clone(&config))),
             client,

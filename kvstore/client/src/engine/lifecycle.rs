@@ -18,6 +18,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use super::config::EngineConfig;
 use super::io::{Io, Release};
 use super::queue::Queue;
+use crate::block_protocol::tcp_options::TcpOptions;
 use crate::client::Client;
 use crate::config::OnUnreachable;
 use crate::error::{Error, Result};
@@ -81,6 +82,7 @@ impl Lifecycle {
         if before.is_some() {
             client.instance = process::fresh_instance();
         }
+        let options = TcpOptions::of_engine(&client)?;
         let generation = before.map_or(0, |b| b.generation.wrapping_add(1));
         let queue = |index| Queue::new(generation, index, config.max_in_flight).map(Arc::new);
         let queues = (0..config.queues).map(queue).collect::<Result<_>>()?;
@@ -92,7 +94,7 @@ impl Lifecycle {
             .map_err(|e| Error::config("the runtime of the engine cannot be created").caused_by(e))?;
         // gRPC channels are tasks. They run when the thread starts.
         let entered = runtime.enter();
-        let client = Client::lazy(client);
+        let client = Client::with_options(client, options);
         drop(entered);
         let (jobs, receiver) = unbounded_channel();
         match client {

@@ -35,9 +35,9 @@
 //! # Ok(()) }
 //! ```
 //!
-//! **Threads.** The thread `kvkeep-engine` does all I/O. The first call starts it, and it ends with the engine. Callers
+//! **Threads.** The thread `kvkeep-engine` runs all calls. The first call starts it, and it ends with the engine. Callers
 //! send it work and wait, or poll a queue. Each queue has a limit ([`EngineConfig::max_in_flight`]). Further calls are
-//! refused.
+//! refused. Over TCP, large gets and puts move their bytes on the threads `kvkeep-tcp`.
 //!
 //! **Forks.** Each method first checks whether it runs in a forked child, with one load (see `process`). A child
 //! neither uses nor drops the runtime, thread and locks of its parent. Only its copies of the sockets are closed during

@@ -12,6 +12,7 @@ use kvkeep_proto::v1;
 use crate::convert;
 use crate::error::{Error, Result};
 use crate::get::item::{GetItem, GetResult};
+use crate::region::MemorySlice;
 
 /// The destination of the bytes of a get.
 pub(crate) trait PartSink: Send {
@@ -27,6 +28,10 @@ pub(crate) trait PartSink: Send {
     /// Discards the bytes of an item, because it is a miss or will be requested again. Memory of the caller can keep
     /// them, because the result says that it holds nothing.
     fn discard(&mut self, _item: usize) {}
+    /// Returns the destination of each item, if another thread can fill it.
+    fn slices(&self) -> Option<&[MemorySlice]> {
+        None
+    }
 }
 
 /// Memory to read into.
@@ -157,6 +162,17 @@ impl<'a> Assembly<'a> {
 
     pub(crate) fn is_complete(&self) -> bool {
         self.done.len() == self.items.len()
+    }
+
+    /// Returns the complete items, and which of them are damaged.
+    pub(crate) fn into_settled(self) -> (Vec<GetResult>, Vec<usize>) {
+        (self.done, self.damaged)
+    }
+
+    /// Adds the next items, which another assembly has completed.
+    pub(crate) fn extend(&mut self, (done, damaged): (Vec<GetResult>, Vec<usize>)) {
+        self.damaged.extend(damaged.into_iter().map(|item| self.done.len() + item));
+        self.done.extend(done);
     }
 
     /// Discards the incomplete item after the stream broke. Items from [`Self::settled`] on can be requested again.

@@ -13,6 +13,10 @@ impl PartSink for RegionSink<'_> {
         self.0[item].len() >= total
     }
 
+    fn slices(&self) -> Option<&[MemorySlice]> {
+        Some(self.0)
+    }
+
     fn buffer(&mut self, item: usize, at: u64, _total: u64, len: usize) -> Option<ReadBuffer<'_>> {
         let mut pieces = self.0[item].pieces(at, len as u64);
         match (pieces.next(), pieces.next()) {

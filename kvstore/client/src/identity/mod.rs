@@ -1,4 +1,4 @@
-//! Decides which engines share blocks (docs/identity.md).
+//! Decides which engines share blocks (docs/concepts/identity.md).
 //!
 //! An engine digests its settings and its [`WeightsFile`]s, and a [`Claim`] finds the namespace that belongs to these digests. A [`Probe`]
 //! then compares [`Sketch`]es of what the engine computes with those of the namespace's first engine.

@@ -33,13 +33,7 @@ impl Sessions {
         options: &SaveOptions,
         call: &Call,
     ) -> Result<Saved> {
-        save(
-            &SdkSave { sessions: self, open: &options.open, how: Opening::Shared, call },
-            id,
-            conversation,
-            options.replace,
-        )
-        .await
+        SdkSave { sessions: self, options, how: Opening::Shared, call }.run(id, conversation).await
     }
 
     /// As [`Self::save`], for a connector whose request merely had this id. Unless the options have a property, a new session is
@@ -51,13 +45,7 @@ impl Sessions {
         options: &SaveOptions,
         call: &Call,
     ) -> Result<Saved> {
-        save(
-            &SdkSave { sessions: self, open: &options.open, how: Opening::Implicit, call },
-            id,
-            conversation,
-            options.replace,
-        )
-        .await
+        SdkSave { sessions: self, options, how: Opening::Implicit, call }.run(id, conversation).await
     }
 
     /// Returns the former branches that [`Self::save`] has kept of a session, the newest one first.
@@ -70,9 +58,15 @@ impl Sessions {
 /// Sends the calls of one save to the server.
 struct SdkSave<'a> {
     sessions: &'a Sessions,
-    open: &'a OpenSession,
+    options: &'a SaveOptions,
     how: Opening,
     call: &'a Call,
+}
+
+impl SdkSave<'_> {
+    async fn run(&self, id: &str, conversation: &Conversation) -> Result<Saved> {
+        save(self, id, conversation, self.options.replace).await
+    }
 }
 
 #[tonic::async_trait]
@@ -91,7 +85,7 @@ impl SavePort for SdkSave<'_> {
     }
 
     async fn open(&self, id: &str) -> Result<SessionInfo> {
-        Ok(self.sessions.open_as(id, self.open, self.how, self.call).await?.0)
+        Ok(self.sessions.open_as(id, &self.options.open, self.how, self.call).await?.0)
     }
 
     async fn get(&self, id: &str) -> Result<SessionInfo> {

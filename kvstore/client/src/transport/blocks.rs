@@ -131,7 +131,7 @@ impl ClientInner {
             (Transport::Port, _) if hello.block_port == 0 => Err("the server has no block port"),
             (Transport::Port, _) => {
                 let (host, tls) = host.ok_or("the endpoint has no host")?;
-                Ok(Address::Tcp { host, port: hello.block_port, tls })
+                Ok(Address::Tcp { host, port: hello.block_port, tls, options: self.pool.options })
             }
         }
     }

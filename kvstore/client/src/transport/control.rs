@@ -74,6 +74,7 @@ calls! {
     "drain_node", Repeatable: admin.drain_node(DrainNodeRequest) -> DrainNodeReply;
     "show_node", Repeatable: admin.show_node(ShowNodeRequest) -> ShowNodeReply;
     "cluster_status", Repeatable: admin.cluster_status(ClusterStatusRequest) -> ClusterStatusReply;
+    "check_rdma", Repeatable: admin.check_rdma(CheckRdmaRequest) -> CheckRdmaReply;
     "report_gpu", Repeatable: admin.report_gpu(ReportGpuRequest) -> ReportGpuReply;
     "archive_status", Repeatable: admin.archive_status(ArchiveStatusRequest) -> ArchiveStatusReply;
     "list_archive", Repeatable: admin.list_archive(ListArchiveRequest) -> ListArchiveReply;

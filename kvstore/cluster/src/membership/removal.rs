@@ -7,7 +7,7 @@ use kvkeep_core::catalogue::CatalogueCommand;
 use kvkeep_core::session::{Session, SessionName};
 use kvkeep_core::{Error, ErrorKind, MemberId, Result};
 
-use super::{GroupMember, MemberLog, has_left, is_removed, members, older_member};
+use super::{GroupMember, MemberLog, drain, has_left, is_removed, members, older_member};
 use crate::peer_health::SILENT_AFTER;
 use crate::sessions::{Members, ReplicaNode};
 
@@ -116,6 +116,28 @@ impl<L: MemberLog, P: Fn(&SessionName, &Session) -> bool + Sync> Removal<'_, L, 
             let message = "a server cannot remove itself: stop it, and call another node of the cluster";
             return Err(Error::new(ErrorKind::InvalidArgument, message).with("node", node));
         }
+        let must_drain = !force && self.could_get_last_copy().await?;
+        if must_drain {
+            drain(log, node, true, self.copies).await?;
+        }
+        let outcome = self.judge_and_commit(force).await;
+        if must_drain && outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Conflict) {
+            drain(log, node, false, self.copies).await?;
+        }
+        outcome
+    }
+
+    /// With one copy, a node could get a session just after its removal was judged harmless. A draining node cannot.
+    async fn could_get_last_copy(&self) -> Result<bool> {
+        if self.copies > 1 {
+            return Ok(false);
+        }
+        self.log.catch_up().await?;
+        Ok(members(self.log).get(self.node).is_some_and(|member| member.answers && member.takes_replicas()))
+    }
+
+    async fn judge_and_commit(&self, force: bool) -> Result<RemovalCost> {
+        let Self { log, node, .. } = *self;
         self.wait_for_heartbeats().await;
         let mut attempts = 1;
         loop {

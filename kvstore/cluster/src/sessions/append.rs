@@ -61,7 +61,9 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
     let is_durable = session.durability == Durability::Durable;
     let needs_copies = if is_empty { has_durable_data(session) } else { text.is_some() || is_durable };
     let members = Copies::new(&**node);
-    let (required, is_strict) = (members.required(), needs_copies && members.is_strict());
+    let is_strict = needs_copies && members.is_strict();
+    // A single copy stops being enough if this node begins to drain during the append.
+    let required = || if node.wanted_copies() == 1 { Copies::new(&**node).required() } else { members.required() };
     if is_strict {
         report_losses(node).await?;
     }
@@ -89,7 +91,7 @@ pub async fn append<N: SessionNode, F: Future<Output = Result<Option<PartList>>>
             SessionOutcome::StaleAcks => is_known = false,
             // The replicas of a repeated or empty append have not acknowledged anything, and may have been lost since.
             SessionOutcome::Appended { blocks, tokens, repeated, copies }
-                if is_strict && (repeated || is_empty || usize::from(copies) < required) =>
+                if is_strict && (repeated || is_empty || usize::from(copies) < required()) =>
             {
                 let copies = confirm(node, name, session.uid).await?.unwrap_or(copies);
                 return Ok(SessionOutcome::Appended { blocks, tokens, repeated, copies });

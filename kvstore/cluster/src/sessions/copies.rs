@@ -27,6 +27,9 @@ impl Copies {
     pub(super) fn new<N: SessionNode>(node: &N) -> Self {
         let (mut members, wanted, accepts_fewer) = (node.members(), node.wanted_copies(), node.accepts_fewer_copies());
         members.0.iter_mut().for_each(|member| member.answers &= !member.stalls);
+        // The only copy must not be on a node that is about to be removed.
+        let leaves = members.get(node.member()).is_none_or(|own| own.leaves && !own.status.no_disk);
+        let wanted = if leaves && members.with_disks().next().is_some() { wanted.max(2) } else { wanted };
         let (holders, asked, calls, silent, refusals) = Default::default();
         Self { members, wanted, accepts_fewer, holders, asked, calls, silent, refusals }
     }

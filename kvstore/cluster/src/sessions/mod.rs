@@ -188,6 +188,11 @@ pub trait OtherNodes: Send + Sync + 'static {
         patience: Patience,
     ) -> impl Future<Output = Result<(), NotStored>> + Send;
 
+    /// Number of blocks of a namespace that a repair copies at the same time.
+    fn repair_width(&self, _handle: Handle) -> usize {
+        1
+    }
+
     /// Copies blocks, and then waits as long as the speed of repairs requires. `copy` returns the bytes that it has read from other
     /// nodes, also if it fails.
     fn repair(&self, copy: impl Future<Output = (u64, Result<()>)> + Send) -> impl Future<Output = Result<()>> + Send;

@@ -138,7 +138,8 @@ pub(super) async fn copy_session<N: SessionNode>(node: &Arc<N>, name: &SessionNa
     gc_epoch(&**node).await?;
     let mut missing = Ok(());
     for (handle, blocks) in node.needed_parts(name, session).await? {
-        for slice in blocks.chunks(SLICE) {
+        // A repair can give way to gets only between its steps.
+        for slice in blocks.chunks((4 * node.repair_width(handle)).min(SLICE)) {
             match node.repair(copy_blocks(node, session, handle, slice.to_vec())).await {
                 // If no node has some blocks, the others are copied all the same.
                 Err(error) if error.kind() == ErrorKind::Unavailable => missing = Err(error),
@@ -173,8 +174,8 @@ async fn copy_blocks<N: SessionNode>(
     let mut copied = 0;
     // Blocks that are only cached here need no other node.
     for source in sources(&**node, session).into_iter().chain([node.member()]) {
-        for (_, ids) in &blocks {
-            let parts = PartList { handle, ids: ids.clone() };
+        for some in blocks.chunks(node.repair_width(handle)) {
+            let parts = PartList { handle, ids: some.iter().flat_map(|(_, ids)| ids).copied().collect() };
             let (bytes, stored) = store_parts(node, session.tenant, source, &parts).await;
             copied += bytes;
             if let Err(error) = stored {

@@ -55,7 +55,11 @@ fn seconds(n: u64) -> Duration {
 
 impl SimNode {
     fn tier(&self) -> LastTier {
-        LastTier { capacity_bytes: CAPACITY as u64, free_bytes: CAPACITY.saturating_sub(self.blocks.len()) as u64 }
+        LastTier {
+            capacity_bytes: CAPACITY as u64,
+            free_bytes: CAPACITY.saturating_sub(self.blocks.len()) as u64,
+            looks_far: false,
+        }
     }
 
     fn in_order(&self) -> Vec<u64> {

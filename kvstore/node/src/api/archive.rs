@@ -40,7 +40,10 @@ pub(crate) struct ArchiveApi {
 impl ArchiveApi {
     pub(super) fn archive(&self) -> Result<&Arc<ArchiveTier>> {
         let none = || {
-            Error::new(ErrorKind::Config, "this server has no archive: start it with --archive URL (docs/archive.md)")
+            Error::new(
+                ErrorKind::Config,
+                "this server has no archive: start it with --archive URL (docs/operation/archive.md)",
+            )
         };
         self.archive.as_ref().ok_or_else(none)
     }

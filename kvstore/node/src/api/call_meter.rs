@@ -85,7 +85,7 @@ impl<'a> CallMeter<'a> {
         );
     }
 
-    /// The attributes of the span. docs/monitoring.md describes them.
+    /// The attributes of the span. docs/operation/monitoring.md describes them.
     fn attributes(&self) -> Vec<(&'static str, Value)> {
         let Self { telemetry, call, keys, bytes, found, waits, .. } = self;
         let number = |n: u64| Value::IntValue(n.cast_signed());

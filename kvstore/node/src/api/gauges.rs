@@ -22,6 +22,7 @@ impl InspectApi {
         let [advertised, dropped, known] = cluster.map_or([0; 3], |cluster| cluster.connections.prefixes());
         let spilling = cluster.map(|cluster| cluster.spiller.spilling()).unwrap_or_default();
         let reachable = cluster.map_or(0, |cluster| cluster.connections.answering());
+        let peers = cluster.map(|cluster| cluster.remote.links.transports().peers).unwrap_or_default();
         let [repair_rate, short_sessions] = self.sessions.checks.repair();
         let has_leader = self.sessions.group.consensus().leader().is_some();
         let archive = |value: fn(&ArchiveTier) -> u64| self.archive.as_deref().map_or(0, value);
@@ -111,6 +112,11 @@ impl InspectApi {
             "kvkeep_node_removed" => u64::from(self.is_removed()),
             /// Other nodes of the cluster that answer.
             "kvkeep_nodes_reachable" => reachable as u64,
+            /// Pairs of cards over which this node reads from other nodes.
+            "kvkeep_rdma_pairs" => peers.iter().map(|peer| u64::from(peer.rdma_pairs)).sum(),
+            /// Other nodes from which this node reads over TCP although it has `rdma.devices`. `kvkeep status` says why.
+            "kvkeep_rdma_peers_on_tcp" =>
+                peers.iter().filter(|peer| peer.rdma_pairs == 0 && peer.problem.is_some()).count() as u64,
             /// Prefixes that this node advertises to the other nodes.
             "kvkeep_advertised_prefixes" => advertised,
             /// How often a prefix was not advertised because this node has reached cluster.max_advertisements.
@@ -131,6 +137,8 @@ impl InspectApi {
             "kvkeep_transfers" => u64::from(self.clients.admission.transfers()),
             /// Open connections on all listeners.
             "kvkeep_connections" => u64::from(self.clients.instances.open()),
+            /// Open connections on which other nodes make calls. They do not count towards `listen.max_connections`.
+            "kvkeep_node_connections" => u64::from(self.clients.instances.of_nodes()),
             /// Clients that receive events about blocks.
             "kvkeep_watchers" => self.clients.watchers.total(),
         }

@@ -60,6 +60,10 @@ pub struct Get {
     pub client_verifies: bool,
     /// How the data is compressed. Only other nodes get compressed data.
     pub encoding: Encoding,
+    /// The cards through which another node may read the parts itself.
+    pub rdma_cards: Vec<u32>,
+    /// Makes spill, placement and repair give way.
+    _running: Option<kvkeep_rate::RunningGet>,
 }
 
 impl Api {
@@ -112,7 +116,23 @@ impl Api {
         // Frames are a part of the envelope, which is limited.
         let chunk_bytes =
             if encoding == Encoding::RAW { chunk_bytes } else { chunk_bytes.min(kvkeep_codec::FRAME_BYTES) };
-        Ok(Get { call, handle, namespace, current, lease, reads, chunk_bytes, client_verifies, encoding })
+        let may_lend = call.is_node && client_verifies && !self.blocks.views.is_confidential(handle.namespace);
+        let rdma_cards = if may_lend { request.rdma_cards } else { Vec::new() };
+        // Another node names a lease only when it copies a spilled prefix.
+        let _running = (!call.is_node || lease.is_none()).then(|| self.blocks.gets.begin());
+        Ok(Get {
+            call,
+            handle,
+            namespace,
+            current,
+            lease,
+            reads,
+            chunk_bytes,
+            client_verifies,
+            encoding,
+            rdma_cards,
+            _running,
+        })
     }
 }
 
@@ -169,6 +189,11 @@ pub trait GetReplySink: Send {
         last: bool,
     ) -> impl Future<Output = Result<(), Closed>> + Send;
 
+    /// Lends a part to a node that reads it with RDMA. `None`: its bytes must be sent.
+    fn lend(&mut self, _part: &Pinned) -> Option<v1::RdmaLocation> {
+        None
+    }
+
     /// Ends the call with an error.
     fn fail(&mut self, error: Error) -> impl Future<Output = ()> + Send;
 }
@@ -223,6 +248,10 @@ impl<S: GetReplySink> GetReplySink for Measured<'_, S> {
         self.meter.reply(&reply);
         let _wait = self.meter.wait_for_client();
         self.sink.send(reply, data, last).await
+    }
+
+    fn lend(&mut self, part: &Pinned) -> Option<v1::RdmaLocation> {
+        self.sink.lend(part)
     }
 
     async fn fail(&mut self, error: Error) {
@@ -355,6 +384,14 @@ impl PartSender {
             stored: source.get.call.is_node.then(|| stored_part(&source.api.blocks, &meta)),
             ..hit_reply(item, &meta, tier, start)
         });
+        if range.len() == part.len()
+            && let Some(location) = replies.lend(&part)
+            && let Some(head) = head.take()
+        {
+            self.moved += part.len() as u64;
+            let reply = v1::GetReply { rdma: Some(location), last: true, ..head };
+            return self.hold_during(replies.send(reply, None, is_last)).await;
+        }
         for chunk in chunks(range, source.get.chunk_bytes) {
             if chunk.start > start {
                 let Ok(ready) = tokio::time::timeout(MAX_HELD, replies.ready()).await else {

@@ -156,6 +156,7 @@ impl InspectApi {
             server_epoch: self.epoch,
             stats: Some(self.stats(call, v1::StatsRequest::default()).await?),
             traffic: self.telemetry.models().into_iter().map(traffic_to_proto).collect(),
+            transports: self.cluster.as_ref().map(|cluster| cluster.remote.links.transports()),
             ..Default::default()
         })
     }
@@ -167,6 +168,7 @@ impl InspectApi {
         Ok(v1::StatusReply {
             usage: Some(usage::usage_of(&figures)),
             state: figures.state,
+            transports: figures.transports,
             session_problems,
             ..Default::default()
         })
@@ -205,6 +207,7 @@ impl InspectApi {
         let refusals = member.map(|cluster| cluster.connections.refusals()).unwrap_or_default();
         let refused = refusals.iter().map(|r| format!("cluster: no connection to node {}: {}", r.node, r.reason));
         warnings.extend(refused);
+        warnings.extend(figures.transports.iter().flat_map(rdma_warnings));
         Ok(v1::StatusReply {
             node: self.config.node_name.clone(),
             data_dir: self.config.data_dir.display().to_string(),
@@ -493,8 +496,26 @@ fn request_summary(calls: &[v1::RequestCall]) -> String {
             format!("{found}, but not loaded: the engine had them in its own memory, or computed them")
         }
         Some(_) if missed => format!("{found}, but a load did not get all of them"),
-        Some(_) => format!("{found} and loaded"),
+        Some(_) => format!("{found}, and those that the engine asked for were loaded"),
     }
+}
+
+/// Returns a warning for each failed card, or else one for all nodes with which RDMA fails.
+fn rdma_warnings(transports: &v1::NodeTransports) -> Vec<String> {
+    let warning = |subject: &str, p: &v1::Problem| format!("rdma: {subject}: {}; {}", p.problem, p.next_step);
+    let of_card = |device: &v1::RdmaDevice| Some(warning(&device.name, device.problem.as_ref()?));
+    let mut warnings = Vec::from_iter(transports.devices.iter().filter_map(of_card));
+    let mut peers = transports.peers.iter().filter_map(|peer| Some((peer.node, peer.problem.as_ref()?)));
+    if warnings.is_empty()
+        && let Some((node, problem)) = peers.next()
+    {
+        let subject = match peers.count() {
+            0 => format!("node {node}"),
+            more => format!("node {node} (`kvkeep doctor` explains {more} more)"),
+        };
+        warnings.push(warning(&subject, problem));
+    }
+    warnings
 }
 
 /// The warning for a file system that has no space for the whole tier. `None`: it has enough.

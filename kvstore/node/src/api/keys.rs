@@ -15,7 +15,10 @@ use crate::catalogue::keys::NodeKeys;
 impl CatalogueApi {
     fn keys(&self) -> Result<&NodeKeys> {
         let off = || {
-            Error::new(ErrorKind::Config, "this server does not encrypt: start it with --key-file (docs/encryption.md)")
+            Error::new(
+                ErrorKind::Config,
+                "this server does not encrypt: start it with --key-file (docs/operation/encryption.md)",
+            )
         };
         self.namespaces.keys.as_ref().ok_or_else(off)
     }

@@ -153,6 +153,17 @@ impl NodesApi {
         })
     }
 
+    /// Tests each pair of cards between this node and another one.
+    pub async fn check_rdma(&self, _: &ApiCall, request: v1::CheckRdmaRequest) -> Result<v1::CheckRdmaReply> {
+        let is_meant = |node: &v1::NodeInfo| node.node == request.node && !node.is_this && node.state != "removed";
+        let exists = self.known_nodes().await?.iter().any(is_meant);
+        let Some(cluster) = self.cluster.as_ref().filter(|_| exists) else {
+            let message = "the cluster has no other node with this number: `kvkeep node list` shows all of them";
+            return Err(Error::new(ErrorKind::InvalidArgument, message).with("node", request.node));
+        };
+        Ok(cluster.remote.links.check(MemberId(request.node)).await)
+    }
+
     /// Copies a prefix that another node will evict, if this node accepts it.
     pub async fn copy_offered(&self, tenant: TenantId, request: v1::OfferRequest) -> Result<v1::OfferReply> {
         let Some(cluster) = &self.cluster else { return Ok(v1::OfferReply::default()) };

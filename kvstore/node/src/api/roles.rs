@@ -106,6 +106,7 @@ roles! {
         DrainNode: DrainNodeRequest => |m, _| Some(format!("node {}{}", m.node, if m.cancel { ", cancelled" } else { "" })),
         ShowNode: ShowNodeRequest,
         ClusterStatus: ClusterStatusRequest,
+        CheckRdma: CheckRdmaRequest,
         ListTenants: ListTenantsRequest,
         SetTenantQuota: SetTenantQuotaRequest => |m, _| Some(format!("tenant {}", m.tenant)),
         ArchiveStatus: ArchiveStatusRequest,

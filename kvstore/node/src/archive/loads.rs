@@ -400,7 +400,7 @@ impl Loads {
                     Error::new(ErrorKind::Throttled, "there is no free memory for a part from the archive")
                         .with("bytes", len)
                 };
-                let mut slot = self.blocks.slot_for_transfer(tenant, len).await.ok_or_else(full)?;
+                let mut slot = self.blocks.slot_for_transfer(tenant, handle.namespace, len).await.ok_or_else(full)?;
                 let memory = &mut slot.bytes_mut()?[..len as usize];
                 let mut decode = || reader.decode(&part.section, memory);
                 let sums = if len <= MAX_INLINE_BYTES { decode() } else { tokio::task::block_in_place(decode) }?;

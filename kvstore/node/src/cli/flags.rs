@@ -119,6 +119,10 @@ pub(super) struct Flags {
     #[arg(long, env = "KVKEEP_INSECURE_OFF_LOOPBACK", global = true)]
     #[arg(value_parser = FlagValue(values::boolean), help_heading = SECURITY)]
     insecure_off_loopback: bool,
+    /// Let KV cache bypass TLS after an authenticated start, with clients and nodes that also ask for it. Only for trusted networks.
+    #[arg(long, env = "KVKEEP_PLAIN_BLOCKS", global = true)]
+    #[arg(value_parser = FlagValue(values::boolean), help_heading = SECURITY)]
+    plain_blocks: bool,
     /// Address and port for the other nodes of a cluster, such as 10.0.0.5:7073 [default: none, this node has no cluster]. Needs
     /// --node-secret.
     #[arg(long, env = "KVKEEP_NODES_LISTEN", global = true)]
@@ -146,6 +150,12 @@ pub(super) struct Flags {
     /// --tls-cert.
     #[arg(long, env = "KVKEEP_NODE_CA", global = true, value_name = "FILE", help_heading = CLUSTER)]
     node_ca: Option<PathBuf>,
+    /// Name that the certificate of another node must contain if its address is an IP address [default: that address].
+    #[arg(long, env = "KVKEEP_NODE_TLS_NAME", global = true, value_name = "NAME", help_heading = CLUSTER)]
+    node_tls_name: Option<String>,
+    /// RDMA cards through which the nodes read each other's blocks, unencrypted, such as mlx5_0,mlx5_1 [default: none, they use TCP].
+    #[arg(long, env = "KVKEEP_RDMA_DEVICES", global = true, value_name = "CARDS", help_heading = CLUSTER)]
+    rdma_devices: Option<Vec<String>>,
     /// Zone of this node, such as a rack. The copies of a session go to different zones [default: none].
     #[arg(long, env = "KVKEEP_NODE_ZONE", global = true, value_name = "NAME", help_heading = CLUSTER)]
     node_zone: Option<String>,
@@ -215,6 +225,10 @@ impl Flags {
         c.cluster.secret_file = self.node_secret.or(c.cluster.secret_file);
         c.cluster.other_secret_file = self.node_other_secret.or(c.cluster.other_secret_file);
         c.cluster.ca_file = self.node_ca.or(c.cluster.ca_file);
+        c.cluster.tls_name = self.node_tls_name.or(c.cluster.tls_name);
+        if let Some(lists) = self.rdma_devices {
+            c.rdma.devices = lists.iter().flat_map(|list| values::words(list)).map(str::to_owned).collect();
+        }
         c.cluster.address = self.node_address.or(c.cluster.address);
         c.cluster.zone = self.node_zone.or(c.cluster.zone);
         c.cluster.join = self.join;
@@ -227,6 +241,7 @@ impl Flags {
         c.nvme.no_io_uring |= self.no_io_uring;
         c.nvme.forget_lost_blocks = self.forget_lost_blocks;
         c.listen.insecure_off_loopback |= self.insecure_off_loopback;
+        c.listen.plain_blocks |= self.plain_blocks;
         origins.forget_changed(&of_file, &c);
         doubts(&c).into_iter().for_each(|doubt| tracing::warn!("{}", origins.locate(doubt)));
         Ok((c, origins))

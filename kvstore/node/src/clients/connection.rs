@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::callers::{Callers, TokenUse};
+use crate::config::MAX_NODE_CONNECTIONS;
 
 /// Time for the hello or the first authenticated call of a new connection. After it, the connection is closed.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
@@ -98,6 +99,8 @@ pub struct Connection {
     /// Cancelled when newer connections need the place, while there is no hello.
     crowded_out: CancellationToken,
     hello: OnceLock<(ClientHello, Option<TokenUse>)>,
+    /// It counts for the budget of the nodes instead of that of the clients.
+    is_node: bool,
     instances: Arc<Instances>,
 }
 
@@ -196,6 +199,7 @@ impl Drop for Connection {
             self.instances.left(hello.instance);
         }
         self.uncount();
+        self.instances.count_of(self.is_node).fetch_sub(1, Ordering::Relaxed);
         // The time is written first, so that a reader of `open` == 0 finds it.
         *self.instances.changed.lock() = Instant::now();
         self.instances.open.fetch_sub(1, Ordering::Release);
@@ -205,6 +209,8 @@ impl Drop for Connection {
 /// All connections and instances of a node.
 pub struct Instances {
     open: AtomicU32,
+    of_clients: AtomicU32,
+    of_nodes: AtomicU32,
     /// When the last connection was closed. Without one, the start of the node.
     changed: Mutex<Instant>,
     max_connections: u32,
@@ -229,11 +235,13 @@ struct Live {
     ends: Option<Instant>,
     /// The instance is ending.
     ending: bool,
+    /// Its connections do not count for its tenant.
+    is_node: bool,
 }
 
 impl Live {
     fn of(tenant: TenantId) -> Self {
-        Self { tenant, connections: 0, ends: None, ending: false }
+        Self { tenant, connections: 0, ends: None, ending: false, is_node: false }
     }
 }
 
@@ -244,6 +252,8 @@ impl Instances {
         let (open, live, ended) = (AtomicU32::new(0), Mutex::default(), Notify::new());
         Arc::new(Self {
             open,
+            of_clients: AtomicU32::new(0),
+            of_nodes: AtomicU32::new(0),
             changed,
             max_connections,
             silent: Mutex::default(),
@@ -255,32 +265,47 @@ impl Instances {
         })
     }
 
-    /// Adds a connection. `None` if too many are open: `max_connections`, or fewer for connections over the network.
+    /// Adds a client's connection. `None` if too many are open: `max_connections`, or fewer for connections over the network.
     pub fn admit(self: &Arc<Self>, via: Via) -> Option<Arc<Connection>> {
         let kept_free = match via {
             Via::Tcp(_) => self.max_connections.div_ceil(UNIX_SHARE).min(self.max_connections - 1),
             Via::Unix { .. } => 0,
         };
-        let max = self.max_connections - kept_free;
-        if self.open.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1)).is_err() {
+        let connection = self.add(via, false, self.max_connections - kept_free)?;
+        if matches!(via, Via::Tcp(_)) {
+            self.add_silent(&connection);
+        }
+        Some(connection)
+    }
+
+    /// Adds the connection of another node, which has authenticated. `None` if the nodes have too many.
+    pub(crate) fn admit_node(self: &Arc<Self>, via: Via) -> Option<Arc<Connection>> {
+        self.add(via, true, MAX_NODE_CONNECTIONS)
+    }
+
+    fn count_of(&self, is_node: bool) -> &AtomicU32 {
+        if is_node { &self.of_nodes } else { &self.of_clients }
+    }
+
+    fn add(self: &Arc<Self>, via: Via, is_node: bool, max: u32) -> Option<Arc<Connection>> {
+        let count = self.count_of(is_node);
+        if count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |n| (n < max).then_some(n + 1)).is_err() {
             metrics::counter!("kvkeep_connections_refused_total").increment(1);
             return None;
         }
+        self.open.fetch_add(1, Ordering::Relaxed);
         let hello_by = tokio::time::Instant::now() + HELLO_TIMEOUT;
         let (hello, crowded_out, instances) = (OnceLock::new(), CancellationToken::new(), Arc::clone(self));
-        let connection = Arc::new(Connection {
+        Some(Arc::new(Connection {
             via,
             hello_by,
             callers: Callers::default(),
             counted_for: Mutex::default(),
             crowded_out,
             hello,
+            is_node,
             instances,
-        });
-        if matches!(via, Via::Tcp(_)) {
-            self.add_silent(&connection);
-        }
-        Some(connection)
+        }))
     }
 
     fn add_silent(&self, connection: &Arc<Connection>) {
@@ -296,6 +321,11 @@ impl Instances {
     /// The number of open connections.
     pub fn open(&self) -> u32 {
         self.open.load(Ordering::Relaxed)
+    }
+
+    /// The number of those on which other nodes make calls.
+    pub(crate) fn of_nodes(&self) -> u32 {
+        self.of_nodes.load(Ordering::Relaxed)
     }
 
     /// The time since the last connection was closed; `None` if one is open.
@@ -360,15 +390,17 @@ impl Instances {
     }
 
     /// Counts a connection of an instance.
-    async fn joined(&self, ClientHello { instance, tenant, role, .. }: ClientHello) -> Result<()> {
+    async fn joined(&self, ClientHello { instance, tenant, role, is_node, .. }: ClientHello) -> Result<()> {
         self.change(instance, tenant, |live| {
-            let own = live.get(&instance).map_or(0, |entry| entry.connections);
-            // An instance can have half of the connections, but always one for control calls and one for blocks.
-            if own >= (self.max_connections / 2).max(2) {
-                return Err(self.too_many(own));
+            if !is_node {
+                let own = live.get(&instance).map_or(0, |entry| entry.connections);
+                // An instance can have half of the connections, but always one for control calls and one for blocks.
+                if own >= (self.max_connections / 2).max(2) {
+                    return Err(self.too_many(own));
+                }
+                self.check_share(live, tenant, role)?;
             }
-            self.check_share(live, tenant, role)?;
-            let entry = live.entry(instance).or_insert(Live::of(tenant));
+            let entry = live.entry(instance).or_insert(Live { is_node, ..Live::of(tenant) });
             entry.connections += 1;
             entry.ends = None;
             Ok(())
@@ -385,7 +417,7 @@ impl Instances {
 
     /// Checks that a tenant may have one more connection.
     fn check_share(&self, live: &LiveInstances, tenant: TenantId, role: Role) -> Result<()> {
-        let tied: u32 = live.values().filter(|l| l.tenant == tenant).map(|l| l.connections).sum();
+        let tied: u32 = live.values().filter(|l| l.tenant == tenant && !l.is_node).map(|l| l.connections).sum();
         let all = tied + self.untied.lock().get(&tenant).unwrap_or(&0);
         let is_full =
             role != Role::Admin && all > 0 && u64::from(all) >= TenantId::max_share(self.max_connections.into());
@@ -525,6 +557,21 @@ mod tests {
         assert_eq!(joined, 12, "of one tenant");
         assert!(join(ClientHello { role: Role::Admin, ..hello(100) }).await, "an operator can connect");
         assert!(join(ClientHello { tenant: TenantId(7), ..hello(101) }).await, "another tenant can connect");
+    }
+
+    #[tokio::test]
+    async fn sixty_four_nodes_have_a_limited_budget_that_takes_nothing_from_clients() {
+        let all = Instances::new(4, Duration::ZERO);
+        let via = Via::Tcp(([127, 0, 0, 1], 7073).into());
+        let mut nodes: Vec<_> = std::iter::from_fn(|| all.admit_node(via)).collect();
+        for (connection, node) in nodes.iter().zip((0..64).cycle()) {
+            connection.say_hello(ClientHello { is_node: true, ..hello(node) }, None).await.unwrap();
+        }
+        let client = all.admit(via).unwrap();
+        client.say_hello(hello(100), None).await.unwrap();
+        assert_eq!((all.of_nodes(), all.open()), (16_384, 16_385));
+        nodes.pop();
+        assert!(all.admit_node(via).is_some());
     }
 
     #[tokio::test]

@@ -27,7 +27,7 @@ fn refuse_if(is_old: bool) -> Result<()> {
     const MESSAGE: &str = concat!(
         "this client uses the protocol of KVKeep 0.1, which kvkeepd ",
         env!("CARGO_PKG_VERSION"),
-        " does not serve: upgrade the kvkeep package of the client, or generate its gRPC code again (docs/upgrading.md)"
+        " does not serve: upgrade the kvkeep package of the client, or generate its gRPC code again (docs/operation/upgrading.md)"
     );
     // Clients of 0.1 report this kind, while they take most others for a miss.
     if is_old { Err(Error::new(ErrorKind::InvalidArgument, MESSAGE)) } else { Ok(()) }

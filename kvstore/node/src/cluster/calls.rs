@@ -1,7 +1,8 @@
 //! Calls to another node. Each borrows an idle connection or makes a new one. Pings keep connections ready, measure the round trip,
 //! and notice when a node stalls or answers again.
 
-use std::collections::VecDeque;
+mod pool;
+
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,13 +14,10 @@ use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
 use kvkeep_proto::v1::node_hello::{Calls, Purpose};
 use kvkeep_wire::calls::{CallConnection, CallError};
-use parking_lot::Mutex;
 
 use super::identity::{DIAL_TIMEOUT, failed};
 use super::{Cluster, RemoteNode};
 
-/// Maximum number of idle connections to one node.
-const MAX_IDLE: usize = 16;
 /// Number of idle connections for each expected tenant. A lookup can begin while the lease of the last one is released.
 const READY_CONNECTIONS: usize = 2;
 /// Round trips until a new connection is ready: TCP, TLS and the hello.
@@ -31,32 +29,20 @@ const PING_EVERY: Duration = Duration::from_millis(500);
 /// The same while the node stalls, and the time between two checks whether it still does.
 const STALL_POLL: Duration = Duration::from_millis(20);
 
-/// Idle connections to one node, with the tenant for which they make calls. The oldest one is first.
-#[derive(Default)]
-pub(super) struct IdleCalls(Mutex<VecDeque<(TenantId, CallConnection)>>);
+/// Idle connections to one node, with the tenant for which they make calls.
+pub(super) type IdleCalls = pool::IdlePool<CallConnection>;
 
-impl IdleCalls {
-    pub(super) fn take(&self, tenant: TenantId) -> Option<CallConnection> {
-        let mut idle = self.0.lock();
-        let at = idle.iter().rposition(|(of, _)| *of == tenant)?;
-        idle.remove(at).map(|(_, connection)| connection)
-    }
+/// Number of connections that read parts at the same time even on a small host.
+const MIN_CONNECTIONS: usize = 4;
 
-    pub(super) fn give_back(&self, tenant: TenantId, connection: CallConnection) {
-        let mut idle = self.0.lock();
-        if idle.len() >= MAX_IDLE {
-            idle.pop_front();
-        }
-        idle.push_back((tenant, connection));
-    }
+/// Maximum number of connections that read parts from one node. Each can keep a processor busy, and the engines need some too.
+pub(super) fn max_connections() -> usize {
+    (crate::config::machine::cores() / 2).clamp(MIN_CONNECTIONS, 64)
+}
 
-    pub(super) fn clear(&self) {
-        self.0.lock().clear();
-    }
-
-    fn count(&self, tenant: TenantId) -> usize {
-        self.0.lock().iter().filter(|(of, _)| *of == tenant).count()
-    }
+/// The share of those for each of this many tenants that read at the same time.
+pub(super) fn connections_per_tenant(tenants: usize) -> usize {
+    (max_connections() / tenants.max(1)).max(MIN_CONNECTIONS)
 }
 
 impl RemoteNode {
@@ -203,7 +189,7 @@ impl RemoteNode {
         });
     }
 
-    /// Pings the node while it sends heartbeats, until it is removed or this one stops.
+    /// Pings the node while it sends heartbeats, and closes unused connections, until it is removed or this one stops.
     pub(super) async fn keep_pinging(self: Arc<Self>, cluster: Arc<Cluster>) {
         let pinging = async {
             while !self.forgotten.is_cancelled() {
@@ -212,6 +198,9 @@ impl RemoteNode {
                 {
                     tracing::debug!(node = %self.id, %error, "another node did not answer a ping");
                 }
+                let tenants = cluster.expected_tenants.lock().clone();
+                let ready = |tenant| if tenants.contains(&tenant) { READY_CONNECTIONS } else { 0 };
+                self.calls.close_unused(Instant::now(), ready);
                 let stalls = self.health.lock().stalls();
                 let rounds = cluster.nodes.read().len().div_ceil(PINGS_PER_ROUND) as u32;
                 let pause = if stalls && cluster.answers(self.id) { STALL_POLL } else { PING_EVERY * rounds };

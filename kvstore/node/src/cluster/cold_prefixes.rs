@@ -11,6 +11,8 @@ use kvkeep_store::{BlockStore, Caller, SLICE_KEYS, StoreUsage};
 
 /// Maximum number of prefixes that one search looks at.
 const MAX_PREFIXES: usize = 256;
+/// The same in DRAM, whose eviction frees all memory between the watermarks at once.
+const MAX_DRAM_PREFIXES: usize = 1024;
 /// Longest time for a transfer. The node then has the first blocks of the prefix.
 pub(crate) const MAX_TRANSFER: Duration = Duration::from_secs(60);
 /// Maximum number of parts in an offer, at 20 bytes each. The other node copies only these of a longer prefix.
@@ -26,11 +28,17 @@ pub(crate) struct LeasedPrefix {
 /// Finds and leases the next victims of this node's eviction.
 pub(crate) struct ColdPrefixes {
     blocks: Arc<BlockStore>,
+    is_for_spill: bool,
 }
 
 impl ColdPrefixes {
     pub(crate) fn new(blocks: &Arc<BlockStore>) -> Self {
-        Self { blocks: Arc::clone(blocks) }
+        Self { blocks: Arc::clone(blocks), is_for_spill: false }
+    }
+
+    /// Looks further ahead on a host without disks, since a needless copy costs less on another node than in the archive.
+    pub(super) fn for_spill(blocks: &Arc<BlockStore>) -> Self {
+        Self { is_for_spill: true, ..Self::new(blocks) }
     }
 
     /// The tier from which this node evicts blocks for good.
@@ -38,14 +46,24 @@ impl ColdPrefixes {
         match &usage.nvme {
             Some(nvme) => {
                 let free_bytes = nvme.free_bytes.saturating_sub(usage.nvme_gap_bytes) + nvme.growable_bytes;
-                (Level::Lower, LastTier { capacity_bytes: nvme.segment_bytes + nvme.growable_bytes, free_bytes })
+                (
+                    Level::Lower,
+                    LastTier { capacity_bytes: nvme.segment_bytes + nvme.growable_bytes, free_bytes, looks_far: false },
+                )
             }
             None => {
                 // Eviction keeps this memory free.
                 let kept_free =
                     usage.arena.capacity_bytes / 100 * u64::from(self.blocks.config.dram.high_watermark_percent);
                 let free_bytes = usage.arena.free_bytes.saturating_sub(kept_free);
-                (Level::Upper, LastTier { capacity_bytes: usage.arena.capacity_bytes - kept_free, free_bytes })
+                (
+                    Level::Upper,
+                    LastTier {
+                        capacity_bytes: usage.arena.capacity_bytes - kept_free,
+                        free_bytes,
+                        looks_far: self.is_for_spill,
+                    },
+                )
             }
         }
     }
@@ -56,7 +74,7 @@ impl ColdPrefixes {
         if !tier.is_full() {
             return Vec::new();
         }
-        let ends = self.blocks.sharing.coldest(level, MAX_PREFIXES);
+        let ends = self.blocks.sharing.coldest(level, if tier.looks_far { MAX_DRAM_PREFIXES } else { MAX_PREFIXES });
         worth_offering(tier, ends.iter().filter_map(|end| self.cold_prefix(end)), is_elsewhere)
     }
 

@@ -15,6 +15,7 @@ use kvkeep_wire::calls::{CallConnection, CallError};
 use kvkeep_wire::reader::FrameReader;
 use kvkeep_wire::stream;
 use tokio::net::TcpStream;
+use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::{TlsConnector, rustls};
 
 use crate::catalogue::consensus::Consensus;
@@ -44,6 +45,8 @@ pub(super) struct Identity {
     pub(super) zone: String,
     pub(super) host: String,
     tls: Option<TlsConnector>,
+    /// What the certificates of other nodes contain instead of their IP addresses.
+    tls_name: Option<ServerName<'static>>,
     /// A random number of this start.
     pub(super) start: u32,
     /// 0 until it is known.
@@ -71,6 +74,7 @@ impl Identity {
                 Some(pem::read_certificates(path).and_then(|pem| stream::tls_connector(&pem)).map_err(bad)?)
             }
         };
+        let tls = if config.listen.plain_blocks { tls.as_ref().map(kvkeep_wire::plain_blocks::request) } else { tls };
         let secret = ClusterSecret::read(secret)?;
         Ok(Some(Self {
             other_secret: secret.read_other(config.cluster.other_secret_file.as_deref())?,
@@ -80,6 +84,7 @@ impl Identity {
             zone: config.cluster.zone.clone().unwrap_or_default(),
             host: config.cluster.host.clone().unwrap_or_else(boot_id),
             tls,
+            tls_name: config.cluster.tls_name.as_deref().map(tls_name).transpose()?,
             start: rand::random(),
             member: AtomicU64::new(0),
             cluster: AtomicU64::new(0),
@@ -177,12 +182,20 @@ impl Identity {
             None => stream::tcp(tcp),
             Some(tls) => {
                 let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-                let name = rustls::pki_types::ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+                let name = match (ServerName::try_from(host.to_owned()).map_err(io::Error::other)?, &self.tls_name) {
+                    (ServerName::IpAddress(_), Some(shared)) => shared.clone(),
+                    (name, _) => name,
+                };
                 stream::connect_tls(tls, name, tcp).await?
             }
         };
         Ok(CallConnection::new(FrameReader::new(read), write, timeout))
     }
+}
+
+fn tls_name(name: &str) -> Result<ServerName<'static>> {
+    let message = "cluster.tls_name must be a DNS name without * or port, such as kvkeep.internal";
+    ServerName::try_from(name.to_owned()).map_err(|_| Error::new(ErrorKind::Config, message).with("name", name))
 }
 
 /// Names the running kernel, which all containers of a machine share. Empty: it cannot be read.

@@ -9,6 +9,7 @@ use parking_lot::RwLock;
 
 use super::Cluster;
 use super::advertise::Advertiser;
+use super::links::ClusterLinks;
 use super::membership::Membership;
 use super::placer::Placer;
 use super::pooling::Pooling;
@@ -46,10 +47,16 @@ impl ClusterMember {
             sessions: session_table,
             gone_after: Duration::from_millis(config.cluster.replace_after_ms),
         });
+        let links = ClusterLinks::new(&config.rdma, &connections, blocks);
         let (pooling, config) = (Pooling::new(config, blocks), &config.cluster);
-        let remote =
-            RemoteBlocks::new(&connections, &pooling, blocks, Duration::from_millis(config.lookup_timeout_ms.into()));
-        let spiller = Spiller::new(&connections, &membership, &pooling, blocks, counters, config.spill_bytes_per_s.0);
+        let remote = RemoteBlocks::new(
+            &connections,
+            &pooling,
+            links,
+            blocks,
+            Duration::from_millis(config.lookup_timeout_ms.into()),
+        );
+        let spiller = Spiller::new(&connections, &membership, &pooling, blocks, counters, config.spill_bytes_per_s);
         Arc::new(Self { connections, membership, remote, spiller })
     }
 
@@ -79,6 +86,7 @@ impl ClusterMember {
         blocks.spawn(advertiser.measure_load());
         blocks.spawn(Arc::clone(&self.spiller).spill());
         blocks.spawn(Arc::clone(&self.remote.moves).settle());
+        blocks.spawn(Arc::clone(&self.remote.links).maintain());
         blocks.spawn(placer.place());
         blocks.spawn(policy.exchange());
     }

@@ -13,7 +13,7 @@
 //! Each arrow is a separate connection, so that a large transfer does not delay heartbeats. [`Cluster`] has these connections,
 //! and exists before the node is open: `identity` (who this node is, and the first message of a connection) -> `accept` -> `control` ->
 //! `calls` -> `snapshot` -> `join` -> `replicas` -> `overview`. [`ClusterMember`] adds the parts that need the blocks and the catalogue:
-//! `membership` (the members of the raft groups, with `raft_members`), `advertise`, `remote` (with `leases`, `search` and `transfer`),
+//! `membership` (the members of the raft groups, with `raft_members`), `advertise`, `remote` (with `leases`, `links`, `search` and `transfer`),
 //! `moves` (which node keeps a prefix that two have), `spill` (with `cold_prefixes`), and `pooling` (with `placer`, `shared_policy` and
 //! `landing`).
 //!
@@ -28,6 +28,7 @@ mod identity;
 mod join;
 mod landing;
 mod leases;
+mod links;
 mod member;
 mod membership;
 mod moves;
@@ -56,6 +57,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::Config;
+use crate::rdma::PeerLinks;
 use control::{MAX_QUEUED_MESSAGES, QueuedMessage};
 use identity::Identity;
 use transfer::Transfers;
@@ -130,6 +132,7 @@ struct RemoteNode {
     /// When its last stall began.
     stalled_at: Mutex<Instant>,
     transfers: Transfers,
+    links: PeerLinks,
     policy: Mutex<PolicyMail>,
     /// The numbers of its starts whose control connections are open.
     starts: Mutex<Vec<u32>>,
@@ -258,6 +261,7 @@ impl Cluster {
             ping_now: Notify::new(),
             stalled_at: Mutex::new(Instant::now()),
             transfers: Transfers::default(),
+            links: PeerLinks::default(),
             policy: Mutex::default(),
             starts: Mutex::default(),
             refusal: Mutex::default(),

@@ -49,7 +49,7 @@ impl Pooling {
     pub(super) fn new(config: &Config, blocks: &Arc<BlockStore>) -> Arc<Self> {
         // Only a node that has a whole prefix can archive it.
         let archives_prefixes = config.archive.url.is_some() && config.archive.prefix_bytes.0 > 0;
-        let is_allowed = config.cluster.spill_bytes_per_s.0 > 0 && !archives_prefixes;
+        let is_allowed = config.cluster.spill_bytes_per_s.is_none_or(|bytes| bytes.0 > 0) && !archives_prefixes;
         Arc::new(Self {
             blocks: Arc::clone(blocks),
             is_allowed,

@@ -13,6 +13,7 @@ use kvkeep_store::{BlockStore, Caller};
 use kvkeep_wire::convert;
 
 use super::leases::{RemoteLease, RemoteLeases};
+use super::links::ClusterLinks;
 use super::moves::PrefixMoves;
 use super::pooling::Pooling;
 use super::{Cluster, RemoteNode};
@@ -25,6 +26,7 @@ pub(crate) struct RemoteBlocks {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) moves: Arc<PrefixMoves>,
     pub(crate) pooling: Arc<Pooling>,
+    pub(crate) links: Arc<ClusterLinks>,
     pub(super) blocks: Arc<BlockStore>,
     pub(super) leases: RemoteLeases,
     /// `cluster.lookup_timeout_ms`.
@@ -35,6 +37,7 @@ impl RemoteBlocks {
     pub(super) fn new(
         cluster: &Arc<Cluster>,
         pooling: &Arc<Pooling>,
+        links: Arc<ClusterLinks>,
         blocks: &Arc<BlockStore>,
         lookup_timeout: Duration,
     ) -> Arc<Self> {
@@ -43,6 +46,7 @@ impl RemoteBlocks {
             cluster,
             moves,
             pooling: Arc::clone(pooling),
+            links,
             blocks,
             leases: RemoteLeases::default(),
             lookup_timeout,

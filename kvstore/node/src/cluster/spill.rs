@@ -9,6 +9,8 @@
 //! ```
 //! Evictions do not wait for this. They evict blocks in their usual order, except those that are leased.
 
+mod intake;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +23,6 @@ use kvkeep_core::directory::Level;
 use kvkeep_core::{LeaseId, MemberId, Result, TenantId};
 use kvkeep_proto::v1;
 use kvkeep_proto::v1::envelope::Message;
-use kvkeep_rate::RateBudget;
 use kvkeep_store::transfer::TransferReason;
 use kvkeep_store::{BlockStore, Caller};
 use parking_lot::Mutex;
@@ -29,26 +30,47 @@ use rand::seq::SliceRandom as _;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use super::calls::max_connections;
 use super::cold_prefixes::{ColdPrefixes, LeasedPrefix, MAX_TRANSFER};
 use super::membership::Membership;
 use super::pooling::Pooling;
 use super::replicas::{parts_from_proto, parts_to_proto};
-use super::transfer::{MAX_PARTS, OfferedPrefix, copy_parts};
+use super::transfer::OfferedPrefix;
 use super::{Cluster, RemoteNode};
+use crate::size::ByteSize;
 use crate::telemetry::counters::NodeCounters;
+use intake::{AcceptedOffer, Intake};
 
 /// Time between two searches for prefixes that will be evicted.
 const SEARCH_EVERY: Duration = Duration::from_millis(200);
-/// The same after another node has copied a prefix: there are probably more.
+/// The same after another node has copied a prefix, or if new blocks arrive quickly: there are probably more.
 const SEARCH_AGAIN_AFTER: Duration = Duration::from_millis(20);
-/// About this many bytes are copied in one call.
-const CALL_BYTES: u64 = 8 << 20;
-/// Time between two looks at a write-behind queue that is too long.
-const QUEUE_POLL: Duration = Duration::from_millis(10);
+/// New blocks arrive quickly if they fill one of this many equal shares of the tier within [`SEARCH_EVERY`].
+const QUICK_SHARE: u64 = 64;
 /// New blocks are placed in pieces of one of this many equal shares of a tier.
 const PIECE_SHARE: u64 = 16;
-/// Largest such piece. At the default speed, it arrives long before its parts are due.
+/// Largest such piece. Even at 1 Gbit/s, it arrives long before its parts are due.
 const MAX_PIECE_BYTES: u64 = 64 << 20;
+
+/// Shortens the time between searches while the tier fills so fast that the eviction could overtake them.
+struct SearchTimes {
+    quick_bytes: u64,
+    marked_bytes: u64,
+    marked_at: Instant,
+    is_quick: bool,
+}
+
+impl SearchTimes {
+    /// Returns the time of the next search. `stored_bytes` counts from the start of the node.
+    fn next(&mut self, stored_bytes: u64, now: Instant) -> Instant {
+        if now >= self.marked_at + SEARCH_EVERY {
+            self.is_quick = stored_bytes - self.marked_bytes > self.quick_bytes;
+            self.marked_bytes = stored_bytes;
+            self.marked_at = now;
+        }
+        now + if self.is_quick { SEARCH_AGAIN_AFTER } else { SEARCH_EVERY }
+    }
+}
 
 /// Gives prefixes to other nodes, and accepts theirs.
 pub(crate) struct Spiller {
@@ -59,8 +81,8 @@ pub(crate) struct Spiller {
     counters: Arc<NodeCounters>,
     cold: ColdPrefixes,
     decisions: Mutex<Spill>,
-    /// Limits the speed at which this node copies prefixes. `None`: it neither gives nor accepts any.
-    budget: Option<RateBudget>,
+    /// `None`: this node neither gives nor accepts any prefixes.
+    intake: Option<Arc<Intake>>,
 }
 
 impl Spiller {
@@ -70,17 +92,18 @@ impl Spiller {
         pooling: &Arc<Pooling>,
         blocks: &Arc<BlockStore>,
         counters: &Arc<NodeCounters>,
-        bytes_per_s: u64,
+        bytes_per_s: Option<ByteSize>,
     ) -> Arc<Self> {
+        let bytes_per_s = bytes_per_s.map(|bytes| bytes.0);
         Arc::new(Self {
             cluster: Arc::clone(cluster),
             membership: Arc::clone(membership),
             pooling: Arc::clone(pooling),
             blocks: Arc::clone(blocks),
             counters: Arc::clone(counters),
-            cold: ColdPrefixes::new(blocks),
+            cold: ColdPrefixes::for_spill(blocks),
             decisions: Mutex::default(),
-            budget: (bytes_per_s > 0).then(|| RateBudget::new(bytes_per_s)),
+            intake: (bytes_per_s != Some(0)).then(|| Intake::new(cluster, blocks, bytes_per_s)),
         })
     }
 
@@ -106,11 +129,13 @@ impl Spiller {
 
     /// Gives prefixes to other nodes before this one evicts them, until it stops.
     pub(super) async fn spill(self: Arc<Self>) {
-        if self.budget.is_none() {
+        if self.intake.is_none() {
             return;
         }
         let (mut prefixes, mut offers) = (VecDeque::new(), JoinSet::new());
         let mut next_search = Instant::now();
+        let quick_bytes = self.cold.last_tier(&self.blocks.usage()).1.capacity_bytes / QUICK_SHARE;
+        let mut searches = SearchTimes { quick_bytes, marked_bytes: 0, marked_at: next_search, is_quick: false };
         loop {
             tokio::select! {
                 () = self.blocks.stopping().cancelled() => return,
@@ -123,7 +148,8 @@ impl Spiller {
                     let spiller = Arc::clone(&self);
                     let searching = tokio::task::spawn_blocking(move || spiller.prefixes_to_offer());
                     prefixes = searching.await.unwrap_or_default();
-                    next_search = Instant::now() + SEARCH_EVERY;
+                    let counters = &self.blocks.counters;
+                    next_search = searches.next(counters.put_bytes.get() + counters.received_bytes.get(), Instant::now());
                 }
             }
             while offers.len() < MAX_TRANSFERS
@@ -197,7 +223,7 @@ impl Spiller {
     /// The tier for blocks of other nodes. `None`: this node accepts none.
     fn open_tier(&self) -> Option<LastTier> {
         let usage = self.blocks.usage();
-        let is_on = self.budget.is_some() && !self.membership.is_draining();
+        let is_on = self.intake.is_some() && !self.membership.is_draining();
         // Without NVMe, the memory is for the engines of this host.
         usage.nvme.as_ref().filter(|nvme| is_on && !nvme.poisoned && nvme.budget_left_bytes != Some(0))?;
         Some(self.cold.last_tier(&usage).1)
@@ -235,9 +261,9 @@ impl Spiller {
     pub(crate) async fn copy_offered(&self, tenant: TenantId, request: v1::OfferRequest) -> Result<v1::OfferReply> {
         let refused = v1::OfferReply::default();
         let PartList { handle, mut ids } = parts_from_proto(&request.parts.unwrap_or_default())?;
-        if !self.blocks.views.is_current(handle) {
+        let Some(intake) = self.intake.as_ref().filter(|_| self.blocks.views.is_current(handle)) else {
             return Ok(refused);
-        }
+        };
         let (Some(source), Some((tier, max_idle))) =
             (self.cluster.node(MemberId(request.source)), self.accepting_tier())
         else {
@@ -254,10 +280,10 @@ impl Spiller {
             return Ok(refused);
         }
         let why = if request.is_new { TransferReason::Restore } else { TransferReason::Spill { idle } };
-        let offer = OfferedPrefix { lease: LeaseId(request.lease_id), why };
-        let parts = PartList { handle, ids };
-        let copying = self.copy_prefix(&source, tenant, &parts, part_bytes, offer);
-        let copied_bytes = tokio::time::timeout(MAX_TRANSFER, copying).await.unwrap_or_default();
+        let prefix = OfferedPrefix { lease: LeaseId(request.lease_id), why };
+        let offer = AcceptedOffer { source, tenant, parts: PartList { handle, ids }, part_bytes, prefix };
+        let [_, received] = self.decisions.lock().transfers();
+        let copied_bytes = intake.copy(offer, max_connections().div_ceil(received.count)).await;
         self.decisions.lock().end_transfer(bytes);
         self.counters.accepted_bytes.add(if request.is_new { 0 } else { copied_bytes });
         let eviction_cost = request.is_new.then(|| self.eviction_cost()).flatten().map(EvictionCost::uses_per_s);
@@ -267,44 +293,5 @@ impl Spiller {
             complete: are_written && copied_bytes == bytes,
             eviction_cost,
         })
-    }
-
-    /// Copies the parts in their order, up to the first one that cannot be read. Returns about how many bytes it has copied.
-    async fn copy_prefix(
-        &self,
-        source: &RemoteNode,
-        tenant: TenantId,
-        parts: &PartList,
-        part_bytes: u64,
-        offer: OfferedPrefix,
-    ) -> u64 {
-        // New blocks come in many small pieces, and just stay on their node if an idle connection was closed.
-        let is_new = offer.why == TransferReason::Restore;
-        let connected = match is_new.then(|| source.calls.take(tenant)).flatten() {
-            Some(idle) => Ok(idle),
-            None => source.connect(&self.cluster, tenant, Patience::Full).await,
-        };
-        let Ok(mut connection) = connected else { return 0 };
-        let mut copied = 0;
-        let parts_per_call = (CALL_BYTES / part_bytes.max(1)).clamp(1, MAX_PARTS as u64);
-        for ids in parts.ids.chunks(parts_per_call as usize) {
-            // If the queue was full, parts would not be written to NVMe.
-            while !is_new && self.blocks.usage().dirty_bytes > self.blocks.config.dram.max_dirty_bytes.0 / 2 {
-                tokio::time::sleep(QUEUE_POLL).await;
-            }
-            match copy_parts(&self.blocks, &mut connection, tenant, parts.handle, ids, offer).await {
-                Ok(true) => copied += ids.len() as u64 * part_bytes,
-                Ok(false) => break,
-                Err(error) => {
-                    tracing::debug!(node = %source.id, ?error, "the transfer of a prefix was interrupted");
-                    return copied;
-                }
-            }
-            if let Some(budget) = &self.budget {
-                budget.spend(ids.len() as u64 * part_bytes).await;
-            }
-        }
-        source.calls.give_back(tenant, connection);
-        copied
     }
 }

@@ -146,6 +146,7 @@ impl Config {
             archive.write_bytes_per_s
         );
         self.archive.check()?;
+        self.rdma.check(listen.nodes.is_some())?;
         self.traces.check()?;
         self.record.check()?;
         self.check_listeners()

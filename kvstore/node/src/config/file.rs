@@ -11,6 +11,9 @@ use toml::de::{DeTable, DeValue};
 
 use super::{Config, values};
 
+/// Numbers that have no default from which their type could be seen.
+const OPTIONAL_NUMBERS: [&str; 2] = ["rdma.gid_index", "rdma.mtu"];
+
 /// Values by the full name of their setting, such as `dram.bytes`. A setting that is not set is null.
 pub(super) type SettingValues = BTreeMap<String, Value>;
 
@@ -158,16 +161,27 @@ fn convert(name: &str, written: &DeValue<'_>, default: &Value) -> Result<Value, 
                 }
                 single => scalar(single)?,
             };
-            let items = text.split([',', ' ']).filter(|item| !item.is_empty());
+            let items = values::words(&text);
+            if name == "rdma.devices" {
+                return match values::boolean(&text) {
+                    Ok(_) => Err(format!("`{text}` is not a card; write for example [\"mlx5_0\"], or [] for none")),
+                    Err(_) => Ok(items.collect()),
+                };
+            }
             let ids = items
                 .map(|id| id.parse::<u32>().map_err(|_| format!("`{id}` is not a user id; `id -u NAME` prints one")));
             ids.collect()
         }
-        _ if default.is_number() || values::counts_bytes(name) => {
+        _ if default.is_number() || values::counts_bytes(name) || OPTIONAL_NUMBERS.contains(&name) => {
             let text = scalar(written)?;
             check(values::number(name, &text)?.into()).map_err(|_| {
                 let bound = Config::default().bounded().into_iter().find(|(bounded, ..)| *bounded == name);
-                let most = bound.map_or(if name.ends_with("_percent") { 100 } else { u32::MAX }, |(.., most)| most);
+                let of_type = match name {
+                    "rdma.gid_index" | "rdma.traffic_class" => u8::MAX.into(),
+                    _ if name.ends_with("_percent") => 100,
+                    _ => u32::MAX,
+                };
+                let most = bound.map_or(of_type, |(.., most)| most);
                 format!("`{text}` is too large; the limit is {most}{}", if name.ends_with("_ms") { " ms" } else { "" })
             })
         }
@@ -244,6 +258,10 @@ mod tests {
             ("dram.low_watermark_percent", "5", &["'5%'", "'5 %'"]),
             ("nvme.off", "true", &["'true'", "'Yes'", "'ON'", "1"]),
             ("auth.unix_uids", "[7, 1000]", &["['7', '1000']", "'1000, 7'"]),
+            ("rdma.devices", "['mlx5_0', 'mlx5_1:2']", &["'mlx5_0, mlx5_1:2'", "['mlx5_0 mlx5_1:2', '']"]),
+            ("rdma.gid_index", "3", &["'3'", "3.0"]),
+            ("rdma.mtu", "4096", &["'4096'"]),
+            ("cluster.spill_bytes_per_s", "0", &["'0'"]),
             ("policy", "'lru'", &["'LRU'", "'lru '"]),
             ("listen.grpc", "'off'", &["'OFF'"]),
             ("cluster.zone", "'2'", &["2"]),
@@ -280,6 +298,8 @@ mod tests {
             ("limits", "max_blocks = '50M'", "limits.max_blocks", "only digits"),
             ("limits", "max_blocks = -1", "limits.max_blocks", "from 0 on"),
             ("limits", "max_chunk_bytes = '8G'", "limits.max_chunk_bytes", "4194304"),
+            ("rdma", "devices = false", "rdma.devices", "[] for none"),
+            ("rdma", "gid_index = 256", "rdma.gid_index", "the limit is 255"),
             ("auth", "unix_uids = ['alice']", "auth.unix_uids", "id -u"),
             ("listen", "unix = false", "listen.unix", "in quotes"),
             ("listen", "metrics = 7072", "listen.metrics", "127.0.0.1:7072"),

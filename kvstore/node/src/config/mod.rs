@@ -9,6 +9,7 @@ pub(crate) mod doubts;
 pub(crate) mod file;
 pub mod limits;
 pub(crate) mod machine;
+mod rdma;
 pub(crate) mod shutdown;
 pub(crate) mod telemetry;
 pub(crate) mod values;
@@ -30,6 +31,7 @@ use serde::{Deserialize, Serialize};
 use crate::size::ByteSize;
 use address::{BlockListen, TcpListen};
 use limits::LimitsSection;
+pub use rdma::RdmaSection;
 use shutdown::ShutdownSection;
 use telemetry::{LogSection, PlanSection, RecordSection, TracesSection};
 
@@ -69,9 +71,11 @@ pub struct Config {
     pub sessions: SessionsSection,
     /// The other nodes of the cluster.
     pub cluster: ClusterSection,
-    /// The archive in object storage. All nodes of a cluster need the same settings. See docs/archive.md.
+    /// RDMA between the nodes of a cluster. See docs/operation/rdma.md.
+    pub rdma: RdmaSection,
+    /// The archive in object storage. All nodes of a cluster need the same settings. See docs/operation/archive.md.
     pub archive: ArchiveSection,
-    /// Encryption at rest. It is on if one of these settings is set. See docs/encryption.md.
+    /// Encryption at rest. It is on if one of these settings is set. See docs/operation/encryption.md.
     pub encryption: EncryptionSection,
     /// How the server stops.
     pub shutdown: ShutdownSection,
@@ -79,11 +83,11 @@ pub struct Config {
     pub limits: LimitsSection,
     /// The log of the server. The environment variable `KVKEEP_LOG` sets its level.
     pub log: LogSection,
-    /// Traces for an OpenTelemetry collector. See docs/monitoring.md.
+    /// Traces for an OpenTelemetry collector. See docs/operation/monitoring.md.
     pub traces: TracesSection,
-    /// A trace of this node's prompts, for capacity planning. See docs/planning.md.
+    /// A trace of this node's prompts, for capacity planning. See docs/getting-started/planning.md.
     pub record: RecordSection,
-    /// The capacity plan that this node compares with its traffic. See docs/planning.md.
+    /// The capacity plan that this node compares with its traffic. See docs/getting-started/planning.md.
     pub plan: PlanSection,
 }
 
@@ -116,8 +120,11 @@ pub struct Listen {
     /// Allow addresses other than loopback without TLS or without tokens. Without tokens, everyone who reaches the port can
     /// read and delete all data. The node logs a warning at each start.
     pub insecure_off_loopback: bool,
-    /// Maximum number of open connections. The server closes further ones. TCP can use 15/16 of them, the rest is kept for
-    /// the Unix socket.
+    /// Let KV cache bypass TLS after an authenticated start, with clients and nodes that also ask for it. Only for trusted networks.
+    /// Secrets, tokens and token ids stay on TLS.
+    pub plain_blocks: bool,
+    /// Maximum number of open connections of clients. The server closes further ones. TCP can use 15/16 of them, the rest is kept for
+    /// the Unix socket. Other nodes do not count.
     pub max_connections: u32,
     /// Stop the server after this time without an open connection, in milliseconds, 100 ms to 30 days. 0: never.
     pub exit_when_idle_ms: u32,
@@ -154,7 +161,7 @@ pub struct SessionsSection {
     pub implicit_percent: u32,
 }
 
-/// The other nodes of the cluster. See docs/cluster.md.
+/// The other nodes of the cluster. See docs/operation/cluster.md.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterSection {
@@ -167,6 +174,9 @@ pub struct ClusterSection {
     pub address: Option<String>,
     /// File with the certificate authority (PEM) that has signed the certificates of the nodes. Needed with `listen.tls_cert`.
     pub ca_file: Option<PathBuf>,
+    /// Name that the certificate of another node must contain if its address is an IP address, for nodes whose addresses change. Not
+    /// set: that IP address.
+    pub tls_name: Option<String>,
     /// Time that a lookup waits for another node beyond two round trips, in milliseconds, for every 8192 blocks. It waits longer if
     /// the hit is worth it.
     pub lookup_timeout_ms: u32,
@@ -189,11 +199,12 @@ pub struct ClusterSection {
     /// Time in milliseconds without any sign of a node after which its durable blocks are copied to another node. In a full
     /// cluster, a new node can then take its place.
     pub replace_after_ms: u64,
-    /// Maximum speed at which this node copies durable blocks that it has missed, in bytes per second.
-    pub repair_bytes_per_s: ByteSize,
+    /// Maximum speed at which this node copies durable blocks that it has missed, in bytes per second. Not set, or 0: as fast as
+    /// its drives write them.
+    pub repair_bytes_per_s: Option<ByteSize>,
     /// Maximum speed at which this node copies blocks that other nodes spill or place on it, in bytes per second. 0: it copies
-    /// none, and gives none to others.
-    pub spill_bytes_per_s: ByteSize,
+    /// none, and gives none to others. Not set: as fast as its drives write them.
+    pub spill_bytes_per_s: Option<ByteSize>,
     /// Compression of the parts that this node sends to others, with the values of `nvme.codec`. It costs processor time on both nodes,
     /// and pays if the network is the limit.
     pub codec: Lossless,
@@ -219,6 +230,7 @@ impl Default for Config {
             nvme: NvmeSection::default(),
             sessions: SessionsSection::default(),
             cluster: ClusterSection::default(),
+            rdma: RdmaSection::default(),
             archive: ArchiveSection::default(),
             encryption: EncryptionSection::default(),
             shutdown: ShutdownSection::default(),
@@ -242,6 +254,7 @@ impl Default for Listen {
             tls_cert: None,
             tls_key: None,
             insecure_off_loopback: false,
+            plain_blocks: false,
             max_connections: 1024,
             exit_when_idle_ms: 0,
         }
@@ -261,6 +274,7 @@ impl Default for ClusterSection {
             other_secret_file: None,
             address: None,
             ca_file: None,
+            tls_name: None,
             lookup_timeout_ms: 10,
             silence_timeout_ms: 250,
             max_advertisements: 1 << 20,
@@ -269,8 +283,8 @@ impl Default for ClusterSection {
             zone: None,
             host: None,
             replace_after_ms: 600_000,
-            repair_bytes_per_s: ByteSize::mib(256),
-            spill_bytes_per_s: ByteSize::mib(256),
+            repair_bytes_per_s: None,
+            spill_bytes_per_s: None,
             codec: Lossless::Raw,
             join: Vec::new(),
             rejoin: None,
@@ -282,6 +296,9 @@ fn default_dram_bytes(available_bytes: u64) -> ByteSize {
     ByteSize(available_bytes / 4 / (1 << 20) * (1 << 20))
 }
 
+/// Maximum number of connections on which other nodes make calls, in addition to `listen.max_connections`. A node can use more than its
+/// share while others use less.
+pub(crate) const MAX_NODE_CONNECTIONS: u32 = 256 * kvkeep_core::catalogue::MAX_MEMBERS as u32;
 /// Smallest NVMe tier.
 const MIN_NVME_BYTES: u64 = 64 << 20;
 /// Default of `limits.max_transfers` for each processor. With more transfers at the same time, each only takes longer.
@@ -396,6 +413,7 @@ impl Config {
             policy: self.policy,
             dram: self.dram.clone(),
             nvme: self.nvme.clone(),
+            has_rdma: !self.rdma.devices.is_empty(),
             limits: StoreLimits {
                 max_part_bytes: l.max_part_bytes,
                 max_reserve_bytes: l.max_reserve_bytes,
@@ -415,7 +433,7 @@ impl Config {
                     leases: LeaseLimits {
                         leases_per_instance: l.max_leases_per_instance,
                         blocks_per_instance: l.max_leased_blocks_per_instance,
-                        instances: self.listen.max_connections,
+                        instances: self.listen.max_connections + self.listen.nodes.map_or(0, |_| MAX_NODE_CONNECTIONS),
                         max_ttl: ms(l.max_lease_ttl_ms),
                         max_life: ms(l.max_lease_life_ms),
                     },

@@ -24,7 +24,7 @@ impl Default for LogSection {
     }
 }
 
-/// Traces for an OpenTelemetry collector. See docs/monitoring.md.
+/// Traces for an OpenTelemetry collector. See docs/operation/monitoring.md.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TracesSection {
@@ -52,7 +52,7 @@ impl TracesSection {
     }
 }
 
-/// A trace of this node's prompts, for capacity planning. See docs/planning.md.
+/// A trace of this node's prompts, for capacity planning. See docs/getting-started/planning.md.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RecordSection {
@@ -80,7 +80,7 @@ impl RecordSection {
     }
 }
 
-/// The capacity plan that this node compares with its traffic. See docs/planning.md.
+/// The capacity plan that this node compares with its traffic. See docs/getting-started/planning.md.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PlanSection {

@@ -63,6 +63,11 @@ pub(super) fn whole_number(text: &str) -> Result<u64, String> {
     number.ok_or_else(|| format!("`{text}` is not a whole number from 0 on; write only digits, as in 1000"))
 }
 
+/// Splits a list whose items contain neither commas nor spaces.
+pub(crate) fn words(text: &str) -> impl Iterator<Item = &str> {
+    text.split(',').flat_map(str::split_whitespace)
+}
+
 /// Parses `true` or `false`, and the other words that people use for them.
 pub(crate) fn boolean(text: &str) -> Result<bool, String> {
     match text.trim().to_ascii_lowercase().as_str() {

@@ -14,7 +14,7 @@ use kvkeep_wire::reader::FrameReader;
 use kvkeep_wire::stream::{ReadHalf, WriteHalf};
 use kvkeep_wire::{convert, frame, stream};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_rustls::TlsAcceptor;
 
 use super::block_protocol::accept::Acceptor;
@@ -23,17 +23,29 @@ use super::block_protocol::{MAX_HELLO_BYTES, connection};
 use crate::api::Api;
 use crate::clients::connection::{ClientHello, Via};
 use crate::cluster::{Cluster, close_when_silent};
+use crate::config::MAX_NODE_CONNECTIONS;
 
-/// Maximum number of connections from other nodes. Each node needs one for raft messages and heartbeats, and some for blocks.
-const MAX_CONNECTIONS: usize = 1024;
+/// Maximum number of connections that have not authenticated. Further ones wait in the kernel, because all nodes may connect at once.
+const MAX_GREETINGS: usize = 1024;
+/// Maximum number of all connections, which leaves room for raft messages and snapshots however many there are of the other kinds.
+const MAX_CONNECTIONS: usize = MAX_NODE_CONNECTIONS as usize + MAX_GREETINGS + 1024;
 
 /// Time for the hello of a new connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Serves the port until this node stops.
 pub(crate) async fn serve(cluster: Arc<Cluster>, listener: TcpListener, tls: Option<TlsAcceptor>, acceptor: Acceptor) {
+    // A connection that overflows the kernel's queue is repeated only after a second, by when its node counts this one as stalled.
+    if let Err(error) = rustix::net::listen(&listener, MAX_NODE_CONNECTIONS as i32) {
+        tracing::warn!(%error, "cannot lengthen the queue for connections of other nodes");
+    }
     let places = Arc::new(Semaphore::new(MAX_CONNECTIONS));
-    while let Some((tcp, peer)) = acceptor.next(|| listener.accept()).await {
+    let greetings = Arc::new(Semaphore::new(MAX_GREETINGS));
+    let next = || async {
+        let turn = Arc::clone(&greetings).acquire_owned().await.map_err(io::Error::other)?;
+        listener.accept().await.map(|(tcp, peer)| (tcp, peer, turn))
+    };
+    while let Some((tcp, peer, turn)) = acceptor.next(next).await {
         let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
             metrics::counter!("kvkeep_connections_refused_total").increment(1);
             continue;
@@ -41,7 +53,7 @@ pub(crate) async fn serve(cluster: Arc<Cluster>, listener: TcpListener, tls: Opt
         let (cluster, tls, this) = (Arc::clone(&cluster), tls.clone(), acceptor.clone());
         // A stop waits only for the calls: the connections for raft messages end last.
         crate::tasks::spawn(async move {
-            if let Err(error) = accept(cluster, tcp, peer, tls, this).await {
+            if let Err(error) = accept(cluster, tcp, peer, tls, this, turn).await {
                 tracing::debug!(%peer, %error, "a connection of another node has ended");
             }
             drop(place);
@@ -55,6 +67,7 @@ async fn accept(
     peer: SocketAddr,
     tls: Option<TlsAcceptor>,
     acceptor: Acceptor,
+    turn: OwnedSemaphorePermit,
 ) -> io::Result<()> {
     kvkeep_wire::stream::configure_tcp(&tcp)?;
     close_when_silent(&tcp)?;
@@ -79,6 +92,7 @@ async fn accept(
     if refused {
         return Ok(());
     }
+    drop(turn);
     cluster.connected(&hello);
     match (hello.purpose, api) {
         (Some(Purpose::Control(_)), _) => cluster.read_control(sender, hello.start, frames).await,
@@ -103,7 +117,7 @@ async fn serve_calls(
     write: WriteHalf,
     acceptor: Acceptor,
 ) -> io::Result<()> {
-    let Some(connection) = acceptor.instances.admit(Via::Tcp(peer)) else { return Ok(()) };
+    let Some(connection) = acceptor.instances.admit_node(Via::Tcp(peer)) else { return Ok(()) };
     let instance = convert::instance_from_proto(&instance_id).map_err(io::Error::other)?;
     let (tenant, via) = (TenantId(tenant_id), connection.via);
     let hello = ClientHello { instance, tenant, role: Role::Write, is_node: true, is_untied: false, via };

@@ -36,6 +36,9 @@ use crate::config::{ClusterSection, Config};
 use crate::tasks::spawn_walk;
 use crate::telemetry::counters::NodeCounters;
 
+/// A smaller step of a repair, such as the token ids of a session, does not give way to gets.
+const GIVE_WAY_BYTES: u64 = 1 << 20;
+
 /// The durable blocks of sessions: on this node, and their copies on others.
 pub struct Replicas {
     pub(super) blocks: Arc<BlockStore>,
@@ -48,8 +51,10 @@ pub struct Replicas {
     /// `None`: this node has no cluster.
     pub(super) remote: Option<Arc<RemoteBlocks>>,
     config: ClusterSection,
-    /// Limits the speed at which this node copies blocks that it has missed.
-    repair_budget: RateBudget,
+    /// Limits the speed at which this node copies blocks that it has missed. `None`: only its drives do.
+    repair_budget: Option<RateBudget>,
+    /// The bytes that a repair has under way, which are as many as keep the drives busy during a get.
+    repair_ahead_bytes: u64,
     /// Number of calls that have removed durable blocks.
     removals: AtomicU64,
     /// How often this node has begun to remove the blocks of deleted sessions.
@@ -66,6 +71,7 @@ impl Replicas {
         remote: Option<&Arc<RemoteBlocks>>,
         counters: &Arc<NodeCounters>,
     ) -> Arc<Self> {
+        let repair_limit = config.cluster.repair_bytes_per_s.filter(|bytes| bytes.0 > 0);
         Arc::new(Self {
             blocks: Arc::clone(blocks),
             counters: Arc::clone(counters),
@@ -76,7 +82,8 @@ impl Replicas {
             tokens: Arc::clone(tokens),
             remote: remote.cloned(),
             config: config.cluster.clone(),
-            repair_budget: RateBudget::new(config.cluster.repair_bytes_per_s.0),
+            repair_budget: repair_limit.map(|bytes| RateBudget::new(bytes.0)),
+            repair_ahead_bytes: config.limits.get_read_ahead_bytes.0,
             removals: AtomicU64::new(0),
             erasings: AtomicU64::new(0),
         })
@@ -366,12 +373,23 @@ impl OtherNodes for Replicas {
         }
     }
 
+    fn repair_width(&self, handle: Handle) -> usize {
+        let Some(namespace) = self.blocks.views.any(handle.namespace) else { return 1 };
+        let block_bytes = namespace.layout.bytes_per_token() * f64::from(namespace.layout.tokens_per_block);
+        ((self.repair_ahead_bytes as f64 / block_bytes) as usize).clamp(1, kvkeep_store::SLICE_KEYS)
+    }
+
     async fn repair(&self, copy: impl Future<Output = (u64, Result<()>)> + Send) -> Result<()> {
         let began = tokio::time::Instant::now();
         let (copied, result) = copy.await;
         if copied > 0 {
             self.counters.repaired_bytes.add(copied);
-            self.repair_budget.spend_since(began, copied).await;
+            if let Some(budget) = &self.repair_budget {
+                budget.spend_since(began, copied).await;
+            }
+        }
+        if copied >= GIVE_WAY_BYTES {
+            self.blocks.gets.give_way().await;
         }
         result
     }

@@ -55,7 +55,8 @@ impl TextBlock {
     pub(super) async fn hand_over(&self, blocks: &Arc<BlockStore>, caller: Caller) -> Result<()> {
         let (len, mut sums) = (self.bytes.len() as u32, RunningSums::default());
         let no_memory = || Error::new(ErrorKind::Full, "neither NVMe nor DRAM has space for the token ids");
-        let mut slot = blocks.slot_for_transfer(caller.tenant, len).await.ok_or_else(no_memory)?;
+        let mut slot =
+            blocks.slot_for_transfer(caller.tenant, self.handle.namespace, len).await.ok_or_else(no_memory)?;
         slot.bytes_mut()?.copy_from_slice(&self.bytes);
         sums.add(&self.bytes);
         let meta = PartMeta {

@@ -6,6 +6,8 @@ kvkeep_store::counters! {
 
     /// Copies from or to registered memory that were cancelled because the client took its memory back.
     revoked_copies => "kvkeep_revoked_copies_total",
+    /// Bytes of blocks that this node has sent to clients and nodes outside TLS, with `listen.plain_blocks`.
+    plain_sent_bytes => "kvkeep_plain_sent_bytes_total",
     /// Frames that violated the block protocol. The server closes the connection after each of them.
     block_violations => "kvkeep_block_violations_total",
     /// Calls that were denied because the client had not called `Hello`, or had no valid token or right.

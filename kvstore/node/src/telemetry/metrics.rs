@@ -1,5 +1,5 @@
 //! Metrics of a node for Prometheus. The doc comments of `StoreCounters`, `NodeCounters` and `api::gauges` describe most of
-//! them, and this file the others. docs/metrics.md is made from these descriptions.
+//! them, and this file the others. docs/reference/metrics.md is made from these descriptions.
 
 use std::sync::Arc;
 

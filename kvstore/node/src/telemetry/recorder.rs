@@ -29,7 +29,7 @@ const WINDOW_LOG: u32 = 23;
 /// Start and end of the names of the files. The time in between has a fixed width, so the oldest name is the smallest.
 const FILE_NAME: (&str, &str) = ("trace-", ".jsonl.zst");
 
-/// One line of the trace. docs/formats.md describes the fields.
+/// One line of the trace. docs/reference/formats.md describes the fields.
 #[derive(Serialize)]
 pub(crate) struct RecordedPrompt {
     pub(crate) unix_ms: u64,

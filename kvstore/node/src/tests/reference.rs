@@ -1,4 +1,4 @@
-//! The pages that are made from the code: docs/configuration.md, docs/kvkeep.toml and docs/metrics.md. `make reference` writes
+//! The pages that are made from the code: docs/reference/configuration.md, docs/kvkeep.toml and docs/reference/metrics.md. `make reference` writes
 //! them, and a test fails if one is out of date.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -20,7 +20,7 @@ use crate::size::ByteSize;
 /// Length of the lines in docs/kvkeep.toml.
 const LINE_BYTES: usize = 110;
 /// Values in docs/kvkeep.toml for settings that are not set by default.
-const EXAMPLES: [(&str, &str); 19] = [
+const EXAMPLES: [(&str, &str); 24] = [
     ("url", "s3://bucket/kvkeep"),
     ("key_file", "/etc/kvkeep/master-key"),
     ("key_env", "MASTER_KEY"),
@@ -32,6 +32,11 @@ const EXAMPLES: [(&str, &str); 19] = [
     ("other_secret_file", "/etc/kvkeep/other-secret"),
     ("address", "10.0.0.5:7073"),
     ("ca_file", "/etc/kvkeep/ca.pem"),
+    ("tls_name", "kvkeep.example"),
+    ("repair_bytes_per_s", "1GiB"),
+    ("spill_bytes_per_s", "1GiB"),
+    ("gid_index", "3"),
+    ("mtu", "1024"),
     ("zone", "rack-2"),
     ("host", "machine-17"),
     ("metrics", "127.0.0.1:7072"),
@@ -82,6 +87,7 @@ fn structs() -> HashMap<String, Vec<Setting>> {
         "crypto/src/master_keys.rs",
         "node/src/config/mod.rs",
         "node/src/config/limits.rs",
+        "node/src/config/rdma.rs",
         "node/src/config/shutdown.rs",
         "node/src/config/telemetry.rs",
         "store/src/config.rs",
@@ -138,13 +144,14 @@ fn kind(setting: &Setting) -> &'static str {
         "TcpListen" | "BlockListen" | "Option<SocketAddr>" => "address and port",
         "Vec<PathBuf>" => "list of paths",
         "BTreeSet<u32>" => "list of user ids",
-        "ByteSize" if has("_per_s") => "size per second",
+        "Vec<String>" => "list of names",
+        "ByteSize" | "Option<ByteSize>" if has("_per_s") => "size per second",
         "ByteSize" if has("_per_day") => "size per day",
         "ByteSize" | "Option<ByteSize>" => "size",
         "u8" | "u32" | "u64" if has("_ms") => "milliseconds",
         "u8" | "u32" | "u64" if has("_percent") => "percent",
         "u8" | "u32" | "u64" if has("_bytes") => "bytes",
-        "u8" | "u32" | "u64" => "number",
+        "u8" | "u32" | "u64" | "Option<u8>" | "Option<u32>" => "number",
         other => panic!("reference.rs needs a name for settings of the type {other}"),
     }
 }
@@ -229,7 +236,10 @@ fn sample() -> String {
         for (Setting { name, about, .. }, default) in settings {
             text.push('\n');
             comment(about, &mut text);
-            let example = || toml::Value::from(EXAMPLES.iter().find(|(of, _)| of == name).expect("an example").1);
+            let example = || {
+                let text = EXAMPLES.iter().find(|(of, _)| of == name).expect("an example").1;
+                text.parse().map_or_else(|_| text.into(), toml::Value::Integer)
+            };
             writeln!(text, "#{name} = {}", default.cloned().unwrap_or_else(example)).unwrap();
         }
     });
@@ -238,7 +248,7 @@ fn sample() -> String {
 
 #[test]
 fn the_configuration_reference_matches_the_code() {
-    check_page("configuration.md", |page| {
+    check_page("reference/configuration.md", |page| {
         let page = replace_section(page, "settings", &settings_tables());
         replace_section(&page, "flags", &flags_table())
     });
@@ -260,6 +270,9 @@ fn the_sample_configuration_has_all_settings_with_their_defaults() {
     assert!(config.traces.otlp_endpoint.take().is_some() && config.traces.ca_file.take().is_some());
     assert!(config.archive.url.take().is_some() && std::mem::take(&mut config.encryption).key_command.is_some());
     assert!(config.dram.ready_bytes.take().is_some());
+    assert!(config.cluster.tls_name.take().is_some());
+    assert!(config.cluster.repair_bytes_per_s.take().is_some() && config.cluster.spill_bytes_per_s.take().is_some());
+    assert!(config.rdma.gid_index.take().is_some() && config.rdma.mtu.take().is_some());
     assert_eq!(config, Config::default());
     check_page("kvkeep.toml", |_| sample);
 }
@@ -339,7 +352,7 @@ async fn every_metric_is_described_in_the_page_about_metrics() {
     for reason in MissReason::ALL {
         writeln!(reasons, "| `{reason}` | {} |", sentence(*reason)).unwrap();
     }
-    check_page("metrics.md", |page| {
+    check_page("reference/metrics.md", |page| {
         let page = replace_section(page, "metrics", &(table + "\n"));
         replace_section(&page, "reasons", &(reasons + "\n"))
     });

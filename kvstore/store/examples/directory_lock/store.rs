@@ -44,6 +44,7 @@ pub fn open(dram: (&Path, u64), nvme: (&Path, u64)) -> Result<Arc<BlockStore>> {
             scrub_bytes_per_s: ByteSize(0),
             ..NvmeSection::default()
         },
+        has_rdma: false,
         limits: StoreLimits {
             max_part_bytes: bytes(1),
             max_reserve_bytes: quarter,

@@ -13,8 +13,9 @@ use kvkeep_core::checksum::SUM_CHUNK_BYTES;
 use kvkeep_core::ids::{PartId, TenantId};
 use kvkeep_core::{ChunkSums, Error, ErrorKind, PartMeta, Result, SlotRef};
 use kvkeep_memory::mapping::{HUGETLBFS_MAGIC, TMPFS_MAGIC};
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, RwLock};
 
+use super::exposure::{self, FileWatcher};
 use super::file::SlotState;
 use super::folder::{FolderLock, io_error, remove_folder};
 use super::layout::{entry_names, slot_units};
@@ -81,6 +82,7 @@ impl Arena {
             wake: Condvar::new(),
             settled: Condvar::new(),
             registrar: Mutex::new(None),
+            watcher: RwLock::new(None),
             pinned_bytes: Arc::default(),
             lock,
         });
@@ -168,8 +170,8 @@ impl Arena {
     }
 
     /// The same as [`Self::pin`], and also returns the location of the slot for a process that has mapped its file. The slot
-    /// must have this part under this key. Mapping many parts takes the lock only once. `None` for a slot that was freed or
-    /// has another part.
+    /// must have this part under this key. Mapping many parts takes the lock only once. `None` for a slot that was freed,
+    /// is hidden or has another part.
     pub fn pin_mapped<'a>(
         &self,
         wanted: impl Iterator<Item = (SlotRef, &'a PartId, &'a [u8])>,
@@ -178,7 +180,7 @@ impl Arena {
         let window = state.window;
         let mut pin = |(slot, id, key): (SlotRef, &PartId, &[u8])| {
             let (extent, number, memory) = state.published(SlotAt::unpack(slot))?;
-            if !entry_names(extent.entry(number), id, key) {
+            if memory.hidden_sums().is_some() || !entry_names(extent.entry(number), id, key) {
                 return None;
             }
             extent.touched = window;
@@ -307,6 +309,11 @@ impl Arena {
     /// Buffers carry the index of their file after the engine has registered it.
     pub fn set_registrar(&self, registrar: Arc<dyn Registrar>) {
         provision::set_registrar(self.shared(), registrar);
+    }
+
+    /// Tells a watcher about all present and future files, whatever their size and pages.
+    pub fn watch_files(&self, watcher: Arc<dyn FileWatcher>) {
+        exposure::watch_files(self.shared(), watcher);
     }
 
     /// Waits until the provisioner has created all files that it can create now. `false`: this took longer than `timeout`.

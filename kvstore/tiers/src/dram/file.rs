@@ -41,7 +41,7 @@ pub(super) struct SlotExtent {
     pub(super) shape: ExtentShape,
     /// Its index among the extent records in the header.
     record: usize,
-    table: Taken,
+    pub(super) table: Taken,
     pub(super) cells: Vec<SlotState>,
     pub(super) free: Vec<u32>,
     /// Slots that are reserved, published or leaving.

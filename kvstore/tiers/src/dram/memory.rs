@@ -14,10 +14,10 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsFd as _;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering, fence};
+use std::sync::{Arc, OnceLock};
 
-use kvkeep_core::slot_seqlock;
+use kvkeep_core::{ChunkSums, slot_seqlock};
 use kvkeep_memory::mapping::{SharedMapping, TMPFS_MAGIC, huge_page_bytes};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::{Errno, retry_on_intr};
@@ -53,10 +53,14 @@ impl ArenaMapping {
         if self.may_have_huge_pages || self.index >= MAX_REGISTERED_BUFFERS {
             return;
         }
+        self.registered.store(registrar.register(self.index, self.region()), Ordering::Release);
+    }
+
+    /// All memory of the file.
+    pub(super) fn region(self: &Arc<Self>) -> BufferRegion {
         let owner: Arc<dyn Any + Send + Sync> = Arc::<Self>::clone(self);
         // SAFETY: the memory is mapped as long as `owner` exists, because `owner` is this mapping.
-        let region = unsafe { BufferRegion::new(self.as_ptr(), self.len(), owner) };
-        self.registered.store(registrar.register(self.index, region), Ordering::Release);
+        unsafe { BufferRegion::new(self.as_ptr(), self.len(), owner) }
     }
 
     pub(super) fn is_registered(&self) -> bool {
@@ -136,7 +140,7 @@ impl ArenaMapping {
         }
         // Processes that have mapped the file may still be reading the old contents.
         slot_seqlock::reused();
-        Some(Taken { mapping: Arc::clone(self), from, units })
+        Some(Taken { mapping: Arc::clone(self), from, units, hidden: None })
     }
 }
 
@@ -154,10 +158,20 @@ pub(super) struct Taken {
     mapping: Arc<ArenaMapping>,
     from: u32,
     units: u32,
+    hidden: Option<Box<HiddenMemory>>,
+}
+
+/// Memory outside of the file that replaces a run of units. It has their length, and only their [`Taken`] can reach it.
+struct HiddenMemory {
+    bytes: BufferRegion,
+    sums: OnceLock<ChunkSums>,
 }
 
 impl Taken {
     fn as_ptr(&self) -> *mut u8 {
+        if let Some(hidden) = &self.hidden {
+            return hidden.bytes.as_ptr();
+        }
         // SAFETY: `take` has checked that the run is inside of the mapping.
         unsafe { self.mapping.as_ptr().add(self.from as usize * UNIT_BYTES) }
     }
@@ -192,7 +206,7 @@ impl Taken {
     }
 
     fn fixed(&self) -> Option<FixedBuf> {
-        self.mapping.is_registered().then_some(FixedBuf { index: self.mapping.index })
+        (self.hidden.is_none() && self.mapping.is_registered()).then_some(FixedBuf { index: self.mapping.index })
     }
 }
 
@@ -221,6 +235,18 @@ impl<E: Send + Sync + 'static> WritableUnits<E> {
 
     pub(super) fn end(&self) -> &E {
         &self.0.end
+    }
+
+    pub(super) fn is_hidden(&self) -> bool {
+        self.0.taken.hidden.is_some()
+    }
+
+    /// Replaces the units with memory outside of the file, which keeps `guard`. `None` while an `IoBuf` exists.
+    pub(super) fn hide(&mut self, guard: impl Any + Send + Sync) -> Option<()> {
+        let taken = &mut Arc::get_mut(&mut self.0)?.taken;
+        let bytes = BufferRegion::of(&IoBuf::alloc_with(taken.len(), guard));
+        taken.hidden = Some(Box::new(HiddenMemory { bytes, sums: OnceLock::new() }));
+        Some(())
     }
 
     /// Whether no [`IoBuf`] of these units exists. None can be created while the result is borrowed, because `io_buf` needs
@@ -278,6 +304,11 @@ impl<E: Send + Sync + 'static> ReadableUnits<E> {
 
     pub(super) fn bytes(&self) -> &[u8] {
         self.0.taken.bytes()
+    }
+
+    /// The place for the checksums, if the units are hidden.
+    pub(super) fn hidden_sums(&self) -> Option<&OnceLock<ChunkSums>> {
+        self.0.taken.hidden.as_ref().map(|hidden| &hidden.sums)
     }
 
     /// Returns all bytes, including the padding, as the source of a write.

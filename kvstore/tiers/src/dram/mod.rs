@@ -5,7 +5,7 @@
 //! all `unsafe` code) -> `slot_ref` (references to slots) -> `file` (holes and extents of one file) -> `state` (the
 //! allocator) -> `supply` (a tenant's next file) -> [`slot`](Reserved) (a slot while it is written or read) -> `shared` -> `folder`, `provision`
 //! (creation and removal of files) -> `recovery` (files of an earlier run) -> `reclaim` (which parts to evict for a slot) ->
-//! [`arena`](Arena) (the public interface) -> `usage`, `pages` (metrics).
+//! [`arena`](Arena) (the public interface) -> `usage`, `pages` (metrics) -> `exposure` (RDMA).
 //!
 //! ```text
 //! reserve ─> Reserved ── write_at | io_buf ─> publish ─> SlotRef ── pin ─> Pinned (Deref, Bytes, io_buf)
@@ -23,6 +23,7 @@
 
 mod abandoned;
 mod arena;
+mod exposure;
 mod file;
 mod folder;
 mod layout;
@@ -46,6 +47,7 @@ use kvkeep_core::{Error, ErrorKind, Result};
 
 pub use abandoned::{ABANDONED_AFTER, Abandoned};
 pub use arena::{Arena, Slots};
+pub use exposure::FileWatcher;
 pub use memory::UNIT_BYTES;
 pub use recovery::AdoptionReport;
 pub use slot::{MappedSite, Pinned, Reserved};
@@ -116,6 +118,8 @@ pub struct ArenaConfig {
     /// All parts are also stored elsewhere, or may be lost. If the server was killed and does not start again, another
     /// server may remove the files ([`Abandoned`]).
     pub expendable: bool,
+    /// Other hosts will be able to read the files, so those of an earlier run keep only the parts that are adopted.
+    pub is_exposed: bool,
     /// The size of each file is a multiple of this. [`Arena::open`] raises it to the page size of a folder on hugetlbfs.
     pub file_unit_bytes: u64,
 }
@@ -131,6 +135,7 @@ impl ArenaConfig {
             max_slot_bytes,
             ready_bytes: 0,
             expendable: false,
+            is_exposed: false,
             file_unit_bytes: UNIT_BYTES as u64,
         }
     }

@@ -147,6 +147,10 @@ fn make(shared: &ArenaShared, new: NewFile) -> Result<()> {
     let NewFile { index, bytes, ordered_by } = new;
     match build(shared, index, bytes) {
         Ok(mut file) => {
+            let watcher = shared.watcher.read();
+            if let Some(watcher) = &*watcher {
+                watcher.added(file.nonce, file.mapping.region());
+            }
             // A small file must not wait for the registration of a large one.
             let registrar = (index < MAX_REGISTERED_BUFFERS).then(|| shared.registrar.lock());
             if let Some(Some(registrar)) = registrar.as_deref() {
@@ -198,6 +202,9 @@ fn remove(shared: &ArenaShared, file: Box<ArenaFile>) {
     let (index, bytes, path) = (file.mapping.index, file.bytes(), file.path.clone());
     if let Some(registrar) = shared.registrar.lock().as_ref().filter(|_| file.mapping.is_registered()) {
         registrar.unregister(index);
+    }
+    if let Some(watcher) = &*shared.watcher.read() {
+        watcher.removed(file.nonce);
     }
     if let Err(error) = fs::remove_file(&path) {
         tracing::warn!(path = %path.display(), %error, "cannot remove an arena file");

@@ -17,6 +17,7 @@ use kvkeep_core::{PartMeta, Result, SlotRef};
 use kvkeep_memory::cold_sums::cold_sums;
 
 use super::MAX_FILE_BYTES;
+use super::exposure::erase_unused;
 use super::file::{ArenaFile, SlotState};
 use super::folder::{index_of, io_error, path_of};
 use super::layout::{
@@ -276,6 +277,9 @@ fn install(
         drop(file);
         return remove(&path, report);
     };
+    if shared.config.is_exposed {
+        erase_unused(&mut file);
+    }
     report.files_adopted += 1;
     let index = file.mapping.index;
     let mut state = shared.state.lock();

@@ -4,10 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Instant;
 
-use kvkeep_core::{Error, ErrorKind, PartMeta, Result, SlotRef};
-use parking_lot::{Condvar, Mutex};
+use kvkeep_core::{ChunkSums, Error, ErrorKind, PartMeta, Result, SlotRef};
+use parking_lot::{Condvar, Mutex, RwLock};
 
 use super::ArenaConfig;
+use super::exposure::FileWatcher;
 use super::file::{SlotExtent, SlotState};
 use super::folder::FolderLock;
 use super::layout::{decode_entry, encode_entry};
@@ -26,6 +27,8 @@ pub(super) struct ArenaShared {
     pub(super) settled: Condvar,
     /// Locked while files are registered and installed, so that none is missed. Taken before `state`.
     pub(super) registrar: Mutex<Option<Arc<dyn Registrar>>>,
+    /// Locked like `registrar`, and before it.
+    pub(super) watcher: RwLock<Option<Arc<dyn FileWatcher>>>,
     /// Size of the pinned slots. It is separate from the allocator, so that pinning takes no second lock.
     pub(super) pinned_bytes: Arc<AtomicU64>,
     pub(super) lock: Arc<FolderLock>,
@@ -45,7 +48,12 @@ impl ArenaShared {
     pub(super) fn publish(&self, memory: ReadableUnits<SlotEnd>, meta: &PartMeta) -> Result<SlotRef> {
         let end = memory.end();
         let (at, tenant, purpose, slot_bytes) = (end.at, end.tenant, end.purpose, end.slot_bytes);
-        let entry = encode_entry(meta, end.nonce, at.unit, at.generation);
+        // The checksum of a few bytes would reveal them.
+        let without_sums = memory.hidden_sums().map(|hidden| {
+            let count = hidden.get_or_init(|| meta.sums.clone()).as_slice().len();
+            PartMeta { sums: ChunkSums::from_slice(&vec![0; count]), ..meta.clone() }
+        });
+        let entry = encode_entry(without_sums.as_ref().unwrap_or(meta), end.nonce, at.unit, at.generation);
         let mut state = self.state.lock();
         let Some((extent, slot)) = state.file_mut(at.file).and_then(|f| f.slot_mut(at.unit)) else {
             drop(state);
@@ -53,6 +61,10 @@ impl ArenaShared {
                 .with("slot", at.pack().raw()));
         };
         extent.publish_entry(slot, &entry);
+        if without_sums.is_some() {
+            // Neither a client nor the next run may look for the bytes in the file.
+            extent.clear_entry(slot);
+        }
         extent.cells[slot as usize] = SlotState::Published(memory);
         state.in_flight[purpose.index()] -= slot_bytes;
         if let Some(domain) = state.domains.get_mut(&tenant) {

@@ -1,5 +1,6 @@
 //! A slot while it is in use: [`Reserved`] while it is written, [`Pinned`] while it is read.
 
+use std::any::Any;
 use std::fmt;
 use std::ops::{Deref, Range};
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -74,6 +75,22 @@ impl Reserved {
     /// The nonce of its file, and the offset of the payload there.
     pub fn file_and_offset(&self) -> (u64, u64) {
         self.memory.end().file_and_offset()
+    }
+
+    /// The reference that the slot will have once it is published.
+    pub fn slot(&self) -> SlotRef {
+        self.memory.end().at.pack()
+    }
+
+    /// Keeps the bytes and checksums that the slot will get out of its file, in memory that is freed together with `guard`. Such a
+    /// part can be neither mapped nor lent, and does not survive a restart. `Conflict` while an [`IoBuf`] of it exists.
+    pub fn hide(&mut self, guard: impl Any + Send + Sync) -> Result<()> {
+        self.memory.hide(guard).ok_or_else(Self::still_lent)
+    }
+
+    /// Whether its bytes are [outside of its file](Self::hide).
+    pub fn is_hidden(&self) -> bool {
+        self.memory.is_hidden()
     }
 
     /// The tenant for which it was reserved.
@@ -167,6 +184,11 @@ impl Pinned {
         self.memory.end().file_and_offset()
     }
 
+    /// Whether its bytes are [outside of its file](Reserved::hide).
+    pub fn is_hidden(&self) -> bool {
+        self.memory.hidden_sums().is_some()
+    }
+
     /// The reference of the slot.
     pub fn slot(&self) -> SlotRef {
         self.memory.end().at.pack()
@@ -180,9 +202,13 @@ impl Pinned {
         let end = self.memory.end();
         let shared =
             end.shared.upgrade().ok_or_else(|| Error::new(ErrorKind::Unavailable, "the arena has been closed"))?;
-        shared.meta(end).ok_or_else(|| {
+        let mut meta = shared.meta(end).ok_or_else(|| {
             Error::new(ErrorKind::Corrupt, "the entry of the slot is damaged").with("slot", end.at.pack().raw())
-        })
+        })?;
+        if let Some(sums) = self.memory.hidden_sums().and_then(|sums| sums.get()) {
+            meta.sums = sums.clone();
+        }
+        Ok(meta)
     }
 
     /// The whole slot, padded with zeros to 4 KiB, as the source of a write.

@@ -183,6 +183,8 @@ pub enum SyncReason {
     PromiseSync,
     /// Log sync before freed extents are reused and the free is acknowledged.
     FreeSync,
+    /// Log sync of earlier evictions before a free is acknowledged.
+    EvictionSync,
     /// Log sync before the extent of a replaced part is reused.
     SupersedeSync,
     /// Log sync of the entries that an open has dropped, before the first put.

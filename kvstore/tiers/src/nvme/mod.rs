@@ -36,6 +36,7 @@ pub mod source;
 pub mod store;
 #[cfg(test)]
 mod testing;
+mod unflushed;
 mod write;
 mod writer;
 

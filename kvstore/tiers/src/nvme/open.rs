@@ -22,6 +22,7 @@ use super::release_0_1;
 use super::saved_space::SavedSpace;
 use super::shared::{IndexTotals, NvmeShared, SegmentSpace};
 use super::store::NvmeStore;
+use super::unflushed::UnflushedPuts;
 use super::writer::IndexWriter;
 use crate::io::{Disk, DiskFileId, DriveSet};
 
@@ -148,7 +149,10 @@ impl NvmeStore {
         // reused.
         opening.drop_now()?;
         let record = DeviceRecord { mark: opening.last, ..record };
-        index.write(&[record.to_change()])?;
+        let unflushed = UnflushedPuts::at_open(&index, record)?;
+        let mut changes = vec![record.to_change()];
+        changes.extend(unflushed.map(UnflushedPuts::to_change));
+        index.write(&changes)?;
         if config.skipped_sync != Some(SyncReason::OpenSync) {
             index.sync()?;
         }
@@ -159,7 +163,7 @@ impl NvmeStore {
         report.took = start.elapsed();
         let (growth_refused, unreadable) = (vec![None; disk.count()], BTreeSet::new());
         let space = SegmentSpace { extents, files, parts, growth_refused, unreadable };
-        let shared = Arc::new(NvmeShared::new(config, disk, index, space, record, lock));
+        let shared = Arc::new(NvmeShared::new(config, disk, index, space, record, unflushed, lock));
         let writer = Arc::new(IndexWriter::start(Arc::clone(&shared))?);
         Ok((Self { writer, shared }, report))
     }

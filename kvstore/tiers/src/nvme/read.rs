@@ -8,10 +8,10 @@ use kvkeep_codec::{FrameError, Frames, Isa};
 use kvkeep_core::checksum::RunningSums;
 use kvkeep_core::error::{Error, ErrorKind, Result};
 use kvkeep_core::part::{NvmePlace, PartMeta};
-use kvkeep_core::types::Durability;
 use kvkeep_memory::cold_sums::cold_sums;
 
 use super::encryption::{SEAL_HEADER_BYTES, is_encrypted, read_header};
+use super::entry::IndexEntry;
 use super::entry::PartCopy;
 use super::header::{PartHeader, PartShape};
 use super::place::{Form, PAGE_BYTES, PlaceFields, UNIT_BYTES, tag_of};
@@ -66,9 +66,28 @@ impl NvmeCopy<'_> {
 
     /// Reads the whole part into memory that a client can change at any time. `None`: the memory does not have the right bytes.
     /// This does not prove that the copy is damaged, so nothing happens to it. [`Self::read`] finds the reason.
-    pub async fn read_into_client(&self, expected: &ExpectedPart, into: IoBuf) -> Option<Box<PartMeta>> {
+    pub async fn read_into_client(&self, expected: &ExpectedPart, mut into: IoBuf) -> Option<Box<PartMeta>> {
+        let shared = &self.store.shared;
+        // The client sees the bytes before they are verified, so the place must not have passed to another tenant.
+        let _reading = ExtentReadGuard::begin(shared, PlaceFields::unpack(self.place)?)?;
+        let entry = self.store.entry(expected.handle, expected.id).ok()?.filter(|entry| entry.place == self.place)?;
+        if !shared.may_be_lost(&entry) {
+            return Some(self.read_once(expected, into).await?.0);
+        }
+        let (meta, verified) = self.read_once(expected, shared.read_buffers.take_for_copy(into.len())).await?;
+        let len = meta.len as usize;
+        into.as_mut_slice()[..len].copy_from_slice(&verified.as_slice()[..len]);
+        Some(meta)
+    }
+
+    /// Whether a power cut may have left other bytes than those of `entry` at this place.
+    pub fn may_be_lost(&self, entry: &IndexEntry) -> bool {
+        entry.place == self.place && self.store.shared.may_be_lost(entry)
+    }
+
+    async fn read_once(&self, expected: &ExpectedPart, into: IoBuf) -> Option<(Box<PartMeta>, IoBuf)> {
         match self.store.read_place(expected, self.place, into, 1).await {
-            Ok((ReadAttempt::Right(meta), _)) => Some(meta),
+            Ok((ReadAttempt::Right(meta), payload)) => Some((meta, payload)),
             _ => None,
         }
     }
@@ -249,10 +268,7 @@ impl NvmeStore {
             return ReadResult::Stale;
         };
         let copy = PartCopy { handle: expect.handle, id: expect.id, place };
-        let never_flushed = entry.meta.durability < Durability::Durable
-            && entry.sequence <= self.shared.opened.mark
-            && entry.sequence > self.shared.opened.flushed;
-        match corruption.filter(|_| !never_flushed) {
+        match corruption.filter(|_| !self.shared.may_be_lost(&entry)) {
             None => {
                 metrics::counter!("kvkeep_nvme_stale_total").increment(1);
                 tracing::debug!(part = ?expect.id, ?place, "stale nvme entry dropped");

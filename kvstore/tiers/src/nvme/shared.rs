@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use kvkeep_codec::Codec;
 use kvkeep_core::error::{Error, ErrorKind, Result};
+use kvkeep_core::types::Durability;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -20,6 +21,7 @@ use super::extents::Extents;
 use super::index::PartIndex;
 use super::pack_queue::PackQueue;
 use super::place::{SegmentNo, Sequence, UNIT_BYTES};
+use super::unflushed::UnflushedPuts;
 use crate::io::{Disk as _, DiskFileId, DriveSet};
 
 /// Most puts that run at the same time.
@@ -43,6 +45,7 @@ pub(crate) struct NvmeShared {
     pub growth: Semaphore,
     /// The device record after the open. Its mark is the last sequence of an earlier run.
     pub opened: DeviceRecord,
+    unflushed: Option<UnflushedPuts>,
     next: AtomicU64,
     mark: AtomicU64,
     poison: OnceLock<String>,
@@ -109,12 +112,24 @@ impl IndexTotals {
 }
 
 impl NvmeShared {
+    /// Whether the index proves that the bytes of a part have reached the device.
+    pub fn is_known_flushed(&self, entry: &IndexEntry) -> bool {
+        entry.meta.durability == Durability::Durable
+            || (entry.sequence <= self.opened.flushed && !self.may_be_lost(entry))
+    }
+
+    /// Whether a power cut may have left other bytes at the place of a part.
+    pub fn may_be_lost(&self, entry: &IndexEntry) -> bool {
+        entry.meta.durability != Durability::Durable && self.unflushed.is_some_and(|puts| puts.contains(entry.sequence))
+    }
+
     pub fn new(
         config: NvmeConfig,
         disk: Arc<DriveSet>,
         index: PartIndex,
         space: SegmentSpace,
         opened: DeviceRecord,
+        unflushed: Option<UnflushedPuts>,
         lock: Option<File>,
     ) -> Self {
         let now = (config.clock)();
@@ -130,6 +145,7 @@ impl NvmeShared {
             puts: Arc::new(Semaphore::new(MAX_PUTS as usize)),
             growth: Semaphore::new(1),
             opened,
+            unflushed,
             next: AtomicU64::new(opened.mark.0 + 1),
             // Nothing is reserved yet. The first put writes the mark.
             mark: AtomicU64::new(opened.mark.0),

@@ -26,6 +26,7 @@ use crate::io::{Disk as _, IoBuf};
 /// ```text
 /// put        header and payload -> device flush (durable) -> index insert -> log sync (durable) -> acknowledged
 /// free       index delete -> log sync -> running reads have ended -> free list
+/// evict      index delete -> log sync (if known to be flushed) -> running reads have ended -> free list
 /// durability device flush -> index update -> log sync -> acknowledged
 /// ```
 /// A put that has begun continues to its end even if its caller is cancelled. A put of a part that is stored already
@@ -170,13 +171,21 @@ impl NvmeStore {
         })
     }
 
-    /// Frees copies. A copy that is not at its expected place is not touched. Returns how many were freed, after this is
-    /// durable. If an extent is still being read, it is reused after the last read.
+    /// Frees copies. A copy that is not at its expected place is not touched. Returns how many were freed, after this and
+    /// all earlier evictions are durable. If an extent is still being read, it is reused after the last read.
     ///
     /// # Errors
     /// `Io` if the index failed or the device is poisoned; it is then unknown which copies still exist.
     pub async fn free(&self, copies: &[PartCopy]) -> Result<u64> {
         self.writer.ask(|done| IndexOp::Free { copies: copies.to_vec(), done }).await
+    }
+
+    /// As [`Self::free`], but a power cut can undo it. That saves a sync, which stalls some disks for reads as well.
+    ///
+    /// # Errors
+    /// As [`Self::free`].
+    pub async fn evict(&self, copies: &[PartCopy]) -> Result<u64> {
+        self.writer.ask(|done| IndexOp::Evict { copies: copies.to_vec(), done }).await
     }
 
     /// Stores the promise for copies. It replaces the previous one. If it is `durable`, parts and index are durable before

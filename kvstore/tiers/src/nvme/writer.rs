@@ -47,6 +47,10 @@ pub(crate) enum IndexOp {
         copies: Vec<PartCopy>,
         done: IndexReply<u64>,
     },
+    Evict {
+        copies: Vec<PartCopy>,
+        done: IndexReply<u64>,
+    },
     Promise {
         copies: Vec<PartCopy>,
         promise: Promise,
@@ -107,8 +111,10 @@ impl Drop for IndexWriter {
 }
 
 fn run(shared: &NvmeShared, mut queue: mpsc::Receiver<IndexOp>) {
+    // The last process may have crashed before a sync.
+    let mut unsynced = UnsyncedChanges { evictions: true, lowered_durability: true };
     while let Some(op) = queue.blocking_recv() {
-        let mut group = CommitGroup::new(shared);
+        let mut group = CommitGroup::new(shared, &mut unsynced);
         group.take(op);
         while group.ops < MAX_GROUP {
             match queue.try_recv() {
@@ -120,9 +126,17 @@ fn run(shared: &NvmeShared, mut queue: mpsc::Receiver<IndexOp>) {
     }
 }
 
+/// What a power cut could undo, as far as later changes depend on it.
+#[derive(Default)]
+struct UnsyncedChanges {
+    evictions: bool,
+    lowered_durability: bool,
+}
+
 /// Requests that share a batch and a sync.
 struct CommitGroup<'a> {
     shared: &'a NvmeShared,
+    unsynced: &'a mut UnsyncedChanges,
     ops: usize,
     batch: Vec<IndexChange>,
     /// Keys that `batch` changes. Before one of them is read, the batch must be written.
@@ -148,9 +162,10 @@ enum Effect {
 }
 
 impl<'a> CommitGroup<'a> {
-    fn new(shared: &'a NvmeShared) -> Self {
+    fn new(shared: &'a NvmeShared, unsynced: &'a mut UnsyncedChanges) -> Self {
         Self {
             shared,
+            unsynced,
             ops: 0,
             batch: Vec::new(),
             touched: HashSet::new(),
@@ -170,7 +185,14 @@ impl<'a> CommitGroup<'a> {
                 self.answer(result, done, durable);
             }
             IndexOp::Free { copies, done } => {
+                if self.unsynced.evictions {
+                    self.sync_for(SyncReason::EvictionSync);
+                }
                 let result = self.each(&copies, Self::free);
+                self.answer(result, done, true);
+            }
+            IndexOp::Evict { copies, done } => {
+                let result = self.each(&copies, Self::evict);
                 self.answer(result, done, true);
             }
             IndexOp::Promise { copies, promise, done } => {
@@ -178,7 +200,10 @@ impl<'a> CommitGroup<'a> {
                 if durable {
                     self.sync_for(SyncReason::PromiseSync);
                 }
-                let result = self.each(&copies, |group, entry| group.put(&entry.promised(promise)));
+                let result = self.each(&copies, |group, entry| {
+                    group.unsynced.lowered_durability |= !durable && entry.meta.durability == Durability::Durable;
+                    group.put(&entry.promised(promise));
+                });
                 self.answer(result, done, durable);
             }
             IndexOp::Quarantine { copy, done } => {
@@ -280,10 +305,24 @@ impl<'a> CommitGroup<'a> {
     }
 
     fn free(&mut self, entry: IndexEntry) {
+        self.release(entry);
+        self.sync_for(SyncReason::FreeSync);
+    }
+
+    /// A power cut can bring the entry back after its extent was overwritten. That needs no sync as long as a read would take
+    /// it for a write that the power cut has lost, rather than for damage.
+    fn evict(&mut self, entry: IndexEntry) {
+        if self.shared.is_known_flushed(&entry) || self.unsynced.lowered_durability {
+            self.sync_for(SyncReason::FreeSync);
+        }
+        self.unsynced.evictions = true;
+        self.release(entry);
+    }
+
+    fn release(&mut self, entry: IndexEntry) {
         self.delete(&entry);
         self.synced.push(Effect::Release(entry.extent()));
         self.written.push(Effect::Gone(entry));
-        self.sync_for(SyncReason::FreeSync);
     }
 
     fn quarantine(&mut self, entry: IndexEntry) {
@@ -310,6 +349,7 @@ impl<'a> CommitGroup<'a> {
     fn sync(&mut self) -> Result<()> {
         if self.needs_sync {
             self.shared.index.sync().inspect_err(|e| self.shared.poison("index log sync", e))?;
+            *self.unsynced = UnsyncedChanges::default();
         }
         self.apply(|group| &mut group.synced);
         Ok(())

@@ -21,6 +21,7 @@ pub enum Step {
     Get { n: u32 },
     GetDead { pick: prop::sample::Index },
     Free { n: Vec<u32> },
+    Evict { n: u32 },
     Durability { n: u32, durability: Durability },
     FlushAll,
     Scrub,
@@ -38,6 +39,7 @@ pub fn steps(max: usize) -> impl Strategy<Value = Vec<Step>> {
         4 => n().prop_map(|n| Step::Get { n }),
         2 => any::<prop::sample::Index>().prop_map(|pick| Step::GetDead { pick }),
         3 => prop::collection::vec(n(), 1..4).prop_map(|n| Step::Free { n }),
+        3 => n().prop_map(|n| Step::Evict { n }),
         2 => (n(), durability()).prop_map(|(n, durability)| Step::Durability { n, durability }),
         1 => Just(Step::FlushAll),
         1 => Just(Step::Scrub),
@@ -123,9 +125,20 @@ impl Model {
                 assert_eq!(store.free(&copies).await.unwrap(), there as u64);
                 for n in distinct {
                     self.set(n, None);
+                    self.possible.insert(n, vec![None]);
                 }
                 if there > 0 {
                     self.synced();
+                }
+            }
+            Step::Evict { n } => {
+                if let Some(s) = self.now.get(&n) {
+                    assert_eq!(store.evict(&[s.part.copy_at(s.place)]).await.unwrap(), 1);
+                    self.set(n, None);
+                    // It may return as a miss, but never as a durable part.
+                    let possible = self.possible.get_mut(&n).unwrap();
+                    possible.retain(|s| s.as_ref().is_none_or(|s| s.durability != Durability::Durable));
+                    possible.iter_mut().flatten().for_each(|s| s.safe = false);
                 }
             }
             Step::Durability { n, durability } => {

@@ -1,14 +1,17 @@
 //! What a read compares, and which bytes it reads.
 
+use std::sync::Arc;
+
 use kvkeep_core::error::ErrorKind;
 use kvkeep_core::ids::{GroupId, Key, Version, WeightsVersion};
 use kvkeep_core::types::Durability;
 use kvkeep_core::{NvmePlace, PartMeta};
 use kvkeep_tiers::io::IoBuf;
-use kvkeep_tiers::nvme::padded;
 use kvkeep_tiers::nvme::source::{ExpectedPart, ReadResult};
+use kvkeep_tiers::nvme::{NvmeStore, padded};
+use parking_lot::Mutex;
 
-use crate::harness::{Rig, part, promise};
+use crate::harness::{Block, Rig, part, promise};
 use crate::seeds::seeds;
 
 #[tokio::test]
@@ -127,4 +130,46 @@ async fn two_blocks_of_one_key_in_two_groups_are_two_blocks() {
     let (pa, pb) = (a.put(&store).await.unwrap(), b.put(&store).await.unwrap());
     a.must_read(&store, pa).await;
     b.must_read(&store, pb).await;
+}
+
+/// What a client finds in its zeroed memory after a direct read, whatever the result.
+async fn seen_by_client(store: &NvmeStore, block: &Block, place: NvmePlace) -> Vec<u8> {
+    let mut memory = IoBuf::alloc(padded(block.meta.len));
+    let start = memory.as_mut_slice().as_mut_ptr();
+    let len = memory.len();
+    let memory = Arc::new(Mutex::new(memory));
+    // SAFETY: the owner keeps the memory, which is examined only after the read.
+    let into = unsafe { IoBuf::new(start, len, None, Arc::<Mutex<_>>::clone(&memory)) };
+    store.copy_at(place).read_into_client(&block.expect(), into).await;
+    memory.lock().as_slice().to_vec()
+}
+
+#[tokio::test]
+async fn a_client_never_sees_the_part_that_has_taken_the_place_of_its_own() {
+    const LEN: u32 = 124 << 10;
+    let mut rig = Rig::new(2, 1);
+    let store = rig.open();
+    let [own, kept, foreign] = [1, 2, 3].map(|n| part(n, 1, LEN, Durability::Cached));
+    let place = own.put(&store).await.unwrap();
+    let kept_place = kept.put(&store).await.unwrap();
+    store.flush_all().await.unwrap();
+    store.evict(&[own.copy_at(place)]).await.unwrap();
+    let foreign_place = foreign.put(&store).await.unwrap();
+    assert_eq!(foreign_place.raw() >> 26, place.raw() >> 26, "the extent is reused");
+    assert!(seen_by_client(&store, &own, place).await == [0; LEN as usize]);
+
+    // A power cut takes the end of the index's log, but not the new bytes.
+    rig.kill(store, 1);
+    rig.index.cut(0);
+    let store = rig.open();
+    assert_eq!(own.entry(&store).unwrap().place, place);
+    assert!(seen_by_client(&store, &own, place).await == [0; LEN as usize]);
+    assert!(seen_by_client(&store, &kept, kept_place).await == kept.buffer().as_slice());
+
+    // A clean stop does not bring the lost bytes back.
+    store.close().await.unwrap();
+    drop(store);
+    let store = rig.open();
+    assert_eq!(own.entry(&store).unwrap().place, place);
+    assert!(seen_by_client(&store, &own, place).await == [0; LEN as usize]);
 }

@@ -94,6 +94,22 @@ async fn a_free_syncs_the_index_before_the_extent_is_reused() {
     .await;
 }
 
+/// Without the sync, the part returns, which also shows that the eviction has none of its own.
+#[tokio::test]
+async fn a_part_that_is_removed_after_its_eviction_stays_removed() {
+    red_without(SyncReason::EvictionSync, async |mut rig, seed| {
+        let store = rig.open();
+        let old = part(1, 1, 50_000, Durability::Cached);
+        let place = old.put(&store).await.unwrap();
+        store.flush_all().await.unwrap();
+        assert_eq!(store.evict(&[old.copy_at(place)]).await.unwrap(), 1);
+        store.free(&[]).await.unwrap();
+        rig.cut_index_short(store, seed);
+        old.entry(&rig.open()).is_none()
+    })
+    .await;
+}
+
 /// Without the sync, the index may refer to the replaced copy again, which a third part has overwritten.
 #[tokio::test]
 async fn a_superseded_copy_is_gone_from_the_index_before_its_extent_is_reused() {

@@ -44,8 +44,7 @@ pub async fn run(server: &Server, args: &CreateBackup) -> Outcome {
     }
     let folder = BackupFolder::begin(&args.dir, masters, all().map(|info| info.namespace_id).collect())?;
     if !server.has("backup") && !server.out.json {
-        let warning =
-            "this server is too old to list the notes of a namespace, so only `owner` is saved (docs/backup.md)";
+        let warning = "this server is too old to list the notes of a namespace, so only `owner` is saved (docs/operation/backup.md)";
         let _ = writeln!(std::io::stderr(), "{}: warning: {warning}", own_name());
     }
     let listed = list_sessions(server, namespaces).await?;

@@ -21,7 +21,7 @@ const MAX_LISTED_REMOVED: usize = 5;
 /// More silent nodes than this share one problem.
 const MAX_SILENT_PROBLEMS: usize = 3;
 
-const NO_CLUSTER: &str = "this server has no cluster. docs/cluster.md shows how to start one";
+const NO_CLUSTER: &str = "this server has no cluster. docs/operation/cluster.md shows how to start one";
 
 /// Whether a node was not removed, or is still needed for its vote.
 pub fn is_member(node: &proto::NodeInfo) -> bool {
@@ -209,7 +209,7 @@ fn problems(s: &proto::ClusterStatusReply) -> Vec<(String, String)> {
             (true, Some(refusal)) => after_refusal(&refusal.reason).to_owned(),
             (true, None) => "wait: the nodes elect a leader".to_owned(),
             (false, _) => format!(
-                "start the nodes {}. If most voting nodes are lost with their disks, docs/cluster.md shows how to recover",
+                "start the nodes {}. If most voting nodes are lost with their disks, docs/operation/cluster.md shows how to recover",
                 silent.join(", ")
             ),
         };
@@ -282,7 +282,7 @@ fn silent_nodes(nodes: &[&proto::NodeInfo], has_majority: bool) -> Vec<(String, 
 /// Returns the next step if this node and another one refuse each other.
 fn after_refusal(reason: &str) -> &'static str {
     if reason.contains("certificate") {
-        "create a new certificate, and copy it to all nodes: docs/security.md#certificates"
+        "create a new certificate, and copy it to all nodes: docs/operation/security.md#certificates"
     } else if reason.contains("secret") {
         "copy the file cluster.secret_file from a node that works, and restart the other one"
     } else if reason.contains("cannot connect to") {

@@ -68,7 +68,8 @@ async fn a_deletion_covers_damaged_copies_former_namespaces_and_objects_that_com
     let (ns, other) = (engine(&node).await, other_tenant(&node).await);
     session(&ns, "damaged", 1, 2).await;
     all_leave(&node, &ns).await;
-    flip(&vault.files("sessions").pop().unwrap(), |_| 100);
+    let damaged = vault.files("sessions").pop().unwrap();
+    flip(&damaged, |_| 100);
     for (ns, id, prefix) in [(&ns, "idle", 2), (&ns, "former", 3), (&other, "former", 4)] {
         session(ns, id, prefix, 2).await;
         all_leave(&node, ns).await;
@@ -88,6 +89,9 @@ async fn a_deletion_covers_damaged_copies_former_namespaces_and_objects_that_com
     let node = Node::start(large(vault.options(), ""));
     let next_model = kvkeep_tests::blocks::namespace(&node.client().await, &kvkeep_tests::layouts::plain(64)).await;
     assert!(next_model.sessions().erase("former", &call).await.unwrap());
+    // A listing also succeeds while the damaged object is there but has not been read.
+    eventually(&node, "the damaged object is deleted", async || !damaged.exists()).await;
+    eventually(&node, "it is scanned", async || ctl(&node, "archive status").1["is_read_completely"] == true).await;
     eventually(&node, "only the other tenant's is left", async || {
         copies(&node) == ["former only_archived 2"] && ctl(&node, "archive list").0 == 0
     })

@@ -1,4 +1,4 @@
-//! docs/cluster.md leads from nothing to a console with live data of a whole cluster, in a few commands.
+//! docs/operation/cluster.md leads from nothing to a console with live data of a whole cluster, in a few commands.
 
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -13,7 +13,7 @@ use kvkeep_tests::{blocks, http, layouts, payload};
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
 
-const PAGE: &str = include_str!("../../../../docs/cluster.md");
+const PAGE: &str = include_str!("../../../../docs/operation/cluster.md");
 const SECTION: &str = "\n## Start a cluster\n";
 /// Folder of the page, and the beginning of the addresses of its nodes.
 const FOLDER: &str = "/tmp/kvkeep-cluster";

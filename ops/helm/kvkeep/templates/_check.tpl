@@ -16,7 +16,7 @@
   {{- end }}
 {{- end }}
 {{- $maps := dict "spread" "{hosts: required, zones: preferred}" "serviceAccount" "{name: kvkeep}" "labels" "{team: inference}"
-      "affinity" "{nodeAffinity: ...}" }}
+      "affinity" "{nodeAffinity: ...}" "rdma" "{devices: [mlx5_0], resources: {rdma/hca: 1}}" }}
 {{- range $name, $example := $maps }}
   {{- $value := get $.Values $name }}
   {{- if and $value (not (kindIs "map" $value)) }}{{ fail (printf "%s must be a map such as %s" $name $example) }}{{ end }}
@@ -37,14 +37,14 @@
   {{- fail "serviceAccount.annotations needs serviceAccount.create=true. Annotate an existing account with kubectl" }}
 {{- end }}
 {{- range $name, $value := dict "serviceAccount.create" $account.create "tolerateGpuHosts" .Values.tolerateGpuHosts
-      "allowSharedArchive" .Values.allowSharedArchive }}
+      "allowSharedArchive" .Values.allowSharedArchive "hostNetwork" .Values.hostNetwork "runAsRoot" .Values.runAsRoot }}
   {{- if not (has (kindOf $value) (list "bool" "invalid")) }}
     {{- fail (printf "%s must be true or false, and it is %s" $name (toJson $value)) }}
   {{- end }}
 {{- end }}
 
 {{- /* YAML reads 010 and `no` as a number and a boolean, so converting them to text would change them. */}}
-{{- $texts := dict "zone" .Values.zone "serviceAccount.name" $account.name }}
+{{- $texts := dict "zone" .Values.zone "serviceAccount.name" $account.name "cluster.tlsName" .Values.cluster.tlsName }}
 {{- range .Values.env }}{{ $_ := set $texts (printf "the value of %s in env" .name) .value }}{{ end }}
 {{- range $name, $value := .Values.labels }}
   {{- if hasKey (include "kvkeep.labels" $ | fromYaml) $name }}{{ fail (printf "labels: the chart sets %s itself" $name) }}{{ end }}
@@ -57,6 +57,28 @@
 {{- end }}
 {{- if and .Values.zone (include "kvkeep.ownZone" .) }}
   {{- fail "zone is also set in config or env: remove one of them" }}
+{{- end }}
+
+{{- with .Values.cluster.tlsName }}
+  {{- if not (and $.Values.tls $.Values.cluster.secret) }}{{ fail "cluster.tlsName needs tls and cluster.secret" }}{{ end }}
+  {{- if not (regexMatch `^[\w.-]+$` .) }}{{ fail (printf "cluster.tlsName must be a DNS name without * or port, and it is %q" .) }}{{ end }}
+{{- end }}
+
+{{- $rdma := .Values.rdma | default dict }}
+{{- range $name, $_ := omit $rdma "devices" "resources" }}{{ fail (printf "rdma.%s is unknown: use devices or resources" $name) }}{{ end }}
+{{- with $rdma.resources }}
+  {{- $message := "rdma.resources must be a map such as {rdma/hca: 1}" }}
+  {{- if not (kindIs "map" .) }}{{ fail $message }}{{ end }}
+  {{- range $name, $count := . }}
+    {{- if not (and (contains "/" $name) (regexMatch `^[1-9]\d*$` (toString $count))) }}{{ fail $message }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- with $rdma.devices }}
+  {{- $message := "rdma.devices must be a list such as [mlx5_0, mlx5_1]" }}
+  {{- if not (kindIs "slice" .) }}{{ fail $message }}{{ end }}
+  {{- range . }}{{ if not (and . (kindIs "string" .)) }}{{ fail $message }}{{ end }}{{ end }}
+  {{- if not $rdma.resources }}{{ fail "rdma.devices needs rdma.resources, such as {rdma/hca: 1}, or the pod cannot open a card" }}{{ end }}
+  {{- if not $.Values.cluster.secret }}{{ fail "rdma.devices needs cluster.secret, because only a cluster uses RDMA" }}{{ end }}
 {{- end }}
 
 {{- $pod := include "kvkeep.pod" . | fromYaml }}

@@ -12,6 +12,7 @@ app.kubernetes.io/instance: {{ .Release.Name }}
 {{- define "kvkeep.pod" -}}
 {{- $storage := eq .Values.mode "storage" }}
 {{- $open := include "kvkeep.open" . }}
+{{- $rdma := .Values.rdma | default dict }}
 metadata:
   labels: {{- include "kvkeep.labels" . | nindent 4 }}
     {{- with .Values.labels }}{{ toYaml . | nindent 4 }}{{ end }}
@@ -33,13 +34,17 @@ spec:
   automountServiceAccountToken: false
   # The variables of a Service called `kvkeep` would look like settings of the server.
   enableServiceLinks: false
+  {{- if .Values.hostNetwork }}
+  hostNetwork: true
+  dnsPolicy: ClusterFirstWithHostNet
+  {{- end }}
   {{- with .Values.imagePullSecrets }}
   imagePullSecrets: {{- toYaml . | nindent 4 }}
   {{- end }}
   securityContext:
     {{- if $storage }}
-    runAsNonRoot: true
-    runAsUser: 7070
+    runAsNonRoot: {{ not .Values.runAsRoot }}
+    runAsUser: {{ ternary 7070 0 (not .Values.runAsRoot) }}
     runAsGroup: 7070
     fsGroup: 7070
     fsGroupChangePolicy: OnRootMismatch
@@ -90,6 +95,10 @@ spec:
           value: 0.0.0.0:7070
         - name: KVKEEP_METRICS_LISTEN
           value: 0.0.0.0:7072
+        {{- else if and .Values.hostNetwork (not (include "kvkeep.ownListen" .)) }}
+        # Without tokens, the port on loopback would make every process of the host an administrator.
+        - name: KVKEEP_LISTEN
+          value: "off"
         {{- end }}
         {{- if .Values.cluster.secret }}
         - name: KVKEEP_NODES_LISTEN
@@ -99,6 +108,14 @@ spec:
         {{- if .Values.tls }}
         - name: KVKEEP_NODE_CA
           value: /etc/kvkeep/tls/ca.crt
+        {{- end }}
+        {{- with .Values.cluster.tlsName }}
+        - name: KVKEEP_NODE_TLS_NAME
+          value: {{ quote . }}
+        {{- end }}
+        {{- with $rdma.devices }}
+        - name: KVKEEP_RDMA_DEVICES
+          value: {{ join "," . | quote }}
         {{- end }}
         - name: POD
           valueFrom: {fieldRef: {fieldPath: {{ ternary "metadata.name" "status.podIP" $storage }}}}
@@ -158,14 +175,18 @@ spec:
           memory: {{ include "kvkeep.memory" . }}
         limits:
           memory: {{ include "kvkeep.memory" . }}
+          {{- with $rdma.resources }}{{ toYaml . | nindent 10 }}{{ end }}
       securityContext:
         allowPrivilegeEscalation: false
         readOnlyRootFilesystem: true
         capabilities:
           drop: [ALL]
           {{- if not $storage }}
-          # io_uring locks the memory of the DRAM tier.
+          # io_uring and RDMA lock the memory of the DRAM tier.
           add: [IPC_LOCK]
+          {{- else if .Values.runAsRoot }}
+          # The volume may hold files of the user 7070.
+          add: [IPC_LOCK, DAC_OVERRIDE]
           {{- end }}
       volumeMounts:
         - {name: data, mountPath: /var/lib/kvkeep}
@@ -204,6 +225,12 @@ spec:
 {{- define "kvkeep.ownZone" -}}
 {{- if regexMatch `(?m)^[^#\n]*\bzone["']?\s*=` (.Values.config | default "") }}true{{ end }}
 {{- range .Values.env }}{{ if eq .name "KVKEEP_NODE_ZONE" }}true{{ end }}{{ end }}
+{{- end }}
+
+{{- /* Whether `config` or `env` names the address for gRPC. */}}
+{{- define "kvkeep.ownListen" -}}
+{{- if regexMatch `(?m)^[^#\n]*\bgrpc["']?\s*=` (.Values.config | default "") }}true{{ end }}
+{{- range .Values.env }}{{ if eq .name "KVKEEP_LISTEN" }}true{{ end }}{{ end }}
 {{- end }}
 
 {{- /* Memory of the pod: the DRAM tier, an eighth of it for indexes and buffers, and 2 GiB. */}}

@@ -3,8 +3,8 @@
 {{- end }}
 {{- if eq .Values.mode "node" }}
 {{- include "kvkeep.check" . }}
-{{- if and .Values.cluster.secret .Values.tls }}
-{{- fail "mode node: no certificate can name the changing address of a pod. Set insecure=true instead of tls" }}
+{{- if and .Values.cluster.secret .Values.tls (not .Values.cluster.tlsName) }}
+{{- fail "mode node: no certificate can name the changing address of a pod. Set cluster.tlsName to a name that it contains" }}
 {{- end }}
 apiVersion: apps/v1
 kind: DaemonSet

@@ -1,4 +1,4 @@
-"""Compares the KV cache that a model of transformers computes with the stored one (docs/identity.md).
+"""Compares the KV cache that a model of transformers computes with the stored one (docs/concepts/identity.md).
 
 With a configuration instead of a model, a changed model, or a group of several processes, `save` instead compares
 recomputed blocks with the stored ones, at most once a minute.

@@ -56,7 +56,7 @@ def open_segments(client: kvkeep.Client, blocks_name: str, spacing: Spacing) -> 
     tokens = spacing.segment_blocks * spacing.block_tokens
     max_bytes = 4096 + 5 * tokens + 40 * (tokens // spacing.event_tokens)
     layout = kvkeep.KvLayout(
-        "token ids",
+        "token ids",  # Servers and the SDK keep the blocks of this model on TLS.
         [kvkeep.Group(tokens, ("up_to", max_bytes))],
         dtype="msgpack",
         memory_layout="segments-1",

@@ -54,7 +54,7 @@ impl MemberMachine {
         }
         let running = self.cluster.nodes.lock();
         let mut promises = self.cluster.promises.lock();
-        let lost = promises.find_lost(|digest| {
+        let lost = promises.find_lost(|_, digest| {
             let has = |node: &MemberId| self.cluster.disks[node].has_durable(digest);
             has(&removed) && !members.iter().any(|node| running.contains_key(node) && has(node))
         });

@@ -29,6 +29,8 @@ pub struct SimMembership {
     peers: Arc<Peers>,
     /// The nodes that had left at the last comparison.
     left: Mutex<Vec<MemberId>>,
+    /// When this node has last found itself the only member.
+    alone_at: Mutex<Option<Duration>>,
 }
 
 impl SimMembership {
@@ -49,6 +51,7 @@ impl SimMembership {
             sessions: Arc::clone(sessions),
             peers: Arc::clone(peers),
             left: Mutex::default(),
+            alone_at: Mutex::default(),
         });
         cluster.world.spawn(Some(membership.own()), Arc::clone(&membership).maintain());
         membership
@@ -76,8 +79,16 @@ impl SimMembership {
         members.push(
             self.peers.observe(self.own(), catalogue.member(self.own()).is_some_and(|own| own.draining || own.removed)),
         );
+        if members.len() == 1 {
+            *self.alone_at.lock() = Some(self.cluster.world.now());
+        }
         self.cluster.world.shuffle(&mut members);
         Members(members)
+    }
+
+    /// Whether this node has found itself the only member at this time or later.
+    pub fn was_alone_since(&self, time: Duration) -> bool {
+        self.members().0.len() == 1 || *self.alone_at.lock() >= Some(time)
     }
 
     async fn maintain(self: Arc<Self>) {

@@ -21,7 +21,7 @@ use std::time::Duration;
 use kvkeep_cluster::membership::removal::Removal;
 use kvkeep_cluster::membership::{MemberLog as _, admit, drain, restore};
 use kvkeep_core::catalogue::MemberRecord;
-use kvkeep_core::session::{Session, SessionName};
+use kvkeep_core::session::{MAX_REPLICAS, Replica, Session, SessionName};
 use kvkeep_core::{MemberId, Result};
 use kvkeep_raft::Journal;
 use parking_lot::{Mutex, MutexGuard};
@@ -60,6 +60,8 @@ pub struct Admin {
     clients: Arc<Clients>,
     /// Number of nodes that have asked to join, including the first.
     joins: AtomicU64,
+    /// Number of removals that wait for their answer.
+    open_removals: AtomicU64,
     /// The removed nodes that the admin has stopped.
     stopped: Mutex<BTreeSet<MemberId>>,
 }
@@ -70,6 +72,7 @@ impl Admin {
             cluster: Arc::clone(cluster),
             clients: Arc::clone(clients),
             joins: AtomicU64::new(1),
+            open_removals: AtomicU64::new(0),
             stopped: Mutex::default(),
         })
     }
@@ -170,7 +173,10 @@ impl Admin {
         };
         let world = &self.cluster.world;
         world.log(|| format!("admin: {command:?} {node}"));
+        let removals = u64::from(matches!(command, Command::Remove));
+        self.open_removals.fetch_add(removals, Ordering::Relaxed);
         let answer = self.ask(serve).await;
+        self.open_removals.fetch_sub(removals, Ordering::Relaxed);
         world.log(|| format!("admin: {command:?} {node} -> {answer:?}"));
         if matches!((command, answer), (Command::Remove, Some(Ok(()))))
             && world.chance(70)
@@ -240,14 +246,14 @@ impl Admin {
     /// Destroys one of these nodes if at least three vote, and none of them is being removed. Returns whether it did.
     async fn lose_one(&self, founders: &[MemberId]) -> bool {
         let index = roster(&self.cluster).index;
+        let members = roster(&self.cluster).members();
+        // The raft groups follow the catalogue with a delay.
+        self.cluster.world.sleep(Duration::from_secs(3)).await;
         let reading = self.ask(|log| async move {
             log.catch_up().await?;
             log.groups().await
         });
         let Some(Ok(groups)) = reading.await else { return false };
-        // The admin may have begun a removal that relies on the node.
-        self.cluster.world.sleep(Duration::from_secs(3)).await;
-        let members = roster(&self.cluster).members();
         let can_fail =
             groups.iter().all(|group| group.iter().filter(|m| m.votes && members.contains(&m.node)).count() >= 3);
         let is_calm = self.is_unchanged_since(index);
@@ -257,7 +263,7 @@ impl Admin {
 
     fn is_unchanged_since(&self, index: u64) -> bool {
         let truth = roster(&self.cluster);
-        truth.last_removal <= index && truth.removals.is_empty()
+        truth.last_removal <= index && truth.removals.is_empty() && self.open_removals.load(Ordering::Relaxed) == 0
     }
 
     fn running_members(&self) -> Vec<Arc<SimNode>> {
@@ -311,7 +317,13 @@ impl Admin {
         let members = self.running_members();
         let copies =
             |digest: &_| members.iter().filter(|node| self.cluster.disks[&node.member].has_durable(digest)).count();
-        self.cluster.promises.lock().find_lost(|digest| copies(digest) < COPIES.min(members.len()).max(1))
+        // A damaged session cannot give up a silent replica to make place, because that one could return with the missing blocks.
+        let possible = |session: &Session| {
+            let running = || session.replicas.iter().filter(|r| members.iter().any(|node| node.member == r.node));
+            let is_stuck = session.replicas.len() == MAX_REPLICAS && !running().any(Replica::is_complete);
+            if is_stuck { running().count() } else { members.len() }
+        };
+        self.cluster.promises.lock().find_lost(|session, digest| copies(digest) < possible(session).clamp(1, COPIES))
     }
 }
 

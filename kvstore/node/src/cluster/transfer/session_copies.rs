@@ -10,9 +10,9 @@ use kvkeep_store::get::Fetched;
 use super::{MAX_PARTS, RemoteBlocks, max_connections};
 
 /// After a miss for one of these reasons, the other node may still have the part.
-const INCONCLUSIVE: [MissReason; 6] = {
-    use MissReason::{Cancelled, Io, Late, Pending, Unreachable, Weights};
-    [Cancelled, Io, Late, Pending, Unreachable, Weights]
+const INCONCLUSIVE: [MissReason; 7] = {
+    use MissReason::{Cancelled, Io, Late, Pending, Throttled, Unreachable, Weights};
+    [Cancelled, Io, Late, Pending, Throttled, Unreachable, Weights]
 };
 
 impl RemoteBlocks {

@@ -267,6 +267,11 @@ impl ConnectionReader {
                 let copying = async move { api.nodes_api.copy_offered(tenant, m).await.map(Message::OfferReply) };
                 self.spawn_call(running, copying).await
             }
+            Message::ConnectRdma(m) if hello.is_node => {
+                let running = self.peer.start(number, RequestId::default())?;
+                let links = Arc::clone(&api.cluster.as_ref().ok_or_else(cut_short)?.remote.links);
+                self.spawn_call(running, async move { Ok(Message::ConnectRdmaReply(links.accept(m).await)) }).await
+            }
             Message::LatestEvent(mut m) => {
                 Ok(Some(Message::LatestEventReply(api.inspect_api.latest_event(&open(&mut m.ctx)?, m)?)))
             }

@@ -10,8 +10,7 @@
 //!                                     └─ all others: a task for each call, at most limits.max_calls_per_connection
 //!                                            └─> peer.send: one frame at a time; a heartbeat every 40 ms while calls run
 //! ```
-//! All bytes go through [`kvkeep_wire::stream`]. To add a transport such as RDMA, add a variant to both halves of a stream.
-//! Such a transport will move blocks with `get_into` and `put_from`.
+//! All bytes go through [`kvkeep_wire::stream`]. Only other nodes can bypass it, with [`crate::rdma`].
 
 pub mod accept;
 pub(crate) mod connection;

@@ -11,6 +11,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use kvkeep_core::confidential::may_travel_plain;
 use kvkeep_core::{Error, RequestId, Result};
 use kvkeep_memory::cold_sums::{GROUP_BYTES, add_cold};
 use kvkeep_proto::v1;
@@ -26,6 +27,7 @@ use super::peer::{Peer, RunningCall};
 use crate::api::get::{Closed, Get, GetReplySink, serve};
 use crate::api::put::write_reply;
 use crate::clients::connection::ClientHello;
+use crate::rdma::RdmaLoan;
 
 /// Serves a get.
 pub async fn get(peer: Arc<Peer>, running: RunningCall, get: Get) {
@@ -33,15 +35,25 @@ pub async fn get(peer: Arc<Peer>, running: RunningCall, get: Get) {
         let _ = peer.send(&Envelope { call: running.call, end: true, ..Default::default() }, &[], None).await;
         return;
     }
-    let mut replies = PayloadFrames { peer: &peer, call: running.call };
+    let blocks = &peer.api.blocks;
+    let cards = peer.api.cluster.as_ref().map(|cluster| &cluster.remote.links.cards);
+    let loan = cards.and_then(|cards| RdmaLoan::new(cards, blocks, get.call.caller, &get.rdma_cards));
+    let may_travel_plain = may_travel_plain(&get.namespace.name, &get.namespace.layout);
+    let mut replies = PayloadFrames { peer: &peer, call: running.call, loan, may_travel_plain };
     // An error means that the connection is lost, and `gone` is cancelled then.
     let _ = serve(&peer.api, get, &running.stop, &mut replies).await;
+    if let Some(loan) = replies.loan {
+        // A node that stops reads no more frames, and would miss the end of the loan.
+        blocks.stopping().run_until_cancelled(loan.keep_until(&running.stop)).await;
+    }
 }
 
 /// The replies of a get as frames of its connection.
 struct PayloadFrames<'a> {
     peer: &'a Peer,
     call: u64,
+    loan: Option<RdmaLoan>,
+    may_travel_plain: bool,
 }
 
 impl GetReplySink for PayloadFrames<'_> {
@@ -59,7 +71,14 @@ impl GetReplySink for PayloadFrames<'_> {
         let message = Some(Message::GetReply(reply));
         let envelope = Envelope { call: self.call, end: last, message, ..Default::default() };
         let payload = data.map_or(&[][..], |(part, range)| &part[range]);
+        if self.may_travel_plain {
+            return self.peer.send_plain(&envelope, payload).await.map_err(|_| Closed);
+        }
         self.peer.send(&envelope, payload, None).await.map_err(|_| Closed)
+    }
+
+    fn lend(&mut self, part: &Pinned) -> Option<v1::RdmaLocation> {
+        self.loan.as_mut()?.lend(part)
     }
 
     async fn fail(&mut self, error: Error) {

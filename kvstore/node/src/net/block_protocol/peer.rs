@@ -127,6 +127,17 @@ impl Peer {
         self.write(&mut out, envelope, payload, descriptor).await
     }
 
+    /// As [`Self::send`], but the payload bypasses TLS if the connection has plain blocks.
+    pub async fn send_plain(&self, envelope: &Envelope, payload: &[u8]) -> io::Result<()> {
+        let Out { half, head } = &mut *self.out.lock().await;
+        head.clear();
+        frame::encode(envelope, payload.len(), head);
+        if half.has_plain_blocks() {
+            self.api.telemetry.counters.plain_sent_bytes.add(payload.len() as u64);
+        }
+        self.complete(half.write_plain_frame(head, payload, Some(SEND_TIMEOUT), || self.may_wait())).await
+    }
+
     async fn write(
         &self,
         out: &mut Out,
@@ -140,8 +151,14 @@ impl Peer {
             crate::clients::old_clients::hide_frame(&mut out.head);
         }
         let Out { half, head } = out;
-        let may_wait = || !self.api.clients.read_budgets.are_short();
-        let sending = half.write_frame(head, payload, descriptor, Some(SEND_TIMEOUT), may_wait);
+        self.complete(half.write_frame(head, payload, descriptor, Some(SEND_TIMEOUT), || self.may_wait())).await
+    }
+
+    fn may_wait(&self) -> bool {
+        !self.api.clients.read_budgets.are_short()
+    }
+
+    async fn complete(&self, sending: impl Future<Output = io::Result<()>>) -> io::Result<()> {
         let sent = tokio::time::timeout(MAX_FRAME, sending).await.unwrap_or_else(|late| Err(late.into()));
         if sent.is_err() {
             // A part of a frame may be sent already, so the client could not read any further frame.

@@ -269,6 +269,7 @@ service! {
     drain_node(DrainNodeRequest) -> DrainNodeReply = drain_node in members_api;
     show_node(ShowNodeRequest) -> ShowNodeReply = show_node in nodes_api;
     cluster_status(ClusterStatusRequest) -> ClusterStatusReply = cluster_status in nodes_api;
+    check_rdma(CheckRdmaRequest) -> CheckRdmaReply = check_rdma in nodes_api;
     scrub(ScrubRequest) -> ScrubReply = scrub in inspect_api;
     report_gpu(ReportGpuRequest) -> ReportGpuReply = report_gpu in inspect_api;
     archive_status(ArchiveStatusRequest) -> ArchiveStatusReply = archive_status in archive_api;

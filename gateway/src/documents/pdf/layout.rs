@@ -1,0 +1,410 @@
+//! Puts the glyphs of a page in reading order, by cutting it recursively along empty strips (XY-cut).
+//!
+//! Positions alone do not tell a table, which is read by rows, from columns of prose. The order of drawing usually does, so the best
+//! cut is the one that this order crosses least often. Positions overrule it where a cut would tear a cell, a row or a paragraph apart.
+
+use std::cmp::Reverse;
+use std::ops::Range;
+
+use kurbo::Rect;
+
+use super::line::{self, Glyph};
+
+/// These are multiples of the font size.
+const COLUMN_GAP: f64 = 0.8;
+const MIN_GUTTER: f64 = 0.4;
+const MAX_LINE_SPACING: f64 = 1.7;
+const MIN_PROSE_WIDTH: f64 = 8.;
+const IDEOGRAPH_ASCENT: f64 = 0.88;
+const MAX_INDENT: f64 = 3.;
+/// A narrower strip lies between the staggered lines of neighbouring cells.
+const MIN_ROW_GAP: f64 = 0.3;
+const SECTION_GAP: f64 = 1.5;
+
+/// Widths count as equal from this ratio on.
+const SIMILAR: f64 = 0.8;
+/// Fewer lines do not tell what kind of column they form.
+const MIN_LINES: usize = 4;
+/// Tearing text apart costs as much as crossing a cut there and back.
+const TEAR: usize = 2;
+
+/// Glyphs that were drawn one after the other, close together on a line.
+#[derive(Clone, Copy)]
+struct Span<'a> {
+    glyphs: &'a [Glyph],
+    /// A glyph of the main text, rather than an index.
+    typical: &'a Glyph,
+    area: Rect,
+    is_number: bool,
+}
+
+impl<'a> Span<'a> {
+    fn new(glyphs: &'a [Glyph]) -> Option<Self> {
+        let visible = || glyphs.iter().filter(|glyph| !glyph.is_space());
+        let typical = visible().max_by(|one, other| one.size.total_cmp(&other.size))?;
+        let areas =
+            visible().map(|glyph| Rect::new(glyph.left, typical.base - 0.6 * typical.size, glyph.right, typical.base));
+        let count = |is_kind: fn(char) -> bool| glyphs.iter().filter(|glyph| glyph.text.starts_with(is_kind)).count();
+        let is_number = count(char::is_numeric) > count(char::is_alphabetic);
+        Some(Self { glyphs, typical, area: areas.reduce(|all, area| all.union(area))?, is_number })
+    }
+
+    fn ends_with(&self, marks: &[char]) -> bool {
+        self.glyphs.iter().rfind(|glyph| !glyph.is_space()).is_some_and(|glyph| glyph.text.ends_with(marks))
+    }
+
+    /// Whether a sentence seems to continue in `next`.
+    fn wraps_into(&self, next: &Self) -> bool {
+        self.flows_into(next)
+            && !self.is_number
+            && !self.ends_with(&['.', ';', '。'])
+            && next.glyphs[0].text.starts_with(|letter: char| letter.is_alphabetic() && !letter.is_uppercase())
+    }
+
+    /// Whether `next` is the following line of the same paragraph.
+    fn flows_into(&self, next: &Self) -> bool {
+        let shared = self.area.x1.min(next.area.x1) - self.area.x0.max(next.area.x0);
+        shared > MIN_PROSE_WIDTH * self.typical.size
+            && (0.0..MAX_LINE_SPACING * self.typical.size).contains(&(next.area.y1 - self.area.y1))
+    }
+}
+
+/// An empty strip across a region.
+#[derive(Clone, Copy)]
+struct Cut {
+    position: f64,
+    /// A multiple of the font size.
+    width: f64,
+    /// How often the order of drawing crosses it, plus what it tears apart.
+    cost: usize,
+    paragraphs: usize,
+}
+
+pub fn text_of(mut glyphs: Vec<Glyph>) -> String {
+    turn_vertical_writing(&mut glyphs);
+    glyphs.sort_by_key(|glyph| glyph.degrees);
+    let mut directions: Vec<_> = glyphs.chunk_by(|one, next| one.degrees == next.degrees).collect();
+    directions.sort_by_key(|glyphs| Reverse(glyphs.len()));
+    let mut text = String::new();
+    for glyphs in directions {
+        let glyphs = line::without_overprints(glyphs);
+        let is_right_to_left = line::is_right_to_left(&glyphs);
+        let continues = |one: &Glyph, next: &Glyph| {
+            one.is_level_with(next)
+                && one.gap_to(next).max(next.gap_to(one)) < COLUMN_GAP
+                && !(one.is_space() && next.is_space())
+        };
+        let spans = in_order(glyphs.chunk_by(continues).filter_map(Span::new).collect(), is_right_to_left);
+        let mut above = f64::MIN;
+        for spans in spans.chunk_by(|one, next| one.typical.is_level_with(next.typical)) {
+            let line = text_of_line(spans, is_right_to_left);
+            let Glyph { base, size, .. } = spans[0].typical;
+            let is_next = (0.0..2. * MAX_LINE_SPACING * size).contains(&(base - above));
+            if is_next
+                && line.starts_with(char::is_lowercase)
+                && text.strip_suffix('-').is_some_and(|rest| rest.ends_with(char::is_alphabetic))
+            {
+                text.pop();
+            } else {
+                text += if (base - above).abs() < MAX_LINE_SPACING * size { "\n" } else { "\n\n" };
+            }
+            text += &line;
+            above = *base;
+        }
+    }
+    text
+}
+
+fn text_of_line(spans: &[Span<'_>], is_right_to_left: bool) -> String {
+    let join = |spans: &[Span<'_>]| {
+        line::text_of(spans.iter().flat_map(|span| span.glyphs).cloned().collect(), is_right_to_left)
+    };
+    // Numbers have no direction, but the cells of a row must follow their headings.
+    if is_right_to_left && 2 * spans.iter().filter(|span| span.is_number).count() >= spans.len() {
+        let cells = spans.chunk_by(|one, next| one.area.x0 - next.area.x1 < MIN_GUTTER * one.typical.size);
+        return cells.map(join).collect::<Vec<_>>().join(" ");
+    }
+    join(spans)
+}
+
+/// Many programs write Chinese and Japanese vertically by placing each glyph of a horizontal font below the last.
+fn turn_vertical_writing(glyphs: &mut [Glyph]) {
+    let is_below = |one: &Glyph, next: &Glyph| {
+        one.degrees == next.degrees
+            && (next.left - one.left).abs() < 0.7 * one.size
+            && (0.3..MAX_LINE_SPACING).contains(&((next.base - one.base) / one.size))
+    };
+    let is_ideograph = |glyph: &Glyph| glyph.text.starts_with(|letter| ('\u{3000}'..='\u{9fff}').contains(&letter));
+    let stacked: Vec<_> =
+        glyphs.array_windows().filter(|[one, next]| is_below(one, next) && is_ideograph(one)).collect();
+    if 2 * stacked.len() <= glyphs.len() {
+        return;
+    }
+    let upright = stacked[stacked.len() / 2][0].degrees;
+    let is_beside = |one: &Glyph, next: &Glyph| {
+        one.degrees == next.degrees && one.is_level_with(next) && one.gap_to(next).abs() < MIN_ROW_GAP
+    };
+    for run in glyphs.chunk_by_mut(|one, next| is_below(one, next) || is_beside(one, next)) {
+        // Punctuation from a vertical font can leave a glyph on its own.
+        let is_single = matches!(run, [glyph] if is_ideograph(glyph));
+        for column in
+            run.chunk_by_mut(is_below).filter(|each| each[0].degrees == upright && (is_single || each.len() > 1))
+        {
+            let base = -column[0].left.midpoint(column[0].right);
+            for glyph in column {
+                glyph.degrees = (upright + 90) % 360;
+                glyph.left = glyph.base - IDEOGRAPH_ASCENT * glyph.size;
+                glyph.right = glyph.left + glyph.size;
+                glyph.base = base;
+            }
+        }
+    }
+}
+
+fn in_order(spans: Vec<Span<'_>>, is_right_to_left: bool) -> Vec<Span<'_>> {
+    let mut ordered = Vec::with_capacity(spans.len());
+    let mut regions = vec![spans];
+    while let Some(region) = regions.pop() {
+        match divide(&region, is_right_to_left) {
+            Some(parts) => regions.extend(parts.into_iter().rev()),
+            None => ordered.extend(region),
+        }
+    }
+    ordered
+}
+
+/// Each part keeps the order of drawing.
+fn divide<'a>(region: &[Span<'a>], is_right_to_left: bool) -> Option<Vec<Vec<Span<'a>>>> {
+    let across =
+        |span: &Span<'_>| if is_right_to_left { (-span.area.x1, -span.area.x0) } else { (span.area.x0, span.area.x1) };
+    let mut rows = cuts(region, down, 0.);
+    let mut columns = cuts(region, across, MIN_GUTTER);
+    if rows.is_empty() {
+        return (!columns.is_empty()).then(|| split(region, &best(columns), across));
+    }
+    let parts = split(region, &columns, across);
+    if rows.len() > 1 && rows.iter().any(|cut| cut.width < MIN_ROW_GAP) {
+        if let Some(borders) = cell_borders(&rows, &columns, &parts) {
+            return Some(split(region, &borders, across));
+        }
+        rows.iter_mut().filter(|cut| cut.width < MIN_ROW_GAP).for_each(|cut| cut.cost += TEAR);
+    }
+    // Long cells look like prose too, but they are drawn cell by cell, and row by row.
+    let has_rows = rows.iter().filter(|cut| cut.cost <= 1).count() > 1;
+    if let Some(cut) = gutter(&columns, parts).filter(|cut| cut.cost > if has_rows { rows.len() } else { 1 + TEAR }) {
+        let margins = [rows[0], rows[rows.len() - 1]].into_iter().filter(|cut| cut.width > SECTION_GAP);
+        let without_margin = margins
+            .map(|cut| split(region, &[cut], down))
+            .find(|parts| parts.iter().any(|part| part.len() < MIN_LINES));
+        return without_margin.or_else(|| Some(split(region, &[cut], across)));
+    }
+    if let Some(sections) = [25..55, 55..75].into_iter().find_map(|percents| around_columns(region, &rows, percents)) {
+        return Some(sections);
+    }
+    let cheapest = best(columns.clone());
+    if cheapest.first().is_some_and(|cut| cut.cost <= 1) && is_table(&rows, &split(region, &cheapest, across)) {
+        return Some(split(region, &rows, down));
+    }
+    weigh_alignment(&mut columns, &rows, region, across);
+    let columns = best(columns);
+    // Such a cut would interleave columns.
+    rows.retain(|cut| cut.paragraphs < 2);
+    if rows.iter().chain(&columns).all(|cut| cut.cost > 1) {
+        // The order of drawing tells little here, so empty lines count for more.
+        rows.iter_mut()
+            .filter(|cut| cut.width > SECTION_GAP && cut.paragraphs == 0)
+            .for_each(|cut| cut.cost = cut.cost.div_ceil(2).max(2));
+    }
+    let mut rows = best(rows);
+    // Blocks that stand side by side only show once their section is cut out.
+    let widest = rows.iter().map(|cut| cut.width).fold(0., f64::max);
+    rows.retain(|cut| cut.width >= SIMILAR * widest);
+    // A field belongs beside its label, although it is drawn after the whole page.
+    let fields = region.iter().filter(|span| span.typical.is_filled_in).count();
+    match (rows.first(), columns.first()) {
+        (None, None) => None,
+        (Some(row), column) if column.is_none_or(|column| row.cost <= column.cost + fields) => {
+            Some(split(region, &rows, down))
+        }
+        _ => Some(split(region, &columns, across)),
+    }
+}
+
+fn down(span: &Span<'_>) -> (f64, f64) {
+    (span.area.y0, span.area.y1)
+}
+
+fn bounds<'a>(spans: impl Iterator<Item = &'a Span<'a>>) -> Option<Rect> {
+    spans.map(|span| span.area).reduce(|all, area| all.union(area))
+}
+
+/// Parts columns of prose from the headings and tables that reach across their gutter, which is sought in these `percents` of the width.
+fn around_columns<'a>(region: &[Span<'a>], rows: &[Cut], percents: Range<u8>) -> Option<Vec<Vec<Span<'a>>>> {
+    let area = bounds(region.iter()).filter(|_| region.len() > rows.len() + MIN_LINES)?;
+    let covering =
+        |spans: &[Span<'_>], x: f64| spans.iter().filter(|span| (span.area.x0..span.area.x1).contains(&x)).count();
+    let candidates = percents.map(|percent| area.x0 + area.width() * f64::from(percent) / 100.);
+    let emptiest = candidates.min_by_key(|x| covering(region, *x))?;
+    let is_open: Vec<_> = split(region, rows, down).iter().map(|row| covering(row, emptiest) == 0).collect();
+    let borders = rows.iter().zip(is_open.array_windows()).filter(|(_, [above, below])| above != below);
+    let borders: Vec<_> = borders.map(|(cut, _)| *cut).collect();
+    if borders.is_empty() || borders.iter().any(|cut| cut.paragraphs >= 2) {
+        return None;
+    }
+    let has_columns = |section: &Vec<Span<'_>>| {
+        let across = |span: &Span<'_>| (span.area.x0, span.area.x1);
+        let columns = cuts(section, across, MIN_GUTTER);
+        gutter(&columns, split(section, &columns, across)).is_some_and(|cut| cut.cost > 1 + TEAR)
+    };
+    Some(split(region, &borders, down)).filter(|sections| sections.iter().any(has_columns))
+}
+
+/// Recognizes a row of a table in which short cells are centred beside wrapped ones.
+fn cell_borders(rows: &[Cut], columns: &[Cut], cells: &[Vec<Span<'_>>]) -> Option<Vec<Cut>> {
+    let middle = bounds(cells.iter().flatten())?.center().y;
+    let is_centred = |cell: &Vec<Span<'_>>| {
+        cell.len() == 1 && (cell[0].area.center().y - middle).abs() < MIN_ROW_GAP * cell[0].typical.size
+    };
+    if 2 * cells.iter().filter(|cell| is_centred(cell)).count() < cells.len()
+        || rows.iter().any(|cut| cut.width > SECTION_GAP)
+    {
+        return None;
+    }
+    Some(
+        columns
+            .iter()
+            .zip(cells.windows(2))
+            .filter(|(_, pair)| pair.iter().any(is_centred))
+            .map(|(cut, _)| *cut)
+            .collect(),
+    )
+}
+
+/// Finds the cut after the first of several equally wide columns of prose.
+fn gutter(cuts: &[Cut], mut columns: Vec<Vec<Span<'_>>>) -> Option<Cut> {
+    let longest = columns.iter().map(Vec::len).max()?;
+    // The others hold bullets and notes in the margin.
+    let is_long = |column: &[Span<'_>]| {
+        3 * column.iter().filter(|span| span.is_number || span.glyphs.len() > 2).count() > longest
+    };
+    let mut long = columns.iter_mut().enumerate().filter(|(_, column)| is_long(column)).peekable();
+    let (index, first) = long.next()?;
+    long.peek()?;
+    let width = prose_width(first)?;
+    let is_similar = |other: f64| width.min(other) > SIMILAR * width.max(other);
+    long.all(|(_, column)| prose_width(column).is_some_and(is_similar)).then(|| cuts[index])
+}
+
+/// A column is prose if many of its lines are full and break off within a sentence.
+fn prose_width(column: &mut [Span<'_>]) -> Option<f64> {
+    column.sort_by(|one, other| one.area.y1.total_cmp(&other.area.y1));
+    let width = column.iter().map(|span| span.area.width()).fold(0., f64::max);
+    let lines: Vec<_> = column.iter().filter(|span| span.area.width() > MAX_INDENT * span.typical.size).collect();
+    let wraps = |[one, next]: &&[&Span<'_>; 2]| one.area.width() > SIMILAR * width && one.wraps_into(next);
+    let wrapped = lines.array_windows().filter(wraps).count();
+    (wrapped >= MIN_LINES.max(lines.len() / 5) && width > 1.5 * MIN_PROSE_WIDTH * lines[0].typical.size)
+        .then_some(width)
+}
+
+/// Raises the cost of cuts that part values from their labels, and lowers it between blocks whose lines do not match up.
+fn weigh_alignment(cuts: &mut [Cut], rows: &[Cut], region: &[Span<'_>], across: impl Fn(&Span<'_>) -> (f64, f64)) {
+    if cuts.is_empty() {
+        return;
+    }
+    let mut torn = vec![0_usize; cuts.len()];
+    let mut lines = Vec::new();
+    let mut spans: Vec<_> = region.iter().collect();
+    spans.sort_by(|one, other| one.area.y1.total_cmp(&other.area.y1));
+    for line in spans.chunk_by_mut(|one, next| next.area.y1 - one.area.y1 < 0.2 * one.typical.size) {
+        line.sort_by(|one, other| across(one).0.total_cmp(&across(other).0));
+        lines.push(across(line[0]).0..across(line[line.len() - 1]).0);
+        for (index, [one, next]) in line.array_windows().enumerate() {
+            let is_short = |span: &Span<'_>| span.area.width() < 2. * MIN_PROSE_WIDTH * span.typical.size;
+            let is_amount = next.is_number && line.get(index + 2).is_none_or(|span| span.is_number);
+            let is_value = is_short(one)
+                && is_short(next)
+                && (is_amount || one.ends_with(&[':', '：']) && !next.ends_with(&[':', '：']));
+            let is_item = index == 0 && one.is_number && across(next).0 - across(one).0 < MAX_INDENT * one.typical.size;
+            if is_value || is_item {
+                torn[part_of(cuts, across(one).0)..part_of(cuts, across(next).0)]
+                    .iter_mut()
+                    .for_each(|count| *count += 1);
+            }
+        }
+    }
+    let has_sections = rows.iter().any(|cut| cut.width > SECTION_GAP);
+    let clear_rows = rows.iter().filter(|cut| cut.width >= MIN_ROW_GAP).count();
+    let in_tables: Vec<_> = cuts.iter().filter(|cut| cut.cost > MIN_LINES).map(|cut| cut.position).collect();
+    let is_between_tables = |cut: &Cut| {
+        cut.cost <= 1 && matches!(in_tables[..], [first, .., last] if (first..last).contains(&cut.position))
+    };
+    for (cut, count) in cuts.iter_mut().zip(torn).filter(|(cut, _)| !is_between_tables(cut)) {
+        let before = lines.iter().filter(|line| line.start < cut.position).count();
+        let after = lines.iter().filter(|line| line.end >= cut.position).count();
+        let shared = (before + after).saturating_sub(lines.len());
+        let fewer = before.min(after);
+        if (count > 1 || has_sections) && 2 * count >= fewer {
+            cut.cost += TEAR * count;
+        } else if fewer >= MIN_LINES && 2 * shared <= fewer && clear_rows + 1 < fewer && cut.width > SECTION_GAP {
+            cut.cost = cut.cost.min(2);
+        }
+    }
+}
+
+/// Spreadsheets and forms can draw a table by columns. It shows in a column that has one number in nearly every row.
+fn is_table(rows: &[Cut], columns: &[Vec<Span<'_>>]) -> bool {
+    let count = rows.len() + 1;
+    let has_numbers = |column: &Vec<Span<'_>>| {
+        column.len() <= count && 3 * column.iter().filter(|span| span.is_number).count() >= 2 * count
+    };
+    2 * rows.iter().filter(|cut| cut.paragraphs >= 2).count() < rows.len() && columns.iter().any(has_numbers)
+}
+
+fn cuts(region: &[Span<'_>], extent: impl Fn(&Span<'_>) -> (f64, f64), min_width: f64) -> Vec<Cut> {
+    let mut extents: Vec<_> = region.iter().map(|span| (extent(span), span.typical.size)).collect();
+    extents.sort_by(|one, other| one.0.0.total_cmp(&other.0.0));
+    let mut cuts = Vec::new();
+    let mut reached = f64::MIN;
+    for [((start, end), before), ((position, _), size)] in extents.array_windows() {
+        reached = reached.max(*start).max(*end);
+        if *position > reached + min_width * size {
+            cuts.push(Cut {
+                position: *position,
+                width: (position - reached) / size.min(*before),
+                cost: 0,
+                paragraphs: 0,
+            });
+        }
+    }
+    for [one, next] in region.array_windows().filter(|[_, next]| !next.typical.is_filled_in) {
+        let [from, to] = [one, next].map(|span| part_of(&cuts, extent(span).0));
+        for cut in &mut cuts[from.min(to)..from.max(to)] {
+            cut.cost += 1;
+            cut.paragraphs += usize::from(one.flows_into(next));
+        }
+    }
+    cuts
+}
+
+/// Returns all cuts that cost at most one crossing, or else the widest of the cheapest.
+fn best(mut cuts: Vec<Cut>) -> Vec<Cut> {
+    match cuts.iter().min_by(|one, other| one.cost.cmp(&other.cost).then(other.width.total_cmp(&one.width))) {
+        Some(cut) if cut.cost > 1 => vec![*cut],
+        _ => {
+            cuts.retain(|cut| cut.cost <= 1);
+            cuts
+        }
+    }
+}
+
+fn split<'a>(region: &[Span<'a>], cuts: &[Cut], extent: impl Fn(&Span<'_>) -> (f64, f64)) -> Vec<Vec<Span<'a>>> {
+    let mut parts = vec![Vec::new(); cuts.len() + 1];
+    for span in region {
+        parts[part_of(cuts, extent(span).0)].push(*span);
+    }
+    parts
+}
+
+fn part_of(cuts: &[Cut], position: f64) -> usize {
+    cuts.partition_point(|cut| cut.position <= position)
+}

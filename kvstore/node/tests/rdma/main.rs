@@ -1,0 +1,8 @@
+//! Real nodes that read from each other through faulty cards.
+
+#![expect(clippy::unwrap_used, reason = "in a test an unwrap is an assertion")]
+
+mod hosts;
+mod sequences;
+mod token_ids;
+mod transfers;

@@ -1,0 +1,78 @@
+//! An open card.
+
+use std::fmt;
+use std::sync::Arc;
+
+use crate::device::{DRIVER, Device, Exposure, MemoryOwner};
+use crate::error::{Error, ErrorKind, Result};
+use crate::memory::Registration;
+use crate::pair::QueuePair;
+use crate::port::{CardOptions, PortInfo};
+
+/// One port of an RDMA device. Its methods block.
+#[derive(Clone)]
+pub struct Card {
+    name: Arc<str>,
+    device: Arc<dyn Device>,
+}
+
+impl Card {
+    /// Opens a real device, even if its port is down.
+    pub fn open(options: &CardOptions) -> Result<Self> {
+        options.validate()?;
+        let Some(open) = DRIVER.get() else {
+            let remedy = "Install a package of `make dist`, or build it with `make build RDMA=1`";
+            return Err(Error::new(ErrorKind::NotBuilt, "this kvkeepd was built without RDMA", remedy));
+        };
+        Ok(Self::new(&options.name, open(options)?))
+    }
+
+    /// Wraps any device.
+    pub fn new(name: &str, device: Arc<dyn Device>) -> Self {
+        Self { name: name.into(), device }
+    }
+
+    /// Its name in the settings.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// The current address and MTU, or why the port cannot be used.
+    pub fn port(&self) -> Result<PortInfo> {
+        self.device.port()
+    }
+
+    /// Registers memory, which counts as locked once for each card.
+    ///
+    /// # Safety
+    /// The memory stays mapped and writable as long as `owner` exists.
+    pub unsafe fn register(
+        &self,
+        start: *mut u8,
+        len: usize,
+        exposure: Exposure,
+        owner: MemoryOwner,
+    ) -> Result<Registration> {
+        // SAFETY: the caller's promise.
+        let region = unsafe { self.device.register(start, len, exposure, owner) }?;
+        let start = start.expose_provenance();
+        Ok(Registration {
+            region: region.into(),
+            device: Arc::clone(&self.device),
+            range: start..start + len,
+            exposure,
+        })
+    }
+
+    /// Creates a queue pair. It looks up the address again, whose index can change when a link returns.
+    pub fn queue_pair(&self) -> Result<QueuePair> {
+        let pair = self.device.queue_pair(self.port()?)?;
+        Ok(QueuePair::new(Arc::clone(&self.device), pair))
+    }
+}
+
+impl fmt::Debug for Card {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Card").field(&self.name).finish()
+    }
+}

@@ -186,7 +186,7 @@ fn settings_have_no_retired_names() {
 #[test]
 fn metrics_have_no_retired_names() {
     // That crate lists the old names, which stay as aliases.
-    let sources = files("kvstore", ".rs").into_iter().filter(|p| !p.starts_with(root().join("kvstore/deprecated")));
+    let sources = files("kvstore", ".rs").into_iter().filter(|p| !p.starts_with(root().join("kvstore/support/deprecated")));
     let text: String = sources.map(|p| std::fs::read_to_string(p).expect("a source")).collect();
     let names = text.split("\"kvkeep_").skip(1).filter_map(|rest| identifiers(rest).next());
     assert_none_retired("the metrics", names);

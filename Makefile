@@ -13,7 +13,7 @@ CARGO := ops/dev/with-codegen-units ops/dev/with-progress cargo
 LOCK  := $(if $(CI),--locked,)
 BIN   := target/release
 SCRIPT := PROFILE=release tests/run --script
-# Test modules (tests/tests/node/) that `make unit` and the slow suite `tcp` also run over TCP. The first run uses the Unix socket.
+# Test modules (tests/server/tests/node/) that `make unit` and the slow suite `tcp` also run over TCP. The first run uses the Unix socket.
 API   := put_get regions unshared_memory namespaces leases tenants capacity events restart
 
 # Trace for `make run`. `kvkeep-bench replay --help` lists the formats. Not set: a generated workload of conversations.

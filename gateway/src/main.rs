@@ -32,7 +32,7 @@ mod preload;
 mod report;
 mod route;
 #[cfg(test)]
-#[path = "../../tests/src/seeds.rs"]
+#[path = "../../tests/server/src/seeds.rs"]
 mod seeds;
 mod sql;
 mod store;

@@ -20,7 +20,7 @@ mod lane;
 pub mod probe;
 mod regroup;
 #[cfg(test)]
-#[path = "../../tests/src/seeds.rs"]
+#[path = "../../tests/server/src/seeds.rs"]
 mod seeds;
 pub mod selftest;
 pub mod serve;

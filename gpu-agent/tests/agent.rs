@@ -1,6 +1,6 @@
 //! `kvkeep-agent` with the driver of `tests/fake-cuda`, and with broken ones.
 
-#[path = "../../tests/src/seeds.rs"]
+#[path = "../../tests/server/src/seeds.rs"]
 mod seeds;
 
 use std::path::{Path, PathBuf};

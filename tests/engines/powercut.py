@@ -1,5 +1,5 @@
 """Simulates a power cut of a server that runs with `tests/powercut/shim.c`: after it was killed, all writes without a flush are undone. This is the worst case
-of those in the Rust tests (`tests/src/powercut.rs`)."""
+of those in the Rust tests (`tests/server/src/powercut.rs`)."""
 
 from __future__ import annotations
 

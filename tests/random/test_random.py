@@ -16,8 +16,8 @@ from testbed import ROOT, seed_or, seeds
 from testbed.sequences import Violation
 
 HELPERS = {
-    "tests/src/seeds.rs",
-    "tests/src/lib.rs",
+    "tests/server/src/seeds.rs",
+    "tests/server/src/lib.rs",
     "tests/testbed/seeds.py",
     "gateway/src/fuzzing/mod.rs",
     "kvstore/core/tests/shuttle/explore.rs",
@@ -55,7 +55,7 @@ def test_every_use_of_a_seed_leads_to_a_test_that_is_found(files):
 
 
 def test_no_test_has_a_fixed_seed_without_a_reason(files):
-    """A test takes its seed from tests/src/seeds.rs or testbed.seeds, unless it is listed above."""
+    """A test takes its seed from tests/server/src/seeds.rs or testbed.seeds, unless it is listed above."""
     fixed = {
         each.name
         for file, text in files

@@ -1,6 +1,6 @@
 """Lets a skipped test fail in CI, unless tests/skips.txt names it with a reason.
 
-pytest loads this file as a plugin (pytest.ini). tests/src/skip.rs does the same for Rust.
+pytest loads this file as a plugin (pytest.ini). tests/server/src/skip.rs does the same for Rust.
 """
 
 from __future__ import annotations

@@ -65,7 +65,7 @@ pub mod put;
 pub mod region;
 mod region_io;
 #[cfg(test)]
-#[path = "../../../tests/src/seeds.rs"]
+#[path = "../../../tests/server/src/seeds.rs"]
 mod seeds;
 mod servers;
 pub mod sessions;

@@ -20,7 +20,7 @@ pub mod pool;
 pub mod positions;
 pub mod prefix_index;
 #[cfg(test)]
-#[path = "../../../tests/src/seeds.rs"]
+#[path = "../../../tests/server/src/seeds.rs"]
 mod seeds;
 pub mod sessions;
 pub mod spill;

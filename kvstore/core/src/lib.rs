@@ -10,7 +10,7 @@
 //! versions of a stored format are read, and [`release_0_1`] converts those of the first release.
 //!
 //! This crate does no I/O, starts no thread and reads no clock: the caller passes the time as [`ids::Instant`]. It does not
-//! depend on RocksDB, tonic, tokio or CUDA, directly or indirectly; `tests/tests/crate_dependencies.rs` checks this.
+//! depend on RocksDB, tonic, tokio or CUDA, directly or indirectly; `tests/server/tests/crate_dependencies.rs` checks this.
 
 pub mod access;
 pub mod cancel_flag;

@@ -82,7 +82,7 @@ pub mod reservations;
 pub mod retention;
 pub mod scrub;
 #[cfg(test)]
-#[path = "../../../tests/src/seeds.rs"]
+#[path = "../../../tests/server/src/seeds.rs"]
 mod seeds;
 pub mod sharing;
 pub mod small_reads;

@@ -1,4 +1,4 @@
-//! Tests of `kvkeepctl token` with a tokens file. The tests in `tests/tests/node/access.rs` have a server that uses it.
+//! Tests of `kvkeepctl token` with a tokens file. The tests in `tests/server/tests/node/access.rs` have a server that uses it.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;

@@ -10,7 +10,7 @@ mod cluster;
 mod host;
 mod kill;
 mod model;
-#[path = "../../../tests/src/seeds.rs"]
+#[path = "../../../tests/server/src/seeds.rs"]
 mod seeds;
 mod sequence;
 mod sim;

@@ -1,4 +1,4 @@
-"""Writes the stored data of a release with its own programs, for tests/tests/node/released_data.rs.
+"""Writes the stored data of a release with its own programs, for tests/server/tests/node/released_data.rs.
 
     PYTHONPATH=PACKAGE python3 tests/compatibility/data/write.py PROGRAMS tests/compatibility/data/VERSION [STUBS]
 

@@ -13,6 +13,6 @@
 mod cancel_flag;
 mod explore;
 mod read_pins;
-#[path = "../../../../tests/src/seeds.rs"]
+#[path = "../../../../tests/server/src/seeds.rs"]
 mod seeds;
 mod slot_seqlock;

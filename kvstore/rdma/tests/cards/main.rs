@@ -2,6 +2,6 @@
 
 mod ports;
 mod reads;
-#[path = "../../../../tests/src/seeds.rs"]
+#[path = "../../../../tests/server/src/seeds.rs"]
 mod seeds;
 mod slots;

@@ -9,6 +9,6 @@ mod crash;
 mod model;
 mod recovery;
 mod room;
-#[path = "../../../../tests/src/seeds.rs"]
+#[path = "../../../../tests/server/src/seeds.rs"]
 mod seeds;
 mod tenants;

@@ -12,7 +12,7 @@ mod packs;
 mod reads;
 mod real;
 mod room;
-#[path = "../../../../tests/src/seeds.rs"]
+#[path = "../../../../tests/server/src/seeds.rs"]
 mod seeds;
 mod shrinking;
 mod syncs;

@@ -4,9 +4,9 @@
 mod conformance;
 mod engines;
 mod flushing;
-#[path = "../../../../../tests/src/seeds.rs"]
+#[path = "../../../../../tests/server/src/seeds.rs"]
 mod seeds;
-#[path = "../../../../../tests/src/skip.rs"]
+#[path = "../../../../../tests/server/src/skip.rs"]
 mod skip;
 mod unkind;
 

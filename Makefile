@@ -12,7 +12,7 @@ CARGO := ops/dev/with-codegen-units ops/dev/with-progress cargo
 # In CI, an outdated Cargo.lock is an error. Elsewhere, cargo updates it.
 LOCK  := $(if $(CI),--locked,)
 BIN   := target/release
-SCRIPT := PROFILE=release tests/run --script
+SCRIPT := PROFILE=release ops/dev/run --script
 # Test modules (tests/server/tests/node/) that `make unit` and the slow suite `tcp` also run over TCP. The first run uses the Unix socket.
 API   := put_get regions unshared_memory namespaces leases tenants capacity events restart
 
@@ -44,7 +44,7 @@ test: ## Run all tests but the slow suites
 	@ops/deps/prerequisites --tests
 	@ops/dev/estimate test
 	@$(MAKE) debug
-	@python3 -B tests/ci/run_tests.py
+	@python3 -B ops/dev/ci/run_tests.py
 
 # Otherwise the folder of this name would make the typo succeed.
 .PHONY: tests
@@ -92,12 +92,12 @@ cluster: build ## Run a workload against three nodes, kill one of them, and comp
 debug: ## Build the programs, the Python module and the Rust tests in debug mode
 	@$(WITH) $(CARGO) build --workspace --lib --bins --tests $(LOCK)
 
-# Names from tests/ci/suites.toml, or flags of tests/ci/run_suites.py. Not set: the suites that CI chooses for the last commit.
+# Names from ops/dev/ci/suites.toml, or flags of ops/dev/ci/run_suites.py. Not set: the suites that CI chooses for the last commit.
 SUITES ?=
 
 .PHONY: test-slow
 test-slow: debug ## Run slow suites: those that CI would choose, or SUITES='s3 llama-newest'
-	@python3 -B tests/ci/run_suites.py $(SUITES)
+	@python3 -B ops/dev/ci/run_suites.py $(SUITES)
 
 .PHONY: test-random
 test-random: MINUTES := 30
@@ -120,12 +120,12 @@ fmt: ## Check the format of the Rust code (`cargo fmt` corrects it)
 .PHONY: structure
 structure: ## Check type names, imports and the size of types, and count the lines of each crate
 	@printf 'kvkeep: structure\n' >&2
-	@tests/structure
+	@ops/dev/structure
 
 .PHONY: lint-python
-lint-python: ## Check format, lints and types of the Python code (`tests/lint-python --fix` corrects the format)
+lint-python: ## Check format, lints and types of the Python code (`ops/dev/lint-python --fix` corrects the format)
 	@printf 'kvkeep: lints and types of Python\n' >&2
-	@tests/lint-python
+	@ops/dev/lint-python
 
 .PHONY: clippy
 clippy: ## Run clippy. A warning is an error
@@ -142,28 +142,28 @@ reference: ## Write docs/reference/configuration.md, docs/kvkeep.toml and docs/r
 	@KVKEEP_WRITE_DOCS=1 $(WITH) cargo test -p kvkeep-node --lib $(LOCK) -- reference
 
 .PHONY: unit
-unit: unit-tcp doctests ## Run the Rust tests (`tests/rust` runs some of them)
-	@tests/rust
+unit: unit-tcp doctests ## Run the Rust tests (`ops/dev/rust` runs some of them)
+	@ops/dev/rust
 
 .PHONY: unit-tcp
 unit-tcp:
-	@KVKEEP_TEST_TRANSPORT=port tests/rust -E 'binary_id(kvkeep-tests::node)' $(API)
+	@KVKEEP_TEST_TRANSPORT=port ops/dev/rust -E 'binary_id(kvkeep-tests::node)' $(API)
 
 .PHONY: doctests
 doctests:
 	@$(WITH) cargo test --workspace --doc --no-fail-fast --quiet $(LOCK)
 
 .PHONY: python
-python: debug ## Run the Python tests: package, gRPC, an operator's procedures, compatibility and gateway (`tests/run` runs some of them)
-	@tests/run
+python: debug ## Run the Python tests: package, gRPC, an operator's procedures, compatibility and gateway (`ops/dev/run` runs some of them)
+	@ops/dev/run
 
 .PHONY: compatibility
 compatibility: debug ## Check that programs written against the releases keep working (`make unit` opens their stored data)
-	@tests/run tests/compatibility
+	@ops/dev/run tests/compatibility
 
 .PHONY: test-gateway
 test-gateway: debug ## Test the gateway with OpenAI's client and llama.cpp (installs both, and a small model)
-	@tests/run tests/gateway
+	@ops/dev/run tests/gateway
 
 # Folder with the programs and the module for the wheel or the site. Not set: those of `make build` or `make debug`
 PROGRAMS ?=
@@ -186,30 +186,30 @@ dist-check: dist debug ## Install the packages of `make dist`, and from git with
 .PHONY: docs
 docs: $(if $(PROGRAMS),,debug) ## Build the manual as a site with search in target/site/html. A broken link is an error
 	@ops/deps/venv target/site-venv ops/site/requirements.txt
-	@$(if $(PROGRAMS),KVKEEP_PROGRAMS="$(PROGRAMS)" KVKEEP_NATIVE="$(PROGRAMS)/lib_native.so") tests/run --script ops/site/build_site.py
+	@$(if $(PROGRAMS),KVKEEP_PROGRAMS="$(PROGRAMS)" KVKEEP_NATIVE="$(PROGRAMS)/lib_native.so") ops/dev/run --script ops/site/build_site.py
 	@printf 'kvkeep: to read the site, run: python3 -m http.server 8200 --bind 127.0.0.1 --directory target/site/html\n' >&2
 
 .PHONY: docs-check
 docs-check: build wheel ## Run the commands of README.md and docs/, and compare their output (installs 7 GB, takes 35 minutes)
-	@tests/docs
+	@ops/dev/docs
 
 .PHONY: test-engines
 test-engines: debug ## Test with vLLM, SGLang, LMCache and transformers (installs 7 GB, takes more than an hour)
-	@tests/run tests/engines
+	@ops/dev/run tests/engines
 	@$(MAKE) test-slow SUITES=simulated-gpu
 
 .PHONY: test-monitoring
 test-monitoring: debug ## Test the web console with Chromium, and the dashboard and the alerts with Prometheus (installs both)
-	@tests/rust --run-ignored only -E 'not binary(archive)'
-	@tests/run tests/packages/monitoring.py
+	@ops/dev/rust --run-ignored only -E 'not binary(archive)'
+	@ops/dev/run tests/packages/monitoring.py
 
 .PHONY: test-archive
 test-archive: ## Test the archive with a real S3 server and injected faults (installs MinIO)
-	@tests/with-s3 tests/rust --run-ignored only -E 'binary(archive)'
+	@ops/dev/with-s3 ops/dev/rust --run-ignored only -E 'binary(archive)'
 
 .PHONY: test-plan
 test-plan: debug ## Compare the planner with an independent simulator, and test its report with Chromium (installs both)
-	@tests/run tests/plan
+	@ops/dev/run tests/plan
 
 # Number of sequences of `make test-procedures`. ARGS='--old-programs FOLDER' adds upgrades from an older release.
 SEEDS ?= 1000
@@ -232,14 +232,14 @@ MINUTES ?= 60
 
 .PHONY: soak
 soak: build debug ## Repeat the crash tests with new seeds, and check that memory stays flat: make soak MINUTES=120
-	@tests/soak-cluster $(MINUTES) & cluster=$$!; status=0; tests/soak $(MINUTES) || status=1; wait $$cluster && exit $$status
+	@ops/dev/soak-cluster $(MINUTES) & cluster=$$!; status=0; ops/dev/soak $(MINUTES) || status=1; wait $$cluster && exit $$status
 
 # Published figures come from the code that `make dist` ships, on any number of processors.
 bench bench-archive bench-pace bench-idle: export CARGO_PROFILE_RELEASE_CODEGEN_UNITS := 1
 
 .PHONY: bench-archive
 bench-archive: build ## Measure the archive with a real S3 server (installs MinIO)
-	@tests/with-s3 --start $(BIN)/kvkeep-bench archive --bucket kvkeep $(ARGS)
+	@ops/dev/with-s3 --start $(BIN)/kvkeep-bench archive --bucket kvkeep $(ARGS)
 
 .PHONY: bench-pace
 bench-pace: build ## Compare KVKeep with other stores in vLLM on a simulated H100 (installs 7 GB)
@@ -247,7 +247,7 @@ bench-pace: build ## Compare KVKeep with other stores in vLLM on a simulated H10
 
 .PHONY: bench-idle
 bench-idle: build ## Measure a node with a million idle sessions in a real S3 server (installs MinIO, takes an hour, and three files for each session)
-	@tests/with-s3 --start $(BIN)/kvkeep-bench idle --bucket kvkeep $(ARGS)
+	@ops/dev/with-s3 --start $(BIN)/kvkeep-bench idle --bucket kvkeep $(ARGS)
 
 FIGURES := PYTHONPATH=bench python3 -B -m figures
 

@@ -1,6 +1,6 @@
 """Prints what gets and puts over TCP cost a client and its server, and the busiest thread's share of the client's CPU time.
 
-    PROFILE=release tests/run --script bench/remote_client.py [--threads 4] [--rounds 16] [--gpu]
+    PROFILE=release ops/dev/run --script bench/remote_client.py [--threads 4] [--rounds 16] [--gpu]
 
 Both run on this host and make one call at a time, so the speed says little about a network.
 """

@@ -1,7 +1,7 @@
 """Prints the CPU seconds that engine and server together spend on each GB between DRAM and a GPU, with direct and staged copies.
 
     cargo build --release -p fake-cuda
-    PROFILE=release tests/run --script bench/gpu/copy_cost.py [ROUNDS]
+    PROFILE=release ops/dev/run --script bench/gpu/copy_cost.py [ROUNDS]
 
 No GPU is used. The driver of tests/fake-cuda drops the copies, so the time of a real driver is not included.
 """

@@ -1,7 +1,7 @@
 """Prints the CPU seconds that engine and server together spend on saving a GB, with and without the check of its values.
 
     cargo build --release -p fake-cuda
-    PROFILE=release tests/run --script bench/gpu/value_cost.py [ROUNDS [MIB_PER_PART]]
+    PROFILE=release ops/dev/run --script bench/gpu/value_cost.py [ROUNDS [MIB_PER_PART]]
 
 The server has no NVMe tier, and the driver of tests/fake-cuda drops the GPU's copies. Both would add to either figure.
 """

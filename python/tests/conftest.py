@@ -1,4 +1,4 @@
-"""Starts a real kvkeepd for the tests. `tests/run` sets its path and the path of the package.
+"""Starts a real kvkeepd for the tests. `ops/dev/run` sets its path and the path of the package.
 
 All tests of a module share `server`, and each has its own namespace in it (`ns`). The server `own` belongs to one test, which can kill it.
 """

@@ -7,7 +7,7 @@ from testbed.build import ROOT
 
 
 def test_every_link_has_a_target():
-    broken_links = runpy.run_path(str(ROOT / "tests/docs"))["broken_links"]
+    broken_links = runpy.run_path(str(ROOT / "ops/dev/docs"))["broken_links"]
     pages = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]
     assert pages
     assert {page.name: links for page in pages if (links := broken_links(page))} == {}
@@ -23,7 +23,7 @@ def test_the_readme_names_the_tested_releases_of_the_engines():
 
 
 def test_output_that_the_readme_takes_from_another_page_stands_there():
-    blocks = runpy.run_path(str(ROOT / "tests/docs"))["blocks"]
+    blocks = runpy.run_path(str(ROOT / "ops/dev/docs"))["blocks"]
     outputs = [block for block in blocks("README.md") if block.language == "output"]
     quoted = [block for block in outputs if block.comment.startswith("run by ")]
     assert quoted

@@ -60,7 +60,7 @@ def test_a_landing_that_took_long_can_name_its_share():
 
 
 def test_a_change_touches_suites_through_their_paths_and_test_files():
-    long, short, edited = suite("long", 4), suite("short", 2), suite("edited", command="tests/run tests/test_edited.py")
+    long, short, edited = suite("long", 4), suite("short", 2), suite("edited", command="ops/dev/run tests/test_edited.py")
     changed = ["long/a", "short/deep/a", "tests/test_edited.py"]
     assert touched([long, short, suite("untouched"), edited], changed) == [edited, short, long]
 
@@ -150,5 +150,5 @@ def test_the_engine_runs_even_if_no_time_is_left_and_its_failure_fails_the_run(p
 
 def test_every_run_starts_vllm_and_may_not_skip_it():
     file = "tests/engines/test_vllm_restart.py"
-    assert [suite.run for suite in SUITES if suite.share is None] == [f"tests/run {file}"]
+    assert [suite.run for suite in SUITES if suite.share is None] == [f"ops/dev/run {file}"]
     assert [name for name in skip_list.listed() if name.startswith(file)] == []

@@ -1,11 +1,11 @@
-"""tests/structure notices each kind of fault, in small checkouts that have one."""
+"""ops/dev/structure notices each kind of fault, in small checkouts that have one."""
 
 import runpy
 
 import pytest
 from testbed.build import ROOT
 
-STRUCTURE = runpy.run_path(str(ROOT / "tests/structure"))
+STRUCTURE = runpy.run_path(str(ROOT / "ops/dev/structure"))
 
 
 def write(root, files):

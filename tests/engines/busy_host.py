@@ -1,8 +1,8 @@
 """Runs vLLM's own benchmark tools on a busy host: plain vLLM, KVKeep, and vLLM's own offloading with the same DRAM.
 
-    PROFILE=release tests/run --script tests/engines/bench.py busy_host                           three rounds (about an hour)
-    KVKEEP_BUSY_ROUNDS=1 PROFILE=release tests/run --script tests/engines/bench.py busy_host      one
-    KVKEEP_BUSY_SMALL=1 PROFILE=release tests/run --script tests/engines/bench.py busy_host       only a few requests, to test the script
+    PROFILE=release ops/dev/run --script tests/engines/bench.py busy_host                           three rounds (about an hour)
+    KVKEEP_BUSY_ROUNDS=1 PROFILE=release ops/dev/run --script tests/engines/bench.py busy_host      one
+    KVKEEP_BUSY_SMALL=1 PROFILE=release ops/dev/run --script tests/engines/bench.py busy_host       only a few requests, to test the script
 
 Another process uses one processor all the time. All servers run, and one is measured at a time, in another order each round and with the
 same seeds. The tools are `vllm bench serve` (prefixes that return) and `benchmarks/multi_turn` (conversations) from vLLM's source package.

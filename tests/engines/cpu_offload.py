@@ -30,7 +30,7 @@ class CpuOffloadingSpec(TieringOffloadingSpec):
 
 
 def install():
-    """Lets vLLM's own `TieringOffloadingSpec` copy on a CPU. `tests/docs` uses it as a plugin of vLLM."""
+    """Lets vLLM's own `TieringOffloadingSpec` copy on a CPU. `ops/dev/docs` uses it as a plugin of vLLM."""
     TieringOffloadingSpec.get_worker = CpuOffloadingSpec.get_worker
 
 

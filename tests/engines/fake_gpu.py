@@ -1,5 +1,5 @@
 """Lets KVKeep treat memory of the CPU as memory of a GPU, with the CUDA driver of tests/fake-cuda. So programs and connectors for GPUs run on a
-machine without one. `KVKEEP_TEST_GPU=1 tests/run tests/engines` uses this module.
+machine without one. `KVKEEP_TEST_GPU=1 ops/dev/run tests/engines` uses this module.
 """
 
 import ctypes

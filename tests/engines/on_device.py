@@ -1,6 +1,6 @@
 """vLLM's connector for a GPU, with a vLLM on the CPU. Its KV cache counts as memory of a GPU.
 
-`KVKEEP_TEST_GPU=1 tests/run tests/engines` uses this module instead of `kvkeep.connectors.vllm`.
+`KVKEEP_TEST_GPU=1 ops/dev/run tests/engines` uses this module instead of `kvkeep.connectors.vllm`.
 """
 
 from fake_gpu import wait_for_stream

@@ -1,6 +1,6 @@
 """The programs for GPUs that need PyTorch. Memory of the CPU counts as memory of a GPU (fake_gpu.py).
 
-KVKEEP_TEST_GPU=1 tests/run tests/engines/test_gpu.py
+KVKEEP_TEST_GPU=1 ops/dev/run tests/engines/test_gpu.py
 """
 
 import contextlib

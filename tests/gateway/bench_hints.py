@@ -1,7 +1,7 @@
 """Measures the gain of the gateway's hints: replays the public trace of coding agents through kvkeep-gateway and kvkeepd, with and without
 `prompt_cache_key`, and prints the token hits.
 
-    KVKEEP_TRACES=FOLDER PROFILE=release tests/run --script tests/gateway/bench_hints.py
+    KVKEEP_TRACES=FOLDER PROFILE=release ops/dev/run --script tests/gateway/bench_hints.py
 
 No model runs. The engine looks up and stores blocks as vLLM's connector does, and answers at once: with a tool call if the session's next
 request does not come from its user. Eight hours pass in a minute, so the server's policy takes its clock from the engine's calls, and the

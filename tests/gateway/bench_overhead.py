@@ -1,6 +1,6 @@
 """The time that the gateway adds in front of an engine with a connector, for which it does not tokenize.
 
-  PROFILE=release tests/run --script tests/gateway/bench_overhead.py
+  PROFILE=release ops/dev/run --script tests/gateway/bench_overhead.py
 
 The engine answers at once. Each round sends every kind of request, in random order, and the same messages directly to the engine.
 """

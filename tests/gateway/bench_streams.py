@@ -1,6 +1,6 @@
 """The CPU time that the gateway and nginx take for each token of 1,000 concurrent streams. Debian's nginx must be on the PATH.
 
-  PROFILE=release tests/run --script tests/gateway/bench_streams.py
+  PROFILE=release ops/dev/run --script tests/gateway/bench_streams.py
 
 This script is both the engine and the clients. In each step it writes one token to every stream, as a batching engine does, and reads
 them all before the next step, so that no proxy can merge tokens. The proxies take turns.

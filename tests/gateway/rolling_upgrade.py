@@ -1,6 +1,6 @@
 """A gateway of schema 1 that still runs while today's migrates their database. pytest runs this file only if it is named:
 
-KVKEEP_OLD_GATEWAY=PROGRAM tests/run tests/gateway/rolling_upgrade.py
+KVKEEP_OLD_GATEWAY=PROGRAM ops/dev/run tests/gateway/rolling_upgrade.py
 """
 
 import os

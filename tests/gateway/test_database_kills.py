@@ -1,6 +1,6 @@
 """Kills gateways, llama-server, kvkeepd and PostgreSQL while two gateways write one conversation.
 
-KVKEEP_ROUNDS=100 tests/run tests/gateway/test_database_kills.py -s -n0
+KVKEEP_ROUNDS=100 ops/dev/run tests/gateway/test_database_kills.py -s -n0
 """
 
 import itertools

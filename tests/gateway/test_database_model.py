@@ -1,6 +1,6 @@
 """Compares two gateways on one database with a model of what they have acknowledged, over random sequences of requests.
 
-KVKEEP_SEED=100 KVKEEP_ROUNDS=20 tests/run tests/gateway/test_database_model.py
+KVKEEP_SEED=100 KVKEEP_ROUNDS=20 ops/dev/run tests/gateway/test_database_model.py
 """
 
 import random

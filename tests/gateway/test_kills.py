@@ -1,6 +1,6 @@
 """Kills gateway, llama-server and kvkeepd at random moments of a chat with a real model.
 
-KVKEEP_ROUNDS=100 tests/run tests/gateway/test_kills.py -s
+KVKEEP_ROUNDS=100 ops/dev/run tests/gateway/test_kills.py -s
 """
 
 import random

@@ -2,7 +2,7 @@
 
 Each seed draws ten conversations for each database. This runs 1,000, and `-rP` also shows every turn and counts the draws:
 
-KVKEEP_SEED=100 KVKEEP_ROUNDS=50 tests/run tests/gateway/test_long_chats.py
+KVKEEP_SEED=100 KVKEEP_ROUNDS=50 ops/dev/run tests/gateway/test_long_chats.py
 """
 
 import random

@@ -1,6 +1,6 @@
 """Writes dead-ends/, a database of conversations that a gateway with the formats of 0.4 can no longer continue.
 
-KVKEEP_PROGRAMS=FOLDER tests/run --script tests/gateway/write_dead_ends.py
+KVKEEP_PROGRAMS=FOLDER ops/dev/run --script tests/gateway/write_dead_ends.py
 """
 
 import contextlib

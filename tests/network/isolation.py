@@ -14,7 +14,7 @@ _installing = threading.Lock()
 def run_isolated(script, arguments, seconds, needs_s3=False):
     if os.geteuid():
         raise PermissionError("network namespaces need root")
-    with_s3 = [ROOT / "tests/with-s3"] if needs_s3 else []
+    with_s3 = [ROOT / "ops/dev/with-s3"] if needs_s3 else []
     with _installing:
         install(ip="iproute2", nft="nftables", openssl="openssl", vde_switch="vde-switch", wirefilter="vde-wirefilter")
         subprocess.run([*with_s3, "true"], check=True)

@@ -34,13 +34,13 @@ def run_round(seed, programs, is_idle):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="tests/run --script tests/network/rounds.py", description=__doc__)
+    parser = argparse.ArgumentParser(prog="ops/dev/run --script tests/network/rounds.py", description=__doc__)
     add = parser.add_argument
     add("--seed", type=int, default=1, help="first seed (default: 1)")
     add("--rounds", type=int, default=3, help="number of rounds (default: 3)")
     add("--jobs", type=int, default=3, help="rounds at a time (default: 3)")
     add("--busy", type=int, default=os.cpu_count(), help="processes that only spin (default: one for each processor)")
-    add("--programs", type=Path, default=program("kvkeepd").parent, help="programs to test (default: of tests/run)")
+    add("--programs", type=Path, default=program("kvkeepd").parent, help="programs to test (default: of ops/dev/run)")
     add("--idle", action="store_true", help="kill and cut off nodes while sessions leave for MinIO and return instead")
     options = parser.parse_args()
     seeds = range(options.seed, options.seed + options.rounds)

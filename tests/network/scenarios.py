@@ -61,10 +61,10 @@ def run_case(name, flags=()):
 
 
 def main():
-    parser = argparse.ArgumentParser(prog="tests/run --script tests/network/scenarios.py", description=__doc__)
+    parser = argparse.ArgumentParser(prog="ops/dev/run --script tests/network/scenarios.py", description=__doc__)
     add = parser.add_argument
     add("words", nargs="*", help="run only the cases with all these words in their names")
-    add("--programs", type=Path, default=program("kvkeepd").parent, help="programs to test (default: of tests/run)")
+    add("--programs", type=Path, default=program("kvkeepd").parent, help="programs to test (default: of ops/dev/run)")
     add("--traces", type=Path, default=os.getenv("KVKEEP_TRACES"), help="folder with the public traces, for pooling")
     add("--mooncake", type=Path, metavar="VENV", help="a virtual environment with Mooncake, to give it the same faults")
     add("--json", type=Path, metavar="FILE", help="write the figures of the pooling cases to this file")

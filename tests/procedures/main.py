@@ -18,7 +18,7 @@ from storage import Storage
 from testbed import program
 from testbed.minio import Minio
 
-COMMAND = "tests/run --script tests/procedures/main.py"
+COMMAND = "ops/dev/run --script tests/procedures/main.py"
 MAX_REPORTS_PER_PROMISE = 2
 
 
@@ -34,11 +34,11 @@ def parse_options(arguments=None):
     add("--seed", type=int, default=1, help="first seed (default: 1)")
     add("--seeds", type=int, default=1, help="number of sequences (default: 1)")
     add("--jobs", type=int, default=os.cpu_count(), help="sequences at a time (default: one for each processor)")
-    add("--programs", default=program("kvkeepd").parent, help="programs to test (default: of tests/run)", **programs)
+    add("--programs", default=program("kvkeepd").parent, help="programs to test (default: of ops/dev/run)", **programs)
     add("--old-programs", help="programs of an older release, with which a quarter of the sequences begin", **programs)
     add("--cluster", action="store_true", help="draw the actions of an admin of a cluster without an archive instead")
     add("--short", action="store_true", help="with --cluster, draw only three actions besides the backup")
-    add("--s3", action="store_true", help="give every sequence an archive in MinIO, which tests/with-s3 provides")
+    add("--s3", action="store_true", help="give every sequence an archive in MinIO, which ops/dev/with-s3 provides")
     add("--without", nargs="+", default=[], metavar="ACTION", help="never draw these actions, named as in the summary")
     add("--wait-s", type=float, default=60, help="longest wait for background work of the server (default: 60)")
     add("--keep", action="store_true", help="keep the folders and the server's log of a sequence that fails")
@@ -54,7 +54,7 @@ def command_for(seed, options):
     words += ["--cluster"] if options.cluster else []
     words += ["--short"] if options.short else []
     words += ["--without", *options.without] if options.without else []
-    words = ["tests/with-s3", *words, "--s3"] if options.s3 else words
+    words = ["ops/dev/with-s3", *words, "--s3"] if options.s3 else words
     build = [
         f"{name}={os.environ[name]}" for name in ("PROFILE", "KVKEEP_NATIVE", "KVKEEP_PACKAGE") if name in os.environ
     ]

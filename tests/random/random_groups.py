@@ -160,7 +160,7 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
     no_engines = unless(any(cache.glob("engines/*/complete")), "installs 7 GB of engines")
 
     def engine(name: str, minutes: float, variables: str, tests: list[RandomTest]) -> Group:
-        return Pytest(name, minutes, f"{variables} tests/run".strip(), costs=no_engines, is_engine=True, tests=tests)
+        return Pytest(name, minutes, f"{variables} ops/dev/run".strip(), costs=no_engines, is_engine=True, tests=tests)
 
     llama_alone = take("tests/gateway/test_llama_alone.py")
     transformers = take("tests/engines/test_transformers*")
@@ -168,33 +168,33 @@ def groups(root: Path, tests: Sequence[RandomTest]) -> list[Group]:
     transformers.append(
         RandomTest("tests/engines/test_transformers_alone.py", "test_the_newest_release_passes_too", "")
     )
-    operator = "tests/with-s3 tests/run --script tests/procedures/main.py --s3 --jobs 1 --seeds 2 --seed $KVKEEP_SEED"
+    operator = "ops/dev/with-s3 ops/dev/run --script tests/procedures/main.py --s3 --jobs 1 --seeds 2 --seed $KVKEEP_SEED"
     return [
         Simulation("sim-cluster", 0.3, simulate),
         Simulation("sim-archive", 1.3, f"{simulate} --archive"),
         Simulation("sim-disasters", 0.5, f"{simulate} --disasters"),
         Simulation("sim-admin", 0.3, f"{simulate} --admin"),
         Nextest(
-            "rust-s3", 2, "tests/with-s3 tests/rust --run-ignored all", no_minio, tests=take("*.rs", mark="ignore")
+            "rust-s3", 2, "ops/dev/with-s3 ops/dev/rust --run-ignored all", no_minio, tests=take("*.rs", mark="ignore")
         ),
-        Nextest("rust-servers", 5, "tests/rust", tests=take("tests/*.rs", "ops/ctl/tests/*.rs")),
-        Nextest("rust", 3, "tests/rust", tests=take("*.rs")),
+        Nextest("rust-servers", 5, "ops/dev/rust", tests=take("tests/*.rs", "ops/ctl/tests/*.rs")),
+        Nextest("rust", 3, "ops/dev/rust", tests=take("*.rs")),
         # Its checks of the totals allow for one sequence in 20 that ends vLLM alone.
         engine("vllm-alone", 4, "KVKEEP_ROUNDS=20", take("tests/engines/test_vllm_alone.py")),
         engine("vllm-kills", 3, "KVKEEP_TEST_CRASHES=6", take("tests/engines/test_vllm_crash.py")),
         engine("transformers", 3, "", transformers),
         engine("engines", 5, "", take("tests/engines/*")),
-        LlamaAlone("llama-alone", 2, "tests/run", tests=llama_alone),
-        LlamaAlone("llama-alone-newest", 2, "KVKEEP_TEST_LLAMA=newest tests/run", tests=llama_alone),
-        Pytest("llama", 3, "tests/run", tests=take("*", mark="llama")),
-        Pytest("network", 3, "tests/run", no_root or no_minio, tests=take("tests/network/*")),
-        Pytest("procedures", 2, "tests/run", tests=take("tests/procedures/*")),
+        LlamaAlone("llama-alone", 2, "ops/dev/run", tests=llama_alone),
+        LlamaAlone("llama-alone-newest", 2, "KVKEEP_TEST_LLAMA=newest ops/dev/run", tests=llama_alone),
+        Pytest("llama", 3, "ops/dev/run", tests=take("*", mark="llama")),
+        Pytest("network", 3, "ops/dev/run", no_root or no_minio, tests=take("tests/network/*")),
+        Pytest("procedures", 2, "ops/dev/run", tests=take("tests/procedures/*")),
         Group("procedures-s3", 1, operator, no_minio),
-        Pytest("stock", 2, "KVKEEP_ROUNDS=25 tests/run", tests=take("tests/stock/*")),
-        Pytest("python", 1, "tests/run", tests=take("*")),
+        Pytest("stock", 2, "KVKEEP_ROUNDS=25 ops/dev/run", tests=take("tests/stock/*")),
+        Pytest("python", 1, "ops/dev/run", tests=take("*")),
         # libFuzzer chooses its own seed. It keeps a failing input, which the next run tries first.
-        Group("fuzz", 5, "tests/fuzz 20", no_fuzzer),
-        Group("soak-cluster", 12, f"KVKEEP_PROGRAMS=$(realpath {shlex.quote(programs)}) tests/soak-cluster 8"),
+        Group("fuzz", 5, "ops/dev/fuzz 20", no_fuzzer),
+        Group("soak-cluster", 12, f"KVKEEP_PROGRAMS=$(realpath {shlex.quote(programs)}) ops/dev/soak-cluster 8"),
         Group("rdma", 8, "tests/rdma/run", costs="installs qemu and a kernel"),
         Group(
             "aarch64",

@@ -1,7 +1,7 @@
 """Finds the random tests in the source, so that nobody has to maintain a list of them.
 
 A test is random if it stands in `proptest!`, or if it takes a seed from tests/server/src/seeds.rs or tests/testbed/seeds.py, itself or
-through other functions of its file. Like tests/structure, this needs Rust code in the format of rustfmt.
+through other functions of its file. Like ops/dev/structure, this needs Rust code in the format of rustfmt.
 """
 
 import ast

@@ -203,7 +203,7 @@ SKIPPED powercut::skips: needs a compiler
 
 
 def test_a_rust_test_that_was_skipped_or_starved_has_not_passed():
-    cases = cases_of(Nextest("rust", 1, "tests/rust"), 70, NEXTEST_LOG, has_passed=False)
+    cases = cases_of(Nextest("rust", 1, "ops/dev/rust"), 70, NEXTEST_LOG, has_passed=False)
     assert [case.verdict for case in cases] == [Verdict.PASSED, Verdict.NOT_RUN, Verdict.NOT_RUN, Verdict.FAILED]
     assert cases[-1].why == "block 3 is missing"
     assert cases[-1].repeat.startswith("KVKEEP_SEED=70 PROPTEST_RNG_SEED=70 ")
@@ -221,7 +221,7 @@ def test_a_violation_in_the_simulation_is_repeated_with_its_own_seed():
 
 @pytest.mark.parametrize(("name", "has_passed"), [("passes", False), ("was_not_compiled", True)])
 def test_a_turn_fails_if_its_command_does_or_a_test_has_no_result(name, has_passed):
-    group = Nextest("rust", 1, "tests/rust", tests=[RandomTest("history.rs", name, "")])
+    group = Nextest("rust", 1, "ops/dev/rust", tests=[RandomTest("history.rs", name, "")])
     cases = cases_of(group, 70, NEXTEST_LOG.splitlines()[1], has_passed)
     assert [case.verdict for case in cases] == [Verdict.PASSED, Verdict.FAILED]
 

@@ -1,6 +1,6 @@
 """Runs many fresh sequences of stock gRPC clients, and counts what they have drawn.
 
-tests/run --script tests/stock/main.py --sequences 2000
+ops/dev/run --script tests/stock/main.py --sequences 2000
 """
 
 import argparse

@@ -47,7 +47,7 @@ class Runner:
         for route, proxy in self._deployment.proxies.items():
             lines += [f"{route}: {line}" for line in proxy.log().splitlines()[-SHOWN_LOG_LINES:]]
         flags = f"--setups {self._setup} --seed {seed} --sequences 1{' --old-server' * self._is_old}"
-        return "\n".join([*lines, f"repeat: tests/run --script tests/stock/main.py {flags}"])
+        return "\n".join([*lines, f"repeat: ops/dev/run --script tests/stock/main.py {flags}"])
 
     def close(self) -> None:
         if self._deployment:

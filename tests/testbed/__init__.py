@@ -1,4 +1,4 @@
-"""What all Python suites share: real programs as processes, and waiting for them. `tests/run` makes it importable."""
+"""What all Python suites share: real programs as processes, and waiting for them. `ops/dev/run` makes it importable."""
 
 from .build import ROOT, install, program
 from .kvkeepd import Kvkeepd, sizes

@@ -9,7 +9,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 
 def program(name: str) -> Path:
-    """Returns a program of the build that `tests/run` has chosen. Without that runner, it is next to kvkeepd or on the PATH."""
+    """Returns a program of the build that `ops/dev/run` has chosen. Without that runner, it is next to kvkeepd or on the PATH."""
     server = os.environ.get("KVKEEP_KVKEEPD")
     if server and name == "kvkeepd":
         return Path(server)

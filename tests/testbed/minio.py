@@ -1,4 +1,4 @@
-"""The launcher of MinIO, which `tests/with-s3` installs.
+"""The launcher of MinIO, which `ops/dev/with-s3` installs.
 
 `python3 -m testbed.minio FOLDER COMMAND...` runs a command beside a server that keeps its data below FOLDER."""
 

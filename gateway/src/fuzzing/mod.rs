@@ -1,7 +1,7 @@
-//! Feeds a parser with variations of valid inputs. A test draws a few hundred from a seed, and `tests/fuzz` builds the same test so that
+//! Feeds a parser with variations of valid inputs. A test draws a few hundred from a seed, and `ops/dev/fuzz` builds the same test so that
 //! libFuzzer chooses them by coverage.
 
-#![allow(unexpected_cfgs, reason = "tests/fuzz sets `fuzzing`")]
+#![allow(unexpected_cfgs, reason = "ops/dev/fuzz sets `fuzzing`")]
 
 mod exchanges;
 

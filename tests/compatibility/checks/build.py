@@ -68,6 +68,6 @@ def write_baseline(path: Path, about: str, lines: list[str], comment: str = "#")
         raise RuntimeError(f"found nothing for the baseline {path}")
     head = [
         *about.splitlines(),
-        "Written by `tests/run --script tests/compatibility/checks/record.py`. Do not edit it.",
+        "Written by `ops/dev/run --script tests/compatibility/checks/record.py`. Do not edit it.",
     ]
     path.write_text("\n".join([*(f"{comment} {line}".rstrip() for line in head), *lines, ""]))

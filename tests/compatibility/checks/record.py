@@ -20,7 +20,7 @@ CHECKS = {
 if __name__ == "__main__":
     if len(sys.argv) < 3 or not CHECKS.keys() >= set(sys.argv[3:]):
         sys.exit(
-            f"usage: tests/run --script tests/compatibility/checks/record.py VERSION CHECKOUT [{' | '.join(CHECKS)} ...]"
+            f"usage: ops/dev/run --script tests/compatibility/checks/record.py VERSION CHECKOUT [{' | '.join(CHECKS)} ...]"
         )
     build, release = Build(Path(sys.argv[2]).resolve()), RELEASES / sys.argv[1]
     release.mkdir(parents=True, exist_ok=True)

@@ -1,6 +1,6 @@
 """Writes what the gateway of a release stores, for tests/gateway/test_released.py.
 
-KVKEEP_PROGRAMS=PROGRAMS tests/run --script tests/compatibility/data/write_gateway.py tests/compatibility/data/VERSION
+KVKEEP_PROGRAMS=PROGRAMS ops/dev/run --script tests/compatibility/data/write_gateway.py tests/compatibility/data/VERSION
 """
 
 import base64

@@ -1,6 +1,6 @@
 """Writes databases with what the migration from schema 1 must handle: copied branches, free rows, and files without a named user.
 
-KVKEEP_PROGRAMS=PROGRAMS tests/run --script tests/compatibility/data/write_schema.py tests/compatibility/schemas/1
+KVKEEP_PROGRAMS=PROGRAMS ops/dev/run --script tests/compatibility/data/write_schema.py tests/compatibility/schemas/1
 """
 
 import json

@@ -49,7 +49,7 @@ pub const ROUNDS_VARIABLE: &str = "KVKEEP_ROUNDS";
 /// If the variable is no number.
 pub fn seed(test: &str) -> u64 {
     let seed = seed_or(1);
-    println!("seed {seed}; again: {SEED_VARIABLE}={seed} tests/rust --run-ignored all {test}");
+    println!("seed {seed}; again: {SEED_VARIABLE}={seed} ops/dev/rust --run-ignored all {test}");
     seed
 }
 

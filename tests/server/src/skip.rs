@@ -4,7 +4,7 @@ use std::io::Write as _;
 
 /// Reports that the running test cannot check its promise on this machine. Call it from the thread of the test, which has its name.
 ///
-/// The output of a test that passes is hidden, so the report also goes to the file in `KVKEEP_SKIPPED`, which `tests/rust` prints.
+/// The output of a test that passes is hidden, so the report also goes to the file in `KVKEEP_SKIPPED`, which `ops/dev/rust` prints.
 ///
 /// # Panics
 /// In CI, unless `tests/skips.txt` names the test.

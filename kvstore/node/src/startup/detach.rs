@@ -5,7 +5,7 @@
 //!
 //! vLLM binds its worker to one processor, and kills it with all its children at every stop. A private server must outlive
 //! that, and uses all processors of its container: confined to the worker's, it answered one lookup in six too late
-//! (`PROFILE=release tests/run --script tests/engines/bench.py busy_host`).
+//! (`PROFILE=release ops/dev/run --script tests/engines/bench.py busy_host`).
 
 use std::fs;
 use std::io;

@@ -1,4 +1,4 @@
-"""Runs slow suites of tests/ci/suites.toml: by default, those that are due at the last commit and those that its change touches."""
+"""Runs slow suites of ops/dev/ci/suites.toml: by default, those that are due at the last commit and those that its change touches."""
 
 import argparse
 import contextlib
@@ -13,7 +13,7 @@ from pathlib import Path
 from backlog import Backlog
 from rotation import LANDING_SECONDS, SHARES, TEST_MINUTES, Suite, due, read_suites, touched, turn_of
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PATIENCE, INSTALL_MINUTES = 3, 15
 """A suite fails after this multiple of its expected time, and these further minutes for what it installs."""
 OVERTIME_MINUTES = 8

@@ -11,7 +11,7 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 PROGRESS_SECONDS = 30
 LAST_LINES = 60
 """How much of its output a step shows if it has failed before its tests began."""
@@ -36,8 +36,8 @@ class Step:
 
 
 STEPS = [
-    Step("Rust tests", "tests/rust", r"\] \( *(\d+/\d+)\) ", r"^ *Summary \[.*", r"^ *Summary \["),
-    Step("Python tests", "tests/run", r"\[ *(\d+%)\]$", r"^\d+ \w+.* in [\d.]+s.*", r"^=+ (ERRORS|FAILURES) =+$"),
+    Step("Rust tests", "ops/dev/rust", r"\] \( *(\d+/\d+)\) ", r"^ *Summary \[.*", r"^ *Summary \["),
+    Step("Python tests", "ops/dev/run", r"\[ *(\d+%)\]$", r"^\d+ \w+.* in [\d.]+s.*", r"^=+ (ERRORS|FAILURES) =+$"),
     Step("documentation tests", "make doctests", r"^running (\d+ tests)$", r"^test result: .*", r"^failures:$"),
 ]
 
